@@ -244,6 +244,11 @@ impl Permit {
         }
     }
 
+    /// Counts this connection as one whose first request did not come in time.
+    pub fn note_timeout(&self) {
+        self.port.timed_out.fetch_add(1, Ordering::Relaxed);
+    }
+
     /// Records that a request has arrived. From now on, the port does not close this connection in favour of a new
     /// connection.
     #[inline]

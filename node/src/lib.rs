@@ -16,6 +16,7 @@ mod certificate;
 mod config;
 mod data;
 mod grpc;
+mod handshakes;
 mod limits;
 mod log;
 mod metrics;

@@ -11,6 +11,8 @@ use broky_tls::{NodeTls, Stream, begins_with_tls};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::net::TcpStream;
 
+use crate::handshakes::Handshakes;
+
 /// The first bytes that every HTTP/2 client sends.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
@@ -37,6 +39,8 @@ pub(crate) enum Sniffed {
     Other,
     /// The client closed the connection before it sent a whole preface.
     Silent,
+    /// The client did not complete its TLS handshake in time, while the node was at its limit of handshakes.
+    Late,
     /// The client does not use TLS, or its certificate is wrong.
     Refused(io::Error),
 }
@@ -44,10 +48,13 @@ pub(crate) enum Sniffed {
 /// Reads the preface of a connection. The caller limits the time.
 ///
 /// With `tls`, the client must begin with TLS.
-pub(crate) async fn sniff(socket: TcpStream, tls: Option<&NodeTls>) -> Sniffed {
+pub(crate) async fn sniff(socket: TcpStream, tls: Option<&NodeTls>, handshakes: &Handshakes) -> Sniffed {
     let Ok(has_begun_tls) = begins_with_tls(&socket).await else { return Sniffed::Silent };
-    // Without the box, connections that send nothing would also reserve memory for a handshake.
-    Box::pin(begin(socket, tls, has_begun_tls)).await
+    // Without the boxes, connections that wait here would also reserve memory for a handshake.
+    if tls.is_none() || !has_begun_tls {
+        return Box::pin(begin(socket, tls, has_begun_tls)).await;
+    }
+    Box::pin(handshakes.run(|| begin(socket, tls, true))).await.unwrap_or(Sniffed::Late)
 }
 
 async fn begin(socket: TcpStream, tls: Option<&NodeTls>, has_begun_tls: bool) -> Sniffed {
@@ -177,14 +184,15 @@ mod tests {
     use super::*;
 
     /// The size of the futures that a function returns.
-    fn bytes<A, B, F>(_: impl Fn(A, B) -> F) -> usize {
+    fn bytes<A, B, C, F>(_: impl Fn(A, B, C) -> F) -> usize {
         size_of::<F>()
     }
 
     #[test]
     fn silent_connection_reserves_no_memory_for_a_handshake() {
-        let bytes = bytes(|socket, tls: Option<&'static NodeTls>| sniff(socket, tls));
-        assert!(bytes < 150, "{bytes}");
+        let bytes =
+            bytes(|socket, tls: Option<&'static NodeTls>, handshakes: &'static _| sniff(socket, tls, handshakes));
+        assert!(bytes < 250, "{bytes}");
     }
 
     #[test]

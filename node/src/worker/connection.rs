@@ -25,6 +25,7 @@ use super::stop::Stop;
 use super::{OnDrop, StopWatch, Worker, WorkerConfig};
 use crate::access::{Access, CountedConnection, Credential, User};
 use crate::grpc::{ClientService, SmallFrames};
+use crate::handshakes::Handshakes;
 use crate::sniff::{Replayed, Sniffed, sniff};
 
 /// Lets hyper run its tasks on the worker's own thread.
@@ -100,6 +101,7 @@ pub(crate) struct Clients {
     pub(crate) incomplete: RequestBytes,
     /// The certificate of this node. `None` without TLS.
     tls: Option<Arc<NodeTls>>,
+    handshakes: Handshakes,
     /// Limits the log lines about clients that cannot connect.
     complaints: Seldom,
     pub(crate) access: Arc<Access>,
@@ -114,6 +116,7 @@ impl Clients {
             stop: Rc::default(),
             incomplete: RequestBytes::new(config.shard.memory_bytes),
             tls: config.tls.clone(),
+            handshakes: Handshakes::new(config.shard.shards.into()),
             complaints: Seldom::default(),
             access: config.access.clone(),
         }
@@ -210,7 +213,7 @@ impl Worker {
             let _guard = OnDrop(|| drop(worker.clients.connections.borrow_mut().try_remove(id.0)));
             let Ok(stream) = tokio::net::TcpStream::from_std(stream) else { return };
             let tls = worker.clients.tls.clone();
-            let sniffed = pin!(sniff(stream, tls.as_deref()));
+            let sniffed = pin!(sniff(stream, tls.as_deref(), &worker.clients.handshakes));
             match permit.first_request(PREFACE_TIMEOUT, sniffed).await {
                 Some(Sniffed::Http2(stream)) => {
                     worker.clients.note_certificate(id, &stream);
@@ -222,6 +225,7 @@ impl Worker {
                     tracing::warn!(client = ?worker.clients.address(id), %error, "a client cannot connect");
                 }
                 Some(Sniffed::Refused(error)) => tracing::debug!(%error, "a client cannot connect"),
+                Some(Sniffed::Late) => permit.note_timeout(),
                 Some(Sniffed::Silent) | None => tracing::debug!("a connection sent nothing"),
             }
         });

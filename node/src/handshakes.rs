@@ -1,0 +1,77 @@
+//! Limits how many TLS handshakes of clients are open at the same time.
+//!
+//! An open handshake takes about 10 KiB, and thousands of clients can abandon theirs. At the limit, a new connection
+//! waits before the node reads its first message, and slow handshakes time out early. Closing the oldest handshake at
+//! once would be simpler. But when many clients reconnect together, each would then end the handshake of another.
+
+use std::time::Duration;
+
+use tokio::sync::Semaphore;
+
+/// How many handshakes all workers of a node may have open.
+const OPEN_MAX: usize = 3072;
+/// With many workers, each worker may still have this many.
+const OPEN_MIN: usize = 64;
+/// At the limit, a client has this long to complete its handshake.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The open handshakes of one worker.
+#[derive(Debug)]
+pub(crate) struct Handshakes {
+    permits: Semaphore,
+    answer_timeout: Duration,
+}
+
+impl Handshakes {
+    /// Gives one of `workers` workers its share of the limit.
+    pub(crate) fn new(workers: usize) -> Self {
+        let permits = Semaphore::new((OPEN_MAX / workers.max(1)).max(OPEN_MIN));
+        Self { permits, answer_timeout: ANSWER_TIMEOUT }
+    }
+
+    /// Waits until the limit allows another handshake, and runs the one that `begin` returns. Returns `None` when the
+    /// handshake times out at the limit.
+    pub(crate) async fn run<F: Future>(&self, begin: impl FnOnce() -> F) -> Option<F::Output> {
+        // This fails only for a closed semaphore, and no code closes it.
+        let _permit = self.permits.acquire().await.ok()?;
+        tokio::select! {
+            // When the node itself was slow, the client's answer has arrived meanwhile. So look for it first.
+            biased;
+            // Without the box, a waiting connection would reserve the memory of a handshake too.
+            done = Box::pin(begin()) => Some(done),
+            () = self.time_out() => None,
+        }
+    }
+
+    async fn time_out(&self) {
+        loop {
+            tokio::time::sleep(self.answer_timeout).await;
+            if self.permits.available_permits() == 0 {
+                return;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::{pending, ready};
+
+    use super::*;
+
+    fn limited(open_max: usize) -> Handshakes {
+        Handshakes { permits: Semaphore::new(open_max), answer_timeout: Duration::from_millis(1) }
+    }
+
+    #[tokio::test]
+    async fn abandoned_handshake_makes_room_for_a_new_client() {
+        let handshakes = limited(1);
+        let both = async { tokio::join!(handshakes.run(pending::<()>), handshakes.run(|| ready("done"))) };
+        assert_eq!(tokio::time::timeout(Duration::from_secs(30), both).await, Ok((None, Some("done"))));
+    }
+
+    #[tokio::test]
+    async fn slow_handshake_continues_below_the_limit() {
+        assert_eq!(limited(2).run(|| tokio::time::sleep(Duration::from_millis(50))).await, Some(()));
+    }
+}
