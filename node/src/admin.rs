@@ -103,10 +103,7 @@ impl Admin {
     /// Collects the counters of all workers, of the ports and of the control plane. `None` when a worker does not
     /// answer in time.
     pub(crate) async fn snapshot(&self) -> Option<Snapshot> {
-        let mut workers = Vec::new();
-        for inbox in self.inboxes.get().into_iter().flatten() {
-            workers.push(ask(inbox, ToWorker::Stats).await?);
-        }
+        let workers = self.worker_stats().await?;
         let peers = self.control.peers();
         Some(Snapshot {
             workers,
@@ -129,6 +126,15 @@ impl Admin {
             access: self.access.counts(),
             cluster: self.control.status(),
         })
+    }
+
+    /// The counters of all workers. `None` when a worker does not answer.
+    pub(crate) async fn worker_stats(&self) -> Option<Vec<WorkerStats>> {
+        let mut workers = Vec::new();
+        for inbox in self.inboxes.get().into_iter().flatten() {
+            workers.push(ask(inbox, ToWorker::Stats).await?);
+        }
+        Some(workers)
     }
 }
 

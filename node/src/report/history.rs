@@ -46,8 +46,8 @@ pub(crate) async fn keep_history(admin: Arc<Admin>) {
     let (mut gaps, mut missed) = (0, Missed::new());
     loop {
         rest(EVERY).await;
-        let Some(snapshot) = admin.snapshot().await.filter(|snapshot| !snapshot.workers.is_empty()) else { continue };
-        let sum = |of: fn(&WorkerStats) -> u64| snapshot.workers.iter().map(of).sum::<u64>();
+        let Some(workers) = admin.worker_stats().await.filter(|workers| !workers.is_empty()) else { continue };
+        let sum = |of: fn(&WorkerStats) -> u64| workers.iter().map(of).sum::<u64>();
         let (pushed, delivered) = (sum(|w| w.shard.pushed_messages), sum(|w| w.delivery.delivered_messages));
         admin.journal.history.lock().unwrap_or_else(PoisonError::into_inner).note(pushed, delivered);
         let gaps_now = sum(|w| w.delivery.gaps);
