@@ -28,6 +28,7 @@ mod values;
 mod tests;
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 
 use broky_proto::SYSTEM_PREFIX;
 
@@ -50,6 +51,8 @@ pub struct PatternIndex<V> {
     /// For pairs that were inserted several times: the number of insertions after the first. These counts are separate,
     /// so that the lists that a lookup reads contain each value once.
     repeats: BTreeMap<Pattern, BTreeMap<V, usize>>,
+    /// The number of pairs for each result of [`deciding_bytes`].
+    deciding: BTreeMap<usize, usize>,
     len: usize,
 }
 
@@ -66,12 +69,19 @@ impl<V: Copy + Ord> PatternIndex<V> {
     /// Creates an empty index.
     #[must_use]
     pub fn new() -> Self {
-        Self { exact: TextMap::default(), branches: PrefixTree::default(), repeats: BTreeMap::new(), len: 0 }
+        Self {
+            exact: TextMap::default(),
+            branches: PrefixTree::default(),
+            repeats: BTreeMap::new(),
+            deciding: BTreeMap::new(),
+            len: 0,
+        }
     }
 
     /// Inserts `value` for `pattern`. The same pair may be inserted several times.
     pub fn insert(&mut self, pattern: &Pattern, value: V) {
         self.len += 1;
+        *self.deciding.entry(deciding_bytes(pattern)).or_default() += 1;
         let prefix = pattern.literal_prefix();
         let is_new = match pattern.kind() {
             PatternKind::Exact => self.exact.get_or_default(prefix).insert(value),
@@ -101,7 +111,19 @@ impl<V: Copy + Ord> PatternIndex<V> {
                 }),
             };
         self.len -= usize::from(is_removed);
+        if is_removed && let Entry::Occupied(mut pairs) = self.deciding.entry(deciding_bytes(pattern)) {
+            *pairs.get_mut() -= 1;
+            if *pairs.get() == 0 {
+                pairs.remove();
+            }
+        }
         is_removed
+    }
+
+    /// Keys that are equal in this many first bytes match the same patterns. This does not hold for system keys.
+    #[must_use]
+    pub fn deciding_bytes(&self) -> usize {
+        self.deciding.last_key_value().map_or(0, |(bytes, _)| *bytes)
     }
 
     /// Finds the patterns that match `key`, and appends their values to `out`. Appends a value only once, even if
@@ -188,5 +210,15 @@ impl<V: Copy + Ord> Default for Branch<V> {
 impl<V: Copy + Ord> Slot for Branch<V> {
     fn is_empty(&self) -> bool {
         self.values.is_empty() && self.globs.is_empty()
+    }
+}
+
+/// How many first bytes of a key decide whether the key matches a pattern.
+fn deciding_bytes(pattern: &Pattern) -> usize {
+    match pattern.kind() {
+        PatternKind::Prefix | PatternKind::MatchAll => pattern.literal_prefix().len(),
+        // One more byte shows that a key is longer than the pattern.
+        PatternKind::Exact => pattern.literal_prefix().len() + 1,
+        PatternKind::Glob => usize::MAX,
     }
 }

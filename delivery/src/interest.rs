@@ -267,6 +267,11 @@ impl Interests {
         }
     }
 
+    /// Keys of a block that are equal in this many first bytes match the same interests.
+    pub(crate) fn deciding_bytes(&self, block: &Block) -> usize {
+        if block.has_system { usize::MAX } else { self.index.deciding_bytes() }
+    }
+
     pub(crate) fn len(&self) -> usize {
         self.table.len()
     }

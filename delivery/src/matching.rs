@@ -167,12 +167,15 @@ impl Matcher {
     }
 
     fn match_entries(&mut self, interests: &Interests, block: &Block, entries: &[Entry]) {
+        let deciding_bytes = interests.deciding_bytes(block);
         let mut previous: &[u8] = &[];
         for (number, entry) in (0_u32..).zip(entries) {
             let start = entry.key_start as usize;
             let key = block.framed.get(start..start + entry.key_len as usize).unwrap_or_default();
-            if number == 0 || key != previous {
-                previous = key;
+            // With the pattern `orders.*`, one search serves `orders.1`, `orders.2` and so on.
+            let deciding = key.get(..deciding_bytes).unwrap_or(key);
+            if number == 0 || deciding != previous {
+                previous = deciding;
                 self.found.clear();
                 interests.find(key, block.has_system, &mut self.found);
             }

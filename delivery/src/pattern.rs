@@ -23,6 +23,7 @@ use broky_proto::SYSTEM_PREFIX;
 use broky_proto::limits::PATTERN_BYTES_MAX;
 
 /// Whether a key belongs to a message of the broker itself, not of a client.
+#[inline]
 #[must_use]
 pub fn is_system_key(key: &[u8]) -> bool {
     key.starts_with(SYSTEM_PREFIX)

@@ -260,3 +260,21 @@ fn agrees_with_brute_force(edits: Vec<(bool, Vec<u8>, u32)>, keys: Vec<Vec<u8>>)
     prop_assert!(index.is_empty() && index.exact.is_empty() && index.branches.is_empty());
     Ok(())
 }
+
+proptest! {
+    #[test]
+    fn deciding_bytes_of_a_key_match_like_the_whole_key(
+        texts in prop::collection::vec("[ab]{0,3}[*?]?a?", 0..3),
+        key in "[ab]{0,6}",
+    ) {
+        let index = index(&texts.iter().map(String::as_str).zip(0..).collect::<Vec<_>>());
+        prop_assert_eq!(found(&index, key.get(..index.deciding_bytes()).unwrap_or(&key)), found(&index, &key));
+    }
+}
+
+#[test]
+fn removed_pattern_needs_no_deciding_bytes() {
+    let mut index = index(&[("a.*", 1), ("*.c", 2)]);
+    index.remove(&pattern("*.c"), 2);
+    assert_eq!(index.deciding_bytes(), 2);
+}
