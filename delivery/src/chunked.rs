@@ -30,10 +30,6 @@ impl<T> Chunked<T> {
         self.len
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
-        self.len == 0
-    }
-
     pub(crate) fn push_back(&mut self, value: T) {
         let is_full = (self.skipped + self.len).is_multiple_of(CHUNK);
         if is_full {
@@ -110,7 +106,7 @@ mod tests {
                         next += 1;
                     }
                 }
-                prop_assert_eq!((chunked.len(), chunked.is_empty()), (model.len(), model.is_empty()));
+                prop_assert_eq!(chunked.len(), model.len());
                 for at in [0, 1, 510, 511, 512, 513, model.len().saturating_sub(1), model.len()] {
                     prop_assert_eq!(chunked.get(at), model.get(at));
                     prop_assert_eq!(chunked.get_mut(at), model.get_mut(at));

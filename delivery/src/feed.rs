@@ -45,6 +45,7 @@ pub struct Run {
 
 impl Run {
     /// The offset after the last offset of the run.
+    #[inline]
     #[must_use]
     pub fn end(&self) -> Offset {
         self.first.plus(u64::from(self.count))

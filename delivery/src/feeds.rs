@@ -44,12 +44,14 @@ impl Feeds {
     ///
     /// # Panics
     /// When there is no such vbucket.
+    #[inline]
     #[must_use]
     pub fn view(&self, vbucket: VBucketId) -> &View {
         self.views.at(vbucket)
     }
 
     /// The part of a vbucket that readers can see, if there is such a vbucket. Use it for ids that were not checked.
+    #[inline]
     #[must_use]
     pub fn find(&self, vbucket: VBucketId) -> Option<&View> {
         self.views.get(vbucket)

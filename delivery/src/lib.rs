@@ -9,6 +9,7 @@
 
 #![deny(missing_docs)]
 
+mod block_index;
 mod chunked;
 mod delivery;
 mod evict;

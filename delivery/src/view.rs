@@ -9,7 +9,7 @@
 use broky_proto::id::{Epoch, Lineage, Offset, VBucketId};
 use broky_proto::v1;
 
-use crate::chunked::Chunked;
+use crate::block_index::BlockIndex;
 use crate::feed::{BlockSeq, Run};
 
 /// A range of a vbucket's offsets, and the blocks that hold them.
@@ -20,8 +20,7 @@ pub struct Line {
     pub(crate) base: Offset,
     start: Offset,
     end: Offset,
-    /// For each block with messages of the vbucket: the first offset in the block, and the block's number. Both ascend.
-    index: Chunked<(Offset, BlockSeq)>,
+    index: BlockIndex,
 }
 
 impl Line {
@@ -44,7 +43,7 @@ impl Line {
     }
 
     pub(crate) fn new(lineage: Lineage, base: Offset) -> Self {
-        Self { lineage, base, start: base, end: base, index: Chunked::default() }
+        Self { lineage, base, start: base, end: base, index: BlockIndex::default() }
     }
 
     /// An empty [`Line`] of the same lineage that starts at `next`.
@@ -52,12 +51,13 @@ impl Line {
         Self { start: next, end: next, ..Self::new(self.lineage, self.base) }
     }
 
-    fn append(&mut self, run: &Run, seq: BlockSeq) {
+    #[inline]
+    fn append(&mut self, run: &Run, seq: BlockSeq, complete_since: BlockSeq) {
         debug_assert!(run.first >= self.end, "offsets ascend");
         if self.index.is_empty() {
             self.start = run.first;
         }
-        self.index.push_back((run.first, seq));
+        self.index.append(run, seq, complete_since);
         self.end = run.end();
     }
 
@@ -80,22 +80,18 @@ impl Line {
 
     /// Removes the offsets of the oldest block, `seq`, because the feed evicts it. Does nothing if this line does not
     /// contain them.
+    #[inline]
     fn evict(&mut self, run: &Run, seq: BlockSeq) {
-        if self.index.get(0) == Some(&(run.first, seq)) {
-            self.index.pop_front();
-            self.start = self.index.get(0).map_or(self.end, |(first, _)| *first);
+        if self.index.evict(run, seq) {
+            self.start = self.index.first().map_or(self.end, |(first, _)| first);
         }
     }
 
-    /// The block that holds `offset`. If that block was evicted, the oldest block. `None` if there is no block at or
-    /// after the offset.
+    /// The block at which a reader of `offset` begins: the block with this offset, or one shortly before it. For an
+    /// evicted offset, the reader begins with the oldest offset. `None` if there is no block at or after the offset.
     #[must_use]
     pub fn block_of(&self, offset: Offset) -> Option<BlockSeq> {
-        if offset >= self.end {
-            return None;
-        }
-        let behind = self.index.partition_point(|(first, _)| *first <= offset);
-        self.index.get(behind.saturating_sub(1)).map(|(_, seq)| *seq)
+        self.index.search_from(offset).filter(|_| offset < self.end)
     }
 }
 
@@ -187,6 +183,7 @@ impl View {
     }
 
     /// Below this offset, readers do not see the log, because another node relays or has relayed these messages.
+    #[inline]
     #[must_use]
     pub fn hidden_below(&self) -> Offset {
         match &self.relayed {
@@ -196,27 +193,31 @@ impl View {
         }
     }
 
+    #[inline]
     pub(crate) fn append(&mut self, kind: Kind, run: &Run, seq: BlockSeq) {
         if kind != Kind::Log {
             self.differs_until = seq.next();
         }
+        // While there are two lines, `evict` compares them block by block. So each run gets its own index entry.
+        let complete_since = if self.relayed.is_some() { seq.next() } else { self.differs_until };
         if kind != Kind::Relayed {
-            self.log.append(run, seq);
+            self.log.append(run, seq, complete_since);
         }
         if kind != Kind::Hidden
             && let Some(relayed) = &mut self.relayed
         {
-            relayed.append(run, seq);
+            relayed.append(run, seq, complete_since);
         }
     }
 
+    #[inline]
     pub(crate) fn evict(&mut self, run: &Run, seq: BlockSeq) {
         self.log.evict(run, seq);
         let Some(relayed) = &mut self.relayed else { return };
         relayed.evict(run, seq);
         let is_log = relayed.lineage == self.log.lineage && relayed.end == self.log.end;
-        let first = relayed.index.get(0);
-        let is_same = first.is_none_or(|(_, seq)| *seq >= self.differs_until) && first == self.log.index.get(0);
+        let first = relayed.index.first();
+        let is_same = first.is_none_or(|(_, seq)| seq >= self.differs_until) && first == self.log.index.first();
         if !self.is_relayed && is_log && is_same {
             self.relayed = None;
         }
@@ -325,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_relayed_between_is_seen_until_it_has_left_the_memory() {
+    fn relayed_block_stays_visible_until_it_is_evicted() {
         let mut view = View { is_ready: true, ..View::default() };
         view.append(Kind::Log, &run(0), BlockSeq(0));
         view.append(Kind::Log, &run(1), BlockSeq(1));
@@ -337,7 +338,7 @@ mod tests {
         // Readers find offset 2 in block 3. Block 2 holds it too, but is hidden from them.
         for (block, offset, first) in [(0, 0, (1, 1)), (1, 1, (2, 3)), (2, 2, (2, 3)), (3, 2, (3, 4))] {
             view.evict(&run(offset), BlockSeq(block));
-            assert_eq!(view.seen().index.get(0), Some(&(Offset(first.0), BlockSeq(first.1))), "without block {block}");
+            assert_eq!(view.seen().index.first(), Some((Offset(first.0), BlockSeq(first.1))), "without block {block}");
         }
         assert!(view.relayed.is_none());
     }

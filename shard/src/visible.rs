@@ -65,7 +65,8 @@ impl Shard {
         let tail = feeds.tail(feed);
         let (mut part, mut next) = (PartBuilder::default(), from);
         while seq < tail && next < end && part.len() < RETURN_BYTES {
-            if let Some(block) = feeds.block(feed, seq) {
+            let has_next = |block: &&Block| block.runs.iter().any(|run| run.vbucket == vbucket && run.end() > next);
+            if let Some(block) = feeds.block(feed, seq).filter(has_next) {
                 for stored in stored_of(block.encoded()).filter(|it| it.vbucket == vbucket && it.offset >= from) {
                     if stored.offset == next && next < end {
                         part.add(&stored);

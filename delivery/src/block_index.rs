@@ -1,0 +1,133 @@
+//! Finds the blocks of a feed that hold the offsets of one vbucket.
+//!
+//! With many key_partitions, every block has messages of hundreds of vbuckets. One index entry for each block and
+//! vbucket would cost two cache misses per message. So an entry covers consecutive offsets in up to [`BLOCKS_MAX`]
+//! blocks. Most appends and evictions then change only the newest or the oldest entry, and these two need no pointer.
+//!
+//! The price is that a search can return a block up to [`BLOCKS_MAX`] before the exact one. Readers skip messages below
+//! their offset anyway, because they read many vbuckets from one position in the feed.
+
+use broky_proto::id::Offset;
+
+use crate::chunked::Chunked;
+use crate::feed::{BlockSeq, Run};
+
+/// One entry covers at most this many consecutive blocks of the feed.
+const BLOCKS_MAX: u64 = 16;
+
+/// Consecutive offsets, in the blocks from `seq` on.
+#[derive(Clone, Copy, Debug)]
+struct Extent {
+    first: Offset,
+    end: Offset,
+    seq: BlockSeq,
+}
+
+/// The extents of one vbucket, in the order `oldest`, `middle`, `newest`. Offsets and blocks ascend.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct BlockIndex {
+    /// `None` when there are fewer than two extents.
+    oldest: Option<Extent>,
+    middle: Box<Chunked<Extent>>,
+    /// `None` when the index is empty.
+    newest: Option<Extent>,
+    /// The block of the latest run.
+    latest: BlockSeq,
+}
+
+impl BlockIndex {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.newest.is_none()
+    }
+
+    /// The oldest offset, and the block at which a search for it begins.
+    #[inline]
+    pub(crate) fn first(&self) -> Option<(Offset, BlockSeq)> {
+        self.oldest.or(self.newest).map(|extent| (extent.first, extent.seq))
+    }
+
+    /// Adds a run of block `seq`. The run may join an extent that begins at the block `complete_since` or later.
+    ///
+    /// From that block on, the index must have all runs of its vbucket. Otherwise [`BlockIndex::evict`] could mistake
+    /// another run with the same offsets for one of its own.
+    #[inline]
+    pub(crate) fn append(&mut self, run: &Run, seq: BlockSeq, complete_since: BlockSeq) {
+        let is_new_block = std::mem::replace(&mut self.latest, seq) < seq;
+        let is_near = |extent: &Extent| extent.seq >= complete_since && seq.0 < extent.seq.0 + BLOCKS_MAX;
+        match &mut self.newest {
+            Some(newest) if is_new_block && run.count > 0 && newest.end == run.first && is_near(newest) => {
+                newest.end = run.end();
+            }
+            Some(_) | None => self.push(Extent { first: run.first, end: run.end(), seq }),
+        }
+    }
+
+    fn push(&mut self, extent: Extent) {
+        let Some(previous) = self.newest.replace(extent) else { return };
+        match self.oldest {
+            Some(_) => self.middle.push_back(previous),
+            None => self.oldest = Some(previous),
+        }
+    }
+
+    /// Removes a run of the feed's oldest block, `seq`. Returns false when the index does not have this run.
+    #[inline]
+    pub(crate) fn evict(&mut self, run: &Run, seq: BlockSeq) -> bool {
+        let front = if self.oldest.is_some() { &mut self.oldest } else { &mut self.newest };
+        let Some(extent) = front.as_mut().filter(|extent| extent.first == run.first && extent.seq <= seq) else {
+            return false;
+        };
+        (extent.first, extent.seq) = (run.end(), seq.next());
+        if extent.first >= extent.end {
+            *front = self.middle.pop_front();
+        }
+        true
+    }
+
+    /// The block at which a search for `offset` begins. `None` when the index is empty.
+    pub(crate) fn search_from(&self, offset: Offset) -> Option<BlockSeq> {
+        let has_begun = |extent: &Extent| extent.first <= offset;
+        let in_middle = || self.middle.get(self.middle.partition_point(has_begun).checked_sub(1)?).copied();
+        let extent = self.newest.filter(has_begun).or_else(in_middle).or(self.oldest).or(self.newest);
+        extent.map(|extent| extent.seq)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::VecDeque;
+
+    use broky_proto::id::VBucketId;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        /// A step evicts the oldest run, or appends a run after some blocks and skipped offsets.
+        #[test]
+        fn index_agrees_with_a_list_of_all_runs(
+            steps in prop::collection::vec(prop::option::weighted(0.6, (0..4_u64, 0..12_u64, 1..4_u32)), 0..200),
+        ) {
+            let (mut index, mut runs) = (BlockIndex::default(), VecDeque::new());
+            let (mut next, mut tail, mut oldest) = (Offset::ZERO, BlockSeq(0), BlockSeq(0));
+            for step in steps {
+                if let Some((blocks, skip, count)) = step {
+                    let run = Run { vbucket: VBucketId(0), first: next.plus(skip / 11), count };
+                    (next, tail) = (run.end(), BlockSeq(tail.0 + blocks).max(oldest));
+                    index.append(&run, tail, BlockSeq(0));
+                    runs.push_back((run, tail));
+                } else if let Some(&(_, seq)) = runs.front() {
+                    while let Some((run, _)) = runs.pop_front_if(|(_, of)| *of == seq) {
+                        prop_assert!(index.evict(&run, seq));
+                    }
+                    oldest = seq.next();
+                }
+                prop_assert_eq!(index.first().map(|(first, _)| first), runs.front().map(|(run, _)| run.first));
+                for (run, seq) in &runs {
+                    let found = index.search_from(run.first).unwrap();
+                    prop_assert!(oldest <= found && found <= *seq && seq.0 < found.0 + BLOCKS_MAX);
+                }
+            }
+        }
+    }
+}
