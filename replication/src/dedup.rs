@@ -32,8 +32,8 @@
 use std::collections::VecDeque;
 
 use broky_proto::id::{Numbered, Offset, ProducerId, Sequence};
-use rustc_hash::FxHashMap;
 
+use crate::producer_map::ProducerMap;
 use crate::row::Row;
 
 /// The greatest number of producers that are remembered per vbucket.
@@ -71,10 +71,12 @@ pub struct SequenceRun {
 }
 
 impl SequenceRun {
+    #[inline]
     fn end(&self) -> Sequence {
         self.first.plus(self.count)
     }
 
+    #[inline]
     fn offset_end(&self) -> Offset {
         self.offset.plus(self.count)
     }
@@ -109,9 +111,9 @@ struct Producer {
 }
 
 /// The producers of one vbucket, and the messages stored from each.
-#[derive(Clone, PartialEq, Eq, Default, Debug)]
+#[derive(Clone, Default, Debug)]
 pub struct Dedup {
-    producers: FxHashMap<ProducerId, Producer>,
+    producers: ProducerMap<Producer>,
     /// Whether a producer was ever forgotten: evicted, or truncated with all its messages. Also true if the leader that
     /// sent this state had forgotten a producer.
     has_forgotten: bool,
@@ -122,58 +124,50 @@ impl Dedup {
     #[inline]
     #[must_use]
     pub fn check(&self, message: Numbered) -> Verdict {
-        let Some(known) = self.producers.get(&message.producer) else { return Verdict::New };
+        let Some(known) = self.producers.get(message.producer) else { return Verdict::New };
         if message.sequence <= known.last {
             return known.find(message.sequence, self.has_forgotten);
         }
         if known.row.admits(message.epoch, message.sequence) { Verdict::New } else { Verdict::OutOfSequence }
     }
 
-    /// Whether a message and all later messages of its producer are certainly new. This is so when no later message is
-    /// stored, and no rejected message must be retried first.
+    /// Does the same as [`Dedup::stored`] if all these messages are certainly new. This is so when no later message of
+    /// the producer is stored, and no rejected message must be retried first. Otherwise returns false.
     #[inline]
-    #[must_use]
-    pub fn is_frontier(&self, message: Numbered) -> bool {
-        let goes_on = |known: &Producer| known.row.is_whole(message.epoch) && message.sequence > known.last;
-        self.producers.get(&message.producer).is_none_or(goes_on)
+    pub fn store_if_new(&mut self, message: Numbered, count: u64, offset: Offset, committed: Offset) -> bool {
+        match self.producers.get_mut(message.producer) {
+            Some(known) if known.row.is_whole(message.epoch) && message.sequence > known.last => {
+                known.note_run(SequenceRun { first: message.sequence, count, offset }, committed);
+            }
+            Some(_) => return false,
+            None => self.stored(message, count, offset, committed),
+        }
+        true
     }
 
     /// Records that `count` messages, starting with `message`, were stored from `offset` on. `committed` is the high
     /// watermark.
-    #[inline]
     pub fn stored(&mut self, message: Numbered, count: u64, offset: Offset, committed: Offset) {
-        let run = SequenceRun { first: message.sequence, count, offset };
-        let known = self.note_run(message.producer, run, committed);
-        known.row.pass(message.epoch, known.last);
+        self.update(message.producer, offset, |known| {
+            known.note_run(SequenceRun { first: message.sequence, count, offset }, committed);
+            known.row.pass(message.epoch, known.last);
+        });
     }
 
     /// Records messages that the leader stored and sent to this replica, as [`Dedup::stored`] does at the leader.
     pub fn replicated(&mut self, producer: ProducerId, run: SequenceRun, committed: Offset) {
         if run.count > 0 {
-            let known = self.note_run(producer, run, committed);
-            known.row.pass_unseen(known.last);
+            self.update(producer, run.offset, |known| {
+                known.note_run(run, committed);
+                known.row.pass_unseen(known.last);
+            });
         }
-    }
-
-    #[inline]
-    fn note_run(&mut self, producer: ProducerId, run: SequenceRun, committed: Offset) -> &mut Producer {
-        let known = self.entry(producer, run.offset);
-        known.used = Offset(run.offset_end().0.saturating_sub(1));
-        known.last = known.last.max(Sequence(run.end().0.saturating_sub(1)));
-        match known.runs.back_mut() {
-            Some(newest) if newest.end() == run.first && newest.offset_end() == run.offset => newest.count += run.count,
-            _ => {
-                known.drop_oldest(committed);
-                known.runs.push_back(run);
-            }
-        }
-        known
     }
 
     /// Records the retry of a message that already has an outcome. The later messages of its producer can be stored
     /// now.
     pub fn came_again(&mut self, message: Numbered) {
-        if let Some(known) = self.producers.get_mut(&message.producer) {
+        if let Some(known) = self.producers.get_mut(message.producer) {
             known.row.pass(message.epoch, message.sequence);
         }
     }
@@ -181,21 +175,22 @@ impl Dedup {
     /// Records a message that was rejected before this replica became the leader. The sender will retry it. Until the
     /// retry arrives, later messages of the producer are rejected, even if the message is already stored.
     pub fn refused_before(&mut self, message: Numbered, log_end: Offset) {
-        self.entry(message.producer, log_end).row.refuse(message.epoch, message.sequence);
+        self.update(message.producer, log_end, |known| known.row.refuse(message.epoch, message.sequence));
     }
 
     /// Records the rejection of a message that is not stored and that the producer may retry.
     pub fn refused(&mut self, message: Numbered, log_end: Offset) {
-        let known = self.entry(message.producer, log_end);
-        if message.sequence > known.last {
-            known.row.refuse(message.epoch, message.sequence);
-        }
+        self.update(message.producer, log_end, |known| {
+            if message.sequence > known.last {
+                known.row.refuse(message.epoch, message.sequence);
+            }
+        });
     }
 
     /// Forgets all messages from offset `log_end` on, because the log was truncated there.
     pub fn truncate(&mut self, log_end: Offset) {
         let before = self.producers.len();
-        self.producers.retain(|_, known| known.truncate(log_end));
+        self.producers.retain(|known| known.truncate(log_end));
         self.has_forgotten |= self.producers.len() < before;
     }
 
@@ -234,6 +229,7 @@ impl Dedup {
     }
 
     /// The number of remembered producers.
+    #[inline]
     #[must_use]
     pub fn len(&self) -> usize {
         self.producers.len()
@@ -242,40 +238,59 @@ impl Dedup {
     /// Whether no producer is remembered.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.producers.is_empty()
+        self.len() == 0
     }
 
     /// Evicts the least recently used producer. Returns false when there is no producer.
     pub fn forget_oldest(&mut self) -> bool {
         // The id breaks ties, so that the choice does not depend on the order of the hash map.
         let oldest = self.producers.iter().min_by_key(|(id, known)| (known.used, **id)).map(|(id, _)| *id);
-        let is_known = oldest.is_some_and(|oldest| self.producers.remove(&oldest).is_some());
+        let is_known = oldest.is_some_and(|oldest| self.producers.remove(oldest).is_some());
         self.has_forgotten |= is_known;
         is_known
     }
 
+    /// Changes the state of a producer. A new producer counts as used at `log_end`.
     #[inline]
-    fn entry(&mut self, producer: ProducerId, now: Offset) -> &mut Producer {
-        if self.producers.len() >= PRODUCERS_MAX && !self.producers.contains_key(&producer) {
+    fn update(&mut self, producer: ProducerId, log_end: Offset, change: impl FnOnce(&mut Producer)) {
+        match self.producers.get_mut(producer) {
+            Some(known) => change(known),
+            None => change(self.add(producer, log_end)),
+        }
+    }
+
+    fn add(&mut self, producer: ProducerId, used: Offset) -> &mut Producer {
+        if self.producers.len() >= PRODUCERS_MAX {
             self.forget_oldest();
         }
-        self.producers.entry(producer).or_insert_with(|| Producer {
-            last: Sequence(0),
-            row: Row::default(),
-            runs: VecDeque::with_capacity(1),
-            has_dropped: false,
-            used: now,
-        })
+        let (row, runs) = (Row::default(), VecDeque::with_capacity(1));
+        self.producers.insert(producer, Producer { last: Sequence(0), row, runs, has_dropped: false, used })
     }
 }
 
 impl Producer {
+    #[inline]
+    fn note_run(&mut self, run: SequenceRun, committed: Offset) {
+        // Reading `runs` usually misses the processor's cache. So these two tests use the other fields first.
+        let may_continue = run.first <= self.last.plus(1);
+        let is_all_committed = self.used < committed;
+        self.used = Offset(run.offset_end().0.saturating_sub(1));
+        self.last = self.last.max(Sequence(run.end().0.saturating_sub(1)));
+        match self.runs.back_mut().filter(|_| may_continue) {
+            Some(newest) if newest.end() == run.first && newest.offset_end() == run.offset => newest.count += run.count,
+            _ => {
+                self.drop_oldest(|run| is_all_committed || run.offset_end() <= committed);
+                self.runs.push_back(run);
+            }
+        }
+    }
+
     /// Drops the oldest runs (messages with consecutive sequence numbers) to make room for a new one. Keeps uncommitted
     /// runs and the newest committed run. If a truncation removes the uncommitted runs, the committed run still
     /// distinguishes retries from new messages.
-    fn drop_oldest(&mut self, committed: Offset) {
-        let is_committed = |run: &SequenceRun| run.offset_end() <= committed;
-        while self.runs.len() >= RUNS_MAX && self.runs.get(1).is_some_and(is_committed) {
+    #[inline]
+    fn drop_oldest(&mut self, is_committed: impl Fn(&SequenceRun) -> bool) {
+        while self.runs.len() >= RUNS_MAX && self.runs.get(1).is_some_and(&is_committed) {
             self.runs.pop_front();
             self.has_dropped = true;
         }
@@ -455,11 +470,11 @@ mod tests {
     #[test]
     fn frontier_is_where_nothing_was_stored_beyond_and_nothing_is_held_up() {
         let mut dedup = with(&[1, 2, 7]);
-        assert!(dedup.is_frontier(of(2, 1)), "an unknown producer");
-        assert!(!dedup.is_frontier(message(7)));
-        assert!(dedup.is_frontier(message(8)));
+        assert!(dedup.clone().store_if_new(of(2, 1), 1, Offset(100), Offset(0)), "an unknown producer");
+        assert!(!dedup.clone().store_if_new(message(7), 1, Offset(100), Offset(0)));
+        assert!(dedup.clone().store_if_new(message(8), 1, Offset(100), Offset(0)));
         dedup.refused(message(9), Offset(3));
-        assert!(!dedup.is_frontier(message(9)), "what was refused waits");
+        assert!(!dedup.clone().store_if_new(message(9), 1, Offset(100), Offset(0)), "the rejected message comes first");
     }
 
     #[test]

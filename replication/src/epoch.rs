@@ -94,7 +94,11 @@ impl EpochHistory {
     }
 
     /// Removes epochs whose messages are all evicted: those that end at or below `log_start`.
+    #[inline]
     pub fn evict(&mut self, log_start: Offset) {
+        if self.starts.len() < 2 {
+            return;
+        }
         let keep = self.starts.partition_point(|(_, start)| *start <= log_start).saturating_sub(1);
         self.starts.drain(..keep);
     }

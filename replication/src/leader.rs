@@ -165,6 +165,10 @@ impl Leader {
         if Bug::AckBeforeIsr.is_planted() {
             return Some(log_end);
         }
+        // The ISR contains the leader, so a lone leader need not read the list.
+        if self.isr.members.len() == 1 && self.proposed.is_none() {
+            return Some(log_end);
+        }
         let mut least = log_end;
         for member in self.maximal() {
             if member != self.me {

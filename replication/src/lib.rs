@@ -11,6 +11,7 @@ mod epoch;
 mod follower;
 mod leader;
 mod log;
+mod producer_map;
 mod replica;
 mod row;
 

@@ -62,6 +62,7 @@ impl Log {
     /// Moves the high watermark up to `to`, but never back and never beyond the end.
     ///
     /// Returns whether it moved.
+    #[inline]
     pub(crate) fn commit(&mut self, to: Offset) -> bool {
         let to = to.min(self.end);
         let moved = to > self.high_watermark;
@@ -75,6 +76,7 @@ impl Log {
     ///
     /// # Panics
     /// When `to` lies above the high watermark: only committed messages are evicted.
+    #[inline]
     pub(crate) fn evict(&mut self, to: Offset) {
         assert!(to <= self.high_watermark, "evicting to {to} above the high watermark {}", self.high_watermark);
         self.start = self.start.max(to);

@@ -192,6 +192,7 @@ impl Replica {
     }
 
     /// Follower only: records that all messages below `to` are committed. Returns whether the high watermark moved.
+    #[inline]
     pub fn commit_to(&mut self, to: Offset) -> bool {
         match &self.role {
             Role::Follower(_) => self.log.commit(to),
@@ -275,11 +276,9 @@ impl Replica {
         if leader.is_frozen() || !leader.has_offsets(last) {
             return None;
         }
-        if let Some(first) = first {
-            if !self.dedup.is_frontier(first) {
-                return None;
-            }
-            self.dedup.stored(first, count, self.log.end(), self.log.high_watermark());
+        let (end, committed) = (self.log.end(), self.log.high_watermark());
+        if first.is_some_and(|first| !self.dedup.store_if_new(first, count, end, committed)) {
+            return None;
         }
         Some(self.log.extend(count))
     }
@@ -301,6 +300,7 @@ impl Replica {
 
     /// Commits the messages that all in-sync replicas hold, if the ISR is large enough. Returns whether the high
     /// watermark moved.
+    #[inline]
     pub fn advance_high_watermark(&mut self) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
         leader.committable(self.log.end()).is_some_and(|to| self.log.commit(to))
@@ -316,6 +316,7 @@ impl Replica {
     ///
     /// # Panics
     /// When `to` lies above the high watermark.
+    #[inline]
     pub fn evict(&mut self, to: Offset) {
         self.log.evict(to);
         self.epochs.evict(self.log.start());
@@ -328,9 +329,11 @@ impl Replica {
     }
 
     /// The latest epoch of the log. The latest epoch of a leader is its own. Zero when the log has no epoch.
+    #[inline]
     #[must_use]
     pub fn epoch(&self) -> Epoch {
-        self.epochs.latest().unwrap_or_default()
+        // A leader's own field saves the cache miss of reading the history.
+        self.leader().map(Leader::epoch).or_else(|| self.epochs.latest()).unwrap_or_default()
     }
 
     /// The epoch in which the message at `offset` was stored. `None` when the history no longer reaches back to

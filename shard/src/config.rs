@@ -62,7 +62,7 @@ impl ShardConfig {
     #[inline]
     #[must_use]
     pub fn owns(&self, vbucket: VBucketId) -> bool {
-        vbucket.0 % self.shards == self.shard.0
+        self.shards == 1 || vbucket.0 % self.shards == self.shard.0
     }
 
     /// Size of an arena, the buffer that holds many blocks, in bytes. It is a 64th of the memory budget, but at least
