@@ -110,6 +110,7 @@ impl Offset {
     ///
     /// # Panics
     /// When the result exceeds `u64::MAX`. At a billion messages a second, that takes 584 years.
+    #[inline]
     #[must_use]
     pub fn plus(self, count: u64) -> Self {
         Self(self.0 + count)
@@ -124,6 +125,7 @@ impl Offset {
 
 impl Sequence {
     /// The sequence `count` messages later. It saturates at `u64::MAX`.
+    #[inline]
     #[must_use]
     pub fn plus(self, count: u64) -> Self {
         Self(self.0.saturating_add(count))
@@ -132,6 +134,7 @@ impl Sequence {
 
 impl Token {
     /// The token of a message with this `key_partition`. When that is empty, the `key` is hashed instead.
+    #[inline]
     #[must_use]
     pub fn of(key_partition: &[u8], key: &[u8]) -> Self {
         Self(crc32fast::hash(if key_partition.is_empty() { key } else { key_partition }))
@@ -172,6 +175,7 @@ impl VBucketCount {
     }
 
     /// The vbucket that contains a token, given by the token's top bits.
+    #[inline]
     #[must_use]
     pub fn vbucket_of(self, token: Token) -> VBucketId {
         let bits = self.0.trailing_zeros();

@@ -160,7 +160,9 @@ impl Intake {
 #[inline]
 pub(crate) fn checksum(fresh: &crc32fast::Hasher, message: &[u8], fields: &Fields) -> u32 {
     let mut crc = fresh.clone();
-    crc.update(fields.key_partition.of(message));
+    if fields.key_partition.len > 0 {
+        crc.update(fields.key_partition.of(message));
+    }
     crc.update(fields.key.of(message));
     crc.update(fields.payload.of(message));
     crc.finalize()

@@ -1,7 +1,12 @@
 //! The fields of one encoded `Message`, found in place.
 
+use std::sync::LazyLock;
+
 use super::reader::{FIXED32, FIXED64, LEN, Reader, VARINT, WireError, expect_type};
 use crate::limits::UID_BYTES;
+
+/// Each new hasher detects the features of the processor again. A clone does not.
+static FRESH_HASHER: LazyLock<crc32fast::Hasher> = LazyLock::new(crc32fast::Hasher::new);
 
 /// A range of bytes inside a message.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -65,17 +70,42 @@ impl Fields {
         }
         let mut fields = Self::default();
         let mut reader = Reader::new(message);
+        fields.read_usual(&mut reader)?;
+        if reader.is_done() { Ok(fields) } else { fields.read_rest(reader) }
+    }
+
+    /// Reads the fields that most messages have, while they come in the order of their numbers. Encoders write them in
+    /// this order, and testing for one expected tag is much faster than decoding any tag.
+    #[inline(always)]
+    fn read_usual(&mut self, reader: &mut Reader<'_>) -> Result<(), WireError> {
+        self.read_if_next(1, LEN, reader)?;
+        self.read_if_next(2, LEN, reader)?;
+        self.read_if_next(3, LEN, reader)?;
+        self.read_if_next(4, FIXED64, reader)?;
+        self.read_if_next(11, FIXED32, reader)?;
+        self.read_if_next(12, FIXED64, reader)?;
+        self.read_if_next(13, VARINT, reader)?;
+        self.read_if_next(14, VARINT, reader)?;
+        self.read_if_next(15, FIXED64, reader)
+    }
+
+    #[inline(always)]
+    fn read_if_next(&mut self, field: u8, wire_type: u8, reader: &mut Reader<'_>) -> Result<(), WireError> {
+        if reader.take_tag(field, wire_type) { self.read(field.into(), wire_type, reader) } else { Ok(()) }
+    }
+
+    fn read_rest(mut self, mut reader: Reader<'_>) -> Result<Self, WireError> {
         while !reader.is_done() {
             let (field, wire_type) = reader.tag()?;
-            fields.read(field, wire_type, &mut reader)?;
+            self.read(field, wire_type, &mut reader)?;
         }
-        match fields.uid.len as usize {
-            0 | UID_BYTES => Ok(fields),
+        match self.uid.len as usize {
+            0 | UID_BYTES => Ok(self),
             other => Err(WireError::UidLength(other)),
         }
     }
 
-    #[inline]
+    #[inline(always)]
     #[expect(clippy::cast_possible_truncation, reason = "protobuf defines a uint32 as the low half of its varint")]
     fn read(&mut self, field: u32, wire_type: u8, reader: &mut Reader<'_>) -> Result<(), WireError> {
         match field {
@@ -118,16 +148,18 @@ impl Fields {
     pub fn token_and_checksum(&self, message: &[u8]) -> (u32, u32) {
         let (first, second) =
             if self.key_partition.len > 0 { (self.key_partition, self.key) } else { (self.key, Span::default()) };
-        let mut crc = crc32fast::Hasher::new();
+        let mut crc = FRESH_HASHER.clone();
         crc.update(first.of(message));
         let token = crc.clone().finalize();
-        crc.update(second.of(message));
+        if second.len > 0 {
+            crc.update(second.of(message));
+        }
         crc.update(self.payload.of(message));
         (token, crc.finalize())
     }
 }
 
-#[inline]
+#[inline(always)]
 fn span(field: u32, wire_type: u8, reader: &mut Reader<'_>) -> Result<Span, WireError> {
     expect_type(field, wire_type, LEN)?;
     let len = reader.delimited()?.len();
@@ -142,13 +174,13 @@ fn fixed64(field: u32, wire_type: u8, reader: &mut Reader<'_>) -> Result<u64, Wi
     reader.fixed64()
 }
 
-#[inline]
+#[inline(always)]
 fn varint(field: u32, wire_type: u8, reader: &mut Reader<'_>) -> Result<u64, WireError> {
     expect_type(field, wire_type, VARINT)?;
     reader.varint()
 }
 
-#[inline]
+#[inline(always)]
 fn varint32(field: u32, wire_type: u8, reader: &mut Reader<'_>) -> Result<u64, WireError> {
     expect_type(field, wire_type, VARINT)?;
     reader.varint32()

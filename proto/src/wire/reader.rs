@@ -78,38 +78,30 @@ impl<'a> Reader<'a> {
         self.at >= self.bytes.len()
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn varint(&mut self) -> Result<u64, WireError> {
-        match self.bytes.get(self.at) {
-            Some(&byte) if byte < 0x80 => {
-                self.at += 1;
-                Ok(u64::from(byte))
-            }
-            Some(_) => self.varint_long(),
-            None => Err(WireError::Truncated),
-        }
+        let (value, len) = match self.bytes.get(self.at..).unwrap_or_default() {
+            [low @ ..0x80, ..] => (u64::from(*low), 1),
+            [low, high @ ..0x80, ..] => (u64::from(low & 0x7f) | u64::from(*high) << 7, 2),
+            rest => long_varint(rest)?,
+        };
+        self.at += len;
+        Ok(value)
     }
 
-    fn varint_long(&mut self) -> Result<u64, WireError> {
-        let mut value = 0_u64;
-        for shift in (0..70).step_by(7) {
-            let byte = *self.bytes.get(self.at).ok_or(WireError::Truncated)?;
-            self.at += 1;
-            let bits = u64::from(byte & 0x7f);
-            if shift == 63 && bits > 1 {
-                return Err(WireError::VarintOverflow);
-            }
-            value |= bits << shift;
-            if byte < 0x80 {
-                return Ok(value);
-            }
+    /// Skips the next tag if it is the one-byte tag of this field and wire type. `field` must be below 16.
+    #[inline(always)]
+    pub(super) fn take_tag(&mut self, field: u8, wire_type: u8) -> bool {
+        if self.bytes.get(self.at) != Some(&(field << 3 | wire_type)) {
+            return false;
         }
-        Err(WireError::VarintOverflow)
+        self.at += 1;
+        true
     }
 
     /// The value of a 32-bit or bool field. The caller truncates it, because encoders write ten bytes for a negative
     /// int32.
-    #[inline]
+    #[inline(always)]
     pub(super) fn varint32(&mut self) -> Result<u64, WireError> {
         let start = self.at;
         let value = self.varint()?;
@@ -120,7 +112,7 @@ impl<'a> Reader<'a> {
     }
 
     /// The next field's number and wire type.
-    #[inline]
+    #[inline(always)]
     pub(super) fn tag(&mut self) -> Result<(u32, u8), WireError> {
         let start = self.at;
         let tag = self.varint()?;
@@ -149,7 +141,7 @@ impl<'a> Reader<'a> {
     }
 
     /// The bytes of a length-delimited field.
-    #[inline]
+    #[inline(always)]
     pub(super) fn delimited(&mut self) -> Result<&'a [u8], WireError> {
         let start = self.at;
         let len = usize::try_from(self.varint()?).map_err(|_| WireError::Truncated)?;
@@ -170,6 +162,23 @@ impl<'a> Reader<'a> {
             _ => Err(WireError::WireType { field, wire_type }),
         }
     }
+}
+
+/// The varint at the start of `bytes`, and its length. This is no method, so that a reader can stay in registers.
+fn long_varint(bytes: &[u8]) -> Result<(u64, usize), WireError> {
+    let mut value = 0_u64;
+    for at in 0..VARINT_BYTES_MAX {
+        let byte = *bytes.get(at).ok_or(WireError::Truncated)?;
+        let bits = u64::from(byte & 0x7f);
+        if at == VARINT_BYTES_MAX - 1 && bits > 1 {
+            return Err(WireError::VarintOverflow);
+        }
+        value |= bits << (7 * at);
+        if byte < 0x80 {
+            return Ok((value, at + 1));
+        }
+    }
+    Err(WireError::VarintOverflow)
 }
 
 /// Checks that every decoder reads a varint of `len` bytes.

@@ -1,7 +1,7 @@
 //! Stored messages: a client's bytes, followed by the broker-assigned fields. Blocks, replication and deliveries all
 //! use this form.
 
-use bytes::{BufMut, BytesMut};
+use bytes::BytesMut;
 
 use super::message::{Fields, Span};
 use super::reader::{LEN, Reader, WireError, expect_type};
@@ -14,50 +14,16 @@ const TAG_EPOCH: u8 = 13 << 3;
 const TAG_VBUCKET: u8 = 14 << 3;
 const TAG_OFFSET: u8 = 15 << 3 | 1;
 
-/// The most bytes of a message's own tag and length.
-const HEAD_MAX: usize = 1 + 10;
 /// The most bytes of the broker-assigned fields.
 const ASSIGNED_MAX: usize = 5 + 9 + 11 + 4 + 9;
 /// The most bytes that [`append_stored`] adds to a message below 4 GiB.
 const OVERHEAD_MAX: usize = 1 + 5 + ASSIGNED_MAX;
 
 /// The number of bytes of a varint.
+#[inline]
 fn varint_len(value: u64) -> usize {
     let bits = 64 - (value | 1).leading_zeros() as usize;
     bits.div_ceil(7)
-}
-
-/// Collects the bytes of several fields, so that one call appends them all to a block.
-struct Scratch<const LEN_MAX: usize> {
-    bytes: [u8; LEN_MAX],
-    len: usize,
-}
-
-impl<const LEN_MAX: usize> Scratch<LEN_MAX> {
-    const EMPTY: Self = Self { bytes: [0; LEN_MAX], len: 0 };
-
-    #[inline]
-    fn put<const LEN: usize>(&mut self, bytes: [u8; LEN]) {
-        if let Some(place) = self.bytes.get_mut(self.len..self.len + LEN) {
-            place.copy_from_slice(&bytes);
-            self.len += LEN;
-        }
-    }
-
-    #[inline]
-    fn put_varint(&mut self, mut value: u64) {
-        while value >= 0x80 {
-            #[expect(clippy::cast_possible_truncation, reason = "seven bits and the continuation mark")]
-            self.put([value as u8 | 0x80]);
-            value >>= 7;
-        }
-        #[expect(clippy::cast_possible_truncation, reason = "below 0x80")]
-        self.put([value as u8]);
-    }
-
-    fn as_slice(&self) -> &[u8] {
-        self.bytes.get(..self.len).unwrap_or_default()
-    }
 }
 
 /// The fields that the broker assigns to a message.
@@ -83,11 +49,13 @@ pub fn stored_len(message_len: usize, stored: &Stored) -> usize {
 }
 
 /// The most bytes [`append_stored`] can write for a message of `message_len` bytes.
+#[inline]
 #[must_use]
 pub fn stored_len_max(message_len: usize) -> usize {
     message_len + OVERHEAD_MAX
 }
 
+#[inline]
 fn assigned_len(stored: &Stored) -> usize {
     5 + 9 + 1 + varint_len(stored.epoch.0) + 1 + varint_len(u64::from(stored.vbucket.0)) + 9
 }
@@ -97,27 +65,46 @@ fn assigned_len(stored: &Stored) -> usize {
 /// Returns the range of the message in `block`, without its tag and length.
 #[inline]
 pub fn append_stored(block: &mut BytesMut, message: &[u8], stored: &Stored) -> Span {
-    let mut assigned = Scratch::<ASSIGNED_MAX>::EMPTY;
-    assigned.put([TAG_CRC32]);
-    assigned.put(stored.crc32.to_le_bytes());
-    assigned.put([TAG_TS_BROKER]);
-    assigned.put(stored.ts_broker.to_le_bytes());
-    assigned.put([TAG_EPOCH]);
-    assigned.put_varint(stored.epoch.0);
-    assigned.put([TAG_VBUCKET]);
-    assigned.put_varint(u64::from(stored.vbucket.0));
-    assigned.put([TAG_OFFSET]);
-    assigned.put(stored.offset.0.to_le_bytes());
-    let body = message.len() + assigned.len;
-    let mut head = Scratch::<HEAD_MAX>::EMPTY;
-    head.put([TAG_MESSAGES]);
-    head.put_varint(body as u64);
-    block.put_slice(head.as_slice());
+    let body = message.len() + assigned_len(stored);
+    put_varint(block, TAG_MESSAGES, body as u64);
     let start = block.len();
-    block.put_slice(message);
-    block.put_slice(assigned.as_slice());
+    block.extend_from_slice(message);
+    put_fixed(block, TAG_CRC32, stored.crc32.to_le_bytes());
+    put_fixed(block, TAG_TS_BROKER, stored.ts_broker.to_le_bytes());
+    put_varint(block, TAG_EPOCH, stored.epoch.0);
+    put_varint(block, TAG_VBUCKET, u64::from(stored.vbucket.0));
+    put_fixed(block, TAG_OFFSET, stored.offset.0.to_le_bytes());
     #[expect(clippy::cast_possible_truncation, reason = "a block holds one batch and is far below u32::MAX bytes")]
     Span { start: start as u32, len: body as u32 }
+}
+
+/// Appends a tag and up to eight bytes. A copy of constant length needs no call of `memcpy`.
+#[inline(always)]
+#[expect(clippy::indexing_slicing, reason = "the callers pass at most eight bytes")]
+fn put_fixed<const BYTES: usize>(block: &mut BytesMut, tag: u8, value: [u8; BYTES]) {
+    let mut field = [tag; 9];
+    field[1..=BYTES].copy_from_slice(&value);
+    block.extend_from_slice(&field[..=BYTES]);
+}
+
+#[inline(always)]
+#[expect(clippy::cast_possible_truncation, reason = "seven bits at a time")]
+fn put_varint(block: &mut BytesMut, tag: u8, value: u64) {
+    match value {
+        ..0x80 => put_fixed(block, tag, [value as u8]),
+        0x80..0x4000 => put_fixed(block, tag, [value as u8 | 0x80, (value >> 7) as u8]),
+        _ => put_long_varint(block, tag, value),
+    }
+}
+
+#[expect(clippy::cast_possible_truncation, reason = "seven bits at a time")]
+fn put_long_varint(block: &mut BytesMut, tag: u8, mut value: u64) {
+    block.extend_from_slice(&[tag]);
+    while value >= 0x80 {
+        block.extend_from_slice(&[value as u8 | 0x80]);
+        value >>= 7;
+    }
+    block.extend_from_slice(&[value as u8]);
 }
 
 /// Iterates over the messages of a block, or of a delivery's `messages`. Each item is the message's range in `block`
