@@ -48,8 +48,9 @@ async fn subscribe(args: &SubmsgArgs) -> anyhow::Result<()> {
         Ok((client, subscription.map_err(Refusal::from)?))
     });
     let (_client, subscription) = subscribed.await?;
-    say!("broky: subscribed to {}", show(&selection));
+    // A script can send a signal as soon as it has read the notice.
     let mut signals = Signals::of_command()?;
+    say!("broky: subscribed to {}", show(&selection));
     let mut session = Session::new(args, selection, subscription)?;
     let code = tokio::select! {
         biased;
