@@ -31,6 +31,8 @@ const RECEIVED_BYTES: usize = 8 << 10;
 enum End {
     #[error("it closed the connection")]
     Closed,
+    #[error("it closed the connection in the middle of a line or frame")]
+    Truncated,
     #[error("a newer connection has its id")]
     Replaced,
     #[error("it no longer answers")]
@@ -46,11 +48,16 @@ enum End {
 }
 
 impl End {
+    /// The end of a connection that the instance has closed. `unread` is the input after the last whole frame.
+    fn closed(unread: &[u8]) -> Self {
+        if unread.is_empty() { Self::Closed } else { Self::Truncated }
+    }
+
     /// Whether the end is a part of normal operation, so that only `-v` shows it.
     fn is_normal(&self) -> bool {
         match self {
             Self::Closed | Self::Replaced | Self::Silent | Self::Io(_) => true,
-            Self::Frame(_) | Self::NoGreeting | Self::Group(_) => false,
+            Self::Truncated | Self::Frame(_) | Self::NoGreeting | Self::Group(_) => false,
         }
     }
 }
@@ -90,7 +97,7 @@ async fn greet(stream: &mut TcpStream, received: &mut BytesMut) -> Result<Greeti
             return Ok(greeting);
         }
         if stream.read_buf(received).await? == 0 {
-            return Err(End::Closed);
+            return Err(End::closed(received));
         }
     }
 }
@@ -138,7 +145,7 @@ impl<'a> Connection<'a> {
                 () = slot.replaced() => return Err(End::Replaced),
                 read = reader.read_buf(&mut self.received) => {
                     if read? == 0 {
-                        return Err(End::Closed);
+                        return Err(End::closed(&self.received));
                     }
                     self.handle_received()?;
                 }

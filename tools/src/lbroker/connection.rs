@@ -28,6 +28,8 @@ enum End {
     /// The client closed the connection, or the network failed.
     #[error("the client has left")]
     Left,
+    #[error("its input ends in the middle of a command")]
+    Truncated,
     #[error(transparent)]
     Fault(#[from] Fault),
     #[error("the cluster cannot store this message: {0}")]
@@ -84,7 +86,8 @@ async fn read(connection: &Connection, stream: &TcpStream) -> Result<(), End> {
         stream.readable().await?;
         buffer.reserve(READ_BYTES);
         match stream.try_read_buf(&mut buffer) {
-            Ok(0) => return Ok(()),
+            Ok(0) if buffer.is_empty() => return Ok(()),
+            Ok(0) => return Err(End::Truncated),
             Ok(_) => {}
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 if buffer.is_empty() {

@@ -169,6 +169,7 @@ fn malformed_input_ends_only_its_connection_and_is_logged() {
     }
     // Half a command, and then the end of the connection.
     gateway.connect().send(b"\x81\xa7Publish\x91");
+    until("the log reports it", || gateway.process.stderr().contains("in the middle of a command").then_some(()));
     let long = [b"\xc6\0\x0f\0\0", &vec![7; 0xf_0000][..]].concat();
     good.send(&publish("a", &long));
     good.expect(&message("a", &long));

@@ -7,7 +7,7 @@ use std::time::Instant;
 use super::service::{Daemon, Instance, Service, assert_soon};
 use super::{lines, numbers, until_members};
 use crate::node::ServedNode;
-use crate::process::{Signal, until};
+use crate::process::{DEADLINE, Signal, until};
 
 /// CF-18: an instance that never reads holds no record for longer than the timeout.
 #[test]
@@ -100,7 +100,9 @@ fn killed_daemon_loses_nothing() {
 #[test]
 fn malformed_frame_ends_only_its_connection() {
     let node = ServedNode::start();
-    let daemon = Daemon::start_patient(&node);
+    // Without `-v`, because these lines must always appear.
+    let args = ["fanout", "--id", "s", "--topic", "t", "--listen", "127.0.0.1:0", "--ack-timeout", "30s"];
+    let daemon = Daemon::of(node.run(&args));
     let service = Service::start(&daemon.address, "good");
     let wrong: [(&[u8], &str); 4] = [
         (b"bad\n\xff\xff\xff\xff", "bad: disconnected: it sent a frame of -1 bytes"),
@@ -110,14 +112,16 @@ fn malformed_frame_ends_only_its_connection() {
     ];
     for (bytes, words) in wrong {
         let mut bad = TcpStream::connect(&daemon.address).unwrap();
+        bad.set_read_timeout(Some(DEADLINE)).unwrap();
         bad.write_all(bytes).unwrap();
         daemon.until_said(words);
+        assert_eq!(Instance(bad).read(), None, "the connection ends");
     }
     // Half a frame is no error until the connection ends.
     let mut half = Instance::connect(&daemon.address, "half");
     half.0.write_all(&[4, 0]).unwrap();
     drop(half);
-    daemon.until_said("half: disconnected: it closed the connection");
+    daemon.until_said("half: disconnected: it closed the connection in the middle of a line or frame");
     node.push_lines("t", b"still here\n");
     assert_eq!(service.next().text(), "still here");
 }
