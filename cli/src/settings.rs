@@ -7,11 +7,12 @@
 //! - `1`, `yes`, `True` and `on` turn a flag on. `0`, `no`, `false` and `off` turn it off.
 //! - IPv6 addresses need no brackets.
 
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::path::PathBuf;
 use std::str::FromStr;
 
 use clap::builder::{PathBufValueParser, TypedValueParser};
+use clap::error::ContextKind;
 use clap::parser::ValueSource;
 use clap::{Arg, CommandFactory as _, FromArgMatches as _};
 
@@ -21,17 +22,33 @@ use crate::units::parse_host_port;
 /// Reads the command line and the environment. When they are wrong, or the user asks for help, prints a text and ends
 /// the process.
 pub(crate) fn read() -> Args {
-    let mut command = Args::command().mut_subcommands(|command| command.mut_args(without_empty_variable));
+    let mut command = Args::command().mut_subcommands(|command| map_args(command, without_empty_variable));
     let mut words: Vec<_> = std::env::args_os().collect();
     if let Some(tool) = words.first().and_then(broky_tools::command_of) {
         words.splice(..1, ["broky".into(), tool.into()]);
     }
-    let matches = command.try_get_matches_from_mut(words).unwrap_or_else(|error| error.exit());
+    let matches = command.try_get_matches_from_mut(&words).unwrap_or_else(|error| correct_usage(error, &words).exit());
     let mut args = Args::from_arg_matches(&matches).unwrap_or_else(|error| error.format(&mut command).exit());
     if let Some(addresses) = addresses(&mut args.command) {
         tidy(addresses);
     }
     args
+}
+
+/// Replaces the usage line of an error with the line that the same words produce without variables. clap lists each flag
+/// that a variable sets, and the flag then looks mandatory.
+fn correct_usage(mut error: clap::Error, words: &[OsString]) -> clap::Error {
+    let plain = map_args(Args::command(), |arg| arg.env(None::<&str>)).try_get_matches_from(words).err();
+    let plain = plain.filter(|plain| plain.kind() == error.kind());
+    if let Some(usage) = plain.as_ref().and_then(|plain| plain.get(ContextKind::Usage)) {
+        error.insert(ContextKind::Usage, usage.clone());
+    }
+    error
+}
+
+/// Changes each argument of a command, and of its subcommands at every level.
+fn map_args(command: clap::Command, change: fn(Arg) -> Arg) -> clap::Command {
+    command.mut_args(change).mut_subcommands(|command| map_args(command, change))
 }
 
 fn without_empty_variable(arg: Arg) -> Arg {

@@ -134,3 +134,12 @@ fn boolean_variables_take_the_usual_spellings() {
         until("it has started", || node.stderr().contains("node started").then_some(()));
     }
 }
+
+#[test]
+fn usage_line_omits_flags_that_variables_set() {
+    for name in ["pubmsg", "fanout", "request"] {
+        let ended = Process::start(command(&[name]).env("BROKY_SERVER", "127.0.0.1:1")).wait().with_code(2);
+        assert!(ended.stderr.contains(&format!("Usage: broky {name} ")), "{}", ended.stderr);
+        assert!(!ended.stderr.contains("--server"), "{}", ended.stderr);
+    }
+}
