@@ -52,7 +52,7 @@ pub(crate) fn run(args: &RequestArgs) -> anyhow::Result<()> {
 
 async fn request(args: &RequestArgs, payload: Vec<u8>) -> anyhow::Result<Received> {
     let deadline = Instant::now() + args.timeout;
-    let client = Reach { servers: &args.server, timeout: args.timeout, is_quiet: true }.connect().await?;
+    let client = Reach { servers: &args.server, timeout: args.timeout, is_quiet: false }.connect().await?;
     let mut message = Message::new(args.key.as_bytes().to_vec(), payload);
     if let Some(partition) = &args.partition {
         message = message.key_partition(partition.as_bytes().to_vec());

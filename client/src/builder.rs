@@ -134,7 +134,7 @@ impl ClientBuilder {
     /// Connects: tries the addresses in random order until a node answers.
     ///
     /// # Errors
-    /// When no address answers; see [`ConnectError`].
+    /// When no address answers, or the user is at its limit of connections at each node; see [`ConnectError`].
     pub async fn connect(self) -> Result<Client, ConnectError> {
         let client = self.connect_lazily()?;
         client.probe().await?;

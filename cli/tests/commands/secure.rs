@@ -191,3 +191,19 @@ fn wrong_certificates_are_refused_at_the_start() {
     let twice = folder.cert(&["n1"]).with_code(74);
     assert_says(&twice, "exists");
 }
+
+#[test]
+fn commands_name_the_connection_limit_while_they_retry() {
+    let folder = Folder::new();
+    let file = folder.file("access.toml");
+    std::fs::write(&file, "[anonymous]\npush = [\"k\"]\nsubscribe = [\"k\"]\nlimit = { connections = 1 }\n").unwrap();
+    let node = ServedNode::start_with(&["--access", &file]);
+    let first = node.subscribe(&["k"]);
+    let [sub, request] = ["sub", "request"].map(|name| node.run(&[name, "k", "--timeout", "600"]));
+    for process in [&sub, &request] {
+        until("it names the limit", || process.stderr().contains("the limit of this user; retrying").then_some(()));
+    }
+    drop((request, first));
+    until("the free place is used", || sub.stderr().contains("subscribed to").then_some(()));
+    node.stop();
+}

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use broky_proto::frame::encode;
-use broky_proto::v1::TopologyRequest;
+use broky_proto::v1::{ErrorCode, TopologyRequest};
 
 use super::body::RequestBody;
 use super::call::{Method, Responses};
@@ -29,7 +29,9 @@ impl Pool {
             let connection = self.dial(address).await?;
             match ask_topology(&connection, connection.map_lease()).await {
                 Ok(responses) => Ok((connection, Some(responses))),
-                // A node that rejects the call with an error status is alive too.
+                // The user has too many connections, so the node would also reject the next calls. Another node may have room.
+                Err(error) if error.code() == ErrorCode::Overloaded => Err(error.to_string()),
+                // A node that rejects the call with another error status is alive too.
                 Err(CallError::Refused { .. }) => Ok((connection, None)),
                 Err(error) => Err(error.to_string()),
             }
