@@ -23,6 +23,8 @@ pub(crate) struct Status {
     pub(crate) memory_max_bytes: u64,
     /// Identifies the content of the node's access file; [`NO_ACCESS`] without a file. Older nodes do not report it.
     pub(crate) access_hash: Option<String>,
+    /// When the node's certificate expires, in seconds since the Unix epoch. `None` without TLS.
+    pub(crate) certificate_expires: Option<i64>,
     pub(crate) cluster: Cluster,
 }
 

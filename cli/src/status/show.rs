@@ -2,6 +2,8 @@
 
 use std::io::{Result, Write};
 
+use chrono::DateTime;
+
 use super::gather::Facts;
 use super::model::{Cluster, NO_ACCESS, Node, Status};
 use crate::table::{Align, table};
@@ -14,6 +16,9 @@ pub(super) fn show(out: &mut impl Write, status: &Status, facts: &[Facts]) -> Re
         status.name, status.address, status.uptime_seconds, status.workers
     )?;
     writeln!(out, "cluster        {}", status.cluster_id)?;
+    if let Some(expires) = status.certificate_expires.and_then(|seconds| DateTime::from_timestamp(seconds, 0)) {
+        writeln!(out, "certificate    expires {expires}")?;
+    }
     writeln!(out, "vbuckets led   {}", status.vbuckets_led)?;
     writeln!(
         out,

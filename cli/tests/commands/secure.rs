@@ -207,3 +207,13 @@ fn commands_name_the_connection_limit_while_they_retry() {
     until("the free place is used", || sub.stderr().contains("subscribed to").then_some(()));
     node.stop();
 }
+
+#[test]
+fn status_shows_when_the_certificate_expires() {
+    let folder = Folder::new();
+    let node = folder.serve(&[]);
+    let expires = chrono::DateTime::from_timestamp(node.status()["certificate_expires"].as_i64().unwrap(), 0).unwrap();
+    let text = String::from_utf8(run(&["status", "--admin", &node.admin]).with_code(0).stdout).unwrap();
+    assert!(text.contains(&format!("certificate    expires {expires}")), "{text}");
+    node.stop();
+}
