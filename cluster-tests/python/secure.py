@@ -10,6 +10,7 @@ import re
 import subprocess
 import sys
 import tempfile
+import time
 from pathlib import Path
 from typing import Any
 
@@ -52,6 +53,8 @@ def expiry(admin: str) -> int:
 
 
 def renew(binary: str, folder: Path) -> None:
+    # Expiry dates have whole seconds, and the new ones must differ from the old ones.
+    wait_for("a second has passed", lambda: time.time() > (folder / "n3.pem").stat().st_mtime + 1.1)
     for name in NODES:
         for end in ["pem", "key"]:
             (folder / f"{name}.{end}").unlink()
@@ -94,9 +97,11 @@ def main(binary: str) -> None:
             pusher = cluster.run("push", "orders.eu", *client, "--rate", "1000", stdin=subprocess.PIPE, stderr=subprocess.PIPE)
             assert pusher.stdin and pusher.stderr
             before = [expiry(admin) for admin in cluster.admins]
-            pusher.stdin.write(b"line\n" * 4_000)
+            pusher.stdin.write(b"line\n" * 3_000)
+            pusher.stdin.flush()
             renew(binary, folder)
             wait_for("all certificates are new", lambda: all(map(int.__lt__, before, map(expiry, cluster.admins))))
+            pusher.stdin.write(b"line\n" * 1_000)
             pusher.stdin.close()
             summary = pusher.stderr.read().decode()
             assert pusher.wait(TIMEOUT) == 0 and "4000 committed, 0 rejected, 0 unknown" in summary, summary

@@ -97,6 +97,15 @@ impl ServedNode {
         serde_json::from_str(answer.split_once("\r\n\r\n").unwrap().1).unwrap()
     }
 
+    /// Waits until the only group of the node has this many members.
+    pub(crate) fn until_members(&self, count: usize) {
+        until(&format!("the group has {count} members"), || {
+            let report = crate::cluster::http(&self.admin, "GET /groups HTTP/1.0\r\n\r\n");
+            let report: Value = serde_json::from_str(report.split_once("\r\n\r\n")?.1).ok()?;
+            (report["groups"][0]["members"].as_array()?.len() == count).then_some(())
+        });
+    }
+
     /// Stops the node with SIGTERM, as an init system does, and expects exit code 0.
     pub(crate) fn stop(self) {
         self.process.signal(Signal::TERM);

@@ -111,6 +111,14 @@ impl Process {
         stdin.flush().unwrap();
     }
 
+    /// Writes the whole input, and waits for the end of the process. The process may end without reading the input.
+    pub(crate) fn finish(mut self, input: &[u8]) -> Ended {
+        if let Err(error) = self.stdin.take().unwrap().write_all(input) {
+            assert_eq!(error.kind(), std::io::ErrorKind::BrokenPipe);
+        }
+        self.wait()
+    }
+
     pub(crate) fn close_stdin(&mut self) {
         self.stdin = None;
     }

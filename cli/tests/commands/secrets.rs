@@ -102,10 +102,8 @@ impl Shown {
     }
 
     /// Waits for the end of a client, and keeps its output.
-    fn finish(&mut self, mut process: Process, input: &str) -> Ended {
-        process.write(input.as_bytes());
-        process.close_stdin();
-        let ended = process.wait();
+    fn finish(&mut self, process: Process, input: &str) -> Ended {
+        let ended = process.finish(input.as_bytes());
         self.0.push(("stderr of a client".to_owned(), ended.stderr.clone()));
         ended
     }
@@ -150,7 +148,7 @@ fn use_credentials(shown: &mut Shown, folder: &Folder, nodes: &[ServedNode; 2], 
     let join = [&read[..], &["--group", "billing", "--token-file", &token_file]].concat();
     let member = shown.start(&mut client(folder, second, &join));
 
-    let push = ["push", "orders.eu", "--timeout", "2"];
+    let push = ["push", "orders.eu"];
     shown.run(client(folder, first, &push).env("BROKY_TOKEN", &good.token), "1\n").with_code(0);
     let with_file = [&push[..], &["--token-file", &token_file]].concat();
     shown.run(&mut client(folder, second, &with_file), "2\n").with_code(0);
@@ -169,7 +167,8 @@ fn use_credentials(shown: &mut Shown, folder: &Folder, nodes: &[ServedNode; 2], 
     refuse(client(folder, first, &push).args(["--tls-cert", &app_key, "--tls-key", &app_key]), "app.key");
     let stranger = Folder::new();
     let (theirs, their_key) = (stranger.file("app.pem"), stranger.file("app.key"));
-    refuse(client(folder, first, &push).args(["--tls-cert", &theirs, "--tls-key", &their_key]), "no node answered");
+    let foreign = ["--tls-cert", &theirs, "--tls-key", &their_key, "--timeout", "2"];
+    refuse(client(folder, first, &push).args(foreign), "no node answer");
 }
 
 /// Gives the running nodes new permissions, and then files with mistakes.

@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::{Duration, Instant};
 
 use crate::node::ServedNode;
 use crate::process::{Ended, Process, run, until};
@@ -54,10 +55,7 @@ impl Drop for Folder {
 }
 
 fn finish(command: &mut std::process::Command, input: &str) -> Ended {
-    let mut process = Process::start(command);
-    process.write(input.as_bytes());
-    process.close_stdin();
-    process.wait()
+    Process::start(command).finish(input.as_bytes())
 }
 
 #[track_caller]
@@ -69,13 +67,16 @@ fn assert_says(ended: &Ended, words: &str) {
 fn node_with_tls_serves_clients_of_its_ca_and_refuses_all_others() {
     let (ours, theirs) = (Folder::new(), Folder::new());
     let node = ours.serve(&[]);
-    let push = ["push", "k", "--timeout", "1"];
+    let push = ["push", "k"];
     ours.run_as(Some("app"), &node, &push, "one\n").with_code(0);
     assert_says(&ours.run_as(None, &node, &push, "one\n"), "no identity");
     assert_says(&finish(&mut node.command(&push), "one\n"), "requires TLS");
     assert_says(&theirs.run_as(Some("app"), &node, &push, "one\n"), "certificate");
     let read = ours.run_as(Some("app"), &node, &["sub", "k", "--from", "earliest", "--until-end"], "").with_code(0);
     assert_eq!(read.stdout, b"one\n");
+    for cause in ["no identity", "the client does not use TLS"] {
+        until(cause, || node.stderr().contains(cause).then_some(()));
+    }
     node.stop();
 }
 
@@ -83,7 +84,7 @@ fn node_with_tls_serves_clients_of_its_ca_and_refuses_all_others() {
 fn client_with_tls_names_a_node_without() {
     let folder = Folder::new();
     let node = ServedNode::start();
-    let refused = folder.run_as(Some("app"), &node, &["push", "k", "--timeout", "1"], "one\n");
+    let refused = folder.run_as(Some("app"), &node, &["push", "k"], "one\n");
     assert_says(&refused, "does not use TLS");
     node.stop();
 }
@@ -149,11 +150,13 @@ fn calls_of_a_removed_user_end() {
     let node = folder.serve(&["--access", &file]);
     let mut command = node.command(&["sub", "orders.*", "--tls-ca", &folder.file("ca.pem")]);
     command.args(["--tls-cert", &folder.file("app.pem"), "--tls-key", &folder.file("app.key")]);
-    let mut subscriber = Process::start(&mut command);
+    let subscriber = Process::start(&mut command);
     until("it is subscribed", || subscriber.stderr().contains("subscribed to").then_some(()));
     let text = std::fs::read_to_string(&file).unwrap();
     std::fs::write(&file, text.replace("certificate = \"app\"", "certificate = \"nobody\"")).unwrap();
-    until("the subscription ends", || (!subscriber.is_running()).then_some(()));
+    let removed = Instant::now();
+    until("the subscription ends", || (node.status()["subscriptions"] == 0).then_some(()));
+    assert!(removed.elapsed() < Duration::from_secs(5), "{:?}", removed.elapsed());
     assert_says(&subscriber.wait(), "no user has the certificate \"app\"");
     node.stop();
 }
@@ -170,7 +173,7 @@ fn node_takes_a_renewed_certificate_while_clients_push() {
         std::fs::remove_file(folder.0.join(file)).unwrap();
     }
     folder.cert(&["n1"]).with_code(0);
-    until("the node has the new certificate", || node.stderr().contains("new certificate").then_some(()));
+    until("the node has the new certificate", || node.stderr().contains("valid_for=").then_some(()));
     pusher.write(b"after\n");
     pusher.close_stdin();
     let summary = pusher.wait().with_code(0).stderr;
@@ -215,5 +218,24 @@ fn status_shows_when_the_certificate_expires() {
     let expires = chrono::DateTime::from_timestamp(node.status()["certificate_expires"].as_i64().unwrap(), 0).unwrap();
     let text = String::from_utf8(run(&["status", "--admin", &node.admin]).with_code(0).stdout).unwrap();
     assert!(text.contains(&format!("certificate    expires {expires}")), "{text}");
+    node.stop();
+}
+
+#[test]
+fn admin_port_for_other_hosts_needs_tls_and_an_admin() {
+    let folder = Folder::new();
+    let (file, _) = permissions(&folder);
+    let node = folder.serve(&["--access", &file, "--admin-listen", "0.0.0.0:0", "--advertise", "127.0.0.1"]);
+    let (admin, ca) = (node.admin.replace("0.0.0.0", "127.0.0.1"), folder.file("ca.pem"));
+    let status = |flags: &[&str]| run(&[&["status", "--admin", &admin], flags].concat());
+    let status_as = |name: &str| {
+        let [certificate, key] = ["pem", "key"].map(|end| folder.file(&format!("{name}.{end}")));
+        status(&["--tls-ca", &ca, "--tls-cert", &certificate, "--tls-key", &key])
+    };
+    until("a probe needs no identity", || (status(&["--ready", "--tls-ca", &ca]).code == Some(0)).then_some(()));
+    assert_says(&status(&[]), "this port requires TLS");
+    assert_says(&status(&["--tls-ca", &ca]), "status 401");
+    assert_says(&status_as("app"), "app is no admin");
+    status_as("ops").with_code(0);
     node.stop();
 }

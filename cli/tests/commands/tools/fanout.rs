@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use self::service::{Daemon, Instance, Record, Service, assert_soon, collect};
 use crate::node::ServedNode;
+use crate::position::folder;
 use crate::process::{DEADLINE, Process, Signal, command, run, until};
 
 /// The numbers from 1 to `count`, as lines.
@@ -72,7 +73,7 @@ fn instances_take_turns() {
     let node = ServedNode::start();
     let daemon = Daemon::start(&node, &["--in-flight", "1000", "--ack-timeout", "10s"]);
     let services = ["a", "b", "c"].map(|id| Service::start(&daemon.address, id));
-    until_members(&node, 3);
+    node.until_members(3);
     node.push_lines("t", &lines(301));
     let values = collect(&services.each_ref(), 301);
     let mut counts: Vec<usize> = values.iter().map(Vec::len).collect();
@@ -86,7 +87,7 @@ fn canary_gets_its_share() {
     let node = ServedNode::start();
     let daemon = Daemon::start(&node, &["--weight", "canary-*=5,*=95", "--in-flight", "5000", "--ack-timeout", "10s"]);
     let (old, canary) = (Service::start(&daemon.address, "old"), Service::start(&daemon.address, "canary-1"));
-    until_members(&node, 2);
+    node.until_members(2);
     node.push_lines("t", &lines(2000));
     let values = collect(&[&old, &canary], 2000);
     assert!((95..=105).contains(&values[1].len()), "{}", values[1].len());
@@ -107,17 +108,17 @@ fn records_wait_for_the_first_instance() {
 #[test]
 fn instance_without_acks_loses_its_records_and_its_turn() {
     let node = ServedNode::start();
-    let daemon = Daemon::start(&node, &["--ack-timeout", "500ms"]);
+    let daemon = Daemon::start(&node, &["--ack-timeout", "2s"]);
     let mut dead = Instance::connect(&daemon.address, "INSTANCE_0");
-    until_members(&node, 1);
+    node.until_members(1);
+    let sent = Instant::now();
     node.push_lines("t", b"1\n");
     let record = dead.next_record().unwrap();
-    let sent = Instant::now();
     let service = Service::start(&daemon.address, "INSTANCE_1");
     assert_eq!(service.next().text(), "1");
-    assert!(sent.elapsed() >= Duration::from_millis(400), "{:?}", sent.elapsed());
+    assert!(sent.elapsed() >= Duration::from_secs(2), "{:?}", sent.elapsed());
     assert_soon(sent);
-    daemon.until_said("INSTANCE_0: suspended: no acknowledgement within 500ms");
+    daemon.until_said("INSTANCE_0: suspended: no acknowledgement within 2s");
     // CF-10: the late acknowledgement changes nothing.
     dead.ack(&record);
     node.push_lines("t", &lines(20));
@@ -125,7 +126,7 @@ fn instance_without_acks_loses_its_records_and_its_turn() {
     // Reconnecting brings it back.
     drop(dead);
     let back = Service::start(&daemon.address, "INSTANCE_0");
-    until_members(&node, 2);
+    node.until_members(2);
     node.push_lines("t", &lines(20));
     assert!(!collect(&[&service, &back], 20)[1].is_empty());
 }
@@ -136,7 +137,7 @@ fn foreign_ack_changes_nothing() {
     let node = ServedNode::start();
     let daemon = Daemon::start(&node, &["--ack-timeout", "2s"]);
     let [mut a, mut b] = ["a", "b"].map(|id| Instance::connect(&daemon.address, id));
-    until_members(&node, 2);
+    node.until_members(2);
     node.push_lines("t", &lines(2));
     let (of_a, of_b) = (a.next_record().unwrap(), b.next_record().unwrap());
     b.ack(&of_a);
@@ -150,7 +151,7 @@ fn instance_holds_no_more_than_its_limit() {
     let node = ServedNode::start();
     let daemon = Daemon::start(&node, &["--in-flight", "2", "--ack-timeout", "30s"]);
     let mut instance = Instance::connect(&daemon.address, "a");
-    until_members(&node, 1);
+    node.until_members(1);
     node.push_lines("t", &lines(5));
     let held = [instance.next_record().unwrap(), instance.next_record().unwrap()];
     instance.0.set_read_timeout(Some(Duration::from_millis(300))).unwrap();
@@ -173,7 +174,7 @@ fn idle_instance_is_asked_for_an_ack() {
     let minus_one = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1];
     assert_eq!(request[..], [&[24, 0, 0, 0, 8], &minus_one[..], &[16], &minus_one, &[32, 1]].concat());
     daemon.until_said("silent: suspended: no acknowledgement within 50ms");
-    until_members(&node, 0);
+    node.until_members(0);
 }
 
 /// CF-11.
@@ -182,13 +183,14 @@ fn newest_connection_of_an_id_wins() {
     let node = ServedNode::start();
     let daemon = Daemon::start_patient(&node);
     let mut old = Instance::connect(&daemon.address, "a");
-    until_members(&node, 1);
+    node.until_members(1);
     let new = Service::start(&daemon.address, "a");
     assert_eq!(old.next_record(), None, "the older connection ends");
     daemon.until_said("a: disconnected: a newer connection has its id");
     node.push_lines("t", &lines(10));
-    assert_eq!((0..10).map(|_| new.next().text()).collect::<Vec<_>>(), numbers(10));
-    until_members(&node, 1);
+    // The group can still send records to the older member. They arrive later, so the order is not fixed.
+    assert_eq!(collect(&[&new], 10)[0].len(), 10);
+    node.until_members(1);
 }
 
 /// CF-21, and the first try: one command starts everything.
@@ -216,14 +218,20 @@ fn daemon_without_a_server_starts_a_node() {
     daemon.process.wait().with_code(130);
 }
 
-/// Waits until the group has this many members.
-fn until_members(node: &ServedNode, count: usize) {
-    until(&format!("the group has {count} members"), || {
-        let report = crate::cluster::http(&node.admin, "GET /groups HTTP/1.0\r\n\r\n");
-        let report: serde_json::Value = serde_json::from_str(report.split_once("\r\n\r\n")?.1).ok()?;
-        let members = report["groups"][0]["members"].as_array()?.len();
-        (members == count).then_some(())
-    });
+/// CF-21. A script takes the place of `perf`, which needs special permissions.
+#[test]
+fn profile_switch_runs_perf_on_the_daemon() {
+    let node = ServedNode::start();
+    let bin = folder("fanout-perf");
+    let args = ["fanout", "--id", "s", "--topic", "t", "--listen", "127.0.0.1:0", "--cpuprofile", "cpu.data"];
+    let start = || Process::start(node.command(&args).env("PATH", &bin).current_dir(&bin));
+    let missing = start().wait().with_code(78);
+    assert!(missing.stderr.contains("needs the program perf"), "{}", missing.stderr);
+    // `perf record ..` becomes `sh record ..`.
+    std::os::unix::fs::symlink("/bin/sh", bin.join("perf")).unwrap();
+    std::fs::write(bin.join("record"), "echo \"$*\" >&2").unwrap();
+    let daemon = Daemon::of(start());
+    daemon.until_said(&format!("--pid {} --output cpu.data", daemon.process.id()));
 }
 
 /// CF-22: a service with the client library acknowledges before or after its work, or never. It passes dead addresses.

@@ -30,9 +30,8 @@ fn offsets_without_records_are_no_obstacle() {
     assert_eq!(reader.read_line(), "e\n");
     // At the marker, the source waits for new records, and does not ask all the time.
     let (before, since) = (kafka.fetches(), Instant::now());
-    until("some time passes", || (since.elapsed() > Duration::from_secs(1)).then_some(()));
-    let fetches = kafka.fetches() - before;
-    assert!((1..30).contains(&fetches), "{fetches} fetches in a second");
+    until("it fetches three times", || (kafka.fetches() >= before + 3).then_some(()));
+    assert!(since.elapsed() > Duration::from_millis(100), "three fetches in {:?}", since.elapsed());
 }
 
 #[test]

@@ -194,7 +194,7 @@ fn metrics_count_the_commands_and_deliveries_of_the_test_client() {
     let mut log = Process::start(&mut command(&["lbroker", "log-metrics", "--address", address]));
     let args = ["lbroker", "test-client", "-a", address, "-n", "30", "-i", "0.02", "-s", "a"];
     let test = Process::start(&mut command(&args));
-    let (mut commands, mut sent) = (0.0, 0.0);
+    let (mut commands, mut sent) = (0.0_f64, 0.0_f64);
     let mut read = |name: &str| -> f64 {
         loop {
             let line = log.read_line();
@@ -205,19 +205,18 @@ fn metrics_count_the_commands_and_deliveries_of_the_test_client() {
         }
     };
     until("all clients are connected", || (read("connections") == 31.0).then_some(()));
-    until("enough messages were sent", || {
-        commands += read("commands");
-        let rate = read("commands-per-second");
-        assert!(rate > 0.0);
+    until("seven commands cause 30 deliveries", || {
+        let count = read("commands");
+        assert_eq!(read("commands-per-second") > 0.0, count > 0.0);
+        commands += count;
         // One of the deliveries is a metric, and there are six metrics.
         sent += read("messages-sent") - 6.0;
         read("messages-sent-per-second");
         assert_eq!(read("messages-missed"), 0.0);
-        (sent > 10_000.0).then_some(())
+        // Each client publishes to seven topics, and 30 of them get the messages of one topic. Deliveries can count in a
+        // later interval than their commands, so the sums need time to agree.
+        (sent > 10_000.0 && (sent / commands / (30.0 / 7.0) - 1.0).abs() < 0.1).then_some(())
     });
-    // Each client publishes to seven topics, and 30 of them get the messages of one topic.
-    let ratio = sent / commands;
-    assert!((ratio / (30.0 / 7.0) - 1.0).abs() < 0.1, "{sent} deliveries of {commands} commands");
     test.signal(Signal::TERM);
     let total = String::from_utf8(test.wait().with_code(0).stdout).unwrap();
     assert!(total.contains("published ") && total.contains(" received "), "{total}");
@@ -328,6 +327,7 @@ fn gateways_of_one_cluster_share_all_messages_in_one_order() {
 fn failure_of_the_leader_repeats_and_loses_no_message() {
     const MESSAGES: u32 = 20_000;
     let mut cluster = Cluster::start(&["a", "b", "c"]);
+    until("every vbucket has its replicas", || (cluster.status(0)["cluster"]["under_replicated"] == 0).then_some(()));
     let address = |process: &Process| {
         until("the node accepts clients", || {
             let stderr = process.stderr();

@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::time::Instant;
 
 use super::service::{Daemon, Instance, Service, assert_soon};
-use super::{lines, numbers, until_members};
+use super::{lines, numbers};
 use crate::node::ServedNode;
 use crate::process::{DEADLINE, Signal, until};
 
@@ -16,7 +16,7 @@ fn full_socket_delays_no_other_instance() {
     let daemon = Daemon::start(&node, &["--ack-timeout", "1s"]);
     let _stuck = Instance::connect(&daemon.address, "stuck");
     let service = Service::start(&daemon.address, "service");
-    until_members(&node, 2);
+    node.until_members(2);
     // Far more than the buffers of a socket hold.
     let large = ["x".repeat(500_000).as_bytes(), b"\n"].concat();
     let started = Instant::now();
@@ -68,7 +68,7 @@ fn killed_daemon_loses_nothing() {
     let node = ServedNode::start();
     let [one, two] = [Daemon::start_patient(&node), Daemon::start_patient(&node)];
     let (a, b) = (Service::start(&one.address, "a"), Service::start(&two.address, "b"));
-    until_members(&node, 2);
+    node.until_members(2);
     let mut push = node.run(&["push", "t", "--quiet"]);
     push.write(&lines(1000));
     let before = a.next();
@@ -93,7 +93,9 @@ fn killed_daemon_loses_nothing() {
     two.process.wait().with_code(0);
     node.push_lines("t", b"while down\n");
     let daemon = Daemon::start(&node, &["--ack-timeout", "1s"]);
-    assert_eq!(Service::start(&daemon.address, "a").next().text(), "while down");
+    let service = Service::start(&daemon.address, "a");
+    // The two instances can have ended before their last acknowledgements arrived. Each held at most 100 records.
+    assert!((0..=200).any(|_| service.next().text() == "while down"), "the group has lost its position");
 }
 
 /// A wrong frame ends its connection with one line, and no other connection.

@@ -207,8 +207,9 @@ pub(super) fn collect(services: &[&Service], count: usize) -> Vec<Vec<String>> {
     values
 }
 
-/// Fails unless `since` is less than two seconds ago, the limit of the original's own tests.
+/// Fails unless `since` is less than ten seconds ago. These tests share the cores with others, so
+/// `scripts/kafka-check` checks the two seconds of the original's own tests.
 #[track_caller]
 pub(super) fn assert_soon(since: Instant) {
-    assert!(since.elapsed() < Duration::from_secs(2), "{:?}", since.elapsed());
+    assert!(since.elapsed() < Duration::from_secs(10), "{:?}", since.elapsed());
 }

@@ -104,9 +104,14 @@ fn removed_files_are_made_again() {
     let consumer = bus.join(&["--lossless", "consumer"]);
     let mut producer = bus.join(&["--lossless", "producer"]);
     for letter in ['a', 'b', 'c'] {
-        for name in ["bus.lock", "bus.__stream__"] {
-            until("the file is there", || fs::remove_file(bus.folder.join(name)).ok());
-        }
+        let [stream, lock] = ["bus.__stream__", "bus.lock"].map(|name| bus.folder.join(name));
+        until("the files are there", || (stream.exists() && lock.exists()).then_some(()));
+        // Removing the lock file while a process holds the lock would let two processes change the files at once.
+        let held = fs::File::open(&lock).unwrap();
+        held.lock().unwrap();
+        fs::remove_file(stream).unwrap();
+        fs::remove_file(lock).unwrap();
+        held.unlock().unwrap();
         producer.write(&records(letter, 2000));
     }
     producer.close_stdin();

@@ -7,7 +7,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
 use super::{Bus, RESIDUE, noise, read, records};
-use crate::process::{Process, Signal, command};
+use crate::process::{Process, Signal, command, until};
 
 /// Size of a chunk that does not fit in a pipe. So its consumer blocks before the acknowledgement.
 const LARGE: usize = 1 << 20;
@@ -143,7 +143,8 @@ fn unusable_files_are_named_with_the_cause() {
 fn removed_folder_ends_waiting_consumers() {
     let bus = Bus::new("no-folder");
     let consumers = [bus.join(&["--lossless", "consumer"]), bus.join(&["consumer"])];
-    fs::remove_dir_all(&bus.folder).unwrap();
+    // The lossless consumer can create its files again before the folder is removed.
+    until("the folder is removed", || fs::remove_dir_all(&bus.folder).ok());
     for consumer in consumers {
         let error = consumer.wait().with_code(74).stderr;
         assert!(error.contains("No such file or directory"), "{error}");

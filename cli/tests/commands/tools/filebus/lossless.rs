@@ -23,6 +23,17 @@ fn every_byte_arrives_and_only_the_lock_file_remains() {
     }
 }
 
+/// The scenario of the original's own tests.
+#[test]
+fn twelve_bytes_arrive_with_both_kinds_of_reading() {
+    let bus = Bus::new("twelve");
+    for reading in [&[][..], &["--blocking-read"]] {
+        let consumer = bus.start(&["--back-pressure", "consumer"]);
+        bus.start(&[&["--back-pressure", "producer"], reading].concat()).finish(b"twelve bytes").with_code(0);
+        assert_eq!(consumer.wait().with_code(0).stdout, b"twelve bytes");
+    }
+}
+
 /// FB-02, FB-13.
 #[test]
 fn producer_waits_until_its_chunk_is_taken() {
