@@ -5,7 +5,7 @@ use std::net::{TcpStream, ToSocketAddrs as _};
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
-use broky_tls::{ClientTls, is_without_tls};
+use broky_tls::{ClientTls, explain_certificate, is_without_tls};
 
 use crate::connect::{tls, token};
 
@@ -80,7 +80,8 @@ fn exchange(
     write!(stream, "{method} {path} HTTP/1.0\r\nhost: {address}\r\n{authorization}content-length: 0\r\n\r\n")?;
     stream.flush()?;
     let mut answer = String::new();
-    stream.take(ANSWER_BYTES_MAX).read_to_string(&mut answer).context(NO_ADMIN)?;
+    let failure = if tls.is_some() { "the TLS connection failed" } else { NO_ADMIN };
+    stream.take(ANSWER_BYTES_MAX).read_to_string(&mut answer).map_err(explain_certificate).context(failure)?;
     let (head, body) = answer.split_once("\r\n\r\n").ok_or_else(|| anyhow!(NO_ADMIN))?;
     let status = head.split(' ').nth(1).and_then(|status| status.parse().ok()).ok_or_else(|| anyhow!(NO_ADMIN))?;
     Ok(Answer { status, body: body.to_owned() })

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use rustls::client::WebPkiServerVerifier;
 use rustls::pki_types::ServerName;
-use rustls::{ClientConfig, ClientConnection, StreamOwned};
+use rustls::{AlertDescription, CertificateError, ClientConfig, ClientConnection, StreamOwned};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
@@ -116,10 +116,26 @@ pub fn is_without_tls(error: &io::Error) -> bool {
         .is_some_and(|error| matches!(error, rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType)))
 }
 
-/// Adds the usual cause when the other side does not use TLS.
+/// Adds the usual cause to an error of a handshake.
 pub(crate) fn explain(error: io::Error) -> io::Error {
     match is_without_tls(&error) {
         true => io::Error::new(io::ErrorKind::InvalidData, "this port does not use TLS"),
-        false => error,
+        false => explain_certificate(error),
     }
+}
+
+/// Adds the usual cause when one side has a certificate of another CA. All CAs of `broky cert` have the same name, so rustls
+/// reports a wrong signature for them.
+#[must_use]
+pub fn explain_certificate(error: io::Error) -> io::Error {
+    let cause = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+        Some(rustls::Error::InvalidCertificate(CertificateError::BadSignature | CertificateError::UnknownIssuer)) => {
+            "the other side has a certificate of another CA"
+        }
+        Some(rustls::Error::AlertReceived(AlertDescription::DecryptError | AlertDescription::UnknownCA)) => {
+            "the other side rejects the certificate, because it trusts another CA"
+        }
+        _ => return error,
+    };
+    io::Error::new(error.kind(), format!("{error} ({cause})"))
 }

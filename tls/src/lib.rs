@@ -30,7 +30,7 @@ use std::sync::Arc;
 
 use rustls::crypto::CryptoProvider;
 
-pub use client::{ClientTls, is_without_tls};
+pub use client::{ClientTls, explain_certificate, is_without_tls};
 pub use error::TlsError;
 #[cfg(feature = "node")]
 pub use issue::{Issued, Subject, issue};

@@ -11,6 +11,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsStream;
 
+use crate::client::explain_certificate;
 #[cfg(feature = "node")]
 use crate::files::common_name;
 
@@ -128,7 +129,8 @@ macro_rules! delegate {
 
 impl AsyncRead for Stream {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        delegate!(self, inner => Pin::new(inner).poll_read(cx, out))
+        // With TLS 1.3, only the first read shows that the other side has rejected the certificate.
+        delegate!(self, inner => Pin::new(inner).poll_read(cx, out)).map_err(explain_certificate)
     }
 }
 

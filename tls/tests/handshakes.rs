@@ -136,6 +136,42 @@ async fn certificates_of_another_ca_are_refused_on_each_port() {
     is_accepted(near, far).await.unwrap_err();
 }
 
+/// Writes `expired.pem`, which the folder's CA has signed, and `own.pem`, which is self-signed. Both use the key of n2.
+fn write_wrong_certificates(folder: &Folder) {
+    use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
+
+    let key = |name| rcgen::KeyPair::from_pem(&std::fs::read_to_string(folder.file(name)).unwrap()).unwrap();
+    let mut params = rcgen::CertificateParams::default();
+    params.extended_key_usages = vec![ClientAuth, ServerAuth];
+    std::fs::write(folder.file("own.pem"), params.self_signed(&key("n2.key")).unwrap().pem()).unwrap();
+    let mut ca = rcgen::CertificateParams::default();
+    ca.distinguished_name.push(rcgen::DnType::CommonName, "broky CA");
+    params.not_after = rcgen::date_time_ymd(2000, 1, 1);
+    let expired = params.signed_by(&key("n2.key"), &rcgen::Issuer::new(ca, key("ca.key"))).unwrap();
+    std::fs::write(folder.file("expired.pem"), expired.pem()).unwrap();
+}
+
+#[tokio::test]
+async fn both_sides_name_the_fault_of_a_certificate() {
+    let (ours, theirs) = (Folder::new(), Folder::new());
+    write_wrong_certificates(&ours);
+    let node = ours.node("n1");
+    for (folder, file, cause) in
+        [(&ours, "expired.pem", "expired"), (&ours, "own.pem", "another ca"), (&theirs, "n2.pem", "another ca")]
+    {
+        let client = ClientTls::with_identity(ours.file("ca.pem"), folder.file(file), folder.file("n2.key")).unwrap();
+        for port in ["client", "peer"] {
+            let (near, far, address) = sockets().await;
+            let accept =
+                async { if port == "client" { node.accept_client(far).await } else { node.accept_peer(far).await } };
+            let (near, far) = tokio::join!(client.connect(&address, near), accept);
+            for error in [far.unwrap_err(), near.unwrap().read_u8().await.unwrap_err()] {
+                assert!(error.to_string().to_lowercase().contains(cause), "{file} at the {port} port: {error}");
+            }
+        }
+    }
+}
+
 #[tokio::test]
 async fn client_refuses_a_node_with_another_name() {
     let folder = Folder::new();

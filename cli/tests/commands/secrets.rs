@@ -167,8 +167,7 @@ fn use_credentials(shown: &mut Shown, folder: &Folder, nodes: &[ServedNode; 2], 
     refuse(client(folder, first, &push).args(["--tls-cert", &app_key, "--tls-key", &app_key]), "app.key");
     let stranger = Folder::new();
     let (theirs, their_key) = (stranger.file("app.pem"), stranger.file("app.key"));
-    let foreign = ["--tls-cert", &theirs, "--tls-key", &their_key, "--timeout", "2"];
-    refuse(client(folder, first, &push).args(foreign), "no node answer");
+    refuse(client(folder, first, &push).args(["--tls-cert", &theirs, "--tls-key", &their_key]), "trusts another CA");
 }
 
 /// Gives the running nodes new permissions, and then files with mistakes.

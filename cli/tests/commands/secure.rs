@@ -98,6 +98,8 @@ fn wrong_tls_settings_end_a_push_without_a_retry() {
     assert_says(&finish(&mut secure.command(&push), "one\n").with_code(69), "this port requires TLS");
     assert_says(&ours.run_as(Some("app"), &plain, &push, "one\n").with_code(69), "does not use TLS");
     assert_says(&theirs.run_as(Some("app"), &secure, &push, "one\n").with_code(69), "certificate");
+    let foreign = ["--tls-cert", &theirs.file("app.pem"), "--tls-key", &theirs.file("app.key")];
+    assert_says(&ours.run_as(None, &secure, &[push, foreign].concat(), "one\n").with_code(69), "trusts another CA");
     secure.stop();
     plain.stop();
 }
@@ -202,10 +204,14 @@ fn commands_name_the_connection_limit_while_they_retry() {
     std::fs::write(&file, "[anonymous]\npush = [\"k\"]\nsubscribe = [\"k\"]\nlimit = { connections = 1 }\n").unwrap();
     let node = ServedNode::start_with(&["--access", &file]);
     let first = node.subscribe(&["k"]);
-    let [sub, request] = ["sub", "request"].map(|name| node.run(&[name, "k", "--timeout", "600"]));
-    for process in [&sub, &request] {
-        until("it names the limit", || process.stderr().contains("the limit of this user; retrying").then_some(()));
-    }
+    let [sub, request] = ["sub", "request"].map(|name| {
+        // On a busy machine, the notice can come before the node's first answer.
+        until("the notice names the limit", || {
+            let process = node.run(&[name, "k", "--timeout", "600"]);
+            until("it retries", || process.stderr().contains("retrying").then_some(()));
+            process.stderr().contains("the limit of this user").then_some(process)
+        })
+    });
     drop((request, first));
     until("the free place is used", || sub.stderr().contains("subscribed to").then_some(()));
     node.stop();
@@ -228,14 +234,15 @@ fn admin_port_for_other_hosts_needs_tls_and_an_admin() {
     let node = folder.serve(&["--access", &file, "--admin-listen", "0.0.0.0:0", "--advertise", "127.0.0.1"]);
     let (admin, ca) = (node.admin.replace("0.0.0.0", "127.0.0.1"), folder.file("ca.pem"));
     let status = |flags: &[&str]| run(&[&["status", "--admin", &admin], flags].concat());
-    let status_as = |name: &str| {
+    let status_as = |folder: &Folder, name: &str| {
         let [certificate, key] = ["pem", "key"].map(|end| folder.file(&format!("{name}.{end}")));
         status(&["--tls-ca", &ca, "--tls-cert", &certificate, "--tls-key", &key])
     };
     until("a probe needs no identity", || (status(&["--ready", "--tls-ca", &ca]).code == Some(0)).then_some(()));
     assert_says(&status(&[]), "this port requires TLS");
     assert_says(&status(&["--tls-ca", &ca]), "status 401");
-    assert_says(&status_as("app"), "app is no admin");
-    status_as("ops").with_code(0);
+    assert_says(&status_as(&folder, "app"), "app is no admin");
+    status_as(&Folder::new(), "ops").with_code(69);
+    status_as(&folder, "ops").with_code(0);
     node.stop();
 }

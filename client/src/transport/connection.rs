@@ -29,13 +29,17 @@ const WINDOW_BYTES_MAX: u32 = (1 << 31) - 1;
 /// With 64 MiB, a stream full of tiny frames stays below that limit.
 const CONNECTION_WINDOW_BYTES_MIN: u32 = 64 << 20;
 
-/// Texts in the errors that prove wrong settings. The first one is the node's answer to a client without TLS. With the last
-/// two, the client does not trust the CA of the node.
-const WRONG_SETTINGS: [&str; 4] = [
+/// Texts in the errors that prove wrong settings. The first one is the node's answer to a client without TLS. With an
+/// invalid peer certificate, the client does not trust the CA of the node. With an alert, the node rejects the client's
+/// certificate.
+const WRONG_SETTINGS: [&str; 7] = [
     "this port requires TLS",
     "this port does not use TLS",
     "invalid peer certificate: UnknownIssuer",
     "invalid peer certificate: BadSignature",
+    "received fatal alert: UnknownCA",
+    "received fatal alert: DecryptError",
+    "received fatal alert: CertificateExpired",
 ];
 
 /// Why the client could not connect. No request was sent. Retry once the addresses are right and a node is up.
@@ -60,7 +64,7 @@ pub enum ConnectError {
 
 impl ConnectError {
     /// Whether a later attempt can succeed with the same settings. It cannot when every address proves wrong settings: only
-    /// one side uses TLS, or the client does not trust the CA of the nodes.
+    /// one side uses TLS, one side does not trust the CA of the other, or the client's certificate has expired.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         match self {
