@@ -10,6 +10,7 @@ import re
 import subprocess
 import sys
 import tempfile
+import time
 from pathlib import Path
 from typing import Any
 
@@ -30,14 +31,16 @@ def run(binary: str, *args: str, **options: Any) -> str:
     return done.stdout.decode()
 
 
-def refused(address: str, credentials: grpc.ChannelCredentials | None, token: str | None, reason: str) -> None:
+def refused(
+    address: str, credentials: grpc.ChannelCredentials | None, token: str | None, reason: str, timeout: float = TIMEOUT
+) -> None:
     """A push over this channel must fail, and the error must contain the reason."""
     channel = grpc.secure_channel(address, credentials) if credentials else grpc.insecure_channel(address)
     metadata = [("authorization", f"Bearer {token}")] if token else []
     with channel:
         try:
             request = pb.PushRequest(messages=[pb.Message(key=b"orders.eu")])
-            stubs.BrokerStub(channel).Push(request, metadata=metadata, timeout=TIMEOUT)
+            stubs.BrokerStub(channel).Push(request, metadata=metadata, timeout=timeout)
         except grpc.RpcError as error:
             assert reason.lower() in str(error).lower(), error
         else:
@@ -52,6 +55,8 @@ def expiry(admin: str) -> int:
 
 
 def renew(binary: str, folder: Path) -> None:
+    # Expiry dates have whole seconds, and the new ones must differ from the old ones.
+    wait_for("a second has passed", lambda: time.time() > (folder / "n3.pem").stat().st_mtime + 1.1)
     for name in NODES:
         for end in ["pem", "key"]:
             (folder / f"{name}.{end}").unlink()
@@ -89,14 +94,17 @@ def main(binary: str) -> None:
             refused(address, ca, None, "no identity")
             refused(address, ca, "wrong", "no user has this token")
             refused(address, other_ca, token, "certificate")
-            refused(address, None, token, "")
+            # After the node's GOAWAY, grpcio reconnects until its deadline, and names the cause only in its log.
+            refused(address, None, token, "", timeout=1)
 
             pusher = cluster.run("push", "orders.eu", *client, "--rate", "1000", stdin=subprocess.PIPE, stderr=subprocess.PIPE)
             assert pusher.stdin and pusher.stderr
             before = [expiry(admin) for admin in cluster.admins]
-            pusher.stdin.write(b"line\n" * 4_000)
+            pusher.stdin.write(b"line\n" * 3_000)
+            pusher.stdin.flush()
             renew(binary, folder)
             wait_for("all certificates are new", lambda: all(map(int.__lt__, before, map(expiry, cluster.admins))))
+            pusher.stdin.write(b"line\n" * 1_000)
             pusher.stdin.close()
             summary = pusher.stderr.read().decode()
             assert pusher.wait(TIMEOUT) == 0 and "4000 committed, 0 rejected, 0 unknown" in summary, summary

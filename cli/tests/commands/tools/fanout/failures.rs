@@ -5,9 +5,9 @@ use std::net::TcpStream;
 use std::time::Instant;
 
 use super::service::{Daemon, Instance, Service, assert_soon};
-use super::{lines, numbers, until_members};
+use super::{lines, numbers};
 use crate::node::ServedNode;
-use crate::process::{Signal, until};
+use crate::process::{DEADLINE, Signal, until};
 
 /// CF-18: an instance that never reads holds no record for longer than the timeout.
 #[test]
@@ -16,7 +16,7 @@ fn full_socket_delays_no_other_instance() {
     let daemon = Daemon::start(&node, &["--ack-timeout", "1s"]);
     let _stuck = Instance::connect(&daemon.address, "stuck");
     let service = Service::start(&daemon.address, "service");
-    until_members(&node, 2);
+    node.until_members(2);
     // Far more than the buffers of a socket hold.
     let large = ["x".repeat(500_000).as_bytes(), b"\n"].concat();
     let started = Instant::now();
@@ -68,7 +68,7 @@ fn killed_daemon_loses_nothing() {
     let node = ServedNode::start();
     let [one, two] = [Daemon::start_patient(&node), Daemon::start_patient(&node)];
     let (a, b) = (Service::start(&one.address, "a"), Service::start(&two.address, "b"));
-    until_members(&node, 2);
+    node.until_members(2);
     let mut push = node.run(&["push", "t", "--quiet"]);
     push.write(&lines(1000));
     let before = a.next();
@@ -93,14 +93,18 @@ fn killed_daemon_loses_nothing() {
     two.process.wait().with_code(0);
     node.push_lines("t", b"while down\n");
     let daemon = Daemon::start(&node, &["--ack-timeout", "1s"]);
-    assert_eq!(Service::start(&daemon.address, "a").next().text(), "while down");
+    let service = Service::start(&daemon.address, "a");
+    // The two instances can have ended before their last acknowledgements arrived. Each held at most 100 records.
+    assert!((0..=200).any(|_| service.next().text() == "while down"), "the group has lost its position");
 }
 
 /// A wrong frame ends its connection with one line, and no other connection.
 #[test]
 fn malformed_frame_ends_only_its_connection() {
     let node = ServedNode::start();
-    let daemon = Daemon::start_patient(&node);
+    // Without `-v`, because these lines must always appear.
+    let args = ["fanout", "--id", "s", "--topic", "t", "--listen", "127.0.0.1:0", "--ack-timeout", "30s"];
+    let daemon = Daemon::of(node.run(&args));
     let service = Service::start(&daemon.address, "good");
     let wrong: [(&[u8], &str); 4] = [
         (b"bad\n\xff\xff\xff\xff", "bad: disconnected: it sent a frame of -1 bytes"),
@@ -110,14 +114,16 @@ fn malformed_frame_ends_only_its_connection() {
     ];
     for (bytes, words) in wrong {
         let mut bad = TcpStream::connect(&daemon.address).unwrap();
+        bad.set_read_timeout(Some(DEADLINE)).unwrap();
         bad.write_all(bytes).unwrap();
         daemon.until_said(words);
+        assert_eq!(Instance(bad).read(), None, "the connection ends");
     }
     // Half a frame is no error until the connection ends.
     let mut half = Instance::connect(&daemon.address, "half");
     half.0.write_all(&[4, 0]).unwrap();
     drop(half);
-    daemon.until_said("half: disconnected: it closed the connection");
+    daemon.until_said("half: disconnected: it closed the connection in the middle of a line or frame");
     node.push_lines("t", b"still here\n");
     assert_eq!(service.next().text(), "still here");
 }
