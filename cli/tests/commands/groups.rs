@@ -1,7 +1,13 @@
 //! Tests of consumer groups: `sub --group`.
 
+use std::path::Path;
+use std::process::Command;
+
 use crate::node::ServedNode;
+use crate::position::folder;
 use crate::process::{Process, until};
+
+const BROKY: &str = env!("CARGO_BIN_EXE_broky");
 
 /// Starts a member, and waits until it has joined.
 fn join(node: &ServedNode, args: &[&str]) -> Process {
@@ -20,6 +26,25 @@ fn sorted(outputs: &[Vec<u8>]) -> Vec<u32> {
     let mut numbers: Vec<u32> = text.lines().map(|line| line.parse().unwrap()).collect();
     numbers.sort_unstable();
     numbers
+}
+
+#[test]
+fn examples_of_the_manual_work() {
+    let page = include_str!("../../../docs/groups.md");
+    let section = page.split("\n## ").find(|section| section.starts_with("Examples")).unwrap();
+    let examples: Vec<_> = section.split("```sh\n").skip(1).map(|rest| rest.split("```").next().unwrap()).collect();
+    let expected = ["1\n2\n3\n", "17\n", "1000 total", "account.1 -2\n", "the backup runs"];
+    assert_eq!(examples.len(), expected.len());
+    let (node, folder) = (ServedNode::start(), folder("group-examples"));
+    let path = format!("{}:/usr/bin:/bin", Path::new(BROKY).parent().unwrap().display());
+    for (example, expected) in examples.into_iter().zip(expected) {
+        let mut shell = Command::new("sh");
+        shell.args(["-ec", &format!("exec 2>&1\n{example}")]).current_dir(&folder);
+        shell.env_clear().env("PATH", &path).env("BROKY_SERVER", &node.address);
+        let output = String::from_utf8(Process::start(&mut shell).wait().with_code(0).stdout).unwrap();
+        assert!(expected.lines().all(|line| output.lines().any(|it| it.trim() == line)), "{example}{output}");
+    }
+    node.stop();
 }
 
 #[test]
