@@ -74,9 +74,8 @@ impl Group {
         acked.extend(known.unsettled_to(last).filter(|key| self.messages[*key].holder() == Some(member)));
         if acked.is_empty() {
             self.stats.duplicate_acks += 1;
-        } else {
-            self.hear(member);
         }
+        self.hear(member);
         for key in acked.drain(..) {
             self.stats.acks += 1;
             self.settle(key);
@@ -130,6 +129,8 @@ impl Group {
             Known::Unsettled(key) => key,
             Known::Settled => {
                 self.stats.duplicate_acks += 1;
+                // After a pause, other members have often settled all messages of this member.
+                self.hear(member);
                 return None;
             }
             Known::Ahead => {
@@ -149,6 +150,7 @@ impl Group {
             self.stats.unknown_acks += 1;
         } else {
             self.stats.foreign_acks += 1;
+            self.hear(member);
         }
         None
     }

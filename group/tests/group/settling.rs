@@ -101,3 +101,13 @@ fn gap_without_members_is_reported_to_the_next_one() {
     assert_eq!((member, vbucket, gap.from, gap.to, gap.messages), (A, VB, Offset(0), Offset(20), 15));
     assert_eq!(coordinator.flush().gaps, []);
 }
+
+#[test]
+fn silent_member_gets_messages_after_it_acks_a_message_that_another_member_settled() {
+    let mut coordinator = Coordinator::with_two(&[("ack_deadline_ms", "100")]);
+    assert_eq!(coordinator.receiver(0), A);
+    assert_eq!(coordinator.wait(Duration::from_millis(100)).assignments[0].member, B);
+    coordinator.ack(B, 0);
+    coordinator.ack(A, 0);
+    assert_eq!([coordinator.receiver(0), coordinator.receiver(0)], [A, B]);
+}
