@@ -201,6 +201,23 @@ async fn lost_messages_are_reported() {
 }
 
 #[tokio::test]
+async fn gap_stays_in_the_group_until_an_application_takes_it() {
+    let (broker, client) = start().await;
+    let first = client.group("g", ["*"]).await.unwrap();
+    broker.lock().groups.get_mut("g").unwrap().group.handle_gap(VBucketId(2), Offset(0), Offset(9));
+    // The coordinator sends the notice before it delivers these messages.
+    push(&client, 0..7).await;
+    broker.until("a delivery", |state| stats(state).deliveries > 0).await;
+    in_time(first.leave()).await;
+    let mut second = client.group("g", ["*"]).await.unwrap();
+    let GroupEvent::Gap(gap) = in_time(second.next()).await.unwrap().unwrap() else { panic!("the notice is lost") };
+    assert_eq!((gap.vbucket, gap.from, gap.to), (VBucketId(2), Offset(0), Offset(9)));
+    in_time(second.leave()).await;
+    let mut third = client.group("g", ["*"]).await.unwrap();
+    next(&mut third).await.ack();
+}
+
+#[tokio::test]
 async fn member_connects_to_the_coordinator() {
     let nodes = Broker::start_cluster(3).await;
     let client = connect(&nodes[0]).await;

@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 
 use broky_proto::v1::consume_request::Request;
-use broky_proto::v1::{ConsumeRequest, ConsumeResponse, Join, Settle, SettleKind, Settlement};
+use broky_proto::v1::{ConsumeRequest, ConsumeResponse, Gap, Join, Settle, SettleKind, Settlement};
 
 use crate::grpc::{Call, Connection, End};
 
@@ -98,6 +98,21 @@ impl Member {
         received.collect()
     }
 
+    /// Receives responses until one contains a message. Returns the gap notices of these responses.
+    ///
+    /// # Panics
+    /// When the call ends.
+    pub async fn gaps(&mut self) -> Vec<Gap> {
+        let mut gaps = Vec::new();
+        loop {
+            let response: ConsumeResponse = self.call.next().await.unwrap();
+            gaps.extend(response.gaps);
+            if !response.messages.is_empty() {
+                return gaps;
+            }
+        }
+    }
+
     /// Settles messages, for example with an acknowledgement. `kind` applies to all of them.
     pub fn settle(&mut self, messages: &[Received], kind: SettleKind) {
         let settle = |message: &Received| Settlement {
@@ -106,7 +121,7 @@ impl Member {
             kind: kind.into(),
             delay_ms: 0,
         };
-        let settle = Settle { epoch: self.epoch, settlements: messages.iter().map(settle).collect() };
+        let settle = Settle { epoch: self.epoch, settlements: messages.iter().map(settle).collect(), gaps: Vec::new() };
         self.call.send_message(&ConsumeRequest { request: Some(Request::Settle(settle)) });
     }
 

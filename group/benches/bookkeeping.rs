@@ -56,7 +56,7 @@ fn run_group(mode: &str, members: u64, acks: Acks, runs: u64) {
     (0..VBUCKETS).for_each(|vbucket| group.handle_cursor(VBucketId(vbucket), Lineage(1), Offset::ZERO));
     for id in (0..members).map(MemberId) {
         let (name, options) = (String::new(), options.clone());
-        let join = Join { id, name, weight: 1, credit: u64::MAX, options, held: Vec::new() };
+        let join = Join { id, name, weight: 1, credit: u64::MAX, options, held: Vec::new(), confirms_gaps: true };
         group.join(Timestamp(0), join).expect("the group is empty");
     }
     let body = Bytes::from(vec![0; 128]);

@@ -54,7 +54,7 @@ impl Group {
     pub fn flush(&mut self, now: Timestamp, out: &mut Outbox) {
         self.policy.now = now;
         if self.take_over.is_none() {
-            self.report_gaps(out);
+            self.report_gaps(now, out);
             self.postpone(out);
             self.assign(now, out);
             self.push_dead_letters(out);
@@ -70,7 +70,7 @@ impl Group {
         let delay = self.delayed.first().map(|(until, ..)| *until);
         let take_over = self.take_over.as_ref().map(|take_over| take_over.until);
         let store = self.records.is_due().then_some(self.records.next_at);
-        [deadline, delay, take_over, store, self.members.waits_until].into_iter().flatten().min()
+        [deadline, delay, take_over, store, self.members.waits_until, self.gaps.deadline].into_iter().flatten().min()
     }
 
     /// Handles all times that have passed:
@@ -133,14 +133,6 @@ impl Group {
         }
     }
 
-    fn report_gaps(&mut self, out: &mut Outbox) {
-        let Some(member) = self.members.next_to_notify().map(|key| self.members.all[key].id) else { return };
-        while let Some(id) = self.gaps.pop() {
-            out.gaps.extend(self.vbuckets.at(id).gap.take().map(|gap| (member, id, gap)));
-            self.mark_dirty(id);
-        }
-    }
-
     fn assign(&mut self, now: Timestamp, out: &mut Outbox) {
         let deadline = now.plus(self.options.ack_deadline);
         self.members.waits_until = None;
@@ -182,7 +174,7 @@ impl Group {
         }
         for id in self.records.dirty.drain(..) {
             let vbucket = self.vbuckets.at(id);
-            let mut progress = vbucket.progress(&self.messages);
+            let mut progress = vbucket.progress(&self.messages, self.gaps.unconfirmed(id));
             if Bug::StoreBeforeSettled.is_planted() {
                 progress.unsettled.clear();
             }

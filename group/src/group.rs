@@ -7,6 +7,7 @@ use broky_proto::id::{Epoch, Lineage, Offset, VBucketId};
 use broky_proto::time::Timestamp;
 
 use crate::flush::Records;
+use crate::gaps::Gaps;
 use crate::join::TakeOver;
 use crate::members::{Member, MemberStatus, Members};
 use crate::message::{DeadReason, Message, Queue, State};
@@ -79,8 +80,8 @@ pub struct Group {
     pub(crate) delayed: BTreeSet<(Timestamp, VBucketId, Offset)>,
     /// Messages that the next [`Group::flush`] pushes as dead letters.
     pub(crate) dead_letters: List<Message>,
-    /// Vbuckets with lost messages that the group must still report to a member.
-    pub(crate) gaps: Vec<VBucketId>,
+    /// Gaps (lost messages) that no member has confirmed.
+    pub(crate) gaps: Gaps,
     pub(crate) records: Records,
     /// When to postpone the messages of a blocked `key_partition`.
     pub(crate) policy: Policy,
@@ -111,7 +112,7 @@ impl Group {
             deadlines: List::default(),
             delayed: BTreeSet::new(),
             dead_letters: List::default(),
-            gaps: Vec::new(),
+            gaps: Gaps::default(),
             records: Records::default(),
             policy: Policy::default(),
             take_over: None,

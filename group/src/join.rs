@@ -34,6 +34,8 @@ pub struct Join {
     pub options: Options,
     /// The messages that the member has received and not settled.
     pub held: Vec<Held>,
+    /// Whether the member confirms gap notices ([`Group::confirm_gap`]). If not, the group sends each notice only once.
+    pub confirms_gaps: bool,
 }
 
 /// A message that a member still holds when it joins again.
@@ -92,7 +94,7 @@ impl Group {
     /// See [`JoinError`].
     pub fn join(&mut self, now: Timestamp, join: Join) -> Result<(), JoinError> {
         self.check_join(&join)?;
-        let Join { id, name, weight, credit, held, .. } = join;
+        let Join { id, name, weight, credit, held, confirms_gaps, .. } = join;
         let key = match self.members.find(id) {
             Some(key) => {
                 self.keep_held(key, &held);
@@ -106,6 +108,8 @@ impl Group {
             }
             None => self.members.insert(id, name, weight, credit),
         };
+        self.members.all[key].confirms_gaps = confirms_gaps;
+        self.gaps.handle_connection(id);
         self.partitions.handle_joined(key, &mut self.members);
         if self.take_over.is_some() {
             held.into_iter().for_each(|held| self.claim(now, key, held));
@@ -123,6 +127,7 @@ impl Group {
         self.held_by(key).into_iter().for_each(|message| self.fail(message, None));
         self.partitions.handle_left(key, &mut self.members);
         self.members.remove(key);
+        self.gaps.handle_connection(id);
         self.records.is_roster_dirty = true;
     }
 

@@ -22,6 +22,7 @@
 #![deny(missing_docs)]
 
 mod flush;
+mod gaps;
 mod group;
 mod join;
 mod members;

@@ -72,6 +72,8 @@ pub(crate) struct Member {
     pub(crate) name: String,
     pub(crate) weight: u32,
     pub(crate) credit: u64,
+    /// Whether the member confirms gap notices. Each join sets this value.
+    pub(crate) confirms_gaps: bool,
     /// The number of messages that the member holds.
     pub(crate) outstanding: usize,
     /// The key_partitions that this member owns, if they have a message to deliver.
@@ -122,6 +124,7 @@ impl Members {
             name,
             weight,
             credit,
+            confirms_gaps: false,
             outstanding,
             ready,
             presence,
@@ -176,9 +179,15 @@ impl Members {
         next
     }
 
-    /// The next member in turn for a gap report. A gap report needs no credit.
-    pub(crate) fn next_to_notify(&self) -> Option<Key<Member>> {
-        self.first_in_turn(|_| true)
+    /// The next member in turn for a gap notice, if possible an active one. A gap notice needs no credit.
+    pub(crate) fn next_to_notify(&self) -> Option<MemberId> {
+        let key = self.first_in_turn(|member| member.presence == Presence::Active || self.active == 0)?;
+        Some(self.all[key].id)
+    }
+
+    /// The member with the next higher id, or else with the lowest id. So a resent gap notice reaches each member in turn.
+    pub(crate) fn next_after(&self, previous: MemberId) -> Option<MemberId> {
+        self.all.iter().map(|(_, member)| member.id).min_by_key(|id| (*id <= previous, *id))
     }
 
     fn first_in_turn(&self, may: impl Fn(&Member) -> bool) -> Option<Key<Member>> {

@@ -1,7 +1,6 @@
 //! Handles the inputs from the coordinator's subscription: messages, gaps (lost messages) and cursors (read positions).
 
 use broky_proto::id::{Lineage, Offset, Token, VBucketId};
-use broky_proto::limits::COUNTED_GAP_MAX;
 use bytes::Bytes;
 
 use crate::group::Group;
@@ -107,20 +106,5 @@ impl Group {
             }
         }
         self.vbuckets.at(id).move_to(end);
-    }
-
-    /// Adds lost messages to the gap of their vbucket. The next flush reports the gap to a member.
-    pub(crate) fn note_gap(&mut self, id: VBucketId, gap: Gap) {
-        if gap.messages < COUNTED_GAP_MAX {
-            self.stats.lost_messages += gap.messages;
-        } else {
-            self.stats.uncounted_gaps += 1;
-        }
-        let vbucket = self.vbuckets.at(id);
-        if vbucket.gap.is_none() {
-            self.gaps.push(id);
-        }
-        vbucket.gap = Some(vbucket.gap.map_or(gap, |earlier| earlier.join(gap)));
-        self.mark_dirty(id);
     }
 }

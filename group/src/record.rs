@@ -34,7 +34,7 @@ pub struct Progress {
     /// Settled messages after the first postponed one, in ascending order. The list is not complete: it contains only
     /// messages that could have a postponed key_partition.
     pub settled: Vec<Offset>,
-    /// Lost messages that no member was notified of.
+    /// The gap (lost messages) that no member has confirmed.
     pub gap: Option<Gap>,
 }
 

@@ -155,7 +155,7 @@ impl Group {
         None
     }
 
-    fn sender(&mut self, from: Session) -> Option<Key<Member>> {
+    pub(crate) fn sender(&mut self, from: Session) -> Option<Key<Member>> {
         if from.epoch != self.epoch {
             self.stats.late_acks += 1;
             return None;

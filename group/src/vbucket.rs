@@ -53,8 +53,6 @@ pub(crate) struct VBucket {
     /// The offset after the last message that a member received from an earlier coordinator. The group does not postpone
     /// messages with lower offsets, because this one would pass them.
     pub(crate) claimed: Offset,
-    /// Lost messages that no member was notified of.
-    pub(crate) gap: Option<Gap>,
     /// Whether the latest stored record of the vbucket is outdated.
     pub(crate) is_dirty: bool,
     /// The end of the latest record that the group requested to store. `None` before the first record.
@@ -231,7 +229,7 @@ impl VBucket {
 
     /// Creates the record of the current state. The record ends at the first message that was never delivered, or at
     /// the read position.
-    pub(crate) fn progress(&self, messages: &Pool<Message>) -> Progress {
+    pub(crate) fn progress(&self, messages: &Pool<Message>, gap: Option<Gap>) -> Progress {
         let mut end = self.next.max(self.recorded);
         let mut unsettled = Vec::<UnsettledRun>::new();
         for message in self.unsettled_to(Offset(u64::MAX)).map(|key| &messages[key]) {
@@ -251,7 +249,7 @@ impl VBucket {
         let first = postponed.iter().map(|(_, from)| *from).min().unwrap_or(end);
         let settled = self.expected.range(first..end.max(first)).filter(|(_, message)| message.is_none());
         let settled = settled.map(|(offset, _)| *offset).collect();
-        Progress { lineage: self.lineage, end, unsettled, postponed, settled, gap: self.gap }
+        Progress { lineage: self.lineage, end, unsettled, postponed, settled, gap }
     }
 }
 

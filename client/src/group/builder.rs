@@ -84,6 +84,7 @@ impl GroupBuilder {
             weight: None,
             credit: 256,
             held: Vec::new(),
+            confirms_gaps: true,
         };
         Self { shared, join, silence_timeout: Duration::from_secs(3) }
     }

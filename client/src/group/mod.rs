@@ -51,8 +51,8 @@ pub struct GroupMember {
 pub enum GroupEvent {
     /// A message to process and settle.
     Message(GroupMessage),
-    /// Messages that the group lost before a member settled them. One member is notified of each gap. Members may have
-    /// processed a part of the range.
+    /// Messages that the group lost before a member settled them. Members may have processed a part of the range.
+    /// The group resends the notice until an application has taken this event, so a gap can be reported twice.
     Gap(Gap),
 }
 

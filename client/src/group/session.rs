@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use broky_proto::frame::encode;
 use broky_proto::id::{ClusterId, Epoch, VBucketId};
-use broky_proto::v1::{ConsumeRequest, Join, Settle, consume_request::Request};
+use broky_proto::v1::{self, ConsumeRequest, Join, Settle, consume_request::Request};
 use bytes::Bytes;
 use tokio::sync::watch;
 
@@ -53,6 +53,9 @@ struct State {
     messages: VecDeque<Waiting>,
     /// Gaps that wait until the application takes them: at most one for each vbucket.
     gaps: BTreeMap<VBucketId, Gap>,
+    /// The latest gap of each vbucket that the application has taken. The next request confirms these gaps. When that
+    /// request is lost, the group resends the notices.
+    taken_gaps: BTreeMap<VBucketId, Gap>,
     failure: Option<GroupError>,
     /// Whether the membership has ended for the application, so that it gets no more messages.
     is_over: bool,
@@ -88,6 +91,7 @@ impl Session {
             unstored: Unstored::default(),
             messages: VecDeque::new(),
             gaps: BTreeMap::new(),
+            taken_gaps: BTreeMap::new(),
             failure: None,
             is_over: false,
             body: None,
@@ -134,6 +138,10 @@ impl Session {
     pub(super) fn poll_next(&self, cx: &Context<'_>) -> Poll<Option<Result<Item, GroupError>>> {
         let mut state = self.lock();
         if let Some((_, gap)) = state.gaps.pop_first() {
+            state.taken_gaps.insert(gap.vbucket, gap);
+            let body = state.body.take();
+            drop(state);
+            wake(body);
             return Poll::Ready(Some(Ok(Item::Gap(gap))));
         }
         while let Some(waiting) = state.messages.pop_front() {
@@ -256,12 +264,17 @@ impl State {
         // The coordinator ignores settlements that do not contain the coordinator's epoch.
         let epoch = self.epoch?;
         let settlements = self.ledger.take_settlements();
-        if !settlements.is_empty() {
-            return Some(Request::Settle(Settle { epoch: epoch.0, settlements }));
+        if !settlements.is_empty() || !self.taken_gaps.is_empty() {
+            let gaps = std::mem::take(&mut self.taken_gaps).into_values().map(confirmation).collect();
+            return Some(Request::Settle(Settle { epoch: epoch.0, settlements, gaps }));
         }
         let credit = if self.is_over { 0 } else { self.ledger.take_credit() };
         (credit > 0).then_some(Request::Credit(credit))
     }
+}
+
+fn confirmation(gap: Gap) -> v1::Gap {
+    v1::Gap { vbucket: gap.vbucket.0.into(), from: gap.from.0, to: gap.to.0, ..v1::Gap::default() }
 }
 
 fn wake(waker: Option<Waker>) {

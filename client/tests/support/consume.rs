@@ -150,6 +150,10 @@ impl Coordinator {
             Request::Credit(credit) => self.group.grant(member, credit),
             Request::Settle(settle) => {
                 let from = Session { member, epoch: Epoch(settle.epoch) };
+                for gap in settle.gaps {
+                    let vbucket = VBucketId(u16::try_from(gap.vbucket).unwrap());
+                    self.group.confirm_gap(from, vbucket, Offset(gap.from)..Offset(gap.to));
+                }
                 for settlement in settle.settlements {
                     self.settle(from, settlement);
                 }
@@ -198,6 +202,7 @@ impl State {
                 credit: join.credit,
                 options,
                 held: held.collect(),
+                confirms_gaps: join.confirms_gaps,
             },
         );
         let (sender, stream) = mpsc::unbounded_channel();

@@ -11,7 +11,7 @@ use broky_cluster_tests::wait::{in_time, until};
 use broky_cluster_tests::with_one_and_three_workers;
 use broky_proto::frame::prefix;
 use broky_proto::v1::consume_request::Request;
-use broky_proto::v1::{ConsumeRequest, ErrorCode, Join, SettleKind};
+use broky_proto::v1::{ConsumeRequest, ErrorCode, Join, Settle, SettleKind};
 use prost::Message as _;
 use serde_json::Value;
 
@@ -19,6 +19,7 @@ with_one_and_three_workers!(
     two_members_share_the_messages,
     messages_of_a_dead_member_go_to_the_other,
     group_continues_after_its_last_settled_message,
+    gap_notice_is_resent_until_a_member_confirms_it,
     dead_letter_keeps_the_message_and_names_the_reason,
     member_with_other_options_is_refused_by_name,
     settlements_without_sense_have_no_effect,
@@ -99,6 +100,29 @@ async fn group_continues_after_its_last_settled_message(workers: u16) {
     expected.extend(10..20);
     assert_eq!(payloads(&b.receive(13).await), expected);
     b.leave().await;
+    end(client, node).await;
+}
+
+async fn gap_notice_is_resent_until_a_member_confirms_it(workers: u16) {
+    let node = TestNode::start(workers);
+    let client = node.client().await;
+    let member = |id| Member::join(node.address(), Join { credit: 1, confirms_gaps: true, ..join(id) });
+    member(1).await.leave().await;
+    // These messages exceed the node's memory.
+    for _ in 0..400 {
+        assert!(client.push(&[Message::new("job.1", vec![b'x'; 200_000])]).await.unwrap()[0].is_ok());
+    }
+    let mut a = member(2).await;
+    let gap = a.gaps().await.remove(0);
+    a.leave().await;
+    let mut b = member(3).await;
+    let gaps = b.gaps().await;
+    assert!(gaps.contains(&gap), "{gap:?} is not in {gaps:?}");
+    b.send(Request::Settle(Settle { epoch: b.epoch, settlements: Vec::new(), gaps }));
+    b.leave().await;
+    let mut c = member(4).await;
+    assert!(!c.gaps().await.contains(&gap), "the group resends the confirmed {gap:?}");
+    c.leave().await;
     end(client, node).await;
 }
 

@@ -45,7 +45,15 @@ fn unknown_options_and_values_are_refused() {
 fn second_member_with_other_options_is_refused_with_the_option() {
     let mut coordinator = Coordinator::with_two(&[("ack_deadline_ms", "500")]);
     let other = options(&[("ack_deadline_ms", "600")]);
-    let join = Join { id: MemberId(3), name: String::new(), weight: 1, credit: 1, options: other, held: Vec::new() };
+    let join = Join {
+        id: MemberId(3),
+        name: String::new(),
+        weight: 1,
+        credit: 1,
+        options: other,
+        held: Vec::new(),
+        confirms_gaps: true,
+    };
     let error = coordinator.group.join(coordinator.now, join).unwrap_err();
     assert_eq!(error.to_string(), "group option `ack_deadline_ms` is `500` in this group, not `600`");
     assert_eq!(coordinator.group.members().count(), 2);
@@ -55,7 +63,15 @@ fn second_member_with_other_options_is_refused_with_the_option() {
 fn second_member_with_other_patterns_is_refused_with_both() {
     let reading = |pattern: &'static str| options(&[]).reading(vec![pattern.into()], Vec::new());
     let mut group = Group::new(Epoch(1), reading("orders.*"));
-    let join = |options| Join { id: MemberId(3), name: String::new(), weight: 1, credit: 1, options, held: Vec::new() };
+    let join = |options| Join {
+        id: MemberId(3),
+        name: String::new(),
+        weight: 1,
+        credit: 1,
+        options,
+        held: Vec::new(),
+        confirms_gaps: true,
+    };
     let error = group.join(Timestamp(1), join(reading("bills.*"))).unwrap_err();
     assert_eq!(error.to_string(), "group option `patterns` is `orders.*` in this group, not `bills.*`");
     assert_eq!(group.join(Timestamp(1), join(reading("orders.*"))), Ok(()));

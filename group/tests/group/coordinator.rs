@@ -54,7 +54,8 @@ impl Coordinator {
         held: Vec<Held>,
     ) -> Result<(), JoinError> {
         let options = self.group.options().clone();
-        self.group.join(self.now, Join { id, name: format!("member-{}", id.0), weight, credit, options, held })
+        let name = format!("member-{}", id.0);
+        self.group.join(self.now, Join { id, name, weight, credit, options, held, confirms_gaps: true })
     }
 
     /// Reads the next message, and returns the resulting effects.

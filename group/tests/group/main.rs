@@ -4,6 +4,7 @@
 
 mod bad_input;
 mod coordinator;
+mod gaps;
 mod model;
 mod settling;
 mod sharing;

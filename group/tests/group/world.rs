@@ -138,7 +138,8 @@ impl World {
 
     pub(crate) fn join(&mut self, member: MemberId, credit: u64, held: Vec<Held>) {
         let (name, options) = (String::new(), self.options.clone());
-        self.group.join(self.now, Join { id: member, name, weight: 1, credit, options, held }).unwrap();
+        let join = Join { id: member, name, weight: 1, credit, options, held, confirms_gaps: false };
+        self.group.join(self.now, join).unwrap();
         self.members.insert(member);
     }
 

@@ -339,6 +339,9 @@ pub struct Join {
     /// The messages that the member holds from an earlier connection. It keeps them.
     #[prost(message, repeated, tag = "9")]
     pub held: ::prost::alloc::vec::Vec<HeldMessage>,
+    /// Whether the member confirms gap notices in `Settle.gaps`. If not, a notice is lost when the connection breaks.
+    #[prost(bool, tag = "10")]
+    pub confirms_gaps: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HeldMessage {
@@ -359,6 +362,9 @@ pub struct Settle {
     pub epoch: u64,
     #[prost(message, repeated, tag = "2")]
     pub settlements: ::prost::alloc::vec::Vec<Settlement>,
+    /// The gap notices that the member confirms. The node reads only `vbucket`, `from` and `to`.
+    #[prost(message, repeated, tag = "3")]
+    pub gaps: ::prost::alloc::vec::Vec<Gap>,
 }
 /// A settlement of a message that the member does not hold has no effect. The node counts it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -379,7 +385,7 @@ pub struct ConsumeResponse {
     /// For each message, the number of its deliveries, this one included. Empty when all are 1.
     #[prost(uint32, repeated, tag = "2")]
     pub attempts: ::prost::alloc::vec::Vec<u32>,
-    /// Messages that the group lost. One member is notified of each gap.
+    /// Messages that the group lost. With `Join.confirms_gaps`, the group resends a notice until a member confirms it.
     #[prost(message, repeated, tag = "3")]
     pub gaps: ::prost::alloc::vec::Vec<Gap>,
     /// Only in the first response.

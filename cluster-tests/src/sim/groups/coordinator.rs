@@ -123,6 +123,13 @@ impl Running {
 
     fn settle(&mut self, now: Timestamp, member: MemberId, settle: Settle) {
         let from = Session { member, epoch: Epoch(settle.epoch) };
+        for gap in settle.gaps {
+            let (vbucket, range) = (VBucketId(u16::try_from(gap.vbucket).unwrap()), Offset(gap.from)..Offset(gap.to));
+            if from.epoch == self.group.epoch() {
+                self.view.confirm_gap(vbucket, &range);
+            }
+            self.group.confirm_gap(from, vbucket, range);
+        }
         for settlement in settle.settlements {
             let Settlement { vbucket, offset, delay_ms, .. } = settlement;
             let (vbucket, offset) = (VBucketId(u16::try_from(vbucket).unwrap()), Offset(offset));
@@ -326,7 +333,9 @@ impl World {
         self.say(|| format!("member {:x} joins group {group} with {} messages", member.0, held.len()));
         running.view.join(now, member, &held);
         let (name, weight, credit) = (join.name, join.weight.unwrap_or(1), join.credit);
-        running.group.join(now, broky_group::Join { id: member, name, weight, credit, options, held }).unwrap();
+        let confirms_gaps = join.confirms_gaps;
+        let join = broky_group::Join { id: member, name, weight, credit, options, held, confirms_gaps };
+        running.group.join(now, join).unwrap();
         let joined = Some(Joined { epoch: running.group.epoch().0, cluster_id: CLUSTER.0.to_vec().into() });
         let response = frame::encode(&ConsumeResponse { joined, ..ConsumeResponse::default() });
         self.send(id, Side::Dialler, Item::Frame(response));

@@ -7,7 +7,7 @@ use broky_proto::frame;
 use broky_proto::id::{Offset, Token, VBucketId};
 use broky_proto::time::Timestamp;
 use broky_proto::v1::consume_request::Request;
-use broky_proto::v1::{ConsumeRequest, ConsumeResponse, Join, Settle};
+use broky_proto::v1::{ConsumeRequest, ConsumeResponse, Gap, Join, Settle};
 use bytes::Bytes;
 use prost::Message as _;
 use rustc_hash::FxHashSet;
@@ -44,6 +44,10 @@ pub(super) struct Member {
     work: Vec<(Delivery, Timestamp)>,
     /// The messages that the program has acknowledged. It must not get them again.
     acked: FxHashSet<MessageId>,
+    /// The gap notices that wait until the program takes them.
+    gaps: Vec<Gap>,
+    /// The gap notices that the program has taken. The next request confirms them.
+    taken_gaps: Vec<Gap>,
     /// The mean time between two turns.
     period: Duration,
     /// The program does nothing before this moment: it hangs, or has not started again.
@@ -77,6 +81,8 @@ impl Member {
             unstored: Unstored::default(),
             work: Vec::new(),
             acked: FxHashSet::default(),
+            gaps: Vec::new(),
+            taken_gaps: Vec::new(),
             period: Duration::from_millis(rng.between(20, 300)),
             idle_until: now,
         }
@@ -88,14 +94,17 @@ impl Member {
         (self.epoch, self.unstored) = (None, Unstored::default());
         self.work.clear();
         self.acked.clear();
+        self.gaps.clear();
+        self.taken_gaps.clear();
     }
 
     /// The next request to the coordinator. Settlements come before credit.
     fn next_request(&mut self) -> Option<Request> {
         let epoch = self.epoch?;
         let settlements = self.ledger.take_settlements();
-        if !settlements.is_empty() {
-            return Some(Request::Settle(Settle { epoch, settlements }));
+        let gaps = std::mem::take(&mut self.taken_gaps);
+        if !settlements.is_empty() || !gaps.is_empty() {
+            return Some(Request::Settle(Settle { epoch, settlements, gaps }));
         }
         let credit = self.ledger.take_credit();
         (credit > 0).then_some(Request::Credit(credit))
@@ -179,7 +188,8 @@ impl World {
         let group = self.groups.all[this.group].name.to_string();
         let this = &mut self.groups.members[at];
         let (held, credit) = this.ledger.rejoin(this.unstored.since());
-        let join = Request::Join(Join { group, member_id: this.id, credit, held, ..Join::default() });
+        let join =
+            Request::Join(Join { group, member_id: this.id, credit, held, confirms_gaps: true, ..Join::default() });
         let request = frame::encode(&ConsumeRequest { request: Some(join) });
         self.send(id, Side::Listener, Item::Frame(request));
     }
@@ -207,6 +217,7 @@ impl World {
             this.epoch = Some(joined.epoch);
         }
         self.checks.coverage.group_gaps += response.gaps.len() as u64;
+        this.gaps.extend(response.gaps);
         for (message, attempt) in response.messages.iter().zip(response.attempts) {
             let vbucket = VBucketId(u16::try_from(message.vbucket).unwrap());
             let sound = self.checks.show_member(vbucket, message.offset, &message.payload);
@@ -229,12 +240,17 @@ impl World {
         }
     }
 
-    /// Settles the messages that the program has finished.
+    /// Confirms the gap notices, and settles the messages that the program has finished.
     fn work_on(&mut self, at: usize) {
         let now = self.now();
         let instant = self.groups.instant(now);
         let this = &mut self.groups.members[at];
         let spec = &self.groups.all[this.group];
+        for gap in this.gaps.drain(..) {
+            let vbucket = VBucketId(u16::try_from(gap.vbucket).unwrap());
+            self.checks.groups.note_notified(this.group, vbucket, gap.from..gap.to);
+            this.taken_gaps.push(gap);
+        }
         for (delivery, end) in std::mem::take(&mut this.work) {
             if end > now && !self.is_calm {
                 this.work.push((delivery, end));

@@ -247,6 +247,7 @@ mod tests {
             credit: 100,
             options: Options::default(),
             held: Vec::new(),
+            confirms_gaps: false,
         };
         group.join(broky_proto::time::Timestamp(1), join).unwrap();
         take_delivery(&mut group, framed.into()).unwrap();

@@ -49,6 +49,7 @@ impl Joining {
             credit: join.credit,
             options: options.reading(patterns, key_partitions),
             held: join.held.iter().filter_map(|held| held_message(held, vbuckets)).collect(),
+            confirms_gaps: join.confirms_gaps,
         };
         Ok(Self { group, join })
     }

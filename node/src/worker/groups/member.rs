@@ -66,6 +66,10 @@ impl Seat {
 
     fn settle(&self, group: &mut Group, now: Timestamp, settle: Settle) -> Result<(), Refusal> {
         let from = Session { member: self.id, epoch: Epoch(settle.epoch) };
+        for gap in settle.gaps {
+            let Ok(vbucket) = u16::try_from(gap.vbucket) else { continue };
+            group.confirm_gap(from, VBucketId(vbucket), Offset(gap.from)..Offset(gap.to));
+        }
         for settlement in settle.settlements {
             let Settlement { vbucket, offset, delay_ms, .. } = settlement;
             let kind = SettleKind::try_from(settlement.kind);

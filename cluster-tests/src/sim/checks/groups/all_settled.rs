@@ -1,5 +1,5 @@
 //! When the cluster is at rest, each group has settled all its messages, from its start on. Its committed records say
-//! so, and [`super::records`] has checked them. A group at rest has also notified a member of each gap.
+//! so, and [`super::records`] has checked them. For each lost message, a member has also received a gap notice.
 
 use broky_proto::id::VBucketCount;
 
@@ -17,16 +17,21 @@ fn unsettled_of(facts: &Facts, offsets: &Offsets, vbuckets: VBucketCount) -> Opt
     if !facts.has_begun {
         return Some("has not begun".to_owned());
     }
-    vbuckets.iter().find_map(|vbucket| {
+    let unsettled = vbuckets.iter().find_map(|vbucket| {
         let Some(stored) = facts.stored.get(&vbucket) else {
             return Some(format!("has no position in vbucket {vbucket}"));
         };
         if let Some(gap) = stored.gap {
-            return Some(format!("has reported to no member that vbucket {vbucket} lost {gap:?}"));
+            return Some(format!("has no confirmation of the notice that vbucket {vbucket} lost {gap:?}"));
         }
         let postponed = stored.postponed.first().map(|(_, from)| from.0);
         let listed = stored.unsettled.first().map(|run| run.first.0).or(postponed);
         let offset = listed.or_else(|| offsets.pushed(vbucket, facts.tag, stored.end.0, u64::MAX).next())?;
         Some(format!("has not settled offset {offset} of vbucket {vbucket}"))
+    });
+    unsettled.or_else(|| {
+        let mut lost = facts.skipped.difference(&facts.settled);
+        let (vbucket, offset) = lost.find(|(vbucket, offset)| !facts.is_notified(*vbucket, *offset))?;
+        Some(format!("lost offset {offset} of vbucket {vbucket}, and no member has received a gap notice"))
     })
 }

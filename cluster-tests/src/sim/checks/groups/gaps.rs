@@ -1,4 +1,4 @@
-//! The gaps that a group reports to its members count each lost offset once.
+//! The gaps that a group reports to its members count each lost offset once. A resent notice equals the first one.
 
 use broky_group::Gap;
 use broky_proto::id::VBucketId;
@@ -8,6 +8,11 @@ use super::view::Position;
 
 /// Checks a gap that the group reports to a member. The count is not exact if the gap contains postponed messages.
 pub(super) fn check(position: &mut Position, vbucket: VBucketId, gap: Gap) -> Result<(), Broken> {
+    match position.unconfirmed.replace(gap) {
+        Some(sent) if sent == gap => return Ok(()),
+        Some(sent) => return Err(("gap counts", format!("vbucket {vbucket}: {gap:?} replaces unconfirmed {sent:?}"))),
+        None => {}
+    }
     let (lost, is_inexact) = (std::mem::take(&mut position.lost), std::mem::take(&mut position.is_lost_inexact));
     if gap.messages == lost || is_inexact {
         return Ok(());

@@ -15,6 +15,7 @@ mod records_kept;
 mod view;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use broky_group::Progress;
 use broky_proto::id::VBucketId;
@@ -43,12 +44,19 @@ pub(in crate::sim) struct Facts {
     settled: BTreeSet<(VBucketId, u64)>,
     /// The gaps of the coordinators' subscriptions: vbucket, first offset, and the offset after the last one.
     lost: Vec<(VBucketId, u64, u64)>,
+    /// The lost messages that a committed record declares as settled. A member must receive a gap notice for each.
+    skipped: BTreeSet<(VBucketId, u64)>,
+    /// The gap notices that the programs of members have received.
+    notices: Vec<(VBucketId, Range<u64>)>,
 }
 
 impl Facts {
-    fn is_done(&self, vbucket: VBucketId, offset: u64) -> bool {
-        let is_lost = |(of, from, to): &(VBucketId, u64, u64)| *of == vbucket && (*from..*to).contains(&offset);
-        self.settled.contains(&(vbucket, offset)) || self.lost.iter().any(is_lost)
+    fn is_lost(&self, vbucket: VBucketId, offset: u64) -> bool {
+        self.lost.iter().any(|(of, from, to)| *of == vbucket && (*from..*to).contains(&offset))
+    }
+
+    fn is_notified(&self, vbucket: VBucketId, offset: u64) -> bool {
+        self.notices.iter().any(|(of, range)| *of == vbucket && range.contains(&offset))
     }
 }
 
@@ -67,6 +75,8 @@ impl Groups {
             checked: BTreeMap::new(),
             settled: BTreeSet::new(),
             lost: Vec::new(),
+            skipped: BTreeSet::new(),
+            notices: Vec::new(),
         });
     }
 
@@ -78,6 +88,11 @@ impl Groups {
     /// Notes a gap in the subscription of a coordinator.
     pub(in crate::sim) fn note_lost(&mut self, group: usize, vbucket: VBucketId, from: u64, to: u64) {
         self.0[group].lost.push((vbucket, from, to));
+    }
+
+    /// Notes that the program of a member has received a gap notice.
+    pub(in crate::sim) fn note_notified(&mut self, group: usize, vbucket: VBucketId, range: Range<u64>) {
+        self.0[group].notices.push((vbucket, range));
     }
 
     /// Notes and checks a committed message that a node pushed for a group.
@@ -104,6 +119,7 @@ impl Groups {
             (facts.has_begun, facts.records_end) = (false, below);
             facts.stored.clear();
             facts.checked.clear();
+            facts.skipped.clear();
         }
     }
 }

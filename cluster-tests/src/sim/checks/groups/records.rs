@@ -22,13 +22,18 @@ pub(super) fn see(facts: &mut Facts, offsets: &Offsets, name: &[u8], payload: &[
     Ok(())
 }
 
-fn check(facts: &Facts, offsets: &Offsets, vbucket: VBucketId, progress: &Progress) -> Result<(), Broken> {
+fn check(facts: &mut Facts, offsets: &Offsets, vbucket: VBucketId, progress: &Progress) -> Result<(), Broken> {
     let from = facts.checked.get(&vbucket).copied().unwrap_or_default();
-    let mut settled = offsets.pushed(vbucket, facts.tag, from, progress.end.0).filter(|at| !is_listed(progress, *at));
-    match settled.find(|offset| !facts.is_done(vbucket, *offset)) {
-        None => Ok(()),
-        Some(offset) => Err(("no record skips", format!("offset {offset} of vbucket {vbucket} in {progress:?}"))),
+    for offset in offsets.pushed(vbucket, facts.tag, from, progress.end.0) {
+        if is_listed(progress, offset) || facts.settled.contains(&(vbucket, offset)) {
+            continue;
+        }
+        if !facts.is_lost(vbucket, offset) {
+            return Err(("no record skips", format!("offset {offset} of vbucket {vbucket} in {progress:?}")));
+        }
+        facts.skipped.insert((vbucket, offset));
     }
+    Ok(())
 }
 
 /// Whether a record may declare a message as unsettled. It also declares the messages of postponed key_partitions as

@@ -4,6 +4,7 @@
 //! simplest way, so that the rules do not depend on the group's lists and counters.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::time::Duration;
 
 use broky_group::{Assignment, Gap, Held, MemberId, Progress, REJOIN_MAX};
@@ -56,6 +57,8 @@ pub(super) struct Position {
     pub(super) lost: u64,
     /// Whether postponed messages may be among the lost ones. Then `lost` is not exact.
     pub(super) is_lost_inexact: bool,
+    /// The gap that this coordinator has reported, until a member confirms it.
+    pub(super) unconfirmed: Option<Gap>,
 }
 
 /// The messages of a group during the time of one coordinator.
@@ -95,6 +98,7 @@ impl View {
                 gaps: Vec::new(),
                 settled_postponed: progress.settled.iter().map(|offset| offset.0).collect(),
                 is_lost_inexact: false,
+                unconfirmed: None,
                 lost: progress.gap.map_or(0, |gap| gap.messages),
             }
         };
@@ -226,6 +230,12 @@ impl View {
     /// Checks a gap that the group reports to a member.
     pub(in crate::sim) fn report_gap(&mut self, vbucket: VBucketId, gap: Gap) -> Result<(), Broken> {
         gaps::check(self.positions.entry(vbucket).or_default(), vbucket, gap)
+    }
+
+    /// Notes that a member confirms a gap notice.
+    pub(in crate::sim) fn confirm_gap(&mut self, vbucket: VBucketId, range: &Range<Offset>) {
+        let position = self.positions.entry(vbucket).or_default();
+        position.unconfirmed.take_if(|gap| range.start <= gap.from && gap.to <= range.end);
     }
 
     fn no_longer_await(&mut self, member: MemberId) {

@@ -1,0 +1,112 @@
+//! Notifies members of gaps (lost messages), at least once.
+//!
+//! **Invariant:** each record of a vbucket contains its gap until a member confirms the notice. So the next coordinator
+//! resends the notice. The exception is a member that joined without
+//! [`Join::confirms_gaps`](crate::Join::confirms_gaps): its notices count as confirmed when the group sends them.
+//!
+//! A vbucket has at most one unconfirmed notice. Later losses join into one gap, which waits for the confirmation. When
+//! the notified member leaves, joins again or misses the deadline, the group resends the notice to the next member. The
+//! range stays the same, so a late confirmation is still valid.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use broky_proto::id::{Offset, VBucketId};
+use broky_proto::limits::COUNTED_GAP_MAX;
+use broky_proto::time::Timestamp;
+
+use crate::group::Group;
+use crate::members::MemberId;
+use crate::outbox::{Gap, Outbox};
+use crate::settle::Session;
+
+/// The gaps that no member has confirmed.
+#[derive(Default)]
+pub(crate) struct Gaps {
+    /// Gaps that this coordinator has not sent to a member.
+    unsent: BTreeMap<VBucketId, Gap>,
+    /// Notices that wait for their confirmation.
+    sent: BTreeMap<VBucketId, Notice>,
+    /// Whether gaps or members have changed since the last flush. If not, a flush before `deadline` skips both maps.
+    has_changed: bool,
+    /// The earliest deadline of a notice. `None` without notices, and without members.
+    pub(crate) deadline: Option<Timestamp>,
+}
+
+struct Notice {
+    gap: Gap,
+    /// The member that the group notified last.
+    member: MemberId,
+    /// The time at which the group resends the notice.
+    deadline: Timestamp,
+}
+
+impl Gaps {
+    /// One gap that covers all unconfirmed losses of a vbucket, for its record.
+    pub(crate) fn unconfirmed(&self, id: VBucketId) -> Option<Gap> {
+        let sent = self.sent.get(&id).map(|notice| notice.gap);
+        sent.into_iter().chain(self.unsent.get(&id).copied()).reduce(Gap::join)
+    }
+
+    /// Call this when a member joins or leaves. The next flush resends the notices of its previous connection.
+    pub(crate) fn handle_connection(&mut self, member: MemberId) {
+        for notice in self.sent.values_mut().filter(|notice| notice.member == member) {
+            notice.deadline = Timestamp::default();
+        }
+        self.has_changed = true;
+    }
+}
+
+impl Group {
+    /// Removes the gap notice of a vbucket, because a member has received it. The call has no effect unless `range`
+    /// covers the whole notice.
+    pub fn confirm_gap(&mut self, from: Session, id: VBucketId, range: Range<Offset>) {
+        let is_covered = |notice: &Notice| range.start <= notice.gap.from && notice.gap.to <= range.end;
+        if self.sender(from).is_some() && self.gaps.sent.get(&id).is_some_and(is_covered) {
+            self.gaps.sent.remove(&id);
+            self.gaps.has_changed = true;
+            self.mark_dirty(id);
+        }
+    }
+
+    /// Adds lost messages to the unsent gap of their vbucket.
+    pub(crate) fn note_gap(&mut self, id: VBucketId, gap: Gap) {
+        if gap.messages < COUNTED_GAP_MAX {
+            self.stats.lost_messages += gap.messages;
+        } else {
+            self.stats.uncounted_gaps += 1;
+        }
+        self.gaps.unsent.entry(id).and_modify(|earlier| *earlier = earlier.join(gap)).or_insert(gap);
+        self.gaps.has_changed = true;
+        self.mark_dirty(id);
+    }
+
+    /// Resends the notices that are past their deadline, and sends new ones.
+    pub(crate) fn report_gaps(&mut self, now: Timestamp, out: &mut Outbox) {
+        if !std::mem::take(&mut self.gaps.has_changed) && self.gaps.deadline.is_none_or(|deadline| now < deadline) {
+            return;
+        }
+        self.gaps.deadline = None;
+        let Some(first) = self.members.next_to_notify() else { return };
+        let deadline = now.plus(self.options.ack_deadline);
+        let late: Vec<_> = self.gaps.sent.extract_if(.., |_, notice| notice.deadline <= now).collect();
+        for (id, Notice { gap, member, .. }) in late {
+            let member = self.members.next_after(member).unwrap_or(first);
+            self.notify(id, Notice { gap, member, deadline }, out);
+        }
+        let new: Vec<_> = self.gaps.unsent.extract_if(.., |id, _| !self.gaps.sent.contains_key(id)).collect();
+        for (id, gap) in new {
+            self.notify(id, Notice { gap, member: first, deadline }, out);
+        }
+        self.gaps.deadline = self.gaps.sent.values().map(|notice| notice.deadline).min();
+    }
+
+    fn notify(&mut self, id: VBucketId, notice: Notice, out: &mut Outbox) {
+        out.gaps.push((notice.member, id, notice.gap));
+        if self.members.find(notice.member).is_some_and(|key| self.members.all[key].confirms_gaps) {
+            self.gaps.sent.insert(id, notice);
+        } else {
+            self.mark_dirty(id);
+        }
+    }
+}
