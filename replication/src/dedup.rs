@@ -111,7 +111,7 @@ struct Producer {
 }
 
 /// The producers of one vbucket, and the messages stored from each.
-#[derive(Clone, Default, Debug)]
+#[derive(Clone, PartialEq, Default, Debug)]
 pub struct Dedup {
     producers: ProducerMap<Producer>,
     /// Whether a producer was ever forgotten: evicted, or truncated with all its messages. Also true if the leader that

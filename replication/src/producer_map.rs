@@ -81,6 +81,12 @@ impl<T> ProducerMap<T> {
     }
 }
 
+impl<T: PartialEq> PartialEq for ProducerMap<T> {
+    fn eq(&self, other: &Self) -> bool {
+        self.len() == other.len() && self.iter().all(|(id, value)| other.get(*id) == Some(value))
+    }
+}
+
 impl<T> Default for ProducerMap<T> {
     fn default() -> Self {
         std::iter::empty().collect()
