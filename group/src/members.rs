@@ -254,6 +254,12 @@ impl Members {
 }
 
 impl Member {
+    /// How many messages the member holds when it has used all its credit.
+    pub(crate) fn capacity(&self) -> usize {
+        let credit = usize::try_from(self.credit).unwrap_or(usize::MAX);
+        credit.saturating_add(self.outstanding).min(MEMBER_OUTSTANDING_MAX)
+    }
+
     /// The rank of this member for the `key_partition` with this token (hash). The member with the highest rank owns
     /// the key_partition.
     fn rank(&self, token: Token) -> (bool, u64, MemberId) {

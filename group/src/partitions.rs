@@ -3,6 +3,9 @@
 //! Each partition has one owner: the member that receives its messages, in order. The owner may hold several messages
 //! at a time. A partition gets a new owner only while no member holds a message of it.
 //!
+//! A member that is stuck at one message cannot settle the later messages of that partition. If they used all its
+//! credit, its other partitions would stop too. So one partition gets only a part of the credit ([`CREDIT_PARTS`]).
+//!
 //! When a delivery fails, the group redelivers that message first, and holds back the new messages of the partition
 //! until that message is settled. While a message waits for a delay or for its dead letter, the whole partition waits.
 //!
@@ -22,6 +25,9 @@ use crate::members::{Member, Members};
 use crate::message::{Message, Queue, State};
 use crate::pool::{Key, Pool};
 
+/// The new messages of one key_partition may use one of this many parts of a member's credit.
+const CREDIT_PARTS: usize = 4;
+
 pub(crate) struct Partition {
     token: Token,
     queue: Queue,
@@ -34,6 +40,8 @@ pub(crate) struct Partition {
     unsettled: usize,
     /// The number of messages with this key_partition that the owner holds.
     outstanding: usize,
+    /// While the owner holds this many messages, new messages wait. Each delivery sets it from the owner's credit.
+    outstanding_max: usize,
     /// The number of unsettled messages that a member returned, or did not settle in time. Until these messages are
     /// settled, new messages of the key_partition wait.
     retries: usize,
@@ -53,7 +61,11 @@ impl Partition {
     }
 
     fn next(&self) -> Option<Key<Message>> {
-        let next = if self.retries > 0 { self.queue.first_again() } else { self.queue.first() };
+        let next = if self.retries > 0 {
+            self.queue.first_again()
+        } else {
+            self.queue.first().filter(|_| self.outstanding < self.outstanding_max)
+        };
         next.filter(|_| self.suspended == 0)
     }
 }
@@ -71,7 +83,18 @@ impl Partitions {
         let new = || {
             let (queue, owner, is_ready) = (Queue::default(), None, false);
             let (unsettled, outstanding, retries, suspended) = (0, 0, 0, 0);
-            Partition { token, queue, owner, is_ready, unsettled, outstanding, retries, suspended, failed_at: now }
+            Partition {
+                token,
+                queue,
+                owner,
+                is_ready,
+                unsettled,
+                outstanding,
+                outstanding_max: 1,
+                retries,
+                suspended,
+                failed_at: now,
+            }
         };
         let key = *self.by_token.entry(token).or_insert_with(|| self.all.insert(new()));
         let partition = &mut self.all[key];
@@ -141,6 +164,7 @@ impl Partitions {
         match to {
             State::Outstanding { holder, .. } => {
                 partition.outstanding += 1;
+                partition.outstanding_max = members.all[holder].capacity().div_ceil(CREDIT_PARTS);
                 if partition.owner != Some(holder) {
                     self.withdraw(key, members);
                     self.all[key].owner = Some(holder);

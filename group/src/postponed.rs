@@ -31,6 +31,8 @@ pub(crate) struct Policy {
     /// The time of the last flush.
     pub(crate) now: Timestamp,
     shed_at: Timestamp,
+    /// See [`Group::set_memory_short`].
+    is_memory_short: bool,
     /// Vbuckets with a postponed key_partition that is no longer blocked. The coordinator must read them again.
     unblocked: Vec<VBucketId>,
 }
@@ -38,7 +40,7 @@ pub(crate) struct Policy {
 impl Default for Policy {
     fn default() -> Self {
         let (waiting_max, blocked_for, start) = (1_024, Duration::from_secs(1), Timestamp::default());
-        Self { waiting_max, blocked_for, now: start, shed_at: start, unblocked: Vec::new() }
+        Self { waiting_max, blocked_for, now: start, shed_at: start, is_memory_short: false, unblocked: Vec::new() }
     }
 }
 
@@ -114,6 +116,12 @@ impl Group {
         (self.policy.waiting_max, self.policy.blocked_for) = (waiting_max, blocked_for);
     }
 
+    /// Sets whether the coordinator has stopped reading because its groups together hold too much. The group then
+    /// postpones the messages of blocked key_partitions, as if it were full.
+    pub fn set_memory_short(&mut self, is_short: bool) {
+        self.policy.is_memory_short = is_short;
+    }
+
     /// Whether the group does not keep a new message, because its `key_partition` is blocked.
     pub(crate) fn postpones(&mut self, id: VBucketId, token: Token, offset: Offset) -> bool {
         if self.options.mode != Mode::KeyAffinity {
@@ -145,7 +153,7 @@ impl Group {
     /// key_partitions.
     fn shed(&mut self) {
         let Policy { blocked_for, now, shed_at, .. } = self.policy;
-        if self.has_room() || now < shed_at {
+        if self.has_room() && !self.policy.is_memory_short || now < shed_at {
             return;
         }
         self.policy.shed_at = now.plus(SHED_PERIOD);

@@ -181,6 +181,30 @@ fn failed_message_blocks_only_its_own_partition() {
 }
 
 #[test]
+fn stuck_partition_leaves_credit_for_the_others() {
+    let mut coordinator = Coordinator::new(&[("mode", "key_affinity")]);
+    coordinator.join(A, 1, 16).unwrap();
+    let held: usize = (0..100).map(|_| coordinator.push(1).assignments.len()).sum();
+    assert_eq!((held, coordinator.push(2).assignments.len()), (4, 1));
+    coordinator.ack(A, 0);
+    assert_eq!(coordinator.flush().assignments[0].offset.0, 4);
+}
+
+#[test]
+fn short_memory_postpones_the_messages_of_a_blocked_partition() {
+    let mut coordinator = Coordinator::new(&[("mode", "key_affinity")]);
+    coordinator.join(A, 1, 1).unwrap();
+    (0..1_000).for_each(|_| drop(coordinator.push(1)));
+    coordinator.nack(A, 0, Nack::Now).unwrap();
+    coordinator.wait(Duration::from_secs(1));
+    assert_eq!(coordinator.group.stats().messages_held, 1_000);
+    coordinator.group.set_memory_short(true);
+    coordinator.flush();
+    let stats = coordinator.group.stats();
+    assert_eq!((stats.messages_held, stats.messages_postponed), (65, 935));
+}
+
+#[test]
 fn blocked_partition_does_not_stop_the_group() {
     let mut coordinator = Coordinator::new(&[("mode", "key_affinity")]);
     coordinator.join(A, 1, u64::MAX).unwrap();

@@ -168,6 +168,7 @@ impl Running {
     fn flush(self: &Rc<Self>, worker: &Rc<Worker>) -> bool {
         let state = &mut *self.state.borrow_mut();
         let now = worker.peers.now();
+        state.group.set_memory_short(!worker.may_read(state.held_bytes));
         state.group.handle_timeout(now);
         state.group.flush(now, &mut state.out);
         if state.drop_expired() | state.respond(worker, now, &self.name) {
