@@ -254,6 +254,10 @@ impl State {
                 self.messages.push_back(Waiting { delivery, attempt, coordinator, message });
             }
         }
+        // While the application takes no message, each missed deadline adds another delivery of the same message.
+        if self.messages.len() > 2 * self.ledger.held() {
+            self.messages.retain(|waiting| self.ledger.is_current(waiting.delivery));
+        }
         if self.ledger.held() > HELD_MAX {
             return Err(invalid("more messages than the credit allows"));
         }
@@ -309,5 +313,24 @@ impl Outgoing for Requests {
             None => state.body = Some(cx.waker().clone()),
         }
         Poll::Pending
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message as _;
+
+    use super::*;
+
+    #[test]
+    fn redeliveries_to_an_idle_application_take_bounded_memory() {
+        let session = Session::new(1);
+        session.lock().epoch = Some(Epoch(1));
+        for attempt in 1..100 {
+            let (messages, attempts) = (vec![v1::Message::default()], vec![attempt]);
+            let response = v1::ConsumeResponse { messages, attempts, ..v1::ConsumeResponse::default() };
+            session.handle_response(&response.encode_to_vec().into()).unwrap();
+        }
+        assert!((1..=2).contains(&session.lock().messages.len()));
     }
 }
