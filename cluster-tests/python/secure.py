@@ -31,16 +31,14 @@ def run(binary: str, *args: str, **options: Any) -> str:
     return done.stdout.decode()
 
 
-def refused(
-    address: str, credentials: grpc.ChannelCredentials | None, token: str | None, reason: str, timeout: float = TIMEOUT
-) -> None:
+def refused(address: str, credentials: grpc.ChannelCredentials | None, token: str | None, reason: str) -> None:
     """A push over this channel must fail, and the error must contain the reason."""
     channel = grpc.secure_channel(address, credentials) if credentials else grpc.insecure_channel(address)
     metadata = [("authorization", f"Bearer {token}")] if token else []
     with channel:
         try:
             request = pb.PushRequest(messages=[pb.Message(key=b"orders.eu")])
-            stubs.BrokerStub(channel).Push(request, metadata=metadata, timeout=timeout)
+            stubs.BrokerStub(channel).Push(request, metadata=metadata, timeout=TIMEOUT)
         except grpc.RpcError as error:
             assert reason.lower() in str(error).lower(), error
         else:
@@ -94,8 +92,7 @@ def main(binary: str) -> None:
             refused(address, ca, None, "no identity")
             refused(address, ca, "wrong", "no user has this token")
             refused(address, other_ca, token, "certificate")
-            # After the node's GOAWAY, grpcio reconnects until its deadline, and names the cause only in its log.
-            refused(address, None, token, "", timeout=1)
+            refused(address, None, token, "requires TLS")
 
             pusher = cluster.run("push", "orders.eu", *client, "--rate", "1000", stdin=subprocess.PIPE, stderr=subprocess.PIPE)
             assert pusher.stdin and pusher.stderr

@@ -11,7 +11,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::http::StatusCode;
 use axum::response::IntoResponse as _;
-use broky_control::{Permit, Port};
+use broky_control::{Permit, Port, Seldom};
 use broky_tls::{NodeTls, Stream, begins_with_tls};
 use http::Request;
 use hyper::body::Incoming;
@@ -38,6 +38,8 @@ const OPEN: [&str; 3] = ["/healthz", "/readyz", "/metrics"];
 /// The answer to a client that does not use TLS.
 const TLS_REQUIRED: &[u8] = b"HTTP/1.1 400 Bad Request\r\ncontent-length: 47\r\nconnection: close\r\n\r\n\
     this port requires TLS: use https and --tls-ca\n";
+/// The answer to a client that uses TLS on a port without it. Any text shows the client that the port has no TLS.
+const NO_TLS: &[u8] = b"HTTP/1.1 400 Bad Request\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
 /// How much of such a request the node reads before it answers.
 const HEAD_BYTES: usize = 4 << 10;
 
@@ -45,10 +47,11 @@ const HEAD_BYTES: usize = 4 << 10;
 ///
 /// With `identities`, clients must use TLS. All pages but the [`OPEN`] ones then need an admin.
 pub(crate) async fn serve(listener: TcpListener, identities: Option<Identities>, port: Arc<Port>, router: Router) {
+    let complaints = Arc::new(Seldom::default());
     loop {
         // When the port is full, `accept` returns no permit. The connection is then dropped here, which closes it.
         if let (stream, Some(permit)) = port.accept(&listener).await {
-            tokio::spawn(serve_one(stream, identities.clone(), permit, router.clone()));
+            tokio::spawn(serve_one(stream, identities.clone(), permit, router.clone(), complaints.clone()));
         }
     }
 }
@@ -68,25 +71,48 @@ fn refuse(access: &Access, certificate: Option<&str>, request: &Request<Incoming
     }
 }
 
-/// Begins a connection. `None` when the client does not use TLS, although it must, or when its certificate is wrong.
-async fn begin(socket: TcpStream, tls: Option<&NodeTls>) -> Option<Stream> {
-    let Some(tls) = tls else { return Some(Stream::Plain(socket)) };
-    if begins_with_tls(&socket).await.ok()? {
-        let accepted = tls.accept_admin(socket).await;
-        return accepted.inspect_err(|error| tracing::debug!(%error, "a client of the admin port is refused")).ok();
-    }
+/// Begins a connection. `None` when only one side uses TLS, or when the client's certificate is wrong.
+async fn begin(socket: TcpStream, tls: Option<&NodeTls>, complaints: &Seldom) -> Option<Stream> {
+    let complain = |error: &str| {
+        if complaints.is_due() {
+            tracing::warn!(error, "a client cannot connect to the admin port");
+        }
+    };
+    let answer = match (tls, begins_with_tls(&socket).await.ok()?) {
+        (None, false) => return Some(Stream::Plain(socket)),
+        (Some(tls), true) => {
+            return tls.accept_admin(socket).await.inspect_err(|error| complain(&error.to_string())).ok();
+        }
+        (None, true) => {
+            // Commands on the node's machine try TLS first, and then continue without it.
+            if !socket.peer_addr().ok()?.ip().is_loopback() {
+                complain("the client uses TLS, and this port does not");
+            }
+            NO_TLS
+        }
+        (Some(_), false) => {
+            complain("the client does not use TLS");
+            TLS_REQUIRED
+        }
+    };
     let mut stream = Stream::Plain(socket);
     // Read the request first. Otherwise the system resets the connection, and the answer is lost.
     let _ = stream.read(&mut [0; HEAD_BYTES]).await;
-    let _ = stream.write_all(TLS_REQUIRED).await;
+    let _ = stream.write_all(answer).await;
     let _ = stream.shutdown().await;
     while stream.read(&mut [0; HEAD_BYTES]).await.is_ok_and(|count| count > 0) {}
     None
 }
 
-async fn serve_one(socket: TcpStream, identities: Option<Identities>, mut permit: Permit, router: Router) {
+async fn serve_one(
+    socket: TcpStream,
+    identities: Option<Identities>,
+    mut permit: Permit,
+    router: Router,
+    complaints: Arc<Seldom>,
+) {
     let tls = identities.as_ref().map(|(tls, _)| &**tls);
-    let Some(Some(stream)) = permit.first_request(HEAD_TIMEOUT, begin(socket, tls)).await else { return };
+    let Some(Some(stream)) = permit.first_request(HEAD_TIMEOUT, begin(socket, tls, &complaints)).await else { return };
     let certificate = stream.peer_name();
     let asked = Notify::new();
     let service = service_fn(|request: Request<Incoming>| {

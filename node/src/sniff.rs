@@ -19,9 +19,13 @@ const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// How long a client has to close the connection after its last answer.
 const DISMISS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The HTTP/2 frames with which the node refuses a client without TLS: empty settings, and a GOAWAY with the error
-/// INADEQUATE_SECURITY and a text. Most clients show this text.
-const TLS_REQUIRED: &[u8] = b"\0\0\0\x04\0\0\0\0\0\0\0\x1e\x07\0\0\0\0\0\0\0\0\0\0\0\0\x0cthis port requires TLS";
+/// The first HTTP/2 frame of a server.
+const EMPTY_SETTINGS: &[u8] = b"\0\0\0\x04\0\0\0\0\0";
+/// The frame that refuses a client without TLS: a GOAWAY with the error INADEQUATE_SECURITY and a text.
+const TLS_REQUIRED: &[u8] = b"\0\0\x1e\x07\0\0\0\0\0\0\0\0\0\0\0\0\x0cthis port requires TLS";
+/// The pause between these two frames. grpcio reports the text only when it has sent its call. Otherwise it reconnects at
+/// once, a thousand times a second.
+const REFUSAL_DELAY: Duration = Duration::from_millis(100);
 
 /// The answer to an HTTP/1.1 client. `words` is the protocol of this port.
 fn http1_answer(words: &str) -> String {
@@ -41,7 +45,7 @@ pub(crate) enum Sniffed {
     Silent,
     /// The client did not complete its TLS handshake in time, while the node was at its limit of handshakes.
     Late,
-    /// The client does not use TLS, or its certificate is wrong.
+    /// Only one side uses TLS, or the client's certificate is wrong.
     Refused(io::Error),
 }
 
@@ -68,7 +72,10 @@ async fn begin(socket: TcpStream, tls: Option<&NodeTls>, has_begun_tls: bool) ->
     let mut read = Vec::with_capacity(PREFACE.len());
     match read_preface(&mut stream, &mut read).await {
         Ok(true) if tls.is_some() && !has_begun_tls => {
-            dismiss(&mut stream, TLS_REQUIRED).await;
+            if stream.write_all(EMPTY_SETTINGS).await.is_ok() {
+                tokio::time::sleep(REFUSAL_DELAY).await;
+                dismiss(&mut stream, TLS_REQUIRED).await;
+            }
             Sniffed::Refused(io::Error::other("the client does not use TLS"))
         }
         Ok(true) => Sniffed::Http2(Replayed { stream, read, at: 0 }),
@@ -77,6 +84,9 @@ async fn begin(socket: TcpStream, tls: Option<&NodeTls>, has_begun_tls: bool) ->
             if looks_like_http1(&read) || has_begun_tls {
                 let words = if tls.is_some() { "gRPC (HTTP/2 with TLS)" } else { "gRPC (HTTP/2 without TLS)" };
                 dismiss(&mut stream, http1_answer(words).as_bytes()).await;
+            }
+            if has_begun_tls && tls.is_none() {
+                return Sniffed::Refused(io::Error::other("the client uses TLS, and this node has no --tls"));
             }
             Sniffed::Other
         }
@@ -197,9 +207,9 @@ mod tests {
 
     #[test]
     fn refusal_has_the_lengths_it_claims() {
-        let (settings, goaway) = TLS_REQUIRED.split_at(9);
-        assert_eq!(settings, [0, 0, 0, 4, 0, 0, 0, 0, 0]);
-        assert_eq!(goaway.len(), 9 + usize::from(goaway[2]));
+        for frame in [EMPTY_SETTINGS, TLS_REQUIRED] {
+            assert_eq!(frame.len(), 9 + usize::from(frame[2]));
+        }
         let answer = http1_answer("gRPC");
         let (head, body) = answer.split_once("\r\n\r\n").unwrap();
         assert!(head.ends_with(&format!("content-length: {}", body.len())), "{head}");

@@ -25,6 +25,7 @@ pub(crate) struct ServedNode {
     process: Process,
     pub(crate) address: String,
     pub(crate) admin: String,
+    pub(crate) peers: String,
 }
 
 impl ServedNode {
@@ -48,7 +49,7 @@ impl ServedNode {
             let value = started.split_whitespace().find_map(|word| word.strip_prefix(name)).unwrap();
             value.to_owned()
         };
-        Self { address: field("clients="), admin: field("admin="), process }
+        Self { address: field("clients="), admin: field("admin="), peers: field("peers="), process }
     }
 
     /// Starts a `broky` subcommand that connects to this node.

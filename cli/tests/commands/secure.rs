@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::node::ServedNode;
-use crate::process::{Ended, Process, run, until};
+use crate::node::{ServedNode, serve_on_free_ports};
+use crate::process::{Ended, Process, command, run, until};
 
 /// A folder with the certificates of the node `n1` and of the clients `app` and `ops`. It is removed with its files.
 pub(crate) struct Folder(PathBuf);
@@ -86,7 +86,18 @@ fn client_with_tls_names_a_node_without() {
     let node = ServedNode::start();
     let refused = folder.run_as(Some("app"), &node, &["push", "k"], "one\n");
     assert_says(&refused, "does not use TLS");
+    until("the node names the cause", || node.stderr().contains("the client uses TLS").then_some(()));
     node.stop();
+}
+
+#[test]
+fn node_without_tls_names_a_peer_with_tls() {
+    let (folder, plain) = (Folder::new(), ServedNode::start());
+    let flags = serve_on_free_ports(&["--name", "n1", "--tls", folder.path(), "--join", &plain.peers]);
+    let secure = Process::start(&mut command(&flags));
+    until("the plain node names the cause", || plain.stderr().contains("has no --tls").then_some(()));
+    until("the other node names the cause", || secure.stderr().contains("does not use TLS").then_some(()));
+    plain.stop();
 }
 
 #[test]
@@ -242,6 +253,7 @@ fn admin_port_for_other_hosts_needs_tls_and_an_admin() {
     assert_says(&status(&[]), "this port requires TLS");
     assert_says(&status(&["--tls-ca", &ca]), "status 401");
     assert_says(&status_as(&folder, "app"), "app is no admin");
+    until("the node names the cause", || node.stderr().contains("the client does not use TLS").then_some(()));
     status_as(&Folder::new(), "ops").with_code(69);
     status_as(&folder, "ops").with_code(0);
     node.stop();

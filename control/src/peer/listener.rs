@@ -162,6 +162,9 @@ async fn greet(
     let spare = socket.as_fd().try_clone_to_owned();
     let greeting = async {
         let has_begun_tls = begins_with_tls(&socket).await?;
+        if has_begun_tls && tls.is_none() && stats.complaints.is_due() {
+            tracing::warn!("a node with TLS tries to connect to this node, which has no --tls");
+        }
         let mut stream = match tls.filter(|_| has_begun_tls) {
             Some(tls) => tls.accept_peer(socket).await?,
             None => Stream::Plain(socket),
