@@ -51,11 +51,10 @@ impl Feed {
     /// Appends a block with one message with `retain`.
     pub(crate) fn retain(&mut self, key: &str, payload: &str) {
         self.payload = payload.to_owned();
-        let offset = Offset(self.next);
+        let seq = self.delivery.feeds().tail(FEED);
         self.block(&[key]);
         self.payload.clear();
-        let feeds = self.delivery.feeds();
-        let block = feeds.block(FEED, feeds.view(VBUCKET).log().block_of(offset).unwrap()).unwrap().clone();
+        let block = self.delivery.feeds().block(FEED, seq).unwrap().clone();
         self.delivery.retained_mut().take(VBUCKET, &block.framed.slice(PREFIX_LEN..));
     }
 
