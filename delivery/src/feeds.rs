@@ -64,6 +64,14 @@ impl Feeds {
         (slot.kind != Kind::Relayed).then_some(&slot.block)
     }
 
+    /// The block at which a search for an offset of a vbucket's log begins: the block with this offset, or one shortly
+    /// before it. An evicted offset counts as the oldest one. `None` if there is no block at or after the offset.
+    #[must_use]
+    pub fn search_from(&self, vbucket: VBucketId, offset: Offset) -> Option<BlockSeq> {
+        // The index of a vbucket does not notice the eviction of blocks without its messages.
+        Some(self.view(vbucket).log().search_from(offset)?.max(self.oldest(self.feed_of(vbucket))))
+    }
+
     /// The sequence number that a feed's next block will get.
     #[must_use]
     pub fn tail(&self, feed: FeedId) -> BlockSeq {
@@ -281,4 +289,22 @@ pub(crate) fn gap(vbucket: VBucketId, lineage: Lineage, (from, to): (Offset, Off
 /// The vbucket of a gap that this node has recorded.
 pub(crate) fn vbucket_of(gap: &v1::Gap) -> VBucketId {
     u16::try_from(gap.vbucket).map(VBucketId).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::feed::Run;
+
+    #[test]
+    fn search_never_begins_at_an_evicted_block() {
+        let mut feeds = Feeds::new(1, VBucketCount::new(2).unwrap());
+        for (vbucket, first) in [(0, 0), (1, 0), (0, 1)] {
+            let runs = [Run { vbucket: VBucketId(vbucket), first: Offset(first), count: 1 }].into();
+            feeds.push(FeedId(0), Kind::Log, Block { runs, ..Block::empty() }, Matches::default());
+        }
+        feeds.pop(FeedId(0));
+        feeds.pop(FeedId(0));
+        assert_eq!(feeds.search_from(VBucketId(0), Offset(1)), Some(BlockSeq(2)));
+    }
 }

@@ -213,7 +213,7 @@ impl RelayHandler<'_> {
             None => Relayed::Left(vbucket, watch),
             Some(next) => {
                 *relay.watched.at_mut(vbucket) = Some(Watched { watch, next, told: next });
-                if let Some(first) = view.log().block_of(next) {
+                if let Some(first) = self.feeds.search_from(vbucket, next) {
                     let at = relay.next.at_mut(self.feeds.feed_of(vbucket));
                     *at = (*at).min(first);
                 }

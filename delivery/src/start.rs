@@ -93,7 +93,7 @@ impl Begin {
     pub(crate) fn at(feeds: &Feeds, from: VBucketMap<Offset>) -> Self {
         let first_wanted = |feed: FeedId| {
             let logs = feeds.views_of(feed).filter(|(_, view)| !view.is_relayed());
-            let blocks = logs.filter_map(|(vbucket, view)| view.log().block_of(*from.at(vbucket)));
+            let blocks = logs.filter_map(|(vbucket, _)| feeds.search_from(vbucket, *from.at(vbucket)));
             Position::Behind { next: blocks.min().unwrap_or_else(|| feeds.tail(feed)), skip: 0 }
         };
         Self {

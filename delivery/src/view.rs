@@ -87,10 +87,8 @@ impl Line {
         }
     }
 
-    /// The block at which a reader of `offset` begins: the block with this offset, or one shortly before it. For an
-    /// evicted offset, the reader begins with the oldest offset. `None` if there is no block at or after the offset.
-    #[must_use]
-    pub fn block_of(&self, offset: Offset) -> Option<BlockSeq> {
+    /// See [`crate::Feeds::search_from`]. The result can be a block that the feed has evicted.
+    pub(crate) fn search_from(&self, offset: Offset) -> Option<BlockSeq> {
         self.index.search_from(offset).filter(|_| offset < self.end)
     }
 }

@@ -189,7 +189,7 @@ impl Shard {
         self.begin(id, &restarts, out);
         let feed = self.feed();
         let feeds = self.delivery.feeds();
-        let first = behind.iter().filter_map(|(vbucket, next)| feeds.view(*vbucket).log().block_of(*next)).min();
+        let first = behind.iter().filter_map(|(vbucket, next)| feeds.search_from(*vbucket, *next)).min();
         let at = first.unwrap_or_else(|| feeds.tail(feed));
         let Some(session) = self.sessions.get_mut(&id) else { return false };
         for (vbucket, _) in behind {

@@ -61,7 +61,7 @@ impl Shard {
     /// the last copied one.
     fn copy_of(&self, vbucket: VBucketId, from: Offset, end: Offset) -> Option<(Block, Offset)> {
         let (feed, feeds) = (self.feed(), self.delivery.feeds());
-        let mut seq = feeds.view(vbucket).log().block_of(from)?;
+        let mut seq = feeds.search_from(vbucket, from)?;
         let tail = feeds.tail(feed);
         let (mut part, mut next) = (PartBuilder::default(), from);
         while seq < tail && next < end && part.len() < RETURN_BYTES {

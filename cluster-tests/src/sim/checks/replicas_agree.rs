@@ -86,7 +86,7 @@ pub(super) fn look(world: &mut World, at: usize) -> Result<(), Broken> {
 fn read(shard: &Shard, vbucket: VBucketId, lineage: u64, from: u64, to: u64) -> Vec<Held> {
     let (feeds, feed) = (shard.delivery().feeds(), FeedId(0));
     let mut held = Vec::new();
-    let Some(mut seq) = feeds.view(vbucket).log().block_of(Offset(from)) else { return held };
+    let Some(mut seq) = feeds.search_from(vbucket, Offset(from)) else { return held };
     while seq < feeds.tail(feed) {
         if let Some(block) = feeds.block(feed, seq) {
             for (_, message) in stored_messages(block.encoded()).flatten() {
