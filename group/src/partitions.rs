@@ -26,7 +26,7 @@ use crate::message::{Message, Queue, State};
 use crate::pool::{Key, Pool};
 
 /// The new messages of one key_partition may use one of this many parts of a member's credit.
-const CREDIT_PARTS: usize = 4;
+const CREDIT_PARTS: usize = 8;
 
 pub(crate) struct Partition {
     token: Token,
@@ -40,7 +40,8 @@ pub(crate) struct Partition {
     unsettled: usize,
     /// The number of messages with this key_partition that the owner holds.
     outstanding: usize,
-    /// While the owner holds this many messages, new messages wait. Each delivery sets it from the owner's credit.
+    /// While the owner holds this many messages, new messages wait. Each delivery sets it from the owner's credit. It
+    /// does not fall while the owner holds messages.
     outstanding_max: usize,
     /// The number of unsettled messages that a member returned, or did not settle in time. Until these messages are
     /// settled, new messages of the key_partition wait.
@@ -61,12 +62,12 @@ impl Partition {
     }
 
     fn next(&self) -> Option<Key<Message>> {
-        let next = if self.retries > 0 {
-            self.queue.first_again()
-        } else {
-            self.queue.first().filter(|_| self.outstanding < self.outstanding_max)
+        // Retries have a higher limit, because the owner may need them before it can settle the messages that it holds.
+        let (next, outstanding_max) = match self.retries {
+            0 => (self.queue.first(), self.outstanding_max),
+            _ => (self.queue.first_again(), 2 * self.outstanding_max),
         };
-        next.filter(|_| self.suspended == 0)
+        next.filter(|_| self.suspended == 0 && self.outstanding < outstanding_max)
     }
 }
 
@@ -164,7 +165,8 @@ impl Partitions {
         match to {
             State::Outstanding { holder, .. } => {
                 partition.outstanding += 1;
-                partition.outstanding_max = members.all[holder].capacity().div_ceil(CREDIT_PARTS);
+                let least = if partition.outstanding > 1 { partition.outstanding_max } else { 1 };
+                partition.outstanding_max = members.all[holder].capacity().div_ceil(CREDIT_PARTS).max(least);
                 if partition.owner != Some(holder) {
                     self.withdraw(key, members);
                     self.all[key].owner = Some(holder);

@@ -183,11 +183,17 @@ fn failed_message_blocks_only_its_own_partition() {
 #[test]
 fn stuck_partition_leaves_credit_for_the_others() {
     let mut coordinator = Coordinator::new(&[("mode", "key_affinity")]);
-    coordinator.join(A, 1, 16).unwrap();
+    coordinator.join(A, 1, 32).unwrap();
     let held: usize = (0..100).map(|_| coordinator.push(1).assignments.len()).sum();
     assert_eq!((held, coordinator.push(2).assignments.len()), (4, 1));
     coordinator.ack(A, 0);
     assert_eq!(coordinator.flush().assignments[0].offset.0, 4);
+    // The next coordinator takes all waiting messages for retries.
+    coordinator.wait(broky_group::STORE_INTERVAL);
+    coordinator.fail_over();
+    coordinator.join(A, 1, 32).unwrap();
+    let held: usize = (1..100).map(|_| coordinator.push(1).assignments.len()).sum();
+    assert_eq!((held, coordinator.push(2).assignments.len()), (8, 1));
 }
 
 #[test]
