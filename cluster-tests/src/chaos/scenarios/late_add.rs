@@ -1,7 +1,7 @@
 //! A leader proposes to add a follower to the ISR, and the follower restarts before the control log decides. Then the
 //! leader dies. The control log must refuse the proposal, because the restarted follower is empty (KIP-903).
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::chaos::{Arena, Scenario};
 use crate::error::HarnessError;
@@ -11,6 +11,8 @@ pub(super) const SCENARIO: Scenario = Scenario {
     about: "what a leader proposes is held on its way, its follower is bounced, the proposal comes, the leader dies",
     setup: |setup| {
         setup.nodes = 3;
+        // With few bytes to copy, the proposal follows the start of the follower at once.
+        (setup.payload_bytes, setup.rate_per_second) = (128, 1_000);
         setup.plan(&["cut", "kill"]);
         setup.expect.leader_change = true;
     },
@@ -25,14 +27,16 @@ async fn run(arena: &mut Arena) -> Result<(), HarnessError> {
         arena.pass_some(Duration::from_millis(200), Duration::from_millis(1_500)).await;
         arena.start(follower)?;
         // The follower catches up, and its leader proposes to add it to the ISR. The cut holds the proposal back until
-        // the network is repaired.
-        arena.pass_some(Duration::from_millis(50), Duration::from_millis(700)).await;
+        // the network is repaired. An earlier cut would not, because the leader would find a detour in the meantime.
+        until_all_alive(arena).await?;
         arena.cut(leader, raft);
-        arena.pass_some(Duration::from_millis(100), Duration::from_millis(700)).await;
+        arena.pass_some(Duration::from_millis(200), Duration::from_millis(500)).await;
         arena.kill(follower)?;
         arena.start(follower)?;
+        // The registration of the new process must enter the control log before the proposal.
+        arena.pass_some(Duration::from_millis(200), Duration::from_millis(500)).await;
         arena.mend_network()?;
-        arena.pass_some(Duration::from_millis(0), Duration::from_millis(300)).await;
+        arena.pass_some(Duration::from_millis(100), Duration::from_millis(700)).await;
         arena.kill(leader)?;
         arena.start(leader)?;
         arena.until_full(Duration::from_secs(60)).await?;
@@ -41,4 +45,16 @@ async fn run(arena: &mut Arena) -> Result<(), HarnessError> {
     let refused = arena.came_too_late();
     arena.verdict.rule("changes of an ISR that came too late, refused: some", refused, refused > 0);
     Ok(())
+}
+
+/// Waits until the restarted follower has registered, but at most ten seconds.
+async fn until_all_alive(arena: &Arena) -> Result<(), HarnessError> {
+    let begun = Instant::now();
+    loop {
+        let map = arena.map().await?;
+        if map.nodes().all(|(id, _)| map.alive(id).is_some()) || begun.elapsed() > Duration::from_secs(10) {
+            return Ok(());
+        }
+        arena.pass(Duration::from_millis(5)).await;
+    }
 }
