@@ -79,13 +79,13 @@ class Member:
         self.requests.put(pb.ConsumeRequest(settle=pb.Settle(epoch=self.epoch, settlements=settlements)))
 
     def leave(self) -> None:
-        """Ends the requests. The node takes the settlements before, and ends the call well."""
+        """Closes the request stream. The node handles all earlier settlements, and ends the call without an error."""
         self.requests.put(None)
         assert not any(response.messages for response in self.responses)
 
 
 def check(pushed: list[Any], got: list[Any]) -> None:
-    """Same messages, broker-assigned fields right, and offsets dense per vbucket."""
+    """Asserts that the pushed messages arrived, with correct broker-assigned fields and consecutive offsets."""
 
     def ours(m: Any) -> tuple[bytes, bytes, bytes, dict[str, bytes]]:
         return bytes(m.key_partition), bytes(m.key), bytes(m.payload), dict(m.headers)
@@ -161,7 +161,7 @@ def shared(broker: stubs.BrokerStub) -> None:
 
 
 def refusals(broker: stubs.BrokerStub) -> None:
-    """Bad input has a status and a stable code."""
+    """The node rejects bad input with a gRPC status and a stable error code."""
     foreign = {"resume": {"cluster_id": b"x" * 16}}
     cases: list[tuple[dict[str, Any], grpc.StatusCode, str]] = [
         ({"patterns": []}, grpc.StatusCode.INVALID_ARGUMENT, "BAD_PATTERN"),
@@ -180,7 +180,7 @@ def refusals(broker: stubs.BrokerStub) -> None:
 
 
 def varint(value: int, size: int = 0) -> bytes:
-    """A varint, of `size` bytes where it needs fewer."""
+    """Encodes a varint, padded to at least `size` bytes."""
     out = bytearray()
     while value > 0x7F or len(out) + 1 < size:
         out.append(value & 0x7F | 0x80)
@@ -189,13 +189,13 @@ def varint(value: int, size: int = 0) -> bytes:
 
 
 def field(number: int, wire_type: int, value: bytes, tag_size: int = 0, len_size: int = 0) -> bytes:
-    """A field, with a tag and a length of any size."""
+    """Encodes a protobuf field. Pads its tag to `tag_size` bytes, and its length to `len_size` bytes."""
     head = varint(number << 3 | wire_type, tag_size)
     return head + (varint(len(value), len_size) + value if wire_type == 2 else value)
 
 
 def crafted(chance: random.Random) -> bytes:
-    """The bytes of a message as no encoder would write them: most are valid."""
+    """A random message in an encoding that no normal encoder writes. Some of these messages are invalid."""
 
     def size() -> int:
         return chance.choice([0] * 12 + list(range(2, 12)))
@@ -214,7 +214,7 @@ def crafted(chance: random.Random) -> bytes:
             return field(chance.choice([7, 8, 13, 14]), 0, varint(chance.getrandbits(chance.randrange(65)), size()), size())
         if kind == 4:
             return field(chance.choice([4, 12, 15]), 1, chance.randbytes(8), size())
-        # Fields that no message defines, and some that may not exist.
+        # Field numbers that the message does not define. Protobuf forbids some of them.
         number = chance.choice([0, 9, 16, 19_000, (1 << 29) - 1, 1 << 29])
         return field(number, chance.randrange(8), b"\x01x", size())
 
@@ -226,7 +226,7 @@ def crafted(chance: random.Random) -> bytes:
 
 
 def read(message: bytes) -> Any:
-    """What this runtime reads; nothing when it cannot."""
+    """Decodes a message with Python's protobuf library. Returns None when the library rejects the bytes."""
     try:
         return pb.Message.FromString(message)
     except DecodeError:
@@ -234,7 +234,7 @@ def read(message: bytes) -> Any:
 
 
 def raw(channel: grpc.Channel) -> None:
-    """This runtime can read all that the node stores: otherwise one producer breaks the subscribers of others."""
+    """Python must be able to decode every stored message. Otherwise one producer could break all subscribers."""
     push = channel.unary_unary("/broky.v1.Broker/Push", None, pb.PushResponse.FromString)
     everything = Subscriber(stubs.BrokerStub(channel).Subscribe, pb.SubscribeRequest, [b"*"])
     chance = random.Random(14)
@@ -286,7 +286,7 @@ def compressed(channel: grpc.Channel) -> None:
 def advertised() -> None:
     """Between containers, a client reaches each node of docker-compose.yml by the name that the node advertises.
 
-    gRPC resolves names with c-ares, which takes each name that ends in .localhost for its own host.
+    gRPC resolves names with c-ares, which maps every name that ends in .localhost to the client's own host.
     """
     compose = COMPOSE.read_text()
     names = re.findall(r"BROKY_ADVERTISE: (\S+?):", compose)

@@ -1,6 +1,6 @@
 //! TLS for the clusters of the harness: one certificate for all nodes, and one for all clients.
 //!
-//! The choice holds for the whole process. Without it, nothing uses TLS.
+//! [`use_tls`] turns TLS on for the whole process. Without this call, all connections use plaintext.
 
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
@@ -20,7 +20,7 @@ static SECURED: OnceLock<Secured> = OnceLock::new();
 struct Secured {
     folder: PathBuf,
     clients: ClientTls,
-    /// The harness asks nodes for the cluster map as another node does.
+    /// The certificate of the nodes. The harness needs it to request the cluster map on a node's peer port.
     peer: NodeTls,
 }
 
@@ -29,13 +29,13 @@ struct Secured {
 /// # Errors
 /// When the certificates cannot be written.
 pub fn use_tls(folder: &Path) -> Result<(), TlsError> {
-    // Behind the fault proxy, each node has an address of its own.
+    // Behind the fault proxy, each node advertises its own address. The shared certificate must list all of them.
     let addresses = (0..NODES_MAX).map(|node| Proxy::address_of(node).to_string()).collect();
     issue(folder, &[Subject::Node { name: "node".into(), addresses }, Subject::Client("client".into())])?;
     let file = |name: &str| folder.join(name);
     let clients = ClientTls::with_identity(file("ca.pem"), file("client.pem"), file("client.key"))?;
     let peer = NodeTls::new(file("ca.pem"), file("node.pem"), file("node.key"))?;
-    // An error means that the process has certificates already.
+    // `set` fails when an earlier call has set certificates. The earlier certificates then stay in use.
     let _ = SECURED.set(Secured { folder: folder.to_owned(), clients, peer });
     Ok(())
 }

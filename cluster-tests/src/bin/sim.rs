@@ -67,7 +67,8 @@ enum Judge {
 fn main() -> ExitCode {
     let mut args = Args::parse();
     if args.judge != Judge::Rules || args.history.is_some() {
-        // The simulator records no events of consumer groups, so the checker cannot judge them. A later `--set` has priority.
+        // The simulator records no events of consumer groups, so the checker cannot judge groups. Turn groups off by
+        // default. The user's own `--set groups=N` comes later in the list, and overrides this default.
         args.set.insert(0, "groups=0".to_owned());
     }
     let args = args;

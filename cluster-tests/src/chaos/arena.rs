@@ -62,7 +62,7 @@ pub struct Pushes {
     pub acked: usize,
 }
 
-/// The results of a run, which [`super::Outcome`] judges.
+/// The data of a finished run. [`super::Outcome`] uses this data to decide whether the run passed.
 #[derive(Debug)]
 pub(super) struct Done {
     pub(super) setup: Setup,
@@ -361,7 +361,8 @@ impl Arena {
         self.crowd.workload.settle().await
     }
 
-    /// Drains the consumer group, reads the whole log at every running node, closes all clients and collects the results.
+    /// Ends the run and collects its results. First waits until the consumer group has settled all messages. Then reads
+    /// the whole log at every running node, and closes all clients.
     pub(super) async fn close(mut self) -> Result<Done, HarnessError> {
         self.crowd.members.drain(&self.crowd.workload).await;
         self.crowd.read_everything(&self.cluster).await?;

@@ -20,7 +20,7 @@ const PATIENCE: Duration = Duration::from_secs(15);
 /// When no subscriber receives a message for this time, the harness assumes that the filtered subscribers have all
 /// their messages.
 const QUIET: Duration = Duration::from_secs(3);
-/// Number of subscribers that share one client, among those that [`Setup::herd`] adds.
+/// Number of subscribers that share one client. Applies only to the subscribers of [`Setup::herd`].
 const HERD_PER_CLIENT: usize = 50;
 /// Pause of a slow subscriber after each delivery.
 const SLOW_REST: Duration = Duration::from_millis(500);
@@ -124,8 +124,8 @@ impl Crowd {
                 subscriber.until(&ends, PATIENCE).await;
             }
         }
-        // A filtered subscriber reports its position only when it gets a message. So wait until no more messages
-        // arrive.
+        // A filtered subscriber reports its position only when it gets a message. So the harness cannot tell whether
+        // the subscriber has reached the end of the log. Wait until no more messages arrive instead.
         let (mut known, mut since) = (self.messages(), Instant::now());
         while since.elapsed() < QUIET {
             tokio::time::sleep(Duration::from_millis(50)).await;

@@ -1,8 +1,8 @@
 //! The members of a consumer group. They share the messages, and record each delivery and each settlement.
 //!
-//! Each member has its own client, thread and runtime. To let a member die, the harness drops its runtime. That stops
-//! all tasks of the client at once, and the kernel closes its connections. The nodes see the same when a process dies:
-//! messages stay unsettled, and the latest settlements can be lost.
+//! Each member has its own client, thread and runtime. To simulate the death of a member, the harness drops the
+//! member's runtime. All tasks of the client stop at once, and its connections close. For the nodes, the effect is that
+//! of a killed process: messages stay unsettled, and the latest settlements can be lost.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -26,9 +26,9 @@ use crate::history::{
 use crate::journal::{Folder, Journal};
 use crate::secure::connect;
 
-/// The name of the group.
 const GROUP: &str = "chaos";
-/// The key_partition of the group's records. The leader of their vbucket coordinates the group.
+/// The key_partition of the records in which the group stores its progress. The node that leads the vbucket of this
+/// key_partition coordinates the group.
 const RECORDS: &str = "!system/group/chaos";
 /// The time that a member has to settle a message.
 const ACK_DEADLINE: Duration = Duration::from_secs(10);
@@ -38,8 +38,8 @@ const WORK_MAX: Duration = Duration::from_millis(20);
 const CREDIT: u64 = 32;
 /// The pause after a failed attempt to join the group.
 const REJOIN_PAUSE: Duration = Duration::from_millis(100);
-/// When the members settle no new message for this time, the harness stops waiting for the missing ones. The time is
-/// longer than the deadline, after which the group delivers a message again.
+/// When the members settle no new message for this time, the harness stops waiting for unsettled messages. The time is
+/// longer than `ACK_DEADLINE`, so the group can redeliver a message before the harness gives up.
 const PATIENCE: Duration = Duration::from_secs(20);
 
 /// The running members of the group.
@@ -51,11 +51,11 @@ pub(super) struct Members {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Phase {
-    /// Members leave and die, if the scenario wants that. Others take their places.
+    /// If the scenario sets `member_life_max`, members leave or die at random, and new members replace them.
     Changing,
-    /// The present members stay.
+    /// No member leaves or dies.
     Staying,
-    /// The group is drained, and all members leave.
+    /// The harness no longer waits for unsettled messages, and all members leave.
     Over,
 }
 
@@ -123,8 +123,8 @@ impl Members {
                 (known, since) = (missing.len(), Instant::now());
             }
         }
-        // When the coordinator has missed a settlement, it delivers the message again after the deadline. Wait for
-        // that, so that the history shows it.
+        // When the coordinator has missed a settlement, it redelivers the message after `ACK_DEADLINE`. Wait until the
+        // deadline has passed, so that the history contains these redeliveries.
         tokio::time::sleep(ACK_DEADLINE + Duration::from_secs(1)).await;
         self.phase.send_replace(Phase::Over);
         self.phase.closed().await;
@@ -142,7 +142,7 @@ impl Shared {
     }
 }
 
-/// A place in the group. One member after the other takes it.
+/// Runs one member at a time on its own thread. When the member leaves or dies, starts a new member.
 struct Seat {
     number: usize,
     addresses: Vec<String>,
@@ -163,10 +163,10 @@ impl Seat {
                 return;
             }
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-            // Only a lack of file descriptors causes this error. The next attempt can succeed.
+            // The runtime fails to start only when the process has no free file descriptor, so retry.
             let Ok(runtime) = runtime else { continue };
             let name = format!("member-{}-{life}", self.number);
-            // When this returns, the client's tasks do not run any more, and dropping the runtime closes their
+            // After `block_on` returns, the client's tasks no longer run. Dropping the runtime then closes the client's
             // connections.
             runtime.block_on(self.live(&name));
         }
@@ -200,8 +200,8 @@ impl Seat {
                 LeaveReason::Refused
             }
         };
-        // Between the end of the work and this record, no other task of this runtime has run. So a member that dies has
-        // sent nothing since then.
+        // The runtime has one thread, and there is no `await` between the `select!` and this record. So a dying member
+        // sends nothing between the end of its work and the record of its death.
         self.journal.note(Event::GroupLeave(GroupLeave { member: name.to_owned(), reason }));
         match reason {
             LeaveReason::Done | LeaveReason::Left => {
@@ -263,14 +263,15 @@ impl Seat {
     }
 }
 
-/// Waits until a membership ends. `life` has the time that the member stays, and the way in which it ends.
+/// Waits until a member must stop, and returns the reason. `life` has the member's lifetime, and whether the member
+/// then leaves or dies. With `None`, the member stays until the end of the run.
 async fn end(phase: &mut watch::Receiver<Phase>, life: Option<(Duration, LeaveReason)>) -> LeaveReason {
     if let Some((time, reason)) = life
         && tokio::time::timeout(time, phase.wait_for(|phase| *phase != Phase::Changing)).await.is_err()
     {
         return reason;
     }
-    // This fails when the harness gives the run up.
+    // `wait_for` fails when the harness aborts the run and drops `Members`.
     phase.wait_for(|phase| *phase == Phase::Over).await.map_or(LeaveReason::Died, |_| LeaveReason::Done)
 }
 

@@ -8,7 +8,8 @@
 //!    read slowly. In some scenarios, members of a consumer group share the messages.
 //! 3. Run the scenario's faults.
 //! 4. End all faults, and wait until every vbucket has a leader and all its copies in sync.
-//! 5. Let the members drain their group. At every node, read the whole log from the oldest message on.
+//! 5. Wait until the consumer group has settled all messages. At every node, read the whole log from the oldest message
+//!    on.
 //!
 //! Clients, supervisor and scenario record their actions and results ([`crate::history`]). Each node records the
 //! decisions of the control log ([`broky_node::AuditRecord`]). The checker ([`crate::check`]) judges these records. A
@@ -80,8 +81,8 @@ pub struct Conditions {
     pub faults_for: Duration,
     /// Seed of all random choices.
     pub seed: u64,
-    /// Whether a long duration can fail the run. When `false`, the harness only reports durations, because other load
-    /// on the machine makes them longer.
+    /// Whether the run fails when it exceeds a time limit of the scenario. When `false`, the harness only reports
+    /// durations. Use `false` on a machine with other load, which makes all durations longer.
     pub is_timed: bool,
 }
 

@@ -134,7 +134,8 @@ impl Setup {
     }
 }
 
-/// Memory of a node that holds all messages of the fault phase and of 30 s of recovery, at the default load.
+/// The value of `--memory` with which a node evicts no message at the default load. The memory suffices for the fault
+/// phase and for 30 s of recovery.
 ///
 /// A node also stores messages that it relays from other nodes to its own subscribers. They use this memory too.
 fn roomy(faults_for: Duration) -> String {

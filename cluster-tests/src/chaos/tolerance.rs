@@ -59,9 +59,10 @@ async fn keep_looking(shared: Arc<Mutex<Seen>>, peer: SocketAddr, admin: SocketA
         let (Ok(map), Ok(status), Ok(later)) = (pull_map(peer).await, status(admin).await, pull_map(peer).await) else {
             continue;
         };
-        // A node can receive a newer map before it has read the raft log up to there. Its voters are then outdated.
+        // The voters come from the node's raft log, but the map can arrive earlier by gossip. Skip this check while the
+        // log is behind the map, because the list of voters may be outdated.
         let applied = status.pointer("/cluster/raft/last_applied").and_then(Value::as_u64).unwrap_or_default();
-        // The entry with index 0 makes version 1.
+        // The raft entry with the index N produces the map version N + 1.
         if later.version() != map.version() || applied + 1 < map.version().0 {
             continue;
         }

@@ -32,7 +32,7 @@ impl Violations {
 pub struct Verdict {
     /// Name of the scenario.
     pub scenario: String,
-    /// Whether a long duration can fail the run. If not, [`Verdict::bound`] adds no rule.
+    /// Whether the run fails when it exceeds a time limit. If not, [`Verdict::bound`] adds no rule.
     is_timed: bool,
     rules: Vec<Rule>,
     figures: Vec<(String, String)>,
@@ -47,7 +47,7 @@ struct Rule {
 }
 
 impl Verdict {
-    /// Creates a verdict without rules. `is_timed` decides whether a long duration can fail the run.
+    /// Creates a verdict without rules. If `is_timed` is `false`, the verdict ignores time limits.
     #[must_use]
     pub fn new(scenario: impl Into<String>, is_timed: bool) -> Self {
         Self { scenario: scenario.into(), is_timed, rules: Vec::new(), figures: Vec::new(), notes: Vec::new() }

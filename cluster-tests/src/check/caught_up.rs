@@ -30,7 +30,7 @@ pub(super) struct Stretch<'a> {
     number: SessionNumber,
     pub(super) start: Offset,
     pub(super) lineage: Lineage,
-    /// The position of the reader's last record about this vbucket.
+    /// The file and line of the reader's last record about this vbucket.
     pub(super) origin: Origin,
     /// The reader's position (the next offset) after each step forward, with the time of the step.
     progress: Vec<(Offset, Nanos)>,
@@ -56,7 +56,7 @@ impl<'a> Stretch<'a> {
         self.closed(facts).is_some_and(|(_, reason)| reason == CloseReason::Done)
     }
 
-    /// When and why the last session of this progress ended. `None` while the session is open.
+    /// When and why the last of these consecutive sessions ended. `None` while that session is open.
     fn closed(&self, facts: &Facts) -> Option<(Nanos, CloseReason)> {
         facts.sessions.end_of_stretch(self.reader, self.number)
     }

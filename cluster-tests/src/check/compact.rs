@@ -1,12 +1,13 @@
 //! Compact forms of the records: only the fields that the checker judges, as numbers.
 //!
 //! There are four streams:
-//! - [`Trace`]s are grouped by message: its invocations, outcomes and deliveries, from all files.
+//! - [`Trace`]s are grouped by message: its pushes, outcomes and deliveries, from all files.
 //! - [`Step`]s are grouped by vbucket and reader: the events of one reader in one vbucket, in order.
 //! - [`GroupStep`]s are grouped by vbucket and consumer group: the events of the group's members in one vbucket.
 //! - [`Act`]s are grouped by vbucket: the records of nodes about their replicas.
 //!
-//! The second pass produces another stream from the traces, by vbucket: an [`Entry`] for each message and place.
+//! The checker's second pass turns the traces into a fifth stream, grouped by vbucket. This stream has one [`Entry`]
+//! for each log position at which a message appeared.
 
 use broky_proto::id::{Epoch, Lineage, Member, Offset, ProducerId, Sequence, Token, VBucketId};
 use serde::{Deserialize, Serialize};
@@ -28,8 +29,8 @@ impl std::fmt::Display for MessageId {
     }
 }
 
-/// Identifies a key_partition. The key_partition is the field of a message that decides the message's vbucket, by way
-/// of the `token`.
+/// Identifies a key_partition by two hashes. `token` is the broker's hash, which selects the vbucket. `hash`
+/// distinguishes key_partitions with the same token.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug, Serialize, Deserialize)]
 pub(crate) struct PartitionNo {
     pub(crate) token: Token,
@@ -205,8 +206,8 @@ pub(crate) struct Entry {
     /// place.
     pub(crate) is_final: bool,
     pub(crate) place: Option<Place>,
-    /// The position of the record that proves the message: its acknowledgement, or else its push, or else its first
-    /// delivery.
+    /// The file and line of the record that findings cite for this message: its acknowledgement, or else its push, or
+    /// else its first delivery.
     pub(crate) origin: Origin,
 }
 

@@ -1,9 +1,9 @@
 //! The entries of the control log for each vbucket. From these entries, the checker finds the moments at which no
 //! living process had all committed messages.
 //!
-//! The checker excuses a lost message if all its *holders* were dead at one moment after the push. The holders of a
-//! vbucket are the members that have every committed message: the ISR, and members that left the ISR and can still be
-//! elected. After they left, the ISR was smaller than `min_isr`, so the vbucket committed no further message.
+//! A lost message is no violation if all its *holders* were dead at one moment after the push. The holders of a vbucket
+//! are the members that have every committed message: the ISR, and the eligible members. An eligible member has left
+//! the ISR, but lacks no committed message: since it left, the ISR has been below `min_isr`.
 //!
 //! If an entry names no holders, the holders of the previous entry still count, because they still have the messages.
 //! So an empty ISR in the control log alone does not excuse a loss.

@@ -1,14 +1,14 @@
 //! Invariant I14: the run had its planned faults and enough traffic. Otherwise the run is invalid: it neither passes
 //! nor fails, because it proves nothing.
 //!
-//! A final reader reads the whole log after the faults. The checks of the other invariants count these figures:
+//! While the checker judges the other invariants, it collects these figures:
 //! - acknowledgements, in total and during faults
 //! - whether any leader changed
-//! - the share of the expected messages that final readers got
+//! - the share of the expected messages that final readers got (they read the whole log after the faults)
 //! - interruptions of pushes
 //! - repeated deliveries of consumer groups
 //!
-//! The report always lists the last two.
+//! The report always lists the interruptions and the repeated deliveries.
 
 use super::available::Interruptions;
 use super::facts::Facts;

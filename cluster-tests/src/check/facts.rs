@@ -38,7 +38,7 @@ pub(crate) struct Facts {
     pub(crate) options: CheckOptions,
     /// Names of the sources of records, which are usually files.
     pub(crate) sources: Vec<String>,
-    /// For each cluster: the time and the position of the first record that names the cluster.
+    /// For each cluster: the time, file and line of the first record that names the cluster.
     pub(crate) clusters_since: Vec<(Nanos, Origin)>,
     pub(crate) keys: Names,
     pub(crate) sessions: Sessions,
@@ -107,8 +107,8 @@ impl Facts {
         Report { run, verdict, judgements, interruptions, groups, counts: self.counts }
     }
 
-    /// Whether this vbucket has the records of a consumer group. The coordinator of the group pushes these records. So
-    /// no client pushed the messages at their offsets.
+    /// Whether a consumer group stores its progress in this vbucket. The group's coordinator pushes the progress as
+    /// messages. So the vbucket has offsets that no recorded push explains.
     pub(crate) fn has_group_records(&self, vbucket: VBucketId) -> bool {
         self.groups.all().any(|(_, group)| self.vbuckets.vbucket_of(group.records) == vbucket)
     }

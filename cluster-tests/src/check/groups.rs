@@ -4,14 +4,16 @@
 //! - A member gets the message, or a gap notice for it.
 //! - A member acknowledges or rejects the message.
 //!
-//! The checker judges these rules only if the members *drained* the group: they waited until it had no more messages.
+//! The checker judges these rules only for a *drained* group. A group is drained when its members have waited until no
+//! more messages arrived.
 //!
 //! A group may deliver a message again. For each repetition, the checker looks for the reason ([`Repeat`]). Without a
-//! reason, the repetition is a violation. If no member died or left, a death of the coordinator is no reason either,
-//! because the living members keep their messages and repeat their latest settlements.
+//! reason, the repetition is a violation. The death of a coordinator counts as a reason only if some member also died
+//! or left. Living members keep their messages, and resend their latest settlements to the new coordinator.
 //!
-//! The hard case is a settlement that the coordinator lost: its member or the coordinator died right afterwards. Such a
-//! death is a reason only within [`STORED_WITHIN`] of the settlement. Later, the settlement must be stored.
+//! The hard case is a lost settlement: the member or the coordinator died before the coordinator stored the settlement.
+//! A death explains a repetition only within [`STORED_WITHIN`] after the settlement. After this time, the coordinator
+//! must have stored the settlement.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -34,7 +36,7 @@ const STORED_WITHIN: Duration = Duration::from_secs(20);
 /// Why a group delivered a message again.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Repeat {
-    /// The member returned the message.
+    /// The member returned the message to the group with a nack.
     Returned,
     /// The member died before the coordinator stored its settlement.
     MemberDied,
@@ -70,7 +72,7 @@ impl Repeat {
 /// Figures about the consumer groups of a run.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct GroupFigures {
-    /// Number of memberships. A client that joins again after its end has another membership.
+    /// Number of memberships. When a client leaves or dies and then joins again, it begins a new membership.
     pub memberships: u64,
     /// Number of memberships that ended because the client died.
     pub died: u64,
@@ -187,7 +189,7 @@ impl Judge<'_> {
             return Repeat::Returned;
         }
         let settled = settled.map(|settled| settled.at);
-        // Whether the coordinator can have lacked the settlement at this time.
+        // Whether the coordinator may still have had no stored settlement of the message at the time `at`.
         let is_unstored = |at: Nanos| settled.is_none_or(|settled| at <= settled.plus(STORED_WITHIN));
         let ended = self.facts.groups.membership(before.member).and_then(|membership| membership.ended);
         match ended.filter(|(at, _)| *at <= again.at && is_unstored(*at)) {
@@ -195,8 +197,9 @@ impl Judge<'_> {
             Some((_, LeaveReason::Left | LeaveReason::Done)) => return Repeat::MemberLeft,
             None => {}
         }
-        // The deadline begins before the application gets the message, because the message first waits in the client.
-        // No record has the duration of this wait, so half of the deadline must suffice.
+        // The ack deadline starts when the coordinator sends the message. The message then waits in the client for an
+        // unrecorded time, until the application gets it. So assume that the deadline has passed when the application
+        // held the message for half of the deadline.
         if settled.unwrap_or(again.at).since(before.at) >= self.group.ack_deadline / 2 {
             return Repeat::Deadline;
         }
@@ -207,7 +210,8 @@ impl Judge<'_> {
         {
             return Repeat::NewCoordinator;
         }
-        // The message can have waited in the client since before the death of the node.
+        // A node's death shortly before the previous delivery also counts. The client may have received the message
+        // through that node, and passed it to the application only later.
         let is_near = |exit: Nanos| before.at <= exit.plus(STORED_WITHIN) && exit <= again.at;
         let has_exit = self.facts.lives.exits().any(|exit| is_near(exit) && is_unstored(exit));
         if has_exit { Repeat::NodeDied } else { Repeat::Unexplained }

@@ -199,7 +199,7 @@ impl<'a> Judge<'a> {
         (is_of_another && self.facts.is_replaced(self.cluster)).then_some(Sign::Replaced)
     }
 
-    /// The position of the record that proves that the message is gone. `None` if no single record proves it.
+    /// The file and line of the record that proves that the message is gone. `None` if no single record proves it.
     fn origin_of(&self, sign: Sign, place: &Place) -> Option<Origin> {
         let covers = |from, to| from <= place.offset && place.offset < to;
         match sign {
@@ -267,8 +267,8 @@ impl<'a> Judge<'a> {
 type Spans = BTreeMap<(Lineage, ProducerId), (Sequence, Sequence)>;
 
 fn sign_of_final(span: &FinalSpan, entry: &Entry, place: &Place) -> Option<Sign> {
-    // The final reader must only get the messages that were acknowledged before it subscribed. The broker can store
-    // later messages after the reader has read to the end.
+    // The final reader need not get messages that were acknowledged after it subscribed. The broker may have stored
+    // these messages after the reader reached the end of the log.
     if !span.is_done || entry.settled > Some(span.subscribed) {
         return None;
     }

@@ -27,8 +27,8 @@ pub(super) fn judge_log(log: &Log<'_>, facts: &Facts, findings: &mut Findings) {
         let mut newest: Option<(Epoch, &Entry)> = None;
         for entry in entries {
             let Some(place) = entry.place else { continue };
-            // The delivery of a message can show a later epoch than the acknowledgement of this message. The later
-            // epoch has also begun at this offset.
+            // A message's delivery can name a later epoch than its acknowledgement. Take the later epoch, because the
+            // delivery proves that this epoch had begun at this offset.
             let here = place.acked.into_iter().chain(place.seen.map(|seen| seen.epoch_max)).max();
             if here > newest.map(|(epoch, _)| epoch) {
                 newest = here.map(|epoch| (epoch, entry));
@@ -57,7 +57,7 @@ pub(super) fn judge_log(log: &Log<'_>, facts: &Facts, findings: &mut Findings) {
     }
 }
 
-/// The leader of each epoch, with the position of the record that names the leader.
+/// The leader of each epoch, with the file and line of the record that names the leader.
 type Leaders = BTreeMap<(ClusterNo, Epoch), (Member, Origin)>;
 
 fn judge_told_leaders(cluster: ClusterNo, entries: &[Entry], facts: &Facts, findings: &mut Findings) {

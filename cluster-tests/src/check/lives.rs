@@ -1,5 +1,5 @@
-//! The lifetime of each process, by the supervisor's records, and the cluster member that each process was. The
-//! supervisor starts and stops all processes.
+//! The start, pauses and exit of each node process, and the member id of the process in its cluster. The times come
+//! from the records of the supervisor, which starts and stops all processes.
 //!
 //! A process is dead only if the supervisor recorded its exit. A paused, isolated, fenced or silent process lives and
 //! keeps its messages. If the process of a member is unknown, the member counts as alive: only a proven death excuses a

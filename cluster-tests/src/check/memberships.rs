@@ -28,11 +28,13 @@ pub(crate) struct Group {
     pub(crate) ack_deadline: Duration,
     /// When the first member joined.
     pub(crate) since: Nanos,
-    /// The token of the group's records. Their vbucket also has the group's coordinator.
+    /// The token of the records in which the group stores its progress. The leader of this token's vbucket coordinates
+    /// the group.
     pub(crate) records: Token,
-    /// For each coordinator: when a member got its first message from this coordinator.
+    /// For each coordinator, by its epoch: when a member first got a message from this coordinator.
     coordinators: BTreeMap<Epoch, Nanos>,
-    /// When the first member had waited until the group had no more messages. `None` if no member waited for that.
+    /// When the group was drained: the first time that a member left because no more messages arrived. `None` if no
+    /// member left for this reason.
     pub(crate) drained: Option<Nanos>,
     /// Whether a membership ended before the group was drained.
     pub(crate) has_lost_members: bool,

@@ -1,7 +1,8 @@
 //! The first half of the checker's second pass: for each message, it gathers all records, and determines the outcome
 //! and the places in the log.
 //!
-//! The records are the message's invocations, outcomes and deliveries. Some rules need only these, and are judged here:
+//! The records are the message's pushes, outcomes and deliveries. This file judges the rules that need no other
+//! records:
 //! - The message was pushed, and its content is unchanged.
 //! - The message has only one offset, in the right vbucket.
 //! - No reader got the message after the broker rejected it.
@@ -29,7 +30,7 @@ pub(super) struct Message<'a> {
     /// When the outcome was known. `None` if the message has no outcome.
     pub(super) settled: Option<Nanos>,
     pub(super) outcome: Outcome,
-    /// The position of the record with the outcome.
+    /// The file and line of the record with the outcome.
     pub(super) answer: Option<Origin>,
     pub(super) places: Vec<(Spot, Place)>,
     traces: &'a [Trace],

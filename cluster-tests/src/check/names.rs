@@ -31,7 +31,6 @@ number! {
     KeyNo(u32)
 }
 number! {
-    /// The number of a filter.
     FilterNo(u32)
 }
 

@@ -9,9 +9,9 @@
 //! The hard case is a hole: an offset that holds no message. The records do not show every stored message: the outcome
 //! can be unknown, and no reader may have got the message. But every stored message comes from a push.
 //!
-//! So the checker counts the offsets without a known message, and the pushed messages without a known offset. If there
-//! are more of these offsets than of these messages, there are holes. One message can fill several offsets if the
-//! broker stored the message again after the loss of a lineage.
+//! So the checker counts the offsets without a known message, and the pushed messages without a known offset. If the
+//! first count is higher, some offsets must be holes. A message can count several times, because the broker can store a
+//! retry again after the loss of a lineage.
 
 use std::collections::BTreeMap;
 
@@ -197,8 +197,8 @@ pub(super) fn offset_of(entry: &Entry) -> Option<Offset> {
     entry.place.map(|place| place.offset)
 }
 
-/// When a client's record first showed the message at this place. `None` if only a dump, a list of the messages in one
-/// node's copy of the log, shows it here.
+/// The time of the first record that shows the message at this offset. `None` if no acknowledgement or delivery shows
+/// the message there, but only a dump of a node's log.
 fn claimed(entry: &Entry) -> Option<Nanos> {
     let place = entry.place?;
     (place.acked.is_some() || place.seen.is_some()).then(|| first_known(&place, entry.settled))

@@ -31,8 +31,7 @@ pub(crate) struct Session {
     pub(crate) filter: FilterNo,
     pub(crate) role: ReaderRole,
     pub(crate) begin: Begin,
-    /// The node that the reader connects to, if known. If the session is a dump of one node's copy of the log, this is
-    /// that node.
+    /// The node that the reader connects to, if known. For a dump of a node's log, the node that holds the log.
     pub(crate) node: Option<String>,
     /// The session's cluster, from the resume position or else from the confirmation. `None` before either of them is
     /// recorded.

@@ -20,12 +20,13 @@ use super::told::{Pass, Told, ToldOf};
 use super::vbucket::Log;
 use crate::history::Nanos;
 
-/// Number of messages per block. Many gap notices can report the same million messages as lost, and a search through
-/// all of them for each notice would be slow. So `judge_lost` first notes, for each block, when the newest session that
-/// got a message of the block began.
+/// Number of messages that `judge_lost` can skip in one step. For each gap notice, `judge_lost` searches for a lost
+/// message that a later session still got. Many notices can cover the same million messages. So the function first
+/// notes, for each block of this size, the start of the newest session that got one of the messages.
 const BLOCK: usize = 256;
 
-/// `has_unknown` means that the vbucket has offsets without a known message that are no skips.
+/// Reports silent skips and false gap notices in one vbucket. With `has_unknown`, skipped offsets without a known
+/// message are not reported: they are holes, or may hold the records of a consumer group.
 pub(super) fn judge_log(log: &Log<'_>, told: &Told, has_unknown: bool, facts: &Facts, findings: &mut Findings) {
     for (cluster, told) in &told.by_cluster {
         for pass in &told.passes {

@@ -78,7 +78,7 @@ pub(super) struct FinalSpan {
     /// Whether the reader waited at the end of the log until no more messages arrived.
     pub(super) is_done: bool,
     pub(super) subscribed: Nanos,
-    /// The position of the reader's last record.
+    /// The file and line of the reader's last record.
     pub(super) origin: Origin,
 }
 

@@ -113,7 +113,8 @@ fn walk_all(
     }
 }
 
-/// Judges the deliveries of consumer groups. Each delivery shows a message, so each vbucket in `steps` also has a log.
+/// Judges the deliveries of consumer groups. It is enough to visit the vbuckets in `logs`, because `logs` contains
+/// every delivered message.
 fn judge_groups(
     steps: &[GroupStep],
     logs: &BTreeMap<VBucketId, Log<'_>>,
@@ -141,7 +142,8 @@ fn judge_acts(acts: &[Act], logs: &BTreeMap<VBucketId, Log<'_>>, facts: &Facts, 
 fn judge_log(log: &Log<'_>, told: &Told, facts: &Facts, coverage: &mut Coverage, findings: &mut Findings) {
     order::judge_log(log, findings);
     offsets::judge_log(log, findings);
-    // The records of a consumer group take offsets that no message of a client has. They are neither holes nor skips.
+    // A consumer group stores its progress in a vbucket, at offsets that no recorded push explains. In that vbucket,
+    // offsets without a known message count neither as holes nor as skips.
     let has_unknown = facts.has_group_records(log.vbucket) || offsets::judge_holes(log, told, findings);
     signalled::judge_log(log, told, has_unknown, facts, findings);
     leaders::judge_log(log, facts, findings);

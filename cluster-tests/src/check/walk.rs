@@ -65,7 +65,7 @@ struct Walk<'a> {
 
 struct Stand<'a> {
     next: Offset,
-    /// The reader's progress since the start of the last session that did not resume at an earlier position.
+    /// The reader's progress. It continues across resumed sessions, and starts anew with every other session.
     stretch: Stretch<'a>,
 }
 

@@ -1,8 +1,8 @@
 //! Records of the members of consumer groups: their messages, settlements and gap notices.
 //!
 //! A group delivers each message to one member, and again when that member does not settle it. A client that joins a
-//! group begins a *membership*. When the client joins again after its end, it begins another membership with another
-//! name. All records of a membership are in one file, in the order of the events.
+//! group begins a *membership*. When the membership has ended and the client joins again, a new membership with a new
+//! name begins. All records of a membership are in one file, in the order of the events.
 
 use std::borrow::Cow;
 
@@ -73,7 +73,7 @@ pub struct GroupDeliver<'a> {
     pub hash64: Hash64,
 }
 
-/// The application of a member settles a message. The record comes before the settlement itself.
+/// The application of a member settles a message. The member writes this record before it sends the settlement.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct GroupSettle<'a> {
@@ -117,7 +117,7 @@ pub struct GroupGap<'a> {
     pub reason: GapReason,
 }
 
-/// A membership ends. The record comes before the connection to the node ends.
+/// A membership ends. The member writes this record before its connection to the node closes.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct GroupLeave {

@@ -49,7 +49,8 @@ pub struct PushOk<'a> {
     pub producer: ProducerId,
     /// The message's sequence number.
     pub sequence: Sequence,
-    /// The message's place in the log. Absent for a late duplicate, if the broker no longer remembers the place.
+    /// The message's place in the log. Absent if the push was a retry, and the broker no longer remembers where it
+    /// stored the first attempt.
     #[serde(borrow, default, skip_serializing_if = "Option::is_none")]
     pub position: Option<Position<'a>>,
     /// The leader that acknowledged the message. Present only if the client knows that the answer comes from the leader

@@ -18,8 +18,7 @@ pub struct Subscribe {
     pub reader: String,
     /// The session's number. It is higher than the numbers of the reader's earlier sessions.
     pub session: SessionNumber,
-    /// The node that the reader connects to, if known. If the session is a dump of one node's copy of the log, this is
-    /// that node.
+    /// The node that the reader connects to, if known. For a dump of a node's log, the node that holds the log.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
     /// Patterns for keys. The reader gets only messages whose key matches a pattern.

@@ -40,12 +40,10 @@ impl Link {
         Self { from, to, faults: watch::Sender::default(), counts: Mutex::default() }
     }
 
-    /// Changes the faults.
     pub(super) fn set(&self, change: impl FnOnce(&mut Faults)) {
         self.faults.send_modify(change);
     }
 
-    /// The current faults.
     pub(super) fn faults(&self) -> Faults {
         *self.faults.borrow()
     }
@@ -61,12 +59,10 @@ impl Link {
         let _ = self.watch().wait_for(|faults| !faults.is_cut).await;
     }
 
-    /// Changes the counters.
     pub(super) fn count(&self, change: impl FnOnce(&mut Counts)) {
         change(&mut self.counts.lock().unwrap_or_else(PoisonError::into_inner));
     }
 
-    /// The current counters.
     pub(super) fn counts(&self) -> Counts {
         *self.counts.lock().unwrap_or_else(PoisonError::into_inner)
     }

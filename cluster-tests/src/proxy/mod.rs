@@ -17,8 +17,8 @@
 //!
 //! Limits:
 //!
-//! - The proxy refuses connections to a dead node for every dialler, also for a node that is cut off. So the cut-off
-//!   node still detects the death.
+//! - The proxy refuses all connections to a dead node, even those from a node that is cut off. So the cut-off node
+//!   still detects the death.
 //! - The proxy cannot drop the TCP acknowledgements of a connection. So when one direction is cut, the opposite
 //!   direction still works.
 //! - The proxy cannot distinguish raft from replication, because both use the peer port.

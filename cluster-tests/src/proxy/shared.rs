@@ -31,7 +31,6 @@ pub struct Place {
     pub peer: SocketAddr,
 }
 
-/// The shared state of a proxy.
 #[derive(Debug)]
 pub(super) struct Shared {
     /// The seed of all random decisions of the proxy.
@@ -46,8 +45,8 @@ pub(super) struct Shared {
     nodes: Mutex<Vec<Node>>,
     links: Mutex<BTreeMap<(Party, Party), Arc<Link>>>,
     closed: watch::Sender<bool>,
-    /// The sender of a signal that never becomes `true`. The signal replaces the end of a client's process, because the
-    /// proxy does not track clients.
+    /// The sender of a "process has ended" signal that never becomes `true`. Connections of clients use this signal,
+    /// because the proxy does not track the processes of clients.
     immortal: watch::Sender<bool>,
 }
 
@@ -164,8 +163,8 @@ impl Shared {
         })
     }
 
-    /// A signal that never becomes `true`. It replaces the signal of [`Shared::life_of`] for clients, whose processes
-    /// the proxy does not track.
+    /// A "process has ended" signal that never becomes `true`. Connections of clients use it instead of the signal from
+    /// [`Shared::life_of`], because the proxy does not track their processes.
     pub(super) fn immortal(&self) -> watch::Receiver<bool> {
         self.immortal.subscribe()
     }

@@ -1,7 +1,7 @@
-//! Named cases: scripts for behaviour that the rules of random runs cannot judge.
+//! Scripted tests in the simulator. They test behaviour that the general rules of random runs do not check.
 //!
-//! Each script starts with a cluster at rest, without random faults or messages. The script injects its own faults, and
-//! runs the simulation until a condition holds. The rules of [`super::checks`] hold here too.
+//! Each script starts with all copies in sync, and without random faults or messages. The script injects its own
+//! faults, and runs the simulation until a condition holds. The rules of [`super::checks`] hold here too.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,7 +37,7 @@ impl World {
         Self::small_with_groups(nodes, 0)
     }
 
-    /// The same cluster, with consumer groups.
+    /// The cluster of [`Self::small`], with `groups` consumer groups.
     fn small_with_groups(nodes: u64, groups: u64) -> Self {
         let (delay_min_us, delay_mean_us, stalls_per_mille, drift_ppm) = (100, 100, 0, 0);
         let (vbuckets, replicas, min_isr, producers, readers) = (1, 3, 2, 1, 0);
@@ -219,7 +219,7 @@ fn group_continues_when_its_coordinator_dies() {
     world.until(PATIENCE, |world| world.unrest().is_none());
     let processes_all = |world: &mut World| {
         let before = world.checks.coverage.processed;
-        // The group may read only every third message.
+        // Push three messages, because the group's pattern may match only every third message.
         (0..3).for_each(|_| world.push());
         world.until(PATIENCE, |world| world.checks.coverage.processed > before && world.unrest().is_none());
     };

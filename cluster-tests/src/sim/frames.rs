@@ -61,8 +61,8 @@ impl World {
             (Kind::Relay { relay: Some(relay), .. }, Side::Listener) => {
                 let frame = decode_to_owner(message).unwrap();
                 // A relay reads messages at this node for the subscribers of another node. The shard wakes a relay only
-                // after a poll that returned no frame. The first frame of a connection arrives before any poll, so this
-                // event polls the relay.
+                // after a poll that returned no frame. A new relay was never polled, so the shard would never wake it.
+                // Hence schedule a poll here.
                 self.schedule.after(Duration::ZERO, Event::Pump(id));
                 self.act(at, |shard, out, _| shard.handle_to_owner(relay, frame, out)).unwrap().is_ok()
             }

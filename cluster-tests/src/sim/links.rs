@@ -384,8 +384,8 @@ impl World {
         }
     }
 
-    /// Handles the complete end of a history. A history has the old messages that a node fetches from another node for
-    /// a subscriber.
+    /// Ends a history stream that has delivered all its messages. On a history stream, a node fetches old messages from
+    /// another node for a subscriber.
     fn finish_history(&mut self, id: StreamId) {
         let stream = self.streams.get_mut(id).unwrap();
         stream.end_mut(Side::Dialler).is_open = false;

@@ -44,7 +44,7 @@ impl MessageId {
     pub(super) fn of(payload: &[u8]) -> Option<Self> {
         let word = |at: usize| payload.get(at..at + 8)?.try_into().ok().map(u64::from_be_bytes);
         let id = Self { producer: word(0)?, sequence: word(8)? };
-        // Without an early exit, the compiler compares many bytes at once. Simulated messages are large.
+        // Simulated payloads can be large. `fold` has no early exit, so the compiler can compare many bytes at once.
         let differences = payload.get(NAME_BYTES..)?.iter().fold(0, |all, byte| all | (byte ^ id.fill()));
         (differences == 0).then_some(id)
     }

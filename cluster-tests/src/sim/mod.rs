@@ -57,8 +57,8 @@ use crate::history::Record;
 const PLACED: Duration = Duration::from_secs(30);
 /// After the faults, a run fails if clients make no progress for this time.
 const REST: Duration = Duration::from_secs(60);
-/// Maximum number of periods of the length `REST` until a run must be at rest. It is large, because readers can be far
-/// behind.
+/// After the faults, the simulator waits at most `REST_MAX` times `REST` for the clients to finish. The limit is high,
+/// because readers can be far behind.
 const REST_MAX: u32 = 60;
 /// Number of events that the report of a failed run describes: the last events before the failure.
 const KEPT: usize = 400;

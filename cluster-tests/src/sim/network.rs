@@ -117,7 +117,7 @@ impl Clock {
         Timestamp(self.origin.0 + u64::try_from(shown).unwrap_or_default())
     }
 
-    /// The real time until the clock has advanced by `wait`.
+    /// The simulated time that passes while this clock advances by `wait`.
     pub(super) fn takes(self, wait: Duration) -> Duration {
         let nanos = i128::try_from(wait.as_nanos()).unwrap_or(i128::MAX) * 1_000_000 / i128::from(1_000_000 + self.ppm);
         Duration::from_nanos(u64::try_from(nanos).unwrap_or_default())

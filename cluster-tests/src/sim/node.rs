@@ -152,7 +152,7 @@ impl Process {
             pushed: BTreeMap::new(),
             waiting: BTreeMap::new(),
             coordinators: Coordinators::default(),
-            // The same first number as in a real node's worker, where 0 means that a peer sent no number.
+            // Ids for links and requests are never 0. In a real node's worker, 0 means that a peer sent no id.
             next: 1,
             is_flush_due: false,
             is_notice_due: false,

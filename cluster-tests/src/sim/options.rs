@@ -88,7 +88,8 @@ impl Options {
             let every = rng.between(from, to);
             if is_on { every } else { 0 }
         };
-        // Groups have random numbers of their own, so that a run without groups does not depend on them.
+        // Draw the number of groups from a separate random stream, so that this draw does not change the seed's other
+        // options.
         let mut of_groups = Rng::stream(seed, "group options");
         Self {
             seed,

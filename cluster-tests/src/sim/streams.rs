@@ -46,7 +46,7 @@ pub(super) enum Item {
     Frame(Bytes),
     /// The dialler took a frame, so the listener may send another frame.
     Room,
-    /// The listener has sent all messages of a history, and ends the connection.
+    /// The listener has sent all old messages that the dialler requested for a subscriber, and ends the connection.
     Done,
     Closed,
 }

@@ -77,7 +77,7 @@ impl Drop for Process {
     }
 }
 
-/// Starts a node if this process is the copy of the harness that must do so: the node's binary replaces the copy.
+/// If the first argument of this process is `--leash`, replaces the process with a node that dies with the harness.
 /// Otherwise the function returns without an effect. Every program that uses a [`super::Supervisor`] must call this
 /// function first in `main`.
 ///

@@ -70,7 +70,6 @@ pub(super) enum Order {
 /// Output files of a process.
 #[derive(Clone, Debug)]
 pub(super) struct Files {
-    /// The log file.
     pub(super) log: PathBuf,
     /// The file for the decisions of the control log (`--audit`).
     pub(super) audit: PathBuf,

@@ -74,8 +74,8 @@ async fn many_requests_in_one_breath_are_answered_in_order(workers: u16) {
     let victim = Victim::start(workers).await;
     let mut connection = victim.connect().await;
     let mut call = connection.call("PushStream").await;
-    // Send more requests than may wait for an outcome at a time, and more than fit into one frame. The number of
-    // messages in each request identifies its reply.
+    // Send more requests than the node's limit of unanswered pushes, and more than fit into one frame. The requests
+    // differ in their number of messages, so the test can check the order of the replies.
     let requests: Vec<u8> = (0..5000).flat_map(|number| framed(0, empty_messages(number % 7))).collect();
     call.send(requests);
     call.half_close();

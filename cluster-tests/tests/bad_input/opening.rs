@@ -107,8 +107,8 @@ async fn open_that_is_no_protobuf_is_refused(workers: u16) {
 async fn unknown_fields_within_unknown_fields_are_passed_over(workers: u16) {
     let victim = Victim::start(workers).await;
     let mut connection = victim.connect().await;
-    // The nested fields are inside a live start, which has no fields of its own. So the node must skip them as unknown,
-    // however deep they are nested.
+    // The nested fields are inside the start option `Live`, which defines no fields. So the node must skip them as
+    // unknown, however deep they are nested.
     let nested = (0..2000).fold(Wire::new(), |inner, _| Wire::new().bytes(1, inner));
     let mut call = connection.call("Subscribe").await;
     call.send(framed(0, Wire::new().bytes(1, Wire::new().bytes(1, "*").bytes(2, nested))));

@@ -20,8 +20,8 @@ with_one_and_three_workers!(
     push_streams_full_of_small_requests_are_served,
 );
 
-/// Number of messages. With HTTP/2's default window, h2 closes the connection long before so many small frames are
-/// unread.
+/// Number of messages. If each message had its own frame, h2 with its default window would close the connection long
+/// before the last message.
 const MESSAGES: usize = 1_000;
 
 async fn subscribe(call: &mut Call, start: Option<start::Start>) {
@@ -96,7 +96,7 @@ async fn producer_that_reads_its_answers_late_keeps_its_connection(workers: u16)
 
 async fn push_streams_full_of_small_requests_are_served(workers: u16) {
     const STREAMS: usize = 4;
-    // These requests are longer than 512 KiB, the amount that a stream may send before the node has read anything.
+    // Together, these requests exceed 512 KiB, the amount that a stream may send before the node has read anything.
     const REQUESTS: usize = 60_000;
     let victim = Victim::start(workers).await;
     let mut connection = victim.connect().await;

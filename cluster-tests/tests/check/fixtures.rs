@@ -173,7 +173,7 @@ fn every_file_has_a_verdict() {
 fn interruption_is_counted_from_the_fault_on() {
     let report = check_files(&[folder().join("clean-leader-is-killed.jsonl")], options()).unwrap();
     let [before, after] = ["no fault", "kill of the leader"].map(|fault| report.interruptions.after(fault));
-    // The push that waits begins 1 ms before the kill. The next acknowledgement comes 6 ms after it.
+    // The interrupted push begins 1 ms before the kill. The next acknowledgement comes 6 ms after the kill.
     assert_eq!((before, after), (&[Duration::from_millis(1)][..], &[Duration::from_millis(6)][..]));
 }
 

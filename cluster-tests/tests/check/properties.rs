@@ -86,7 +86,7 @@ fn options() -> impl Strategy<Value = Generate> {
     })
 }
 
-/// Options without evictions and total losses, which would excuse many faults.
+/// Options without evictions and total losses. With either, the checker would accept many missing messages.
 fn strict_options() -> impl Strategy<Value = Generate> {
     options().prop_map(|options| Generate { slow: 0, total_losses: 0, ..options })
 }
@@ -239,8 +239,8 @@ fn hush(history: &mut History, index: &Index) -> Option<()> {
         }
     }
     let is_followed = |(at, reader, vbucket, _): &&(usize, String, _, _)| last[&(reader.clone(), *vbucket)] > *at;
-    // A second gap notice is enough as the following record: each loss needs its own notice, even when no reader got a
-    // message of the lost range.
+    // The checker notices a missing gap notice at the reader's next record. That record may be another gap notice: each
+    // loss needs its own notice, even when no reader got a message of the lost range.
     let candidates: Vec<usize> = gaps.iter().filter(is_followed).map(|gap| gap.0).collect();
     assert!(gaps.iter().all(|gap| matches!(gap.3, GapReason::Lost | GapReason::Slow)));
     let at = pick(&candidates, index)?;

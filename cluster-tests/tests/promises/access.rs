@@ -1,5 +1,5 @@
-//! Every call against every kind of identity. The calls come from the definition of the service, so a new call without a
-//! rule here fails this test.
+//! Tests the permissions of every gRPC method for every kind of user. The list of methods comes from the service
+//! definition, so the test fails until a new method has a case in `attempt`.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use http::Request;
 use prost::Message as _;
 use prost_types::FileDescriptorSet;
 
-/// The users of the node, without their tokens. The token of each is its name.
+/// The access file of the node, without tokens. `write_access` gives each user its own name as its token.
 const ACCESS: &str = r#"
     [users.entitled]
     push = ["orders"]
@@ -98,7 +98,7 @@ pub(crate) async fn attempt(connection: &mut Connection, method: &str, token: Op
     }
 }
 
-/// Writes a file with permissions, in which the token of each user is its name. Replaces an earlier file at once.
+/// Writes an access file in which each user's token is the user's name. Replaces an earlier file atomically.
 pub(crate) fn write_access(path: &Path, text: &str) {
     let with_token = |line: &str| match line.trim().strip_prefix("[users.").and_then(|rest| rest.strip_suffix(']')) {
         Some(name) => {

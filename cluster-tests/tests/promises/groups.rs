@@ -108,7 +108,7 @@ async fn gap_notice_is_resent_until_a_member_confirms_it(workers: u16) {
     let client = node.client().await;
     let member = |id| Member::join(node.address(), Join { credit: 1, confirms_gaps: true, ..join(id) });
     member(1).await.leave().await;
-    // These messages exceed the node's memory.
+    // Push more than the node's memory holds, so that the node evicts messages that the group has not read.
     for _ in 0..400 {
         assert!(client.push(&[Message::new("job.1", vec![b'x'; 200_000])]).await.unwrap()[0].is_ok());
     }
@@ -217,7 +217,8 @@ async fn member_that_does_not_read_delays_no_other(workers: u16) {
     let _idle = Member::join(node.address(), with_options(1, &options)).await;
     let mut a = Member::join(node.address(), with_options(2, &options)).await;
     push(&client, 0..500).await;
-    // On a slow machine, the deadline of a message can pass before its settlement arrives.
+    // Count distinct messages. On a slow machine, the ack deadline can pass before a settlement arrives, and the group
+    // then delivers the message again.
     let mut received = BTreeSet::new();
     while received.len() < 500 {
         let next = a.next().await;
@@ -278,7 +279,8 @@ async fn progress_is_stored_also_when_retained_values_are_full(workers: u16) {
     let client = node.client().await;
     let mut a = Member::join(node.address(), join(1)).await;
     for bytes in [100_000, 1_000, 10] {
-        // These values are at the same worker as the records of the group.
+        // Push retained values until the node rejects them. They have the key_partition of the group's records, so they
+        // fill the worker that stores the group's progress.
         let value = |number: u32| Message::new(format!("value.{bytes}.{number}"), vec![b'x'; bytes]).retain(true);
         let mut numbers = 0..;
         while client.push(&[value(numbers.next().unwrap()).key_partition("!system/group/workers")]).await.unwrap()[0]

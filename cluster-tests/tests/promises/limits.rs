@@ -24,7 +24,7 @@ impl Guarded {
         let file = std::env::temp_dir().join(format!("broky-limits-{name}-{}.toml", std::process::id()));
         write_access(&file, access);
         let access = Arc::new(Access::new(file.clone()).unwrap());
-        // All workers of a node share the limits.
+        // Use two workers, to test that the limits apply to the whole node and not to each worker.
         Self { node: TestNode::start_with(2, |config| config.access = access), file }
     }
 
@@ -95,7 +95,8 @@ async fn user_pushes_no_faster_than_its_rate_and_loses_nothing() {
         }
         assert_eq!(call.end().await.status, Some(0));
     }
-    // Together 2 MiB. The last request of each connection, and a tenth of a second, need not be paid for.
+    // The user pushed 2 MiB at 1 MiB/s. The node allows a burst of 0.1 s, and does not wait after the last request of
+    // each connection (0.25 s in total). So the pushes take at least 1.6 s.
     assert!(started.elapsed() >= Duration::from_millis(1_600), "{:?}", started.elapsed());
     guarded.stop().await;
 }

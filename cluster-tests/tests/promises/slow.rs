@@ -66,8 +66,8 @@ async fn stopped_subscriber_accounts_for_everything_and_harms_nobody(workers: u1
     let metrics = node.metrics().await;
     assert_eq!(metrics.get("broky_push_messages_total") as u64, pushed);
     let (used, max) = (metrics.get("broky_memory_used_bytes"), metrics.get("broky_memory_max_bytes"));
-    // The limit can be exceeded for a moment: after one worker evicts messages, the others hold them until they are
-    // notified.
+    // The node can exceed its memory limit for a moment. After one worker evicts a block, the other workers hold the
+    // block until they learn of the eviction.
     assert!(used <= max * 1.25, "{used} of {max} bytes");
     // After the gap, the subscription continues normally.
     client.push(&[Message::new("k", "after")]).await.unwrap();

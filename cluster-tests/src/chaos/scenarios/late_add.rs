@@ -11,7 +11,8 @@ pub(super) const SCENARIO: Scenario = Scenario {
     about: "what a leader proposes is held on its way, its follower is bounced, the proposal comes, the leader dies",
     setup: |setup| {
         setup.nodes = 3;
-        // With few bytes to copy, the proposal follows the start of the follower at once.
+        // Keep the load small. Then the restarted follower catches up at once, and its leader proposes the ISR change
+        // right after the restart.
         (setup.payload_bytes, setup.rate_per_second) = (128, 1_000);
         setup.plan(&["cut", "kill"]);
         setup.expect.leader_change = true;
@@ -26,14 +27,15 @@ async fn run(arena: &mut Arena) -> Result<(), HarnessError> {
         arena.kill(follower)?;
         arena.pass_some(Duration::from_millis(200), Duration::from_millis(1_500)).await;
         arena.start(follower)?;
-        // The follower catches up, and its leader proposes to add it to the ISR. The cut holds the proposal back until
-        // the network is repaired. An earlier cut would not, because the leader would find a detour in the meantime.
+        // The follower catches up, and its leader proposes to add it to the ISR. Cut the link to the raft leader, so
+        // that the proposal waits until the network is repaired. After an earlier cut, the leader would have time to
+        // reach the raft leader through the third node.
         until_all_alive(arena).await?;
         arena.cut(leader, raft);
         arena.pass_some(Duration::from_millis(200), Duration::from_millis(500)).await;
         arena.kill(follower)?;
         arena.start(follower)?;
-        // The registration of the new process must enter the control log before the proposal.
+        // Wait, so that the control log registers the follower's new process before the delayed proposal arrives.
         arena.pass_some(Duration::from_millis(200), Duration::from_millis(500)).await;
         arena.mend_network()?;
         arena.pass_some(Duration::from_millis(100), Duration::from_millis(700)).await;

@@ -119,7 +119,6 @@ impl<S: FnMut(Process, &Record<'_>) -> Result<(), HistoryError>> World<'_, S> {
         Ok(())
     }
 
-    /// The newest version of the map.
     pub(super) fn map_version(&self) -> MapVersion {
         MapVersion(self.nodes.index)
     }

@@ -33,8 +33,9 @@ impl Intake {
         let missing = || Fault::NoJoin { member: deliver.member.to_string() };
         let cluster = self.groups.group(group).map(|group: &Group| group.cluster).ok_or_else(missing)?;
         let spot = Spot { cluster, vbucket, lineage, offset };
-        // A coordinator can deliver a message from its memory after the log has lost the message. So the delivery does
-        // not prove that a gap notice was false, and counts as one of an early session.
+        // The checker considers a gap notice false when a later session still gets one of the lost messages. But a
+        // coordinator can deliver a message from its own memory after the log has lost the message. So give group
+        // deliveries the session start 0, which is before every gap notice.
         let since = Nanos(0);
         let sighting = Sighting { spot, epoch, crc32, hash64, is_final: false, is_dump: false, since };
         self.take_sighting(origin, at, (deliver.producer, deliver.sequence), sighting)

@@ -41,7 +41,7 @@ pub(crate) struct Intake {
     control: ControlLog,
     nemesis: Nemesis,
     last: Nanos,
-    /// The highest vbucket in any record, and the position of the record.
+    /// The highest vbucket in any record, and the file and line of that record.
     vbucket_max: Option<(VBucketId, Origin)>,
     pub(super) counts: Counts,
     findings: Findings,
@@ -179,8 +179,8 @@ impl Intake {
             return Err(Fault::SecondRun.into());
         }
         self.run = Some(run.clone());
-        // When the header is invalid, `finish` reports the position in the first entry of `heads`. So the header's
-        // entry must come first.
+        // When the `run` record is invalid, `finish` reports the file and line of the first entry of `heads`. So the
+        // `run` record must come first.
         self.heads.insert(0, (run.run.clone(), origin));
         Ok(())
     }

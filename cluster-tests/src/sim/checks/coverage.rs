@@ -33,15 +33,15 @@ pub struct Coverage {
     pub missed: u64,
     /// Number of messages that members of consumer groups processed.
     pub processed: u64,
-    /// Number of deliveries to members of messages that other members, or the same ones, got before.
+    /// Number of times that a consumer group delivered a message again, to any member.
     pub redelivered: u64,
     /// Number of messages that groups pushed as dead letters.
     pub dead_letters: u64,
     /// Number of gap notices that groups sent to members.
     pub group_gaps_sent: u64,
-    /// Number of gap notices that members got. The others were lost with their connections.
+    /// Number of gap notices that members got. A sent notice is lost when the member's connection breaks.
     pub group_gaps: u64,
-    /// Number of coordinators that continued a group from its records.
+    /// Number of times that a new coordinator took over a group from the group's stored progress.
     pub take_overs: u64,
 }
 
@@ -69,7 +69,8 @@ impl Coverage {
             (&mut self.take_overs, other.take_overs),
         ];
         pairs.into_iter().for_each(|(sum, more)| *sum += more);
-        // A lost lineage leaves a gap of a whole offset range, so the sum can overflow.
+        // The gap for a lost lineage reaches up to the first offset of the next lineage. Such gaps are huge, so the sum
+        // can overflow.
         self.missed = self.missed.saturating_add(other.missed);
     }
 }

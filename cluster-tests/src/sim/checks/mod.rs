@@ -165,8 +165,8 @@ impl World {
     pub(super) fn acknowledged(&mut self, id: MessageId, place: Option<Place>) {
         self.checks.coverage.acked += 1;
         self.record_acknowledged(id, place);
-        // The broker acknowledges a very late duplicate without a position, because it has forgotten the position of
-        // the message.
+        // When a retry arrives very late, the broker has forgotten where it stored the first attempt. The
+        // acknowledgement then has no position.
         let Some(place) = place else { return };
         let sound = self.checks.place(id, place);
         self.checks.acked_kept.note(id, place);

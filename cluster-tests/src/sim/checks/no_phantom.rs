@@ -12,7 +12,8 @@ use super::{Broken, MessageId, Place};
 pub(super) struct NoPhantom {
     pushed: BTreeMap<MessageId, VBucketId>,
     rejected: BTreeSet<MessageId>,
-    /// The producer numbers of the messages that nodes pushed for consumer groups. Each is a hash of the content.
+    /// The messages that nodes pushed for consumer groups. They have no producer, so `MessageId::producer` holds a hash
+    /// of their content. This set contains these hashes.
     of_groups: BTreeSet<u64>,
 }
 

@@ -46,7 +46,8 @@ impl Offsets {
         range.find(|(_, (id, _))| sight.wants(*id)).map(|((_, offset), _)| *offset)
     }
 
-    /// The offsets in `[from, to)` with messages of producers. With a `tag`, only messages with this tag.
+    /// The offsets in `[from, to)` with messages that producers pushed. With a `tag`, only the messages whose key
+    /// begins with this byte count.
     pub(super) fn pushed(&self, vbucket: VBucketId, tag: Option<u8>, from: u64, to: u64) -> impl Iterator<Item = u64> {
         let range = self.placed.range((vbucket, from)..(vbucket, to.max(from)));
         let is_wanted = move |id: &MessageId| !id.is_of_group() && tag.is_none_or(|tag| tag == id.tag());

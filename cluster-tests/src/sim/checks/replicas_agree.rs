@@ -49,7 +49,8 @@ pub(super) fn look(world: &mut World, at: usize) -> Result<(), Broken> {
             continue;
         }
         let lineage = log.lineage().0;
-        // Start at the log's first offset, because a log can continue above missing offsets.
+        // Do not start below the log's first offset. A replica can skip missing offsets, and continue its log at a
+        // higher offset.
         let from = seen.max(log.start().0);
         let held = read(&process.shard, vbucket, lineage, from, end.0);
         world.checks.replicas_agree.0.insert((at, vbucket), end.0);

@@ -1,8 +1,9 @@
 //! The coordinator of a group, at the node that leads the vbucket with the group's records. In a real node, the code in
 //! `node::worker::groups` does this work.
 //!
-//! A coordinator has a turn after each input and each timeout. In its turn, it passes the messages of its subscription to
-//! the group, and carries out the group's actions. It ends when the vbucket gets another leader or epoch.
+//! A *turn* is one run of the coordinator, after an input or a timeout. In a turn, the coordinator passes the messages
+//! of its subscription to the group, and carries out the group's actions. The coordinator ends when the vbucket gets
+//! another leader or epoch.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,18 +25,20 @@ use crate::sim::metadata::CLUSTER;
 use crate::sim::streams::{Item, Side, StreamId};
 use crate::sim::world::{Event, World};
 
-/// Each member gets a heartbeat in this period.
+/// The interval between two heartbeats to each member.
 const HEARTBEAT_PERIOD: Duration = Duration::from_millis(900);
 /// The pause before the group opens its subscription again.
 const REOPEN_PERIOD: Duration = Duration::from_millis(100);
-/// A group without members leaves the memory after this time. In a real node this time is longer than most runs.
+/// A coordinator ends after its group has been idle and without members for this time. A real node waits longer than
+/// most simulated runs last, so the simulator uses a shorter time.
 const IDLE_MAX: Duration = Duration::from_secs(2);
-/// Time that a group has to start.
+/// Time limit for a coordinator to load its group, or to store the start positions of a new group.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often a new coordinator checks whether it can read the records.
 const START_PERIOD: Duration = Duration::from_millis(2);
 
-/// The simulator checks the counters of groups that hold fewer messages. The check takes time for each message.
+/// The simulator calls `Group::check_invariants` only while a group holds fewer messages than this limit, because the
+/// check visits every message.
 const CHECKED_MAX: usize = 256;
 
 /// The groups that a node coordinates, by the number of the group.
@@ -53,7 +56,8 @@ pub(in crate::sim) struct Coordinators {
 pub(super) struct Coordinator {
     pub(super) epoch: Epoch,
     begun_at: Timestamp,
-    /// The end of the log when the coordinator started. The records are readable when the node shows all messages below.
+    /// The end of the log with the group's records, when the coordinator started. The coordinator loads the records
+    /// only when all messages below this offset are visible to readers.
     pub(super) log_end: Offset,
     /// Requests to join that wait until the group runs.
     joining: Vec<(StreamId, v1::Join)>,
@@ -86,7 +90,7 @@ impl Coordinators {
         woken.filter_map(|id| self.sources.get(id).copied()).collect()
     }
 
-    /// Whether this is the number of a group's push.
+    /// Whether the push request with this number comes from a coordinator, and not from a client.
     pub(in crate::sim) fn has_pushed(&self, number: usize) -> bool {
         self.pushes.contains_key(&number)
     }
@@ -175,7 +179,7 @@ impl World {
         self.nodes[at].clock.shows(self.now())
     }
 
-    /// Schedules a turn of a coordinator, unless it has an earlier one.
+    /// Schedules a turn of a coordinator after `wait`, unless an earlier turn is already scheduled.
     pub(in crate::sim) fn give_turn(&mut self, at: usize, group: usize, wait: Duration) {
         let (turn, life) = (self.now().plus(wait), self.nodes[at].life);
         let Some(process) = &mut self.nodes[at].process else { return };
@@ -260,7 +264,8 @@ impl World {
     pub(in crate::sim) fn coordinate(&mut self, at: usize, group: usize) {
         let now = self.now();
         let Some(process) = &mut self.nodes[at].process else { return };
-        // An event that was scheduled for a later turn does nothing when the coordinator had that turn already.
+        // Ignore an outdated event. When `give_turn` moves a turn to an earlier time, the old event stays in the
+        // schedule.
         if process.coordinators.turns.get(&group).is_none_or(|turn| *turn > now) {
             return;
         }
@@ -393,7 +398,8 @@ impl World {
         self.judge(sound);
     }
 
-    /// Reads the next delivery of the group's subscription. Returns false if there is none, or if the group wants none.
+    /// Reads the next delivery of the group's subscription. Returns false if no delivery is ready, or if the group
+    /// accepts no more messages now.
     fn read_next(&mut self, at: usize, group: usize, running: &mut Running) -> bool {
         let now = self.clock(at);
         if running.source.is_none() && running.reopen_at <= now {

@@ -15,7 +15,7 @@ use crate::sim::world::World;
 /// The messages and gaps of one response to a member.
 #[derive(Default)]
 pub(super) struct Response {
-    /// The messages, each with its tag and length.
+    /// The encoded messages, each with its protobuf tag and length.
     messages: BytesMut,
     rest: ConsumeResponse,
 }
@@ -43,7 +43,7 @@ impl Response {
     }
 }
 
-/// The number of a vbucket in a message of a node.
+/// Converts a vbucket number from a protobuf message.
 fn vbucket(number: u32) -> VBucketId {
     VBucketId(u16::try_from(number).unwrap())
 }
@@ -56,7 +56,7 @@ impl World {
         let rest = scan_delivery(&delivery, |span, message, fields, _| {
             let len = span.len as usize;
             let start = span.start as usize - prost::length_delimiter_len(len) - 1;
-            // A copy, because a slice would keep a whole block of the node in memory.
+            // Copy the bytes, because a slice would keep the node's whole block in memory.
             let body = Bytes::copy_from_slice(&delivery[start..span.start as usize + len]);
             let token = Token::of(fields.key_partition.of(message), fields.key.of(message));
             messages.push(Incoming { vbucket: vbucket(fields.vbucket), offset: Offset(fields.offset), token, body });

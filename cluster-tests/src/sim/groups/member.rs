@@ -1,5 +1,6 @@
-//! The members of groups. Each is a program that uses the ledger of the client library. The ledger filters messages that
-//! the program settled already, and reports the messages that the member holds when it joins again.
+//! The members of consumer groups. Each member simulates an application (the *program*) that uses the client library's
+//! `Ledger`. The ledger filters out redelivered messages that the program has already settled. When the member joins
+//! again, the ledger lists the messages that the member still holds.
 
 use std::time::Duration;
 
@@ -38,9 +39,9 @@ pub(super) struct Member {
     epoch: Option<u64>,
     /// When the latest response arrived, or when the current connection began.
     heard: Timestamp,
-    /// The settlements that the member must repeat when it joins again.
+    /// Decides which settlements the member resends when it joins again, because no coordinator may have stored them.
     unstored: Unstored,
-    /// The messages that the program works on, and the end of the work on each.
+    /// The messages that the program is processing, each with the time at which the processing ends.
     work: Vec<(Delivery, Timestamp)>,
     /// The messages that the program has acknowledged. It must not get them again.
     acked: FxHashSet<MessageId>,
@@ -48,7 +49,7 @@ pub(super) struct Member {
     gaps: Vec<Gap>,
     /// The gap notices that the program has taken. The next request confirms them.
     taken_gaps: Vec<Gap>,
-    /// The mean time between two turns.
+    /// The mean time between two turns of the member. In a turn, the member connects or settles messages.
     period: Duration,
     /// The program does nothing before this moment: it hangs, or has not started again.
     idle_until: Timestamp,
@@ -165,7 +166,7 @@ impl World {
         }
     }
 
-    /// Calls the coordinator, or sometimes a node that may not coordinate the group.
+    /// Connects a member to its coordinator. Sometimes connects to a random node instead, which may be the wrong node.
     fn call_coordinator(&mut self, at: usize) {
         let group = self.groups.members[at].group;
         let leader = self.metadata.map().vbucket(self.groups.all[group].vbucket).and_then(|vbucket| vbucket.leader);
@@ -272,7 +273,8 @@ impl World {
             if decision == Decision::Ack {
                 self.checks.coverage.processed += 1;
                 self.checks.groups.note_processed(this.group, delivery.id.vbucket, delivery.id.offset.0);
-                // An acknowledgement has no effect when the program has returned a later delivery of the message.
+                // If the group has redelivered the message, the program may have nacked the newer delivery. Then this
+                // ack has no effect, and the message may arrive again. So count only acks of the current delivery.
                 if this.ledger.is_current(delivery) {
                     this.acked.insert(delivery.id);
                 }

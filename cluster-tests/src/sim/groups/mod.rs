@@ -1,8 +1,11 @@
 //! Consumer groups: the coordinators at the nodes, and the members.
 //!
-//! The coordinators run the real [`broky_group::Group`]. They read through ordinary subscriptions of their node, and
-//! store their records as retained values in their epoch, like a real node ([`coordinator`]). Members use the ledger of
-//! the client library ([`member`]). They settle, return, extend and forget messages, hang, leave, die and join again.
+//! The coordinators run the real [`broky_group::Group`], and read through ordinary subscriptions of their node
+//! ([`coordinator`]). As in a real node, a coordinator stores the group's *records* (progress, options and members) as
+//! retained values. The shard accepts these records only in the coordinator's epoch.
+//!
+//! Members track their messages with the client library's own code ([`member`]). At random, they ack or nack messages,
+//! extend or miss deadlines, hang, leave, die and join again.
 //!
 //! Members connect to the coordinator itself. The simulator leaves out the nodes that relay the calls of members.
 
@@ -15,7 +18,7 @@ mod start;
 /// The client library's record of the messages that a member holds and has settled.
 #[path = "../../../../client/src/group/ledger.rs"]
 mod ledger;
-/// A part of [`ledger`].
+/// The client library's list of a member's latest settlements. [`ledger`] imports this module.
 #[path = "../../../../client/src/group/recent.rs"]
 mod recent;
 
@@ -50,8 +53,8 @@ pub(super) struct Groups {
     all: Vec<Spec>,
     members: Vec<Member>,
     rng: Rng,
-    /// The ledger measures time with the system's clock. This is the start of the virtual time. Only differences between
-    /// two times have an effect on the run.
+    /// The `Instant` that represents the virtual time 0, because the client's ledger takes `Instant`s. The ledger uses
+    /// only differences between times, so the system clock does not influence the run.
     zero: Instant,
 }
 

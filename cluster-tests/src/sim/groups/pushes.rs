@@ -23,7 +23,7 @@ const RETRY: Duration = Duration::from_millis(50);
 /// The content of a push.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Content {
-    /// All records that the group requested to store at a time.
+    /// The records (progress and members) that the group produced in one flush.
     Records,
     /// The dead letter of the message at this offset.
     DeadLetter(VBucketId, Offset),
@@ -47,8 +47,9 @@ impl Push {
 }
 
 impl World {
-    /// Takes the group's records out of the outbox, as an encoded request. One record has the positions in all vbuckets.
-    /// The roster comes last. So when there is a roster, there are also positions.
+    /// Takes the group's records out of the outbox, and encodes them as a push request. One record has the positions in
+    /// all vbuckets. The roster (options and members) comes last, so a coordinator that finds a roster also finds
+    /// positions.
     pub(super) fn records_of(
         &mut self,
         group: usize,
@@ -89,8 +90,8 @@ impl World {
         PushRequest { messages, ..PushRequest::default() }.encode_to_vec().into()
     }
 
-    /// Pushes messages of a group. The leader stores records in the epoch of the coordinator only. Dead letters go to any
-    /// vbucket, like the messages of clients.
+    /// Pushes records or a dead letter of a group. The shard stores records only while the vbucket has the
+    /// coordinator's epoch. Dead letters pass through the router, like the messages of clients.
     pub(super) fn push_for_group(&mut self, at: usize, push: Push) {
         let (request, content, epoch) = (push.request.clone(), push.content, push.epoch);
         let mut scanned = scan_push(&request, MESSAGE_BYTES_HARD_MAX).unwrap();
@@ -121,8 +122,8 @@ impl World {
         self.give_turn(at, group, Duration::ZERO);
     }
 
-    /// Passes the outcomes of finished pushes to the group, and repeats failed ones. Returns false if a new group cannot
-    /// store its start.
+    /// Passes the outcomes of finished pushes to the group, and retries failed pushes. Returns false if a new group
+    /// failed to store its start positions.
     pub(super) fn take_pushed(&mut self, at: usize, group: usize, running: &mut Running) -> bool {
         let now = self.clock(at);
         let pushes = &mut self.nodes[at].process.as_mut().unwrap().coordinators.pushes;

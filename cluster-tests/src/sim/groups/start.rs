@@ -1,4 +1,5 @@
-//! The start of a coordinator: from the group's records, or as a new group. Also the group's subscription.
+//! Starts a coordinator: loads its group from the stored records, or creates a new group. Also opens and closes the
+//! subscription with which the group reads.
 
 use std::collections::BTreeMap;
 
@@ -14,8 +15,9 @@ use crate::sim::metadata::CLUSTER;
 use crate::sim::world::World;
 
 impl World {
-    /// Whether a node shows all messages that its log had when the coordinator started. A new leader may not know yet
-    /// that the last messages of the former leader are committed.
+    /// Whether all messages below `log_end` in the vbucket of the group's records are visible to readers. A new leader
+    /// may not know yet that the former leader's last messages are committed. Until then, the coordinator could load
+    /// outdated records.
     pub(super) fn are_records_readable(&self, at: usize, group: usize, log_end: Offset) -> bool {
         let process = self.nodes[at].process.as_ref().unwrap();
         process.shard.delivery().feeds().view(self.groups.all[group].vbucket).log().end() >= log_end
@@ -45,7 +47,8 @@ impl World {
         }
     }
 
-    /// The roster and the positions of a group, from the retained values of a node. `None` when there is no roster.
+    /// Reads a group's roster (options and members) and positions from the retained values of a node. `None` when there
+    /// is no roster.
     fn find_records(&self, at: usize, group: usize) -> Option<(Roster, BTreeMap<VBucketId, Progress>)> {
         let spec = &self.groups.all[group];
         let (mut roster, mut records) = (None, BTreeMap::new());

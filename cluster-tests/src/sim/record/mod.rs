@@ -101,7 +101,6 @@ impl World {
         }
     }
 
-    /// Records a fault.
     pub(super) fn record_fault(&mut self, kind: &'static str, target: impl FnOnce() -> String, phase: FaultPhase) {
         self.record(|| {
             let outcome = FaultOutcome::Installed;
@@ -146,8 +145,8 @@ pub fn judge(history: &[Record<'_>]) -> Option<Failure> {
         return None;
     }
     let kinds = report.kinds();
-    // A run that has only warnings passes, and this function has already returned. If several kinds are equally severe,
-    // take the first one, which belongs to the lowest invariant.
+    // Report the most severe kind. It is never a warning, because a run with only warnings has passed above. Among
+    // equally severe kinds, take the first one, whose invariant has the lowest number.
     let kind = kinds.iter().min_by_key(|kind| Reverse(kind.weight()))?;
     let first = report.found(*kind).and_then(|found| found.kept.first());
     let all = kinds.iter().map(|kind| format!("{kind} {}", report.count(*kind))).collect::<Vec<_>>().join(", ");

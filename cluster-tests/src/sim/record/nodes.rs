@@ -169,8 +169,8 @@ impl World {
         if lineage_base(lineage).0 == from {
             recorder.nodes.chains.insert(key, Chain { next: from, hash: 0 });
         }
-        // A log can continue above missing offsets. Then the recorder does not know the earlier messages, so the log
-        // has no hash.
+        // A replica can skip missing offsets, and continue its log at a higher offset. The hash would lack the skipped
+        // messages, so record no hash for this log.
         let Some(mut chain) = recorder.nodes.chains.remove(&key).filter(|chain| chain.next == from) else { return };
         for (epoch, payload) in held {
             let mut hasher = FxHasher::default();
@@ -239,7 +239,7 @@ fn look_at(
         let (cluster, from, to, why) = (cluster(), end, known.end, "its leader's log goes on elsewhere".to_owned());
         events.push(Event::Truncate(Truncate { cluster, member, vbucket, lineage, from, to, why }));
     }
-    // A log can continue above missing offsets. Then the log has no messages below its start.
+    // A replica can skip missing offsets, and continue its log at a higher start. Record no append below this start.
     let mut from = known.end.max(start);
     let epochs = if from < end { replica.summary().epochs } else { EpochHistory::default() };
     while from < end {

@@ -73,7 +73,7 @@ impl Project {
         };
         let down = compose(&["down", "--volumes", "--remove-orphans", "--timeout", "0", "--rmi", "all"]);
         let guard = Guard::set(&down, &directory.join("compose-down.log"))?;
-        // All three services use the same image.
+        // Build only `n1`, because all three services use the same image.
         run(&mut compose(&["build", "n1"]))?;
         run(&mut compose(&["up", "--no-start", "--no-build"]))?;
         Ok(Self { engine, name, _guard: guard })

@@ -5,14 +5,14 @@ use broky_group::Assignment;
 use super::Broken;
 use super::view::Position;
 
-/// Checks a message that the group delivers to a member. No other member may hold a message of the same key_partition.
-/// All earlier messages must be settled, or be with the same member. A new message must wait until no earlier message
-/// has a failed delivery.
+/// Checks a message that the group delivers to a member, against the other messages of its key_partition. No other
+/// member may hold one of them. The earlier ones must be settled, or held by the same member. A first delivery must
+/// also wait while an earlier message is unsettled after a failed delivery.
 pub(super) fn check(position: &Position, assigned: &Assignment) -> Result<(), Broken> {
     let Assignment { member, vbucket, offset, .. } = assigned;
     let Some(token) = position.open.get(&offset.0).and_then(|message| message.token) else { return Ok(()) };
     let is_new = assigned.attempt == 1 && offset.0 >= position.delivered;
-    // No member holds a message from the offset `delivered` on.
+    // Later messages need no check: members hold only messages below the offset `delivered`.
     let known = position.open.range(..position.delivered.max(offset.0));
     let same = known.filter(|(other, message)| **other != offset.0 && message.token == Some(token));
     for (other, message) in same {

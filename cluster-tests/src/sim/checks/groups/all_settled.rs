@@ -1,5 +1,6 @@
-//! When the cluster is at rest, each group has settled all its messages, from its start on. Its committed records say
-//! so, and [`super::records`] has checked them. For each lost message, a member has also received a gap notice.
+//! At the end of a run, each group must have settled all messages from its start position on. This rule reads the
+//! progress in the group's committed records; [`super::records`] checks that these records are true. For each lost
+//! message, a member must also have received a gap notice.
 
 use broky_proto::id::VBucketCount;
 

@@ -1,4 +1,4 @@
-//! The gaps that a group reports to its members count each lost offset once. A resent notice equals the first one.
+//! A group's gap notices must count each lost offset exactly once. A resent notice must equal the original notice.
 
 use broky_group::Gap;
 use broky_proto::id::VBucketId;
@@ -6,7 +6,8 @@ use broky_proto::id::VBucketId;
 use super::Broken;
 use super::view::Position;
 
-/// Checks a gap that the group reports to a member. The count is not exact if the gap contains postponed messages.
+/// Checks a gap that the group reports to a member. Does not check the count if the gap may contain postponed messages.
+/// The group has dropped these messages from its memory, to read them again later.
 pub(super) fn check(position: &mut Position, vbucket: VBucketId, gap: Gap) -> Result<(), Broken> {
     match position.unconfirmed.replace(gap) {
         Some(sent) if sent == gap => return Ok(()),

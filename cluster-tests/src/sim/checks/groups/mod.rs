@@ -1,10 +1,13 @@
 //! The rules for consumer groups. Together they are invariant I7: a group delivers each message at least once, and
 //! reports each loss.
 //!
+//! A group stores its state as *records*, which are retained messages. A progress record has the group's positions in
+//! the vbuckets. The *roster* record has the group's options and members.
+//!
 //! - [`Facts`] has the facts about a group that no coordinator can change: the messages that members processed, the dead
 //!   letters in the logs, the messages that the coordinators could not read, and the committed records.
-//! - [`View`] follows one coordinator. It knows the holder of each message from the inputs and deliveries of the group,
-//!   and not from the group's own state.
+//! - [`View`] is a model of one coordinator. The model derives which member holds each message from the group's inputs
+//!   and deliveries, and does not read the group's own state.
 
 mod affinity;
 mod all_settled;
@@ -32,13 +35,15 @@ pub(in crate::sim) struct Facts {
     tag: Option<u8>,
     /// The vbucket with the group's records.
     vbucket: VBucketId,
-    /// Whether the records contain a roster. The group begins at the positions before the first roster.
+    /// Whether the group has committed a roster (the record of its options and members). The progress records before
+    /// the first roster have the group's start positions.
     has_begun: bool,
     /// The offset after the newest known record.
     records_end: u64,
     /// The newest committed position in each vbucket.
     stored: BTreeMap<VBucketId, Progress>,
-    /// Below these offsets, no message is unsettled according to the records, and [`records`] has checked that.
+    /// For each vbucket: the records declare all messages below this offset as settled, and [`records`] has checked
+    /// these messages.
     checked: BTreeMap<VBucketId, u64>,
     /// The messages that a member has processed, or that have a committed dead letter.
     settled: BTreeSet<(VBucketId, u64)>,
@@ -46,7 +51,7 @@ pub(in crate::sim) struct Facts {
     lost: Vec<(VBucketId, u64, u64)>,
     /// The lost messages that a committed record declares as settled. A member must receive a gap notice for each.
     skipped: BTreeSet<(VBucketId, u64)>,
-    /// The gap notices that the programs of members have received.
+    /// The gap notices that the applications of members have received.
     notices: Vec<(VBucketId, Range<u64>)>,
 }
 
@@ -90,7 +95,7 @@ impl Groups {
         self.0[group].lost.push((vbucket, from, to));
     }
 
-    /// Notes that the program of a member has received a gap notice.
+    /// Notes that the application of a member has received a gap notice.
     pub(in crate::sim) fn note_notified(&mut self, group: usize, vbucket: VBucketId, range: Range<u64>) {
         self.0[group].notices.push((vbucket, range));
     }

@@ -1,12 +1,13 @@
-//! No committed record of a group skips an unsettled message. When a record declares a message as settled, a member has
-//! processed the message, or its dead letter is committed, or the coordinator could not read it.
+//! The stored progress of a group must not skip an unsettled message. A committed record may declare a message as
+//! settled in three cases only. A member has processed the message, or its dead letter is committed, or the log lost it
+//! before the coordinator could read it.
 
 use broky_group::Progress;
 use broky_proto::id::VBucketId;
 
 use super::{Broken, Facts, Offsets};
 
-/// Notes and checks a record. `name` is the end of its key.
+/// Notes and checks a committed record of a group. `name` is the end of the record's key, for example `/roster`.
 pub(super) fn see(facts: &mut Facts, offsets: &Offsets, name: &[u8], payload: &[u8]) -> Result<(), Broken> {
     if name == b"/roster" {
         facts.has_begun = true;
@@ -36,11 +37,14 @@ fn check(facts: &mut Facts, offsets: &Offsets, vbucket: VBucketId, progress: &Pr
     Ok(())
 }
 
-/// Whether a record may declare a message as unsettled. It also declares the messages of postponed key_partitions as
-/// unsettled. This function does not compare the key_partitions, so then it returns true for other messages too.
+/// Whether the record `progress` may declare the message at `offset` as unsettled.
+///
+/// A record lists unsettled offsets, and also postponed key_partitions, whose messages are unsettled from some offset
+/// on. This function ignores the message's key_partition. So from a postponed offset on, it also returns true for
+/// messages of other key_partitions.
 fn is_listed(progress: &Progress, offset: u64) -> bool {
     let is_postponed = progress.postponed.iter().any(|(_, from)| from.0 <= offset);
-    // The runs are sorted. A record can list thousands of them, and the check asks for each offset.
+    // Use a binary search: a record can list thousands of sorted offset ranges, and the caller checks every offset.
     let behind = progress.unsettled.partition_point(|run| run.first.0 <= offset);
     let is_listed = progress.unsettled[..behind].last().is_some_and(|run| offset < run.first.0 + run.count);
     is_listed || is_postponed && !progress.settled.contains(&broky_proto::id::Offset(offset))

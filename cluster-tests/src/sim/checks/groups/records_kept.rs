@@ -8,8 +8,8 @@ use broky_proto::id::VBucketId;
 use super::{Broken, Groups};
 
 impl Groups {
-    /// Checks the positions that a new coordinator has found. `None` means that it has found no roster, so it creates
-    /// the group.
+    /// Checks that the positions that a new coordinator has found are the committed positions. `found` is `None` if the
+    /// coordinator found no roster (the record of options and members), and so creates the group.
     pub(in crate::sim) fn check_found(
         &self,
         group: usize,

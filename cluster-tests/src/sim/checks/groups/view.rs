@@ -1,7 +1,11 @@
-//! The messages of a group during the time of one coordinator: their holders, and the number of lost messages.
+//! A model of a consumer group under one coordinator: which member holds each message, and how many messages are lost.
 //!
 //! The simulator passes each input of the group to this view too. The view derives the state of each message in the
 //! simplest way, so that the rules do not depend on the group's lists and counters.
+//!
+//! A new coordinator starts from the *record*: the progress that the previous coordinator stored. Members join again,
+//! and *report* the messages that they still hold. When a failed message blocks its key_partition, the group can
+//! *postpone* the key_partition: it drops the later messages, and reads them from the log again afterwards.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -38,13 +42,15 @@ pub(super) struct Holder {
 pub(super) struct Position {
     /// The next offset that the coordinator reads.
     next: u64,
-    /// The end of the record that the coordinator started from. Below it, all messages that are not open are settled.
+    /// The end offset of the stored progress that the coordinator started from. Messages below this offset are settled,
+    /// unless they are in `open` or postponed.
     recorded: u64,
     /// The offset after the last message that a member got.
     pub(super) delivered: u64,
     /// The unsettled messages that the coordinator knows, by offset.
     pub(super) open: BTreeMap<u64, Message>,
-    /// Messages that members reported and settled before the coordinator read them.
+    /// Offsets that members settled before this coordinator read them. The members got these messages from the previous
+    /// coordinator.
     settled: BTreeSet<u64>,
     /// The postponed key_partitions in the record that the coordinator started from: their hashes, and their first
     /// unsettled offsets.
@@ -61,7 +67,7 @@ pub(super) struct Position {
     pub(super) unconfirmed: Option<Gap>,
 }
 
-/// The messages of a group during the time of one coordinator.
+/// A model of a group's unsettled messages under one coordinator.
 pub(in crate::sim) struct View {
     ack_deadline: Duration,
     has_affinity: bool,
@@ -69,7 +75,7 @@ pub(in crate::sim) struct View {
     /// The members of the previous coordinator that have not joined again, and the end of the wait for them. During this
     /// wait, members keep the messages that they report.
     awaited: Option<(Vec<MemberId>, Timestamp)>,
-    /// No message has an earlier deadline.
+    /// A lower bound for the ack deadlines of all held messages. Before this time, no message can time out.
     first_deadline: Timestamp,
 }
 
@@ -113,8 +119,8 @@ impl View {
         if offset >= position.next && !is_settled {
             position.open.entry(offset).or_default();
         }
-        // The coordinator reads a part of the log again when a postponed key_partition returns. Another node can then have
-        // messages that the coordinator has counted as lost.
+        // When a postponed key_partition is no longer blocked, the coordinator reads a part of the log again. This read
+        // can reach another node, which still has messages that the coordinator has counted as lost.
         if offset < position.next && position.gaps.iter().any(|(from, to)| (*from..*to).contains(&offset)) {
             position.open.entry(offset).or_insert(Message { may_be_lost: true, ..Message::default() });
         }
@@ -124,11 +130,12 @@ impl View {
         position.move_to(offset + 1);
     }
 
-    /// Takes a gap of the coordinator's subscription.
+    /// Handles a gap notice on the coordinator's subscription, and counts the lost messages.
     pub(in crate::sim) fn handle_gap(&mut self, vbucket: VBucketId, from: u64, to: u64) {
         let position = self.positions.entry(vbucket).or_default();
         position.gaps.push((from, to));
-        // After a key_partition was postponed, the coordinator reads a part of the log again.
+        // The count of lost messages is not exact when the gap may contain postponed messages. A gap below `next` means
+        // that the coordinator reads the log again for postponed messages.
         position.is_lost_inexact |= from < position.next || !position.postponed.is_empty();
         let first = position.next.max(position.recorded).max(from);
         let known = if first < to {
@@ -153,8 +160,9 @@ impl View {
         self.positions.entry(vbucket).or_default().move_to(offset);
     }
 
-    /// Adds a member, or connects it again. The member keeps the messages in `held`, or gets those that it held under
-    /// the previous coordinator.
+    /// Adds a member, or reconnects it. `held` lists the messages that the member reports; the group takes back the
+    /// member's other messages. Shortly after a failover, the member can also keep messages that it got from the
+    /// previous coordinator.
     pub(in crate::sim) fn join(&mut self, now: Timestamp, member: MemberId, held: &[Held]) {
         self.take_back(|(vbucket, offset), holder| {
             let is_kept = held.iter().any(|held| (held.vbucket, held.offset.0) == (vbucket, offset));
@@ -177,12 +185,12 @@ impl View {
             self.take_back(|_, holder| holder.deadline <= now);
             let open = self.positions.values().flat_map(|position| position.open.values());
             let deadlines = open.filter_map(|message| Some(message.holder.as_ref()?.deadline));
-            // New deadlines are later than this one.
+            // A future delivery gets a deadline of at least `now + ack_deadline`, so the bound also holds for it.
             self.first_deadline = deadlines.fold(now.plus(self.ack_deadline), Timestamp::min);
         }
     }
 
-    /// Whether a member holds a message. If not, its settlement has no effect.
+    /// Whether a member holds a message. A member can settle only the messages that it holds.
     pub(in crate::sim) fn holds(&self, member: MemberId, vbucket: VBucketId, offset: Offset) -> bool {
         let message = self.positions.get(&vbucket).and_then(|position| position.open.get(&offset.0));
         message.and_then(|message| message.holder.as_ref()).is_some_and(|holder| holder.member == member)
@@ -200,7 +208,7 @@ impl View {
         }
     }
 
-    /// Takes a message back that its holder returns.
+    /// Handles a nack: the member returns the message to the group.
     pub(in crate::sim) fn nack(&mut self, vbucket: VBucketId, offset: Offset) {
         self.positions.entry(vbucket).or_default().take_back(offset.0);
     }
@@ -283,7 +291,7 @@ impl Position {
         !self.open.contains_key(&offset) && (offset < self.next.max(self.recorded) || self.settled.contains(&offset))
     }
 
-    /// Whether the record postponed this message, and the message is not settled.
+    /// Whether the message is unsettled because the previous coordinator postponed its key_partition.
     fn is_postponed(&self, token: Token, offset: u64) -> bool {
         let is_listed = self.postponed.iter().any(|(listed, from)| *listed == token && from.0 <= offset);
         is_listed && offset < self.recorded && !self.settled_postponed.contains(&offset)
@@ -295,7 +303,8 @@ impl Position {
         (message.holder, message.has_failed) = (None, true);
         let is_lost = !message.is_read && offset < self.next;
         self.lost = self.lost.saturating_add(u64::from(is_lost));
-        // If no record lists the message, the coordinator forgets it, and reads it later as a new message.
+        // Forget a lost message. Also forget an unread message beyond the stored progress: the coordinator will read it
+        // from the log as a new message.
         if is_lost || !message.is_read && offset >= self.recorded {
             self.open.remove(&offset);
         }
