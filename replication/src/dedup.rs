@@ -131,8 +131,9 @@ impl Dedup {
         if known.row.admits(message.epoch, message.sequence) { Verdict::New } else { Verdict::OutOfSequence }
     }
 
-    /// Does the same as [`Dedup::stored`] if all these messages are certainly new. This is so when no later message of
-    /// the producer is stored, and no rejected message must be retried first. Otherwise returns false.
+    /// Records the messages, as [`Dedup::stored`] does, if they are certainly new. They are new when their sequences
+    /// are above the producer's last stored one, their producer epoch is the known one, and no rejected message awaits
+    /// its retry. Otherwise changes nothing, and returns false.
     #[inline]
     pub fn store_if_new(&mut self, message: Numbered, count: u64, offset: Offset, committed: Offset) -> bool {
         match self.producers.get_mut(message.producer) {
@@ -164,8 +165,8 @@ impl Dedup {
         }
     }
 
-    /// Records the retry of a message that already has an outcome. The later messages of its producer can be stored
-    /// now.
+    /// Records the retry of a message that already has an outcome. If an earlier attempt was rejected, the producer's
+    /// later messages had to wait for this retry. They can be stored now.
     pub fn came_again(&mut self, message: Numbered) {
         if let Some(known) = self.producers.get_mut(message.producer) {
             known.row.pass(message.epoch, message.sequence);
@@ -271,7 +272,8 @@ impl Dedup {
 impl Producer {
     #[inline]
     fn note_run(&mut self, run: SequenceRun, committed: Offset) {
-        // Reading `runs` usually misses the processor's cache. So these two tests use the other fields first.
+        // Reading `runs` usually misses the processor's cache. These two flags come from other fields, and often make
+        // the read unnecessary.
         let may_continue = run.first <= self.last.plus(1);
         let is_all_committed = self.used < committed;
         self.used = Offset(run.offset_end().0.saturating_sub(1));

@@ -1,7 +1,8 @@
 //! A map from the producers of one vbucket to their state.
 //!
-//! With many key_partitions, each message goes to another vbucket, and a search in its hash map misses the processor's
-//! cache twice. Most vbuckets have one busy producer. So the state of one producer is stored inline, beside the log.
+//! With many key_partitions, consecutive messages go to different vbuckets. A lookup in a vbucket's hash map then
+//! misses the processor's cache twice. Most vbuckets have one busy producer. So the map stores one producer *inline*:
+//! in its own struct, outside the hash table.
 
 use broky_proto::id::ProducerId;
 use rustc_hash::FxHashMap;
@@ -33,7 +34,7 @@ impl<T> ProducerMap<T> {
         }
     }
 
-    /// The value of a producer, for an update.
+    /// Returns the value of a producer, to change it. May make this producer the inline one ([`MISSES_MAX`]).
     #[inline]
     pub(crate) fn get_mut(&mut self, id: ProducerId) -> Option<&mut T> {
         if self.misses >= MISSES_MAX {

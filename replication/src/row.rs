@@ -9,8 +9,8 @@
 //! client without epochs does so on the same stream. The resend starts with the first rejected message. Once this
 //! message has arrived, all messages up to the last rejected one are accepted in the order in which they arrive.
 //!
-//! This is correct only if one sender resends at a time. A client ensures this with its epochs. A forwarding node
-//! ensures it with its links: when it opens a new link, the receiver stops reading the old one.
+//! A resend without a new epoch is safe only if one sender resends at a time. A client stops its old streams with a new
+//! epoch. When a forwarding node opens a new link, the receiver stops reading the old link.
 //!
 //! Two simpler designs fail:
 //! - Remember the first and the last rejected message, but use no epochs. When several streams send to the vbucket,
@@ -82,8 +82,8 @@ impl Row {
         }
     }
 
-    /// Records that a message is stored, or on its way to the leader. The row rejects all messages after a rejected
-    /// one. Rejected messages up to this message no longer cause such rejections.
+    /// Records that a message is stored, or on its way to the leader. The row then no longer waits for the retry of any
+    /// rejected message up to this sequence.
     #[inline]
     pub fn pass(&mut self, epoch: ProducerEpoch, sequence: Sequence) {
         match epoch.cmp(&self.epoch) {
