@@ -125,7 +125,7 @@ impl Arenas {
         }
     }
 
-    /// Notes the number under which a block of a buffer was delivered to readers.
+    /// Records the newest block of a buffer that readers can get. `seq` is the block's number in the feed.
     pub(crate) fn note_delivered(&mut self, id: ArenaId, seq: BlockSeq) {
         if let Some(arena) = self.find(id) {
             arena.last = Some(seq);
@@ -153,8 +153,8 @@ impl Arenas {
         }
     }
 
-    /// Frees a spare buffer, to reduce the memory in use. Keeps the spare one that [`Arenas::open`] would reuse for
-    /// `need` bytes.
+    /// Frees one spare (empty) buffer, to reduce the memory in use. If the caller is about to open a buffer for `need`
+    /// bytes, keeps a spare buffer for that call.
     ///
     /// Returns whether it freed one.
     pub(crate) fn release_spare(&mut self, need: Option<usize>) -> bool {

@@ -65,7 +65,7 @@ pub(crate) struct ClusterView {
     pub(crate) members: Vec<Member>,
     /// Processes to which this shard needs a link, ascending.
     pub(crate) wanted_sessions: Vec<Member>,
-    /// Up to date only for the vbuckets that this shard owns.
+    /// The leader, ISR and replicas of each vbucket. Only the entries of vbuckets that this shard owns are up to date.
     assignments: VBucketMap<Assignment>,
     leaders: VBucketMap<Option<Member>>,
 }
@@ -121,7 +121,7 @@ impl ClusterView {
         self.leaders.get(vbucket).copied().flatten()
     }
 
-    /// Whether this node holds a vbucket in sync.
+    /// Whether this node has a replica of the vbucket, and is in its ISR.
     pub(crate) fn is_in_sync(&self, vbucket: VBucketId) -> bool {
         let assignment = self.assignment(vbucket);
         assignment.is_held && assignment.isr.contains(&self.me)

@@ -1,9 +1,9 @@
 //! Relays messages from this node, which leads their vbuckets, to nodes that have subscribers but no in-sync copy of
 //! the vbucket.
 //!
-//! Each link to such a node is one reader of this node's feeds ([`broky_delivery::RelayId`]). It gets the next frame
-//! when its transport has room. A node can also request older messages (*history*) for one of its subscriptions. This
-//! node serves them as a subscription that ends.
+//! Each link to a subscribing node is one reader of this node's feeds ([`broky_delivery::RelayId`]). The link gets the
+//! next frame when its transport has room. A node can also request older messages (*history*) for one of its
+//! subscriptions. This node serves the request with a subscription that ends after the requested offsets.
 
 use broky_delivery::{InterestKey, Range, RelayId, Relayed, SubscriptionId};
 use broky_proto::data_v1::{

@@ -16,7 +16,8 @@ use broky_proto::id::{Epoch, Numbered, ProducerId, VBucketId};
 const ROWS_MAX: usize = 1 << 18;
 
 /// The first and the last rejected message of a producer, in its latest producer epoch. When the shard begins to lead,
-/// it rejects all later messages until the first one arrives again, even if a former leader has stored that one.
+/// it rejects the producer's later messages until `first` is resent. It waits even if a former leader has stored
+/// `first`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Refused {
     first: Numbered,

@@ -79,8 +79,8 @@ pub(crate) struct FromLeaders {
     links: BTreeMap<InboundId, Inbound>,
     /// Whether a leader sent a frame since the last flush.
     pub(crate) is_turn_due: bool,
-    /// Vbuckets for which the leader still has to send older retained values. The log here starts after an evicted
-    /// part, so it does not contain these values.
+    /// Vbuckets for which the leader still has to send older retained values. The leader had evicted the messages with
+    /// these values before this follower copied the log.
     pub(crate) lacks_values: BTreeSet<VBucketId>,
 }
 
@@ -226,8 +226,10 @@ impl Shard {
         Ok(begin.seq)
     }
 
-    /// Attaches a log at the leader's offset. Returns false when the follower has to detach the vbucket: it has no
-    /// replica, follows another epoch or lineage, or has replaced its log since it reported the log to the leader.
+    /// Truncates or restarts this follower's log, so that the log continues at the offset that the leader sends next.
+    ///
+    /// Returns false when the follower must ignore the leader's messages of this vbucket. Then the follower has no
+    /// replica, follows another epoch or lineage, or has replaced the log that it reported to the leader.
     fn attach(&mut self, vbucket: VBucketId, entry: &BeginVBucket, out: &mut Outbox) -> Result<bool, InboundError> {
         let next = Offset(entry.next);
         let attachment =
@@ -322,8 +324,8 @@ impl Shard {
         Ok(block.seq)
     }
 
-    /// The vbuckets of a frame that this node has to detach, because it does not follow the sender in the frame's
-    /// epoch.
+    /// The vbuckets of a frame whose messages this node must ignore (*detach*), because it does not follow the sender
+    /// in the frame's epoch.
     fn detached_runs(&self, leader: Member, runs: &[ReplicatedRun]) -> Detached {
         let mut detached = Detached::default();
         for run in runs {
@@ -406,7 +408,7 @@ impl Shard {
         Ok(synced.seq)
     }
 
-    /// Whether this node's copy of a vbucket is attached to this leader in this epoch.
+    /// Whether this node's replica of a vbucket accepts messages from this leader in this epoch.
     pub(crate) fn follows_in(&self, vbucket: VBucketId, leader: Member, epoch: Epoch) -> bool {
         let role = self.replica(vbucket).map(Replica::role);
         role.is_some_and(|role| is_following(role, leader) && replica_epoch(role) == Some(epoch))
@@ -435,8 +437,8 @@ impl Shard {
         Ok(())
     }
 
-    /// Forgets the oldest blocks of a link that are committed according to the high watermarks. No later notice names
-    /// them.
+    /// Forgets the oldest blocks of a link if they are below the high watermarks. The leader has reported their commit
+    /// by offset, and will not report it again by frame number.
     fn forget_committed(&mut self, id: InboundId) {
         let Some(link) = self.from_leaders.links.get_mut(&id) else { return };
         let replicas = &self.replicas;
@@ -462,14 +464,16 @@ fn reading(is_read: bool) -> Frame {
     encode_to_leader(to_leader::Frame::Reading(Reading { is_read })).into()
 }
 
-/// Notifies the leader of detached vbuckets. Call this before the follower acknowledges the frame.
+/// Reports to the leader the vbuckets whose messages this follower ignores. Call this before the follower acknowledges
+/// the frame. Otherwise the leader would count the ignored messages as replicated.
 fn detach(id: InboundId, detached: Detached, out: &mut Outbox) {
     if !detached.vbuckets.is_empty() {
         out.to_leaders.push((id, encode_to_leader(to_leader::Frame::Detached(detached)).into()));
     }
 }
 
-/// Whether a replica is attached to this leader. Otherwise the replica ignores the leader's frames.
+/// Whether a replica follows this leader, and the leader has compared both logs. Otherwise the replica ignores the
+/// leader's frames.
 fn is_following(role: &Role, leader: Member) -> bool {
     matches!(role, Role::Follower(following) if following.leader == leader && following.is_attached)
 }

@@ -90,8 +90,8 @@ impl Shard {
         }
     }
 
-    /// Whether a subscription cannot be confirmed yet, because the other node has not reported the first offset of this
-    /// history.
+    /// Whether the other node has yet to report the offset at which a requested history starts. The subscription's
+    /// confirmation contains this offset, so the confirmation has to wait.
     #[must_use]
     pub fn is_history_unheard(&self, name: HistoryId) -> bool {
         let open = self.upstreams.histories.open.get(&name);

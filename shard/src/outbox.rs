@@ -150,8 +150,8 @@ pub enum Mirror {
         /// Offsets before `next` that readers cannot get any more.
         gaps: Vec<Gap>,
     },
-    /// Readers continue at a higher offset of a relayed vbucket. No message below this offset matches their
-    /// subscriptions.
+    /// Readers continue at a higher offset of a relayed vbucket. They get no gap, because the skipped messages match
+    /// none of their subscriptions.
     PassRelayed {
         /// The vbucket.
         vbucket: VBucketId,
@@ -236,8 +236,8 @@ pub struct Outbox {
     pub isr_changes: Vec<IsrChange>,
     /// Vbuckets that this process offers to stop leading, each with its leader epoch.
     pub resign: Vec<(VBucketId, Epoch)>,
-    /// Requests to the control plane to reserve more offsets: the vbucket, its leader epoch, and the new end of the
-    /// reserved lineages.
+    /// Requests to the control plane to reserve more offsets for a vbucket. Offsets are reserved in ranges, one per
+    /// lineage number. Each request has the vbucket, its leader epoch, and the new end of the reserved numbers.
     pub extend: Vec<(VBucketId, Epoch, Lineage)>,
     /// Frames for the leaders that relay messages to this shard.
     pub to_owners: Vec<(UpstreamId, Frame)>,

@@ -66,8 +66,8 @@ impl Pending {
         self.blocks.iter_mut().rev().find(holds).map(|sealed| &mut sealed.waiting)
     }
 
-    /// From now on, checks every vbucket of a block until no block is pending. Call this when some vbuckets may commit
-    /// earlier than others of the same replica set.
+    /// Makes [`Pending::next_committed`] check every vbucket of a block instead of only the first, until no block is
+    /// pending. Call this when some vbuckets may commit earlier than others of the same replica set.
     pub(crate) fn note_uneven(&mut self) {
         self.is_uneven = !self.blocks.is_empty();
     }
@@ -157,8 +157,8 @@ fn split(sealed: Sealed, takes: impl Fn(VBucketId, Offset) -> bool) -> (Option<S
         origins: origins_of(&origins, &part.numbers),
         block: part.block,
         waiting,
-        // Followers received the whole block, so a commit notice cannot name the part by its frame. The leader reports
-        // the high watermark instead.
+        // A commit notice names a frame by its number, and the followers got the whole block in one frame. So the
+        // leader reports the commit of a part by its high watermarks instead.
         sent: Vec::new(),
     };
     match rest {

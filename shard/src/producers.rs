@@ -41,8 +41,8 @@ impl ProducerCounts {
 
     /// The vbucket that has to forget a producer; `None` while all fit their memory.
     ///
-    /// Compares the next few vbuckets that remember producers, and returns the one with the most. The only producer of
-    /// a vbucket may still be pushing, so the vbucket keeps it while others remember many.
+    /// Compares the next [`FORGET_AMONG`] vbuckets that remember producers, and returns the one with the most. This
+    /// spares a vbucket with a single producer, which may still be pushing.
     pub(crate) fn next_to_forget(&mut self) -> Option<VBucketId> {
         if self.sum <= self.sum_max {
             return None;

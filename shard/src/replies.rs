@@ -39,7 +39,8 @@ impl Replies {
         }
     }
 
-    /// Adds the outcomes that are known when the shard has stored the request. Then ends the wait that `begin` started.
+    /// Adds the outcomes that are known when the shard has stored the request. From now on, the reply waits only for
+    /// the commit of its blocks.
     pub(crate) fn settle(&mut self, key: ReplyKey, outcome: PartOutcome, replies: &mut Vec<Reply>) {
         if let Some(held) = self.table.get_mut(key.0) {
             held.reply.outcome.exceptions.extend(outcome.exceptions);
@@ -78,7 +79,8 @@ impl Replies {
         let reason = "the vbucket's leader changed before the message was committed";
         let kind = ExceptionKind::Unknown { code: ErrorCode::NotLeader, reason: reason.to_owned() };
         let lost = first..first.saturating_add(count);
-        // Drop earlier outcomes of these messages: a duplicate of an uncommitted message is not certain either.
+        // Drop earlier outcomes of these messages. The outcome `duplicate` counts as committed, but the uncommitted
+        // original may now be lost.
         held.reply.outcome.exceptions.retain(|exception| !lost.contains(&exception.index));
         let unknown = lost.map(|index| Exception { index, kind: kind.clone() });
         held.reply.outcome.exceptions.extend(unknown);

@@ -23,7 +23,7 @@ use crate::shard::Shard;
 
 /// The leader sends values in frames of about this size: 256 KiB.
 const FRAME_BYTES: usize = 256 << 10;
-/// Maximum size of unacknowledged catch-up data per follower, at which the leader sends no more values: 1 MiB.
+/// While a follower has this many bytes of unacknowledged catch-up data (1 MiB), the leader sends it no more values.
 const IN_FLIGHT_BYTES_MAX: usize = 1 << 20;
 
 impl Shard {
@@ -113,7 +113,7 @@ impl Shard {
         }
     }
 
-    /// Takes values from the leader that are older than this follower's log.
+    /// Stores retained values from the leader. Their messages precede the start of this follower's log.
     ///
     /// # Errors
     /// The vbucket does not exist.

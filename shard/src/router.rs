@@ -19,8 +19,9 @@
 //! If a message has no producer id, a leader cannot recognise a duplicate of it. If such a message may have been
 //! stored, the router does not resend it, and reports the outcome `unknown`.
 //!
-//! A lone node leads every vbucket. Its router returns each request undivided ([`Whole`]) and does not track it. That
-//! keeps the order: another node leads a vbucket only after it has copied the messages, and these are answered by then.
+//! A lone node leads every vbucket. Its router returns each request undivided ([`Whole`]) and does not track it. A node
+//! that joins cannot break the order: it must copy a vbucket before it leads, and by then the untracked requests are
+//! answered.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -336,15 +337,15 @@ impl Router {
         (!self.waiting.is_empty()).then_some(self.resend_at)
     }
 
-    /// Whether the shards can get a request of this producer at once, because no earlier message has to go first. After
-    /// a cluster has shrunk to one node, the router may still have messages to resend. And later messages of a producer
-    /// have to wait for an uncommitted one.
+    /// Whether a request of this producer can go directly to the shards without overtaking an earlier message. Even a
+    /// lone node may have earlier messages: resends from the time before the cluster shrank, or rejected messages that
+    /// the producer will retry.
     fn is_clear(&mut self, producer: ProducerId) -> bool {
         self.waiting.is_empty() && self.unanswered.is_empty() && self.rows.of(producer).is_none()
     }
 
-    /// Rejects the messages of a batch that follow an uncommitted message of their producer. Returns the batch without
-    /// them.
+    /// Rejects the messages of a batch that would overtake an earlier message that their producer has yet to retry.
+    /// Returns the rest of the batch.
     fn refuse_behind_gaps(&mut self, batch: Batch, out: &mut Routed) -> Batch {
         let vbuckets = self.vbuckets;
         let Some(rows) = self.rows.of(batch.push.producer) else { return batch };
@@ -388,8 +389,8 @@ impl Router {
         }
     }
 
-    /// Records the committed messages of a batch. The router rejects messages that follow an uncommitted one. When the
-    /// uncommitted message is now committed, it no longer causes such rejections.
+    /// Records the committed messages of a batch. If an earlier attempt of a message failed, the router has rejected
+    /// its producer's later messages since then. The commit ends these rejections.
     fn note_committed(&mut self, batch: &Batch, misdirected: &[Exception], rest: &[Exception]) {
         let Some(rows) = self.rows.of(batch.push.producer) else { return };
         let is_told = |exception: &&Exception| !matches!(exception.kind, ExceptionKind::Duplicate);

@@ -30,7 +30,7 @@ pub(crate) enum Stage {
     Asked,
     /// The leader sends the messages that the follower lacks.
     Behind {
-        /// The number of the frame that attached the log.
+        /// The number of the frame that told the follower at which offset its log continues.
         begun: u64,
         /// The offset that the leader sends next.
         next: Offset,
@@ -39,9 +39,9 @@ pub(crate) enum Stage {
     },
     /// The follower gets every block when it is sealed.
     Live {
-        /// The number of the frame that attached the log.
+        /// The number of the frame that told the follower at which offset its log continues.
         begun: u64,
-        /// The number of the frame with the state of the vbucket's producers.
+        /// The number of the frame that carried the vbucket's deduplication state: the last sequences of its producers.
         synced: u64,
     },
 }
@@ -65,7 +65,7 @@ impl Stage {
         }
     }
 
-    /// Whether the follower gets each new block of the vbucket, and its log was attached after this frame.
+    /// Whether the vbucket is live, and its replication on this link began after the frame with the number `seq`.
     pub(crate) fn is_newer_than(self, seq: u64) -> bool {
         matches!(self, Self::Live { begun, .. } if begun > seq)
     }
@@ -166,7 +166,7 @@ pub(crate) struct Session {
     unsettled: usize,
     next_seq: u64,
     acknowledged: u64,
-    /// The number of the last frame with the state of producers.
+    /// The number of the last frame that carried the deduplication state of a vbucket.
     synced: u64,
     in_flight: VecDeque<InFlight>,
     in_flight_bytes: usize,
@@ -224,8 +224,8 @@ impl Session {
         }
     }
 
-    /// Whether the follower has acknowledged the state of a vbucket's producers, and all retained values. Without that
-    /// state, the follower would store retries twice after becoming the leader.
+    /// Whether the follower has acknowledged a vbucket's deduplication state and all its retained values. Without the
+    /// deduplication state, the follower would store retries twice after becoming the leader.
     pub(crate) fn is_synced(&self, vbucket: VBucketId) -> bool {
         matches!(self.stage(vbucket), Stage::Live { synced, .. } if synced <= self.acknowledged)
             && !self.values.contains_key(&vbucket)
@@ -244,8 +244,8 @@ impl Session {
         })
     }
 
-    /// Notes that the next frame holds retained values of a vbucket. Later frames hold those from `next` on, if there
-    /// are more.
+    /// Records that the leader's next frame carries retained values of a vbucket. `next` is the offset of the first
+    /// value that did not fit, or `None` if the frame carries the last value.
     pub(crate) fn note_values(&mut self, vbucket: VBucketId, next: Option<Offset>) {
         let seq = self.next_seq;
         self.values.entry(vbucket).and_modify(|values| match (next, &mut *values) {

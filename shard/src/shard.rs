@@ -26,8 +26,8 @@ pub struct ShardStats {
     pub pushed_messages: u64,
     /// Messages that this shard copied from leaders, as a follower.
     pub replicated_messages: u64,
-    /// Messages that other nodes relayed for subscriptions at this node. Includes messages that the shard copied for
-    /// readers that return to a log of this node.
+    /// Messages that other nodes relayed for subscriptions at this node. When readers switch from a relay to this
+    /// node's replica, the shard copies the messages in between from its log. These messages count too.
     pub relayed_messages: u64,
     /// Pushed messages that were not stored again, because an earlier attempt had stored them.
     pub duplicate_messages: u64,

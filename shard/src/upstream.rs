@@ -81,8 +81,7 @@ pub(crate) struct Upstreams {
     asked: BTreeMap<u64, Asked>,
     names: FxHashMap<InterestKey, u64>,
     next_name: u64,
-    /// Number of interests (patterns of subscriptions) without key partitions. They can match messages in every
-    /// vbucket.
+    /// Number of interests without key partitions. These interests can match messages in every vbucket.
     wide: usize,
     /// Number of interests with key partitions that can match messages of the vbucket.
     narrow: VBucketMap<u32>,
@@ -354,7 +353,8 @@ impl Shard {
             to_relay::Frame::Watching(watching) => self.take_watching(id, watching, out)?,
             to_relay::Frame::Left(left) => {
                 let vbucket = vbucket_of(left.vbucket, vbuckets)?;
-                // The next tick watches the vbucket again, at the leader that the newest map names.
+                // The node has stopped relaying the vbucket. At the next tick, this shard requests the vbucket again
+                // from the leader in the newest map.
                 if self.upstreams.sources.at(vbucket).is(id, left.watch) {
                     self.leave_source(vbucket, out);
                 }
@@ -418,8 +418,8 @@ impl Shard {
         }
         let mut runs = Vec::with_capacity(spans.len());
         for Span { vbucket, first, end } in &spans {
-            // A span may include offsets without messages, and be longer than a run can be. So keep only its last
-            // `u32::MAX` offsets.
+            // A span also covers offsets without messages, so its length may not fit the `u32` of a run. Keep only its
+            // last `u32::MAX` offsets.
             let first = Offset(first.0.max(end.0.saturating_sub(u64::from(u32::MAX))));
             #[expect(clippy::cast_possible_truncation, reason = "just made to fit")]
             let count = (end.0 - first.0) as u32;

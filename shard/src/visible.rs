@@ -11,7 +11,8 @@ use crate::open_block::Sealed;
 use crate::outbox::{Mirror, Outbox};
 use crate::shard::Shard;
 
-/// For readers that return to a log of this node, the shard copies messages into new blocks of about this size: 1 MiB.
+/// When readers switch from relayed messages to this node's log, the shard copies the messages that they lack into new
+/// blocks. Each block has about this size: 1 MiB.
 const RETURN_BYTES: usize = 1 << 20;
 
 impl Shard {
@@ -29,7 +30,8 @@ impl Shard {
         self.mirror(Mirror::InSync { vbucket, is_in_sync }, out);
     }
 
-    /// Delivers the messages of a log that follow the relayed ones. After them, readers continue in the log itself.
+    /// Prepares the switch of readers from relayed messages to this node's log. The log may be ahead of the relay, so
+    /// this function delivers the messages in between.
     fn return_to_log(&mut self, vbucket: VBucketId, out: &mut Outbox) {
         let Some(log) = self.replica(vbucket).map(|replica| replica.log().clone()) else { return };
         let view = self.delivery.feeds().view(vbucket);
@@ -79,7 +81,8 @@ impl Shard {
         Some((part.finish()?, next))
     }
 
-    /// How readers see a committed block; `None` when they see only a part of it.
+    /// Whether readers see a committed block ([`Kind::Log`]) or not ([`Kind::Hidden`]). `None` when they see only a
+    /// part of the block.
     pub(crate) fn visibility(&self, block: &Block) -> Option<Kind> {
         let (mut hidden, mut shown) = (false, false);
         for run in block.runs.iter() {
