@@ -2,7 +2,8 @@
 //!
 //! With many key_partitions, every block has messages of hundreds of vbuckets. One index entry for each block and
 //! vbucket would cost two cache misses per message. So an entry covers consecutive offsets in up to [`BLOCKS_MAX`]
-//! blocks. Most appends and evictions then change only the newest or the oldest entry, and these two need no pointer.
+//! blocks. Most appends and evictions then change only the newest or the oldest entry. The index stores these two
+//! entries inline, which saves the cache misses.
 //!
 //! The price is that a search can return a block up to [`BLOCKS_MAX`] before the exact one. Readers skip messages below
 //! their offset anyway, because they read many vbuckets from one position in the feed.
@@ -15,7 +16,7 @@ use crate::feed::{BlockSeq, Run};
 /// One entry covers at most this many consecutive blocks of the feed.
 const BLOCKS_MAX: u64 = 16;
 
-/// Consecutive offsets, in the blocks from `seq` on.
+/// An entry of the index: the offsets from `first` to before `end`. They are in block `seq` or the blocks after it.
 #[derive(Clone, Copy, Debug)]
 struct Extent {
     first: Offset,
@@ -31,7 +32,7 @@ pub(crate) struct BlockIndex {
     middle: Box<Chunked<Extent>>,
     /// `None` when the index is empty.
     newest: Option<Extent>,
-    /// The block of the latest run.
+    /// The block that [`BlockIndex::append`] was last called with.
     latest: BlockSeq,
 }
 
@@ -46,10 +47,11 @@ impl BlockIndex {
         self.oldest.or(self.newest).map(|extent| (extent.first, extent.seq))
     }
 
-    /// Adds a run of block `seq`. The run may join an extent that begins at the block `complete_since` or later.
+    /// Adds a run (a range of offsets) of block `seq`. Extends the newest entry if possible, but only if that entry
+    /// begins at block `complete_since` or later.
     ///
-    /// From that block on, the index must have all runs of its vbucket. Otherwise [`BlockIndex::evict`] could mistake
-    /// another run with the same offsets for one of its own.
+    /// The caller must have added all runs of the vbucket from `complete_since` on. Otherwise [`BlockIndex::evict`]
+    /// could mistake a run that was never added for an indexed run with the same offsets.
     #[inline]
     pub(crate) fn append(&mut self, run: &Run, seq: BlockSeq, complete_since: BlockSeq) {
         let is_new_block = std::mem::replace(&mut self.latest, seq) < seq;

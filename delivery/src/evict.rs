@@ -86,10 +86,10 @@ fn skip_part(
 /// first, up to `through`.
 ///
 /// A transport that waits for more messages is not stalled, and releases its blocks by itself. So this function chooses
-/// its reader only if no stalled reader holds evicted blocks. On a node with several feeds, it never does, because
-/// stalled readers of other shards may hold the blocks.
+/// a waiting reader only if no stalled reader holds evicted blocks. On a node with several shards, it never chooses a
+/// waiting reader, because stalled readers of other shards may hold the blocks.
 ///
-/// The function chooses no reader while a subscription that was ended for this reason is still open. Closing that
+/// While a subscription that an earlier call chose is still open, the function chooses no reader. Closing that
 /// subscription may release enough memory.
 pub(crate) fn holders_of_evicted(
     feed: FeedId,

@@ -32,7 +32,7 @@ impl BlockSeq {
 }
 
 /// A range of consecutive offsets of one vbucket in a block. If another node relayed the block, the range also covers
-/// messages that this node left out, because no reader here wants them.
+/// messages that the sender left out, because no reader here wants them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Run {
     /// The vbucket.
@@ -150,9 +150,8 @@ pub(crate) struct Feed {
     /// block. So a subscription that reads older messages must check each message in them. All gap notes are below this
     /// block, too.
     stale_until: BlockSeq,
-    /// No reader continues at a block below this one. The value is never above the number of the next new block. While
-    /// it is above the oldest block, evicting the oldest block affects no reader. Then the feed does not search for
-    /// affected readers.
+    /// A lower bound for the next block of every reader, and at most [`Feed::tail`]. While the bound is above the
+    /// oldest block, no reader needs that block. The feed can then evict it without checking each reader.
     pub(crate) behind_floor: BlockSeq,
     /// Bytes of all blocks ever added.
     pub(crate) bytes_total: u64,
@@ -167,12 +166,13 @@ const GATHERED_BYTES_MAX: usize = 4 << 20;
 const MATCHED_BLOCKS_MAX: u64 = 256;
 
 impl Feed {
-    /// Whether the feed holds blocks in which a subscription that reads older messages must check each message.
+    /// Whether the feed may hold blocks that are not part of the current logs (see `stale_until`). A subscription that
+    /// reads older messages must then check each message.
     pub(crate) fn is_stale(&self) -> bool {
         self.oldest < self.stale_until
     }
 
-    /// Makes subscriptions that read older messages check each message of all blocks that the feed holds now.
+    /// Records that the present blocks may not all be part of the current logs (see `stale_until`).
     pub(crate) fn note_stale(&mut self) {
         self.stale_until = self.tail();
     }

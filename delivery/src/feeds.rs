@@ -68,7 +68,7 @@ impl Feeds {
     /// before it. An evicted offset counts as the oldest one. `None` if there is no block at or after the offset.
     #[must_use]
     pub fn search_from(&self, vbucket: VBucketId, offset: Offset) -> Option<BlockSeq> {
-        // The index of a vbucket does not notice the eviction of blocks without its messages.
+        // The index may return an evicted block: it is updated only when an evicted block has messages of its vbucket.
         Some(self.view(vbucket).log().search_from(offset)?.max(self.oldest(self.feed_of(vbucket))))
     }
 

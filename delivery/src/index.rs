@@ -51,7 +51,7 @@ pub struct PatternIndex<V> {
     /// For pairs that were inserted several times: the number of insertions after the first. These counts are separate,
     /// so that the lists that a lookup reads contain each value once.
     repeats: BTreeMap<Pattern, BTreeMap<V, usize>>,
-    /// The number of pairs for each result of [`deciding_bytes`].
+    /// Counts the pairs by the number of leading key bytes that their pattern examines ([`deciding_bytes`]).
     deciding: BTreeMap<usize, usize>,
     len: usize,
 }
@@ -120,7 +120,8 @@ impl<V: Copy + Ord> PatternIndex<V> {
         is_removed
     }
 
-    /// Keys that are equal in this many first bytes match the same patterns. This does not hold for system keys.
+    /// The number of leading key bytes that the patterns examine. Two keys that agree in these bytes match the same
+    /// patterns, unless one is a system key.
     #[must_use]
     pub fn deciding_bytes(&self) -> usize {
         self.deciding.last_key_value().map_or(0, |(bytes, _)| *bytes)

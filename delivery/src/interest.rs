@@ -267,7 +267,8 @@ impl Interests {
         }
     }
 
-    /// Keys of a block that are equal in this many first bytes match the same interests.
+    /// The number of leading key bytes that the patterns examine. Two keys of the block that agree in these bytes match
+    /// the same interests.
     pub(crate) fn deciding_bytes(&self, block: &Block) -> usize {
         if block.has_system { usize::MAX } else { self.index.deciding_bytes() }
     }

@@ -18,7 +18,8 @@ use crate::retained::Retained;
 const FRAME_BYTES: usize = 64 << 10;
 /// One call searches at most this many values. Then it returns, so that other readers do not wait.
 const SEARCHED_MAX: usize = 4_096;
-/// The tag of `Delivery.retained`. Apart from it, a retained value is encoded as in `Delivery.messages`.
+/// The protobuf tag of the field `Delivery.retained`. Only this tag distinguishes an encoded retained value from an
+/// entry of `Delivery.messages`.
 pub(crate) const TAG_RETAINED: u8 = 6 << 3 | 2;
 /// The encoded field `has_latest` of a `Delivery`. It tells the client that it has received all retained values.
 const HAS_LATEST: [u8; 2] = [7 << 3, 1];

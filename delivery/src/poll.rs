@@ -45,9 +45,8 @@ pub enum Poll {
 
 /// One call searches about this many bytes of old blocks: 1 MiB. Then it returns, so that other readers do not wait.
 const SCAN_BYTES_MAX: usize = 1 << 20;
-/// Deliveries below this size are joined for a reader that is behind. A transport needs about this many bytes for its
-/// own record of each waiting frame. So a joined delivery, which copies its messages, takes no more memory than
-/// separate frames.
+/// For a reader that is behind, deliveries below this size are copied into one frame. The copy costs no extra memory,
+/// because a transport needs about this many bytes of bookkeeping for each queued frame.
 const SMALL_BYTES: usize = 256;
 /// Joined deliveries stay below this size: 16 KiB, the default limit of an HTTP/2 frame.
 const JOINED_BYTES_MAX: usize = 16 << 10;
@@ -220,8 +219,8 @@ impl Reader<'_> {
         }
     }
 
-    /// Joins a small delivery with the small ones that follow it in the feed. If none follows, returns it unchanged.
-    /// `held` is the block that the transport held before.
+    /// Joins a small delivery with the small ones that follow it in the feed. If none follows, returns `first`
+    /// unchanged. `held` is the value of `Transport::holds` before `first` was read.
     fn join_small(
         &mut self,
         feed: FeedId,
@@ -329,8 +328,8 @@ impl Reader<'_> {
         Some(Part { framed: frame_pieces(&slot.block, &pieces), messages, rest, is_copy, gaps: Vec::new() })
     }
 
-    /// Moves an overtaken reader to the oldest block, and reports the evicted offsets to it. With
-    /// [`OnSlow::Disconnect`], the subscription then ends.
+    /// Handles a reader whose next block was evicted: moves the reader to the oldest block, and reports the missed
+    /// offsets as gaps. With [`OnSlow::Disconnect`], the subscription then ends.
     fn report_overtaken(&mut self, feed: FeedId, from: &VBucketMap<Offset>) -> Step {
         let gaps = self.feeds.gaps_since(feed, from, self.interest, self.subscription.resuming.as_deref());
         let source = self.feeds.at_mut(feed);

@@ -230,7 +230,8 @@ impl RelayHandler<'_> {
         }
     }
 
-    /// Tells each relay which offsets contain no message that it wants, if no other frame has covered them.
+    /// Reports to each relay the offsets that were skipped since its last frame, because it wants none of their
+    /// messages. So the other node's positions advance while nothing matches.
     pub fn pass(&mut self) {
         for (at, relay) in &mut self.relays.table {
             let passed = relay.pass();
@@ -423,8 +424,8 @@ impl Relay {
         spans
     }
 
-    /// The offsets that the relay has read and no frame has covered. They count as covered from now on, so the caller
-    /// must send them.
+    /// Returns the offsets that were skipped for this relay and not yet reported to it. Marks them as reported, so the
+    /// caller must send them.
     fn pass(&mut self) -> Vec<Span> {
         let mut spans = Vec::new();
         for (vbucket, watched) in (0..).map(VBucketId).zip(self.watched.values_mut()) {

@@ -56,11 +56,11 @@ pub(crate) struct Resuming {
     pub(crate) to: Option<VBucketMap<Offset>>,
     /// By feed: the first block after the subscription was opened. All earlier blocks are its history.
     opened_at: FeedMap<BlockSeq>,
-    /// By vbucket: the first history block that can belong to the current log. [`AWAITED`] if the subscription reads no
-    /// history of the vbucket from the feed.
+    /// By vbucket: the block at which the current log began. Earlier blocks may hold an earlier copy of the vbucket.
+    /// [`AWAITED`] if the subscription reads no history of the vbucket from the feed.
     pub(crate) since: VBucketMap<BlockSeq>,
-    /// By feed: the limits apply to blocks below this one. [`AWAITED`] if this block has not arrived yet. Zero if the
-    /// limits no longer apply.
+    /// By feed: the reader checks offsets against `from` and `to` in all blocks below this one. [`AWAITED`] if this
+    /// block has not arrived yet. Zero if the reader no longer checks offsets.
     until: FeedMap<BlockSeq>,
 }
 
@@ -101,7 +101,7 @@ impl Resuming {
         self.to.as_ref().map_or(Offset(u64::MAX), |to| *to.at(vbucket))
     }
 
-    /// Returns `since` if the block is older than this subscription.
+    /// If block `seq` is older than this subscription, returns the first block of each vbucket's log (`since`).
     pub(crate) fn history_at(&self, feed: FeedId, seq: BlockSeq) -> Option<&VBucketMap<BlockSeq>> {
         (self.applies(feed) && seq < *self.opened_at.at(feed)).then_some(&self.since)
     }
@@ -246,8 +246,8 @@ impl Subscription {
         }
     }
 
-    /// Counts retained values that were sent to the reader. No block delivered them, so the number of unread messages
-    /// stays the same.
+    /// Counts retained values that were sent to the reader, and deducts them from its credit. They do not come from the
+    /// feed, so they do not reduce the number of unread messages.
     pub(crate) fn spend_values(&mut self, values: u32) {
         self.spend(values);
         if let Some(complete) = &mut self.progress.complete {
@@ -283,8 +283,8 @@ impl Subscription {
         }
     }
 
-    /// Ends the limits for a feed when the reader has read all blocks to which they apply. `next` is the reader's next
-    /// block.
+    /// Stops checking the start and end offsets ([`Resuming`]) in a feed, once the reader has passed all blocks that
+    /// need the check. `next` is the reader's next block.
     pub(crate) fn stop_resuming(&mut self, feed: FeedId, next: BlockSeq, feeds: &Feeds) {
         let Some(resuming) = &mut self.resuming else { return };
         resuming.note_read(feed, next, feeds);

@@ -82,8 +82,7 @@ impl Delivery {
         });
     }
 
-    /// Ends the subscriptions that still read older messages from a vbucket's log, because another log replaces it
-    /// next.
+    /// Ends the subscriptions that still read older messages from a vbucket's log. Call this before replacing the log.
     fn end_readers_of_history(&mut self, vbucket: VBucketId, wake: &mut Vec<SubscriptionId>) {
         let since = self.feeds.view(vbucket).since;
         let refusal = Refusal::new(ErrorCode::NotReady, format!("vbucket {vbucket} came anew to this node"));
@@ -111,8 +110,8 @@ impl Delivery {
     /// Restarts this node's log of a vbucket at `next`, because the leader no longer has the messages before this
     /// offset.
     pub fn skip_to(&mut self, vbucket: VBucketId, next: Offset, wake: &mut Vec<SubscriptionId>) {
-        // Subscriptions that read older messages ignore gap notes, so the log must not have a hole. Start an empty log
-        // instead.
+        // A subscription that reads older messages ignores the gaps that the feed records, and would not notice a hole
+        // in the log. So start an empty log instead of skipping offsets in the present one.
         let log = self.feeds.view(vbucket).log().anew_at(next);
         self.replace_log(vbucket, log, GapReason::Evicted, wake);
     }

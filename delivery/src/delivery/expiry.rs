@@ -18,16 +18,16 @@ use crate::subscription::SubscriptionId;
 const NANOS_PER_MILLI: i64 = 1_000_000;
 
 impl Delivery {
-    /// Whether the last frame that [`Delivery::poll`] returned may hold expired messages. If so, pass it to
-    /// [`Delivery::drop_expired`]. Always false for the streams of other nodes: the node of the client drops its
-    /// messages.
+    /// Whether the last frame that [`Delivery::poll`] returned may hold expired messages. If so, pass the frame to
+    /// [`Delivery::drop_expired`]. Always false when the reader is another node, because that node removes expired
+    /// messages for its clients.
     #[must_use]
     pub fn may_expire(&self, id: SubscriptionId) -> bool {
         self.readers.get(id).is_some_and(|subscription| subscription.may_expire && subscription.is_local)
     }
 
-    /// Removes the expired messages from a frame of a subscription, and adds their number. `now` is the time of the wall
-    /// clock, in nanoseconds since the Unix epoch.
+    /// Removes the expired messages from a frame of a subscription, and writes their number into the frame. `now` is
+    /// the time of the wall clock, in nanoseconds since the Unix epoch.
     pub fn drop_expired(&mut self, id: SubscriptionId, frame: Bytes, now: i64) -> Bytes {
         let Some(Fresh { mut framed, expired, passed }) = fresh_part(&frame, now) else { return frame };
         // The client's position moves past the expired messages.
@@ -49,7 +49,7 @@ impl Delivery {
 
 /// A delivery without its expired messages.
 struct Fresh {
-    /// Room for the prefix, and the encoded rest of the delivery.
+    /// Placeholder bytes for the gRPC prefix, followed by the encoded delivery.
     framed: Vec<u8>,
     expired: u64,
     /// The vbuckets of the expired log messages, each with the offset after the last message in the delivery.

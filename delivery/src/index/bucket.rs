@@ -24,9 +24,10 @@ use crate::pattern::{Token, tokens_match};
 const FEW_GLOBS_MAX: usize = 16;
 /// With at most this many globs, computing the filter bits of a text takes more time than the filter saves.
 const UNFILTERED_GLOBS_MAX: usize = 3;
-/// In a longer text, nearly every bit of the filter would be set. So the filter is not used for it.
+/// The longest text for which a lookup uses the 64-bit filter. A longer text sets nearly every bit, so the filter would
+/// reject nothing.
 const FILTERED_BYTES_MAX: usize = 256;
-/// A lookup allocates memory only when more grams than this occur in the text and have globs.
+/// A lookup keeps this many of a text's indexed grams on the stack. For more, it allocates memory.
 const GRAMS_INLINE: usize = 32;
 
 /// Four literal bytes in a row.

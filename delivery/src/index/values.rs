@@ -54,8 +54,8 @@ pub(super) struct Hits<'a, V> {
     out: &'a mut Vec<V>,
     /// The index in `out` at which the values of this key begin.
     start: usize,
-    /// The first `sorted` values from `start` on are ascending and unique. They are one of the added lists, and every
-    /// other list has less than twice as many values.
+    /// The length of the list that is at `start` in `out`. This list ascends and has no repetitions, so `finish` need
+    /// not sort it. Every other added list is less than twice as long.
     sorted: usize,
 }
 

@@ -9,7 +9,7 @@ use prost::Message as _;
 
 use crate::feed::{Feed, VBUCKET, latest};
 
-/// The offsets of the retained values and of the messages that a reader gets now. Between them, `has_latest` is -1.
+/// The offsets of the retained values and of the messages that a reader gets now. -1 stands for `has_latest`.
 fn read(feed: &mut Feed, id: SubscriptionId) -> Vec<i64> {
     let mut all = Vec::new();
     while let Poll::Frame(frame) = feed.delivery.poll(id) {

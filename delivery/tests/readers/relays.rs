@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use crate::feed::{CLUSTER, Feed, Told, VBUCKET, earliest, live, resume};
 
-/// An owner, and a relay without a copy of its own.
+/// Two nodes: the *owner* holds the vbucket, and the *relay* reads it from the owner.
 fn pair() -> (Feed, Feed, RelayId) {
     let (mut owner, mut relay) = (Feed::new(0), Feed::new(0));
     relay.fall_behind();
