@@ -4,9 +4,9 @@
 //! resends the notice. The exception is a member that joined without
 //! [`Join::confirms_gaps`](crate::Join::confirms_gaps): its notices count as confirmed when the group sends them.
 //!
-//! A vbucket has at most one unconfirmed notice. Later losses join into one gap, which waits for the confirmation. When
-//! the notified member leaves, joins again or misses the deadline, the group resends the notice to the next member. The
-//! range stays the same, so a late confirmation is still valid.
+//! A vbucket has at most one unconfirmed notice. The group merges later losses into one gap, and sends this gap after
+//! the confirmation. When the notified member leaves, joins again or misses the deadline, the group resends the notice
+//! to the next member. The range stays the same, so a late confirmation is still valid.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -27,9 +27,10 @@ pub(crate) struct Gaps {
     unsent: BTreeMap<VBucketId, Gap>,
     /// Notices that wait for their confirmation.
     sent: BTreeMap<VBucketId, Notice>,
-    /// Whether gaps or members have changed since the last flush. If not, a flush before `deadline` skips both maps.
+    /// Whether gaps or members have changed since the last flush. If not, a flush before `deadline` has no notice to
+    /// send.
     has_changed: bool,
-    /// The earliest deadline of a notice. `None` without notices, and without members.
+    /// The earliest time at which the group resends a notice. `None` when there is no notice or no member.
     pub(crate) deadline: Option<Timestamp>,
 }
 

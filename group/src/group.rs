@@ -54,8 +54,8 @@ pub struct Stats {
     pub unknown_acks: u64,
     /// The current number of unsettled messages in the group.
     pub messages_held: usize,
-    /// The current number of unsettled messages that the group has read and does not hold, because a failed message blocks
-    /// their `key_partition`. Messages from the time before a change of the coordinator may be missing.
+    /// The current number of unsettled messages that the group must read again later, because a failed message blocks
+    /// their `key_partition`. The count may omit messages that an earlier coordinator postponed.
     pub messages_postponed: u64,
     /// Bytes of the messages that the group holds in memory.
     pub message_bytes_held: usize,
@@ -187,8 +187,8 @@ impl Group {
         self.messages.len() < MESSAGES_HELD_MAX && self.stats.message_bytes_held < MESSAGE_BYTES_HELD_MAX
     }
 
-    /// Returns an offset below which every message is settled or lost. A committed record contains this fact, so a
-    /// failover cannot undo it.
+    /// Returns an offset below which every message is settled or lost. The offset comes from a committed record, so it
+    /// still holds after a failover.
     #[must_use]
     pub fn stored_floor(&self, vbucket: VBucketId) -> Offset {
         self.vbuckets.get(vbucket).map_or(Offset::ZERO, |vbucket| vbucket.stored_floor)

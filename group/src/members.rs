@@ -4,9 +4,9 @@
 //! an amount that is inversely proportional to its weight. The member with the lowest pass is next. So shares are exact
 //! to one message. A member that returns after a pause continues at the current pass, and does not catch up.
 //!
-//! Under load, the member with the highest weight can run out of credit. The others must not take its share then: a new
-//! version with a weight of 5 would get far more than 5 %. So lighter members wait for its turn. When it stays busy for
-//! twice as long as the last time, it may hang, and the others continue without it.
+//! Under load, the member with the highest weight can run out of credit. If the others took its share, a canary with 5
+//! % of the total weight would get far more than 5 % of the messages. So members with lower weights wait for the busy
+//! member. When that member stays busy for twice as long as the last time, it may hang, and the others stop waiting.
 //!
 //! **Partitions.** This is weighted rendezvous hashing. Each member has a score for each token, and the member with the
 //! highest score owns the partition. The score depends only on token, member id and weight. So the next coordinator
@@ -32,7 +32,8 @@ pub const MEMBERS_MAX: usize = 1_024;
 pub const WEIGHT_MAX: u32 = 10_000;
 /// The maximum number of unsettled messages that one member can hold. A higher credit does not raise this limit.
 pub const MEMBER_OUTSTANDING_MAX: usize = 16_384;
-/// The shortest and the longest time for which lighter members wait for the busy member with the highest weight.
+/// When the member with the highest weight is out of credit, the others wait so that they do not take its share. These
+/// two constants bound the wait.
 pub(crate) const PATIENCE_MIN: Duration = Duration::from_millis(100);
 const PATIENCE_MAX: Duration = Duration::from_secs(30);
 
@@ -85,9 +86,10 @@ pub(crate) struct Member {
     /// The value of [`Members::served`] after the latest delivery to this member. Among members with the same pass, the
     /// member with the lowest value has waited longest, and is next.
     served: u64,
-    /// When the member ran out of credit, or reached the limit of messages that it can hold. `None` when it is not busy.
+    /// When the member became *busy*: it ran out of credit, or holds as many messages as it may. `None` when the member
+    /// is not busy.
     busy_since: Option<Timestamp>,
-    /// How long lighter members wait for this member when it is busy.
+    /// How long members with a lower weight wait for this member while it is busy.
     patience: Duration,
 }
 
@@ -107,7 +109,7 @@ pub(crate) struct Members {
     pass: u128,
     /// The number of deliveries to all members together.
     served: u64,
-    /// When a message waits for the turn of a busy member: the end of this wait.
+    /// The time until which deliveries wait for a busy member whose turn it is. `None` when they wait for no member.
     pub(crate) waits_until: Option<Timestamp>,
 }
 
@@ -164,8 +166,8 @@ impl Members {
         is_heard && member.credit > 0 && member.outstanding < MEMBER_OUTSTANDING_MAX
     }
 
-    /// The next member in turn that may receive a message. Returns `None` when all members are busy, and when the message
-    /// must wait for the turn of a busy member. In the second case, sets `waits_until`.
+    /// The next member in turn that may receive a message. Returns `None` when all members are busy, and when the
+    /// message must wait for the turn of a busy member. In the second case, sets `waits_until`.
     pub(crate) fn next_in_turn(&mut self, now: Timestamp) -> Option<Key<Member>> {
         let active = || self.all.iter().map(|(_, member)| member).filter(|member| member.presence == Presence::Active);
         let heaviest = active().map(|member| member.weight).max().unwrap_or_default();
@@ -185,7 +187,8 @@ impl Members {
         Some(self.all[key].id)
     }
 
-    /// The member with the next higher id, or else with the lowest id. So a resent gap notice reaches each member in turn.
+    /// The member with the next higher id, or else with the lowest id. So a resent gap notice reaches each member in
+    /// turn.
     pub(crate) fn next_after(&self, previous: MemberId) -> Option<MemberId> {
         self.all.iter().map(|(_, member)| member.id).min_by_key(|id| (*id <= previous, *id))
     }
@@ -218,7 +221,7 @@ impl Members {
         member.busy_since = is_busy.then_some(now);
     }
 
-    /// Notes which members are no longer busy, and how long they were.
+    /// Finds the members that are no longer busy. Sets the `patience` of each to twice the time for which it was busy.
     pub(crate) fn note_ready(&mut self, now: Timestamp) {
         for (_, member) in self.all.iter_mut() {
             if member.credit > 0

@@ -9,8 +9,8 @@
 //! When a delivery fails, the group redelivers that message first, and holds back the new messages of the partition
 //! until that message is settled. While a message waits for a delay or for its dead letter, the whole partition waits.
 //!
-//! Some messages behind a failed one stay in the group. The group postpones the others ([`crate::postponed`]), so a blocked
-//! partition does not delay the rest.
+//! The group keeps only the first messages that wait behind a failed one. It reads the others again later
+//! ([`crate::postponed`]), so that a blocked partition cannot fill the group.
 //!
 //! Two partitions with the same token (hash) count as one. They keep their order, but also wait for each other.
 
@@ -25,7 +25,7 @@ use crate::members::{Member, Members};
 use crate::message::{Message, Queue, State};
 use crate::pool::{Key, Pool};
 
-/// The new messages of one key_partition may use one of this many parts of a member's credit.
+/// The new messages of one key_partition may use at most the member's credit divided by this number.
 const CREDIT_PARTS: usize = 8;
 
 pub(crate) struct Partition {
@@ -40,8 +40,8 @@ pub(crate) struct Partition {
     unsettled: usize,
     /// The number of messages with this key_partition that the owner holds.
     outstanding: usize,
-    /// While the owner holds this many messages, new messages wait. Each delivery sets it from the owner's credit. It
-    /// does not fall while the owner holds messages.
+    /// While the owner holds this many messages of the key_partition, new messages wait. Each delivery computes the
+    /// limit from the owner's credit. The limit does not fall while the owner holds messages.
     outstanding_max: usize,
     /// The number of unsettled messages that a member returned, or did not settle in time. Until these messages are
     /// settled, new messages of the key_partition wait.

@@ -15,20 +15,19 @@ use crate::group::{Group, MESSAGE_BYTES_HELD_MAX, MESSAGES_HELD_MAX};
 use crate::options::Mode;
 use crate::outbox::Outbox;
 
-/// When the group holds half as many messages or bytes as it may, only this many messages can wait in a blocked
-/// key_partition.
+/// The number of messages that may wait in a blocked key_partition while the group is at least half full.
 const WAITING_MAX_CROWDED: usize = 64;
-/// While the group is full, it looks for blocked key_partitions in this period.
+/// While the group is full, it searches for blocked key_partitions at this interval.
 const SHED_PERIOD: Duration = Duration::from_millis(100);
 
-/// When the group postpones a key_partition.
+/// The limits at which the group postpones the messages of a blocked key_partition, and the state to apply them.
 pub(crate) struct Policy {
     /// The number of messages that can wait behind a failed one.
     waiting_max: usize,
-    /// The time since the message failed. Most failed messages succeed at once with another member, and reading the log
-    /// again would take longer.
+    /// How long a failed message must block its key_partition before the group postpones messages. Most redeliveries
+    /// succeed at once, and reading the log again would take longer than waiting for them.
     blocked_for: Duration,
-    /// The time of the last flush.
+    /// The time of the last flush or timeout.
     pub(crate) now: Timestamp,
     shed_at: Timestamp,
     /// See [`Group::set_memory_short`].
@@ -46,7 +45,7 @@ impl Default for Policy {
 
 /// The messages of a key_partition that the group does not keep.
 struct Blocked {
-    /// The offset of the first one.
+    /// The offset of the first postponed message.
     from: Offset,
     messages: u64,
 }
@@ -54,9 +53,11 @@ struct Blocked {
 /// The postponed key_partitions of one vbucket, by their token (hash).
 #[derive(Default)]
 pub(crate) struct Postponed {
-    /// From this offset on, the group does not keep the messages of the key_partition.
+    /// Key_partitions that a failed message still blocks. The group drops their new messages, and reads them again
+    /// later.
     blocked: BTreeMap<Token, Blocked>,
-    /// Like `blocked`, for key_partitions whose messages the coordinator reads again at present.
+    /// Key_partitions that are no longer blocked. The coordinator is reading their messages again, from the given
+    /// offset on.
     returning: BTreeMap<Token, Offset>,
 }
 
@@ -65,7 +66,8 @@ impl Postponed {
         Self { blocked: BTreeMap::new(), returning: returning.into_iter().collect() }
     }
 
-    /// Stops keeping the messages of a key_partition from this offset on. `messages` is the number of known ones.
+    /// Postpones the messages of a key_partition from the offset `from` on. Adds `messages` to its count of postponed
+    /// messages.
     fn add(&mut self, token: Token, from: Offset, messages: u64) {
         self.returning.remove(&token);
         let blocked = self.blocked.entry(token).or_insert(Blocked { from, messages: 0 });
@@ -78,20 +80,22 @@ impl Postponed {
         self.returning.get(&token).is_some_and(|from| *from <= offset)
     }
 
-    /// Lets all key_partitions return for which `is_free` returns true. Returns the offset from which the coordinator must
-    /// read the vbucket again, and the number of returning messages. `next` is the present read position.
+    /// Ends the postponement of each key_partition for which `is_free` returns true. Returns the offset from which the
+    /// coordinator must read the vbucket again, and the number of postponed messages in these key_partitions. `next` is
+    /// the read position.
     pub(crate) fn release(&mut self, next: Offset, is_free: impl Fn(Token) -> bool) -> Option<(Offset, u64)> {
         let free: Vec<_> = self.blocked.extract_if(.., |token, _| is_free(*token)).collect();
         let messages = free.iter().map(|(_, blocked)| blocked.messages).sum();
         let free: Vec<_> = free.into_iter().map(|(token, blocked)| (token, blocked.from)).collect();
         let first = free.iter().map(|(_, from)| *from).min();
-        // The messages below `next` are in the group now, or settled.
+        // The coordinator has already read the key_partitions in `returning` again up to `next`. The group must not
+        // take those messages twice when the read position moves back.
         self.returning.values_mut().for_each(|from| *from = next.max(*from));
         self.returning.extend(free);
         first.map(|first| (first, messages))
     }
 
-    /// The coordinator has read all returning messages.
+    /// Call this when the coordinator has read all postponed messages of the unblocked key_partitions again.
     pub(crate) fn handle_returned(&mut self) {
         self.returning.clear();
     }
@@ -116,13 +120,14 @@ impl Group {
         (self.policy.waiting_max, self.policy.blocked_for) = (waiting_max, blocked_for);
     }
 
-    /// Sets whether the coordinator has stopped reading because its groups together hold too much. The group then
-    /// postpones the messages of blocked key_partitions, as if it were full.
+    /// Sets whether the coordinator has stopped reading because all its groups together use too much memory. The group
+    /// then postpones the messages of blocked key_partitions, as if it were full.
     pub fn set_memory_short(&mut self, is_short: bool) {
         self.policy.is_memory_short = is_short;
     }
 
-    /// Whether the group does not keep a new message, because its `key_partition` is blocked.
+    /// Postpones a newly read message if its `key_partition` has been blocked for too long ([`Policy`]). Returns true
+    /// if the caller must skip the message.
     pub(crate) fn postpones(&mut self, id: VBucketId, token: Token, offset: Offset) -> bool {
         if self.options.mode != Mode::KeyAffinity {
             return false;
@@ -180,8 +185,8 @@ impl Group {
         }
     }
 
-    /// Records that a message of a key_partition is settled. Its postponed messages can return when no other failed
-    /// message blocks it.
+    /// Records that a message of a key_partition is settled. If no failed message blocks the key_partition any more,
+    /// the next flush requests its postponed messages again.
     pub(crate) fn note_settled(&mut self, id: VBucketId, token: Token) {
         if self.vbuckets.at(id).postponed.blocked.contains_key(&token) && self.partitions.blocked_since(token).is_none()
         {

@@ -49,8 +49,8 @@ impl Group {
         let vbucket = self.vbuckets.at(id);
         vbucket.forget(offset);
         vbucket.push(offset, key);
-        // Although members have received later messages, none has received a postponed one. The exception are messages
-        // from the time before a change of the coordinator.
+        // If members have received later offsets, this message may have been delivered too, and counts as a retry. But
+        // a postponed message was not delivered, unless an earlier coordinator delivered it (below `claimed`).
         let was_passed = vbucket.was_passed(offset) && (!is_returning || offset < vbucket.claimed);
         self.stats.message_bytes_held += body.len();
         let message = &mut self.messages[key];
@@ -96,7 +96,8 @@ impl Group {
     fn skip_to(&mut self, id: VBucketId, end: Offset) {
         while let Some((offset, message)) = self.vbuckets.at(id).pop_expected(end) {
             let Some(key) = message else {
-                // A member settled the message before this coordinator read it. A record can say so only now.
+                // A member settled the message before this coordinator read it. A record covers only offsets that were
+                // read, so the group can store this settlement only now.
                 self.mark_dirty(id);
                 continue;
             };

@@ -28,11 +28,11 @@ pub struct Progress {
     pub end: Offset,
     /// The unsettled messages below `end`, in ascending order.
     pub unsettled: Vec<UnsettledRun>,
-    /// Tokens (hashes) of `key_partition`s. All their messages from this offset on are unsettled, except those in
-    /// `settled`.
+    /// The postponed `key_partition`s, each as its token (hash) and an offset. All messages of the key_partition from
+    /// the offset on are unsettled, except those in `settled`.
     pub postponed: Vec<(Token, Offset)>,
-    /// Settled messages after the first postponed one, in ascending order. The list is not complete: it contains only
-    /// messages that could have a postponed key_partition.
+    /// Exceptions to `postponed`: offsets of settled messages that could belong to a postponed key_partition, in
+    /// ascending order.
     pub settled: Vec<Offset>,
     /// The gap (lost messages) that no member has confirmed.
     pub gap: Option<Gap>,

@@ -51,8 +51,8 @@ impl Group {
         }
     }
 
-    /// Settles a message that [`Group::flush`] has just assigned, because its time to live has passed. Do not send it. The
-    /// member gets its credit back.
+    /// Settles a message that [`Group::flush`] has just assigned, because its time to live has passed. The caller must
+    /// not send the message. The member gets its credit back.
     pub fn expire(&mut self, member: MemberId, vbucket: VBucketId, offset: Offset) {
         if let Some(key) = self.held(Session { member, epoch: self.epoch }, vbucket, offset) {
             self.stats.expired += 1;
@@ -129,7 +129,8 @@ impl Group {
             Known::Unsettled(key) => key,
             Known::Settled => {
                 self.stats.duplicate_acks += 1;
-                // After a pause, other members have often settled all messages of this member.
+                // Mark the member as active anyway. While it was silent, other members may have settled all its
+                // messages. Then duplicates are its only sign of life.
                 self.hear(member);
                 return None;
             }

@@ -45,13 +45,13 @@ pub(crate) struct VBucket {
     pub(crate) lineage: Lineage,
     /// The read position: the next offset that this coordinator reads.
     pub(crate) next: Offset,
-    /// The end of the part of the log that a coordinator has read before, this one or the one before it. Each message
-    /// below this offset is settled, unless `expected` or `postponed` contains it.
+    /// This coordinator or an earlier one has already read the log up to this offset. Each message below the offset is
+    /// settled, unless `expected` or `postponed` contains it.
     pub(crate) recorded: Offset,
     /// The offset after the last message that a member has received, as far as this coordinator knows.
     pub(crate) delivered: Offset,
-    /// The offset after the last message that a member received from an earlier coordinator. The group does not postpone
-    /// messages with lower offsets, because this one would pass them.
+    /// The offset after the last message that a member received from an earlier coordinator. The group postpones no
+    /// message below this offset, because a later message that a member already has would overtake the postponed one.
     pub(crate) claimed: Offset,
     /// Whether the latest stored record of the vbucket is outdated.
     pub(crate) is_dirty: bool,
@@ -59,7 +59,7 @@ pub(crate) struct VBucket {
     pub(crate) stored_end: Option<Offset>,
     /// No message below this offset is unsettled, according to the latest committed record.
     pub(crate) stored_floor: Offset,
-    /// Messages that the group has not kept.
+    /// Messages of blocked key_partitions that the group has dropped, and reads again later.
     pub(crate) postponed: Postponed,
     read: Ring,
     /// Messages at or after `next` that the group knows from a record, from a member's report, or because it has read
@@ -145,8 +145,8 @@ impl VBucket {
         }
     }
 
-    /// Moves the read position back to the first postponed message whose `key_partition` is free. Returns the number of
-    /// messages that return, or `None` when there is nothing to read again.
+    /// Moves the read position back to the first postponed message whose `key_partition` is no longer blocked
+    /// (`is_free`). Returns the number of postponed messages to read again, or `None` when no key_partition is free.
     pub(crate) fn rewind(&mut self, is_free: impl Fn(Token) -> bool) -> Option<u64> {
         let (first, messages) = self.postponed.release(self.next, is_free)?;
         self.recorded = self.recorded.max(self.next);
@@ -155,13 +155,14 @@ impl VBucket {
         Some(messages)
     }
 
-    /// Whether the group must keep this message, although its offset is in a part of the log that was read before.
+    /// Whether this is a postponed message that the coordinator reads again. The group must take it, although other
+    /// messages that were read before count as settled.
     pub(crate) fn is_returning(&self, token: Token, offset: Offset) -> bool {
         self.postponed.is_returning(token, offset) && !self.expected.contains_key(&offset)
     }
 
-    /// The first offset whose message is neither settled nor known. When the messages from here on are evicted, the group
-    /// counts them as lost.
+    /// The first offset that the group still needs from the log, as a new or a postponed message. When messages from
+    /// this offset on are evicted, the group counts them as lost.
     pub(crate) fn first_unknown(&self) -> Offset {
         let unread = self.next.max(self.recorded);
         self.postponed.first_returning(self.next).map_or(unread, |first| first.min(unread))

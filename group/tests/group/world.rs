@@ -1,5 +1,5 @@
-//! A small world around a group: logs that evict messages, members, and a store. It follows each message on its own,
-//! and checks every effect of the group.
+//! A small world around a group: logs that evict messages, members, and a store. The world tracks each message
+//! itself, and checks every effect of the group.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -25,7 +25,7 @@ pub(crate) struct Holding {
 struct Log {
     /// The token of each message. `None` when the message does not match the group.
     messages: Vec<Option<Token>>,
-    /// Messages below are evicted.
+    /// Messages below this offset are evicted.
     start: u64,
     /// The next message that the coordinator reads.
     read: u64,
@@ -38,13 +38,13 @@ pub(crate) struct World {
     logs: Vec<Log>,
     pub(crate) members: BTreeSet<MemberId>,
     pub(crate) holdings: BTreeMap<Place, Holding>,
-    /// Settled or lost, whether or not the current coordinator knows it.
+    /// Messages that are settled or lost, whether or not the current coordinator knows it.
     done: BTreeSet<Place>,
-    /// Settled or lost, as the current coordinator knows it.
+    /// Messages that the current coordinator knows to be settled or lost.
     known: BTreeSet<Place>,
-    /// Delivered at least once by any coordinator, or read after a later message was delivered.
+    /// Messages that any coordinator has delivered, or has read after a later message was delivered.
     delivered: BTreeSet<Place>,
-    /// Not settled since the current coordinator took them back from a member.
+    /// Unsettled messages that the current coordinator took back from a member.
     failed: BTreeSet<Place>,
     /// Messages that the current coordinator has read and kept. It can deliver them although they are evicted.
     kept: BTreeSet<Place>,
@@ -206,7 +206,7 @@ impl World {
         !self.progress.is_empty()
     }
 
-    /// The coordinator dies, together with the members in `dead`. `is_committed` decides about the last records.
+    /// The coordinator dies, together with the members in `dead`. Its last records survive if `is_committed`.
     pub(crate) fn fail_over(&mut self, is_committed: bool, dead: impl Fn(MemberId) -> bool) {
         if let Some(out) = self.storing.take().filter(|_| is_committed) {
             self.keep_records(out);
