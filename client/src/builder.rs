@@ -122,7 +122,8 @@ impl ClientBuilder {
         self
     }
 
-    /// Sends this token with each call. Nodes know the application by it. Without TLS, others on the network can read it.
+    /// Sends this token with each call. Nodes identify the application's user by the token. Without TLS, the token is
+    /// readable on the network.
     ///
     /// # Errors
     /// When the token is empty, or contains other characters than visible ASCII.

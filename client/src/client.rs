@@ -26,7 +26,8 @@ use crate::transport::{Attempt, CallError, ConnectError, Dialing, Pool, ask_topo
 #[derive(Clone)]
 pub struct Client {
     shared: Arc<Shared>,
-    /// Only the handles of a client share this value. So the subscription to replies ends with the last handle.
+    /// The inbox and the producer for request and reply. They are not in `Shared`, which subscriptions keep alive, so
+    /// that they end when the last `Client` is dropped.
     requests: Arc<Requests>,
 }
 
@@ -114,13 +115,14 @@ impl Client {
         unary::push(&self.shared, None, messages).await
     }
 
-    /// Pushes a batch like [`Client::push`], but the broker stores a message with the same numbers only once. Use it to
-    /// copy messages that have numbers of their own, such as the records of another log. The program can repeat a batch
-    /// after an error, and also after a restart. Then `Receipt::duplicate` marks the messages that were already stored.
+    /// Pushes a batch like [`Client::push`], but the broker deduplicates by producer id and sequence. Use this method
+    /// to copy messages that have numbers of their own, such as the records of another log. The program can repeat a
+    /// batch after an error, and also after a restart. Then `Receipt::duplicate` marks the messages that were already
+    /// stored.
     ///
-    /// All messages must have the same `key_partition`. Push the next batch only when each message of the previous one is
-    /// stored. Sequences must ascend, and may leave numbers out between two batches. The broker remembers a producer id for
-    /// a limited time: in each vbucket, the 1,024 ids that were used last.
+    /// All messages must have the same `key_partition`. Push the next batch only when each message of the previous one
+    /// is stored. Sequences must ascend, and may leave numbers out between two batches. The broker remembers a producer
+    /// id for a limited time: in each vbucket, the 1,024 ids that were used last.
     ///
     /// ```no_run
     /// # async fn example(client: broky_client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -189,8 +191,8 @@ impl Client {
         GroupBuilder::new(Arc::clone(&self.shared), name.into(), patterns)
     }
 
-    /// Prepares a request: a message to which another program replies. Await the returned [`Request`] to send the request
-    /// and get the reply. A request without a responder ends at its timeout.
+    /// Prepares a request: a message to which another program replies. Await the returned [`Request`] to send the
+    /// request and get the reply. A request without a responder ends at its timeout.
     ///
     /// ```no_run
     /// # async fn example(client: broky_client::Client) -> Result<(), broky_client::RequestError> {
@@ -260,7 +262,7 @@ impl Client {
 
     /// Watches the cluster map: yields the current map, then each newer one. All watches and producers of a client
     /// share one stream. When that stream breaks, the client opens another one to any node. Map versions only increase.
-    /// When the cluster is founded anew, it has another cluster id, and its versions start again.
+    /// The exception is a new cluster at the same addresses: it has another cluster id, and its versions start again.
     ///
     /// # Errors
     /// [`ConnectError::Closed`] once the client is closed.
@@ -350,8 +352,8 @@ impl Shared {
     }
 }
 
-/// Adds a producer, subscription or group member to the client's list. When the list is full, first removes the entries
-/// that have ended. So the list does not grow while the client opens and ends many of them.
+/// Adds a producer, subscription or group member to the client's list. Before the vector would reallocate, removes the
+/// entries that were dropped. So short-lived subscriptions do not make the list grow.
 fn register<T>(list: &Mutex<Vec<Weak<T>>>, entry: &Arc<T>) {
     let mut list = lock(list);
     if list.len() == list.capacity() {

@@ -10,7 +10,8 @@
 //!   the cluster no longer holds are reported as a [`Gap`].
 //! - Share work: [`Client::group`] joins a consumer group. A [`GroupMember`] receives a share of the messages, and
 //!   settles each of them.
-//! - Ask another program: [`Client::request`] sends a request and waits for the reply. [`Client::reply`] sends the reply.
+//! - Ask another program: [`Client::request`] sends a request and waits for the reply. [`Client::reply`] sends the
+//!   reply.
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
@@ -33,10 +34,10 @@
 //! ```
 //!
 //! A *vbucket* is a partition of the message log, as in Kafka: it has one leader, and it keeps the order of its
-//! messages. The client needs a tokio runtime with I/O and time enabled. Its modules: `message` and `encode` (pushed
-//! messages and their encoding), `producer` (batching and resending), `subscription` (deliveries and positions),
-//! `group` (members and settlements), `request` (requests and replies), `stream` (opening a stream, again after a break), `transport` (HTTP/2 connections
-//! and gRPC calls over hyper), `topology` (the cluster map).
+//! messages. The client needs a tokio runtime with I/O and time enabled. The main modules are `producer` (batching and
+//! resending), `subscription` (deliveries and positions), `group` (members and settlements) and `request` (requests and
+//! replies). `message` and `encode` hold pushed messages and their encoding, and `topology` the cluster map. `stream`
+//! opens and reopens streams, and `transport` makes HTTP/2 connections and gRPC calls over hyper.
 
 #![deny(missing_docs)]
 

@@ -81,8 +81,8 @@ impl Message {
         self
     }
 
-    /// Sets the time to live in milliseconds. After this time, no subscription gets the message. Zero, the default, means
-    /// no limit.
+    /// Sets the time to live in milliseconds. After this time, no subscription gets the message. Zero, the default,
+    /// means no limit.
     #[must_use]
     pub fn ttl_ms(mut self, ttl_ms: u32) -> Self {
         self.ttl_ms = ttl_ms;

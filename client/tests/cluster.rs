@@ -241,7 +241,7 @@ async fn silent_node_that_leads_nothing_any_more_is_left_at_once() {
 async fn map_comes_from_a_node_that_owes_an_answer_while_the_others_are_silent() {
     let brokers = Broker::start_cluster(3).await;
     brokers[0].lead([0; 4].map(Some));
-    // With these timeouts, the test passes only if the client does not wait for one.
+    // The timeouts are so long that the test fails if the client waits for one of them.
     let forever = Duration::from_secs(600);
     let client = in_time(Client::builder().address(brokers[0].address()).connect_timeout(forever).connect()).await;
     let client = client.unwrap();

@@ -21,8 +21,8 @@ pub enum GroupError {
     #[error("membership not confirmed: {0}")]
     Open(CallError),
     /// The group has other options than this client, or it is exclusive and already has a member. The text names the
-    /// option or the member. In the first case, join with the group's options. In the second case, retry when that
-    /// member has left.
+    /// option or the member. If the options differ, join with the group's options. If the group is exclusive, retry
+    /// after its member has left.
     #[error("{0}")]
     Mismatch(String),
     /// A pattern does not parse. Correct the pattern.

@@ -1,4 +1,5 @@
-//! The messages that a member holds, its settlements, and its credit.
+//! The messages that a member holds, its settlements, and its credit. A *settlement* is the application's decision
+//! about a message: ack, nack or dead letter.
 //!
 //! This module does no I/O. The group's coordinator does not confirm settlements. After a failover, the new coordinator
 //! may not know the latest settlements, and would deliver these messages again. So the ledger remembers settled
@@ -81,9 +82,9 @@ impl Ledger {
         }
     }
 
-    /// Handles a message from the node. Returns `None` if the application must not get the message, for one of two
-    /// reasons. The application has settled the message already. Then the next request repeats the settlement. Or the
-    /// application still has the message from before the member joined again.
+    /// Handles a message from the node. Returns `None` for a duplicate that the application must not get. If the
+    /// application has already settled the message, the next request repeats the settlement. A message is also a
+    /// duplicate if the application still holds it from before a rejoin.
     pub(super) fn handle_message(&mut self, id: MessageId, token: Token, attempt: u32) -> Option<Delivery> {
         self.credit_left = self.credit_left.saturating_sub(1);
         if let Some(kind) = self.recent.kind(id) {
@@ -120,7 +121,7 @@ impl Ledger {
             Decision::Nack(delay) => (SettleKind::Nack, delay),
         };
         self.unsent.push(settlement(id, kind, delay));
-        // Do not remember a returned message. When the group delivers it again, the application must get it.
+        // `recent` hides redeliveries from the application. A nack asks for a redelivery, so do not record it.
         if kind != SettleKind::Nack {
             self.recent.insert(Settled { id, token, attempt, kind, at: now });
         }
@@ -155,7 +156,7 @@ impl Ledger {
     /// Prepares the member for a new stream. Returns the messages to report as held, and the credit to join with.
     ///
     /// The report includes messages that the application settled at the time `since` or later. After the join, the
-    /// member repeats these settlements, because the coordinator may not know them. The report omits returned messages,
+    /// member repeats these settlements, because the coordinator may not know them. The report omits nacked messages,
     /// so the group redelivers them at once.
     pub(super) fn rejoin(&mut self, since: Option<Instant>) -> (Vec<HeldMessage>, u64) {
         self.credit_left = 0;

@@ -18,7 +18,7 @@ use crate::subscription::{MessageView, Received};
 /// none of this before the group's deadline, the group delivers the message again. Settlements are sent in the
 /// background.
 ///
-/// The message may move to another task or thread. It shares the memory of its delivery.
+/// The message may move to another task or thread. It keeps the buffer of the whole response that it arrived in.
 #[must_use = "dropping a message returns it to the group"]
 pub struct GroupMessage {
     session: Arc<Session>,

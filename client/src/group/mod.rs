@@ -38,8 +38,8 @@ use crate::subscription::{Gap, Outage};
 /// and keeps its messages. A message can be delivered twice when nodes or members fail, so processing it twice must be
 /// safe.
 ///
-/// Dropping the member leaves the group in the background. [`GroupMember::leave`] also waits until the last settlements
-/// have arrived.
+/// Dropping the member leaves the group in the background. [`GroupMember::leave`] also waits until the node has
+/// received the last settlements.
 pub struct GroupMember {
     session: Arc<Session>,
     status: Status,

@@ -1,4 +1,5 @@
-//! The latest messages that a member has acknowledged or rejected, and which of them its coordinator may not have stored.
+//! Remembers the messages that a member has recently settled (acknowledged, or sent to the dead letter key). After a
+//! rejoin, the member repeats the settlements that the coordinator may not have stored.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -12,11 +13,12 @@ use super::ledger::MessageId;
 /// The number of settled messages to remember. They take about 4 MiB. When the group redelivers an older settled
 /// message, the application gets it a second time.
 const RECENT_MAX: usize = 65_536;
-/// A coordinator stores each settlement within this time. The time counts from the settlement, or from the member's join
-/// if that is later. A new coordinator first waits for the other members, and stores nothing new in the meantime.
+/// A coordinator stores each settlement within this time. The time counts from the settlement, or from the member's
+/// join if that is later. The time includes the start of a new coordinator, which stores nothing while it waits for the
+/// other members to rejoin.
 const STORED_WITHIN: Duration = Duration::from_secs(5);
 
-/// A settled message, with the fields that a report of held messages needs.
+/// A settled message, with the fields that the member sends for it when it rejoins (`HeldMessage`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Settled {
     pub(super) id: MessageId,
@@ -34,7 +36,7 @@ pub(super) struct Recent {
     /// The highest settled offset of each vbucket. Nearly all messages that arrive have higher offsets, so `kinds` is
     /// seldom needed.
     highest: FxHashMap<VBucketId, Offset>,
-    /// How each message was settled. `None` until the first message arrives that could be in the list.
+    /// An index of `all` by message id. It is built only when a message arrives at or below the offset in `highest`.
     kinds: Option<FxHashMap<MessageId, SettleKind>>,
 }
 
@@ -62,7 +64,7 @@ impl Recent {
         kinds.get(&id).copied()
     }
 
-    /// Forgets how messages were settled, until [`Recent::kind`] needs it again. Call this when the member joins again.
+    /// Frees the index `kinds`, which [`Recent::kind`] rebuilds on demand. Call this when the member joins again.
     pub(super) fn drop_index(&mut self) {
         self.kinds = None;
     }
@@ -96,7 +98,8 @@ impl Unstored {
         }
     }
 
-    /// The member must repeat its settlements from this time on. `None` if it must repeat all.
+    /// Returns the time from which on settlements may be unstored, so that the member must repeat them. `None` means
+    /// that the member must repeat all settlements.
     pub(super) fn since(&mut self) -> Option<Instant> {
         let stored = self.heard_at.and_then(|heard_at| heard_at.checked_sub(STORED_WITHIN));
         if stored.is_some() && stored >= self.joined_at {

@@ -1,4 +1,5 @@
-//! Applies the answer to one batch: settles messages, and decides whether the batch must be resent.
+//! Applies a node's answer to one batch: settles messages (records their final outcomes), and decides whether the batch
+//! must be resent.
 //!
 //! This module does no I/O. A message is reported as rejected only when every attempt was answered with a rejection and
 //! no attempt follows. [`super::window`] decides when the producer resends a batch, and when it gives the batch up.

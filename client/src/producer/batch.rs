@@ -66,8 +66,8 @@ pub(crate) struct Batch {
     pub(super) outcomes: Arc<Outcomes>,
     /// Whether an attempt without an answer may have stored messages of the batch.
     pub(super) is_in_doubt: bool,
-    /// The error that the messages report when the producer gives the batch up. It is the latest rejection, or the
-    /// earlier rejection that caused the latest one.
+    /// The error that the messages report when the producer gives the batch up. It is the latest rejection. If that was
+    /// only an `OUT_OF_SEQUENCE` after an earlier rejection, it is the earlier rejection.
     pub(super) refusal: Option<PushError>,
 }
 

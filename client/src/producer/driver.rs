@@ -36,8 +36,8 @@ const END_WAIT: Duration = Duration::from_secs(1);
 /// not serve pushes. With each broken stream this time doubles, from `RETURN_FIRST` to `RETURN_MAX`.
 const RETURN_FIRST: Duration = Duration::from_millis(500);
 const RETURN_MAX: Duration = Duration::from_secs(30);
-/// When a stream lasted longer than this, the driver again avoids the lane's node only for the shortest time after a
-/// break.
+/// When a stream breaks after it has lasted this long, the time to avoid the lane's node starts again at
+/// `RETURN_FIRST`.
 const STREAM_OF_USE: Duration = Duration::from_secs(10);
 /// Minimum and maximum of the interval between two timeout checks.
 const TICK_MIN: Duration = Duration::from_millis(1);
@@ -61,8 +61,8 @@ pub(super) struct Driver {
     /// The earliest time to try the lane's own node again, after a stream to that node broke.
     return_at: Instant,
     return_backoff: Backoff,
-    /// Number of lost streams. When there are several leaders, this number selects one, so that the driver tries them
-    /// in turn.
+    /// Number of lost streams. When the unsettled messages have several leaders, this counter selects the leader to
+    /// connect to, so that the driver tries them in turn.
     lost: usize,
     /// The time since which every answer has asked for a retry. `None` when the latest answer asked for none.
     refused_since: Option<Instant>,
@@ -72,7 +72,7 @@ pub(super) struct Driver {
     is_silent: bool,
 }
 
-/// Why a driver, the task that keeps a stream open, stops waiting or leaves the stream.
+/// Why the driver stops waiting or leaves the stream.
 enum Stop {
     /// The lane (the messages for one node) was removed, so its driver ends too.
     Done,
@@ -191,7 +191,7 @@ impl Driver {
                 Ok(Ok(found)) => return Some(found),
                 Ok(Err(error)) => self.lane.handle_error(error.to_string()),
                 Err(Stop::Done) => return None,
-                // The driver has these reasons only while a stream is open, and there is none here. Retry to be safe.
+                // These errors need an open stream, so they cannot occur while the driver connects.
                 Err(Stop::Broken(_) | Stop::Leave(_) | Stop::Move | Stop::Elsewhere) => {}
             }
             self.pause().await.ok()?;
@@ -251,8 +251,8 @@ impl Driver {
                 }
                 self.pause().await?;
                 if !self.lane.handle_retry() {
-                    // There is nothing to resend. So no further answer can show whether the node still rejects
-                    // messages. Forget the rejections.
+                    // Nothing is left to resend, so no answer will reset these fields. Reset them now, or the next
+                    // rejection, however much later, would make the driver leave the node.
                     self.refused_since = None;
                     self.was_refused = false;
                 }

@@ -19,9 +19,8 @@ use crate::transport::{CallError, Outgoing};
 /// The producer removes a lane (stream to a node) that is idle for this long, unless it is the only lane.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long the driver waits for an answer from a node that leads no vbucket, before it closes the stream. A working
-/// node of this kind answers at once. A node that does not answer in this time is usually dead, or cut off from the
-/// other nodes.
+/// How long the driver waits for an answer from a node that leads no vbucket, before it closes the stream. The wait is
+/// short, because a silent node that has lost all its vbuckets is usually dead, or cut off from the other nodes.
 const DESERTED_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// How long a node may owe an answer before the client asks other nodes for the cluster map.
@@ -65,8 +64,8 @@ impl LaneHandle {
         self.lanes.lock().router.target(self.slot)
     }
 
-    /// Another address to try after a stream to `avoid` was lost. When there are several such addresses, `turn` selects
-    /// one.
+    /// The address of a node, other than `avoid`, that leads some of the lane's oldest unsettled messages. When there
+    /// are several leaders, `turn` selects one.
     pub(super) fn way_out(&self, avoid: &str, turn: usize) -> Option<Arc<str>> {
         self.lanes.lock().router.way_out(self.slot, avoid, turn)
     }
@@ -119,8 +118,7 @@ impl LaneHandle {
             let mut state = self.lanes.lock();
             let port = state.port(self.slot);
             port.heard = Instant::now();
-            // `OUT_OF_SEQUENCE` only follows from an earlier rejection in the same vbucket. So it does not show the
-            // cause.
+            // Skip `OUT_OF_SEQUENCE`: it only says that an earlier message of the vbucket was rejected, and not why.
             let is_cause = |outcome: &&Outcome| outcome.retry && outcome.code() != ErrorCode::OutOfSequence;
             if let Some(refused) = response.outcomes.iter().find(is_cause) {
                 port.last_error = format!("{}: {}", refused.code().name(), refused.reason);

@@ -1,5 +1,5 @@
-//! The state that a producer's tasks share. The router, which chooses a stream for each message, is behind a lock. The
-//! other part is the wakers of the tasks.
+//! The state that a producer's tasks share. One lock protects the router, which chooses a lane for each message, and
+//! the wakers of the tasks.
 //!
 //! A push takes the lock once. The lock is contended only when a transport takes a batch at the same moment. A push
 //! wakes a transport only when the transport waits and has something to send: at most once per batch. [`super::lane`]
@@ -55,15 +55,16 @@ pub(super) struct Port {
     /// Waker of the task that sends the request body. Only set while the body waits for a request.
     pub(super) parked: Option<Waker>,
     pub(super) stream: u64,
-    /// Time of the latest answer, or of the start of the stream, or of the first request after an idle time. The latest
-    /// of these times counts.
+    /// The start of the silence timeout. It is reset by each answer, by a new stream, and by a request that is sent
+    /// while no other request is unanswered.
     pub(super) heard: Instant,
     /// The latest error on this stream. Messages that the producer gives up report this error as their reason.
     pub(super) last_error: String,
     /// Whether the driver task checks the timeouts regularly. The driver stops its checks when every message has an
     /// outcome.
     pub(super) is_ticking: bool,
-    /// The time at which the driver task found every message settled. `None` while messages wait for an outcome.
+    /// The time at which the driver task found every message settled. `None` before the lane was first idle. The value
+    /// is outdated while `is_ticking` is true.
     pub(super) idle_since: Option<Instant>,
     /// Wakes the driver task for a timeout check, after a push to an idle lane, a new map or the close of the producer.
     pub(super) driver: Arc<Notify>,
@@ -110,8 +111,9 @@ impl Lanes {
         let port = state.port(slot);
         let is_driver_asleep = !std::mem::replace(&mut port.is_ticking, true);
         let is_parked = port.parked.is_some();
-        // Most pushes wake no task, because their batch waits for an answer. In a new lane (stream to a node)
-        // `is_driver_asleep` is true. So the first push wakes the keeper task, which starts the driver.
+        // Under load, a push wakes no task: the open batch is sent when it is full or the previous request is answered.
+        // A new lane has no driver yet, and counts as asleep. So its first push calls `wake_for`, which notifies the
+        // keeper task to start the driver.
         if is_driver_asleep || is_parked && state.router.window(slot).has_request() {
             self.wake_for(slot, state, is_driver_asleep);
         }

@@ -103,7 +103,8 @@ pub(crate) struct Window {
     awaiting: VecDeque<u64>,
     /// Whether a node that rejected messages also asked the client to use another node.
     is_leave_wanted: bool,
-    /// The latest rejection that did not follow from an earlier rejection.
+    /// The latest rejection other than a retryable `OUT_OF_SEQUENCE`. Messages that the node rejected only because of
+    /// an earlier message report this error.
     cause: Option<PushError>,
     /// Bytes of messages that were settled since the last call of [`Window::take_released`].
     released: usize,
@@ -371,7 +372,8 @@ impl Window {
     pub(crate) fn handle_refusal(&mut self, error: &CallError) {
         let Some(at) = self.awaiting.front().and_then(|number| self.place(*number)) else { return };
         if let Some(batch) = self.queue.get_mut(at) {
-            // A node checks the identity before it reads the first request. So this attempt has stored nothing.
+            // A node authenticates the client before it reads the first request. So after `UNAUTHENTICATED`, this
+            // attempt has certainly stored nothing.
             let is_unread = error.code() == ErrorCode::Unauthenticated;
             if let CallError::Refused { code, message, .. } = error
                 && is_unread

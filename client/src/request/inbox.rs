@@ -35,8 +35,8 @@ impl Inbox {
     /// Subscribes to a new inbox key. Returns once a node has confirmed the subscription.
     pub(super) async fn open(client: &Client) -> Result<Self, SubscribeError> {
         let key = format!("{PREFIX}{:016x}", random());
-        // Replies have no key_partition, so the key takes its place. With this restriction, the node reads one vbucket
-        // instead of all.
+        // Replies have no key_partition, so their key selects the vbucket. Passing the key as the key_partition lets
+        // the node read only this vbucket.
         let options = SubscribeOptions::new([key.clone()]).key_partitions([key.clone()]);
         let mut subscription = client.subscribe(options).await?;
         subscription.follow_new_clusters();
@@ -127,7 +127,7 @@ impl Waiting {
             Some(reason) => Err(RequestError::Failed(String::from_utf8_lossy(reason).into_owned())),
             None => Ok(message),
         };
-        // An error means that the request has just ended.
+        // Sending fails only when the request has just timed out or was dropped.
         let _ = request.send(reply);
     }
 

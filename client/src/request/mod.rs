@@ -4,8 +4,8 @@
 //! uses ([`inbox`]). The headers of a request contain this key, and a number. The responder pushes the reply to this
 //! key, with the same number ([`reply`]). So responders can be plain subscribers or members of a group.
 //!
-//! The inbox begins before the first request is pushed, so no reply is missed. Replies to unknown numbers are ignored:
-//! late ones, and further ones when several programs reply.
+//! The client subscribes to its inbox before the first request is pushed, so no reply is missed. Replies to unknown
+//! numbers are ignored: late ones, and further ones when several programs reply.
 
 mod error;
 mod inbox;
@@ -38,7 +38,7 @@ const ERROR: &str = "broky-error";
 /// The longest timeout of a request, because a message's `ttl_ms` has 32 bits.
 const TIMEOUT_MAX: Duration = Duration::from_millis(u32::MAX as u64);
 
-/// The inbox and the producer for the requests and replies of one client. Both begin when the client first needs them.
+/// The inbox and the producer for the requests and replies of one client. Both are created on first use.
 #[derive(Default)]
 pub(crate) struct Requests {
     inbox: Mutex<Option<Arc<Inbox>>>,
@@ -64,7 +64,7 @@ impl Requests {
         // The nodes check the size of messages. They may allow more than the default of a producer.
         let options = ProducerOptions { message_bytes_max: usize::MAX, ..ProducerOptions::default() };
         let producer = client.producer_with(options).map_err(|_| PushError::Closed)?;
-        // If another task has started a producer in the meantime, this one ends without a message.
+        // If another task has stored its producer in the meantime, the new producer is dropped unused.
         Ok(self.producer.get_or_init(|| producer))
     }
 }

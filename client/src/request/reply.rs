@@ -21,7 +21,7 @@ impl MessageView<'_> {
     /// sends a reply.
     #[must_use]
     pub fn reply_to(&self) -> Option<Bytes> {
-        // With another key, a user could make the responder push to keys that the user may not push to.
+        // Accept only inbox keys. Otherwise a requester could use the responder's permissions to push to any key.
         self.headers().remove(REPLY_TO).filter(|key| key.starts_with(PREFIX.as_bytes()))
     }
 }
@@ -35,7 +35,8 @@ pub(crate) async fn reply(client: &Client, request: MessageView<'_>, answer: Ans
         Answer::Payload(payload) => Message::new(key, payload),
         Answer::Error(reason) => Message::new(key, "").header(ERROR, reason),
     };
-    // After the time that the requester waits, the reply is useless. So it has the same time to live.
+    // The request's time to live is the requester's timeout. A later reply is useless, so the reply gets the same
+    // limit.
     let reply =
         reply.header(CORRELATION_ID, headers.remove(CORRELATION_ID).unwrap_or_default()).ttl_ms(request.ttl_ms());
     let producer = client.requests().producer(client).map_err(ReplyError::Push)?;

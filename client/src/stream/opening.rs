@@ -29,7 +29,8 @@ pub(crate) struct Opened {
     pub(crate) connection: Connection,
     pub(crate) responses: Responses,
     pub(crate) first: Bytes,
-    /// The wait before the next reconnect, which grows with each failure. Only a further response resets it.
+    /// The wait before the next reconnect, which grows with each failure. The confirmation does not reset the wait;
+    /// only a second response does. So streams that break at once are retried ever more slowly.
     pub(crate) backoff: Backoff,
 }
 

@@ -50,9 +50,9 @@ impl Gap {
         Some(self.to.since(self.from)).filter(|messages| *messages < COUNTED_GAP_MAX)
     }
 
-    /// Whether the vbucket's whole history is lost, because the cluster was founded anew. Then the range has no end,
-    /// and the number of missed messages is unknown. Only subscriptions that follow new clusters get such gaps; see
-    /// `Subscription::follow_new_clusters`.
+    /// Whether the vbucket's whole history is lost, because a new cluster has replaced the old one. Then the range has
+    /// no end, and the number of missed messages is unknown. Only subscriptions that follow new clusters get such gaps;
+    /// see `Subscription::follow_new_clusters`.
     #[must_use]
     pub fn is_cluster_lost(&self) -> bool {
         self.to == Offset(u64::MAX) && self.reason == GapReason::Lost
@@ -230,7 +230,7 @@ impl Cursors {
         }
     }
 
-    /// Decides whether a received message is new. Moves the position behind a new message.
+    /// Decides whether a received message is new. If so, advances the position past the message.
     #[inline]
     pub(super) fn admit(&mut self, vbucket: u32, epoch: u64, offset: u64) -> Admission {
         // `check` has excluded vbuckets that do not exist.
@@ -256,7 +256,7 @@ impl Cursors {
         let slot = self.slots.get_mut(gap.vbucket as usize)?;
         let before = *slot;
         let is_same_lineage = gap.lineage == 0 || gap.lineage == slot.lineage;
-        // Report a lost history even when no message is known to be missing.
+        // A `Lost` gap means that all replicas were lost. Report it even when the position is already past its range.
         let is_lost = gap.reason() == GapReason::Lost;
         if slot.is_known && is_same_lineage && !is_lost && gap.to <= slot.next {
             return None;

@@ -26,10 +26,10 @@ pub enum SubscribeError {
     /// A pattern does not parse. Correct the pattern.
     #[error("bad pattern: {0}")]
     BadPattern(String),
-    /// The position belongs to another cluster. Either the token comes from another cluster, or this cluster was
-    /// founded anew and has lost its messages. Nothing was skipped silently. To continue, call `Subscription::restart`
-    /// with a start, or subscribe with `Start::Earliest`. After `Subscription::follow_new_clusters`, a subscription
-    /// continues by itself.
+    /// The position belongs to another cluster. Either the token comes from another cluster, or a new cluster has
+    /// replaced the old one, whose messages are lost. Nothing was skipped silently. To continue, call
+    /// `Subscription::restart` with a start, or subscribe with `Start::Earliest`. After
+    /// `Subscription::follow_new_clusters`, a subscription continues by itself.
     #[error("the position belongs to another cluster: {0}")]
     ForeignCluster(String),
     /// The position is ahead of every position that this cluster has reported. If the node may lag behind, retry later.

@@ -48,7 +48,7 @@ pub(super) struct Intake {
 }
 
 impl Intake {
-    /// The intake of a subscription. It waits for retained values if `awaits_latest` is true.
+    /// Pass `awaits_latest` if the subscription starts with the retained values.
     pub(super) fn new(cursors: Cursors, awaits_latest: bool) -> Self {
         Self { cursors, is_confirmed: false, wants_progress: false, awaits_latest, expired: 0, spare: Arc::default() }
     }

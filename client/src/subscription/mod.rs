@@ -94,8 +94,8 @@ pub struct SubscriptionStats {
     /// Messages dropped because the application already had them. After a reconnect, a node may repeat messages.
     pub duplicates: u64,
     /// Offsets skipped without a gap. Counted only when every message matches: one pattern is `*`, and there are no
-    /// key_partitions. Skipped messages with keys that begin with `!system` are correct; any other skipped offset is a
-    /// bug.
+    /// key_partitions. `*` does not match keys that begin with `!system`, so their offsets count too. Any other skipped
+    /// offset is a bug.
     pub skipped: u64,
 }
 
@@ -203,7 +203,7 @@ impl Subscription {
         Some(ResumeToken::new(v1::Resume { patterns, key_partitions, ..positions }))
     }
 
-    /// From now on, the subscription continues when the cluster is founded anew. By default it ends with
+    /// From now on, the subscription continues when a new cluster replaces the old one. By default it ends with
     /// [`SubscribeError::ForeignCluster`]. A broker that keeps nothing on disk founds a new cluster when it restarts.
     ///
     /// The subscription first reports the loss, as a [`Gap`] for each vbucket; see [`Gap::is_cluster_lost`]. Then it
@@ -370,8 +370,8 @@ impl Subscription {
                             if let Some(batch) = self.handle_delivery(delivery) {
                                 return Poll::Ready(Some(Ok(batch)));
                             }
-                            // Heartbeats arrive each second, and contain neither messages nor gaps. So the client
-                            // reports progress even when no further message arrives.
+                            // The delivery had nothing for the application, as in a heartbeat. Report progress here
+                            // too, so that the node learns the final count after messages stop.
                             self.report_progress();
                         }
                         Some(Err(error)) => self.handle_break(error),

@@ -102,7 +102,7 @@ fn parts(pattern: &[u8]) -> Vec<Part> {
 /// Whether `pattern` matches every key that `other` matches. In rare cases this function returns false although true is
 /// correct, as for `*?` and `?*`.
 fn covers(pattern: &[u8], other: &[u8]) -> bool {
-    // A wildcard does not match the beginning of system keys (`!system`).
+    // Only a pattern that begins with the literal text `!system` matches system keys.
     if other.starts_with(SYSTEM_PREFIX) && !pattern.starts_with(SYSTEM_PREFIX) {
         return false;
     }

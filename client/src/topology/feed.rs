@@ -6,8 +6,8 @@
 //! only when another node has sent a map.
 //!
 //! **Invariant:** map versions never go back. A node may lag behind another. When it sends an older map than the client
-//! has, the client moves to another node. The exception is a map with another cluster id. Then the cluster was founded
-//! anew, and its versions are not comparable with the old ones.
+//! has, the client moves to another node. The exception is a map with another cluster id. Then a new cluster has
+//! replaced the old one, and its versions are not comparable with the old ones.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

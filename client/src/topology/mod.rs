@@ -51,7 +51,7 @@ pub struct Topology {
     vbuckets: VBucketCount,
     /// For each vbucket: the index of its leader in `nodes`, and the leader epoch.
     leaders: VBucketMap<(Option<usize>, Epoch)>,
-    /// The group of each vbucket. Vbuckets with the same leader and group wait for the same followers.
+    /// A group number for each vbucket. Vbuckets with the same leader and group number have the same followers.
     groups: VBucketMap<u32>,
     message_bytes_max: Option<usize>,
 }
@@ -82,8 +82,8 @@ impl Topology {
         Ok(Self { cluster_id, map_version, nodes, vbuckets, leaders, groups, message_bytes_max })
     }
 
-    /// Whether this map replaces `other`. This is true when the map is newer, or when its cluster id differs. In the
-    /// second case the cluster was founded anew, and its versions have started again.
+    /// Whether this map replaces `other`. This is true when the map is newer, or when its cluster id differs. Another
+    /// id means that a new cluster has replaced the old one, so the versions are not comparable.
     pub(crate) fn supersedes(&self, other: &Self) -> bool {
         self.cluster_id != other.cluster_id || self.map_version > other.map_version
     }
@@ -121,8 +121,9 @@ impl Topology {
         self.vbuckets.vbucket_of(Token::of(key_partition, key))
     }
 
-    /// The group of a vbucket. Vbuckets with the same leader and group wait for the same followers. The producer sends
-    /// the messages of each group in a stream of its own, so that a slow follower delays only its own groups.
+    /// The group number of a vbucket. Vbuckets with the same leader and group number have the same followers. The
+    /// producer sends the messages of each group in a stream of its own, so that a slow follower delays only its own
+    /// groups.
     pub(crate) fn group(&self, vbucket: VBucketId) -> u32 {
         *self.groups.at(vbucket)
     }

@@ -92,8 +92,8 @@ pub(super) fn decode(message: Option<Result<Bytes, CallError>>) -> Result<Topolo
     Topology::new(response)
 }
 
-/// After a failure, keeps new streams off the connection and moves its address to the end of the order of attempts. An
-/// error status from the node is an answer, not a failure.
+/// After a failure, keeps new streams off the connection and moves its address to the end of the order of attempts.
+/// Does nothing when the node has sent an error status, because the status shows that the node is alive.
 pub(super) fn give_up_on(pool: &Pool, connection: &Connection, error: &CallError) {
     if !matches!(error, CallError::Refused { .. }) {
         connection.suspect();

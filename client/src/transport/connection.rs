@@ -24,14 +24,14 @@ const FRAME_BYTES_MAX: u32 = 1 << 20;
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
 /// The largest flow-control window that HTTP/2 allows.
 const WINDOW_BYTES_MAX: u32 = (1 << 31) - 1;
-/// Minimum flow-control window of a connection. The windows of the streams already limit the unread data. But h2 also
-/// derives a limit for unread tiny frames from this window, and closes the connection above that limit as an attack.
-/// With 64 MiB, a stream full of tiny frames stays below that limit.
+/// Minimum flow-control window of a connection. The windows of the streams already limit the unread data. But the h2
+/// crate derives from this window how many tiny frames may be unread. Above that number, h2 assumes an attack and
+/// closes the connection. With 64 MiB, a stream full of tiny frames stays below that number.
 const CONNECTION_WINDOW_BYTES_MIN: u32 = 64 << 20;
 
-/// Texts in the errors that prove wrong settings. The first one is the node's answer to a client without TLS. With an
-/// invalid peer certificate, the client does not trust the CA of the node. With an alert, the node rejects the client's
-/// certificate.
+/// A connection error that contains one of these texts is caused by wrong TLS settings, so a retry cannot help. "this
+/// port" means that only one side uses TLS. "invalid peer certificate" means that the client does not trust the node's
+/// CA. "fatal alert" means that the node rejects the client's certificate.
 const WRONG_SETTINGS: [&str; 7] = [
     "this port requires TLS",
     "this port does not use TLS",
@@ -63,8 +63,9 @@ pub enum ConnectError {
 }
 
 impl ConnectError {
-    /// Whether a later attempt can succeed with the same settings. It cannot when every address proves wrong settings: only
-    /// one side uses TLS, one side does not trust the CA of the other, or the client's certificate has expired.
+    /// Whether a later attempt can succeed with the same settings. False when every address failed because of wrong TLS
+    /// settings. In that case only one side uses TLS, one side does not trust the CA of the other, or the client's
+    /// certificate has expired.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         match self {

@@ -216,7 +216,7 @@ impl State {
         confirmation.map_err(|error| error.to_string())
     }
 
-    /// Lets a group work. `act` changes it before.
+    /// Applies `act` to a group, then runs the group's state machine.
     fn run_group(&mut self, name: &str, act: impl FnOnce(&mut Coordinator)) {
         let Self { groups, log, .. } = self;
         let coordinator = groups.get_mut(name).unwrap();

@@ -29,7 +29,8 @@ const WAIT: Duration = Duration::from_millis(500);
 /// of the next one.
 #[derive(Default, Debug)]
 pub(super) struct Changeover {
-    /// Number of messages since the last check that did not go to the stream of their leader.
+    /// Counts pushes to vbuckets that still have unsettled messages in an old lane. Each check resets the count. While
+    /// the count is zero, no changeover is needed.
     strays: u64,
     /// When to check next whether a changeover is needed. `None` before the first cluster map.
     due: Option<Instant>,
@@ -102,8 +103,8 @@ impl Router {
             let (over, waits_for): (Vec<Mark>, Vec<Mark>) =
                 waits_for.into_iter().partition(|wait| self.is_settled(wait));
             for wait in over {
-                // The former lane (stream to a node) may have raised its producer epoch since the changeover began. So
-                // compare the epochs again.
+                // The former lane (stream to a node) may have raised its producer epoch since the changeover began. The
+                // new lane must continue above that epoch.
                 let is_live = self.lane(wait.lane).is_live && self.lane(wait.lane).serial == wait.serial;
                 self.go_on_from(is_live.then_some(wait.lane), slot);
             }

@@ -45,8 +45,8 @@ impl Slot {
     }
 }
 
-/// Marks a moment in one lane (stream to a node). [`Router::is_settled`] tells whether all messages that were pushed
-/// before this moment have an outcome. See [`Window::mark`].
+/// A position in the batches of one lane. [`Router::is_settled`] tells whether all messages before this position have
+/// an outcome. See [`Window::mark`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Mark {
     lane: Slot,
@@ -71,8 +71,8 @@ struct Lane {
     /// The value of [`Window::mark`] when the latest changeover (forced move of busy vbuckets) began. It separates
     /// older messages from newer ones.
     split_mark: u64,
-    /// Moments in other lanes. While this list is not empty, this lane holds back its newest batches. It sends them
-    /// when all messages before these moments have an outcome.
+    /// For vbuckets that have moved to this lane: the end of their messages in the old lanes. To keep the order, this
+    /// lane holds back its newest batches until all messages before these positions have an outcome.
     waits_for: Vec<Mark>,
 }
 
@@ -83,7 +83,7 @@ pub(crate) struct Router {
     numbering: Numbering,
     /// All lanes, indexed by [`Slot`]. A removed lane keeps its entry until a new lane replaces it.
     lanes: Vec<Lane>,
-    /// The lane (stream to a node) of all messages while `routes` is `None`.
+    /// The lane that all messages take while `routes` is `None`: before the first cluster map, or with a single node.
     home: Slot,
     routes: Option<Routes>,
     /// Bytes of all unsettled messages of the producer.
@@ -91,8 +91,8 @@ pub(crate) struct Router {
     /// Counts of the settled messages in removed lanes.
     settled: FlushSummary,
     lanes_ever: u64,
-    /// The highest producer epoch of all removed lanes (streams to nodes), or a higher one. A vbucket that was in a
-    /// removed lane continues in a higher epoch.
+    /// An upper bound of the producer epochs that removed lanes have used. A vbucket whose lane was removed must
+    /// continue above this epoch, because nodes reject lower epochs.
     past_epoch: ProducerEpoch,
     /// Lanes (streams to nodes) that still need a driver task.
     unattended: Vec<Slot>,
@@ -232,8 +232,8 @@ impl Router {
         self.adopt(slot);
     }
 
-    /// A lane without a target address can be connected to a node that has no lane. Then makes this lane the lane of
-    /// that node.
+    /// Gives a lane without a target the node that it is connected to, if that node leads a group of vbuckets without a
+    /// lane. So the producer reuses the stream that it opened before it knew the leaders.
     fn adopt(&mut self, slot: Slot) {
         let Some(routes) = &mut self.routes else { return };
         let Some(lane) = self.lanes.get_mut(slot.at()).filter(|lane| lane.is_live && lane.target.is_none()) else {
@@ -310,7 +310,7 @@ impl Router {
         live.into_iter().map(mark).collect()
     }
 
-    /// Whether every message that was pushed to a lane before a mark (a moment in this lane) has an outcome.
+    /// Whether every message that was pushed to a lane before this mark has an outcome.
     pub(crate) fn is_settled(&self, mark: &Mark) -> bool {
         let lane = self.lane(mark.lane);
         !lane.is_live || lane.serial != mark.serial || lane.window.is_settled(mark.mark)

@@ -1,4 +1,5 @@
-//! The lane (stream to a node) that a vbucket's messages should take, and the lane that they must take for now.
+//! Maps each vbucket to the lane of its leader, and to the lane that has its unsettled messages. The two lanes differ
+//! after a leader change.
 //!
 //! This module does no I/O. The cluster map says which node leads a vbucket: the *destination* of its messages. The
 //! *pin* of a vbucket records the lane that its latest messages took, and the [mark](super::Window::mark) that tells
@@ -9,9 +10,9 @@
 //! pin lasts until all earlier messages of the lane are settled, also those of other vbuckets. Answers come in order,
 //! so this delays the end of a pin only after a rejection.
 //!
-//! The hard case: a cluster that is founded anew may have another number of vbuckets. If it has more, each old vbucket
-//! is split, and each part gets a copy of the pin. If it has fewer, one vbucket may have unsettled messages in two
-//! lanes, with interleaved sequences. Then the producer gives up all unsettled messages: their cluster no longer
+//! The hard case: a new cluster that replaces the old one may have another number of vbuckets. If it has more, each old
+//! vbucket is split, and each part gets a copy of the pin. If it has fewer, one vbucket may have unsettled messages in
+//! two lanes, with interleaved sequences. Then the producer gives up all unsettled messages: their cluster no longer
 //! exists.
 
 use std::sync::Arc;
@@ -22,8 +23,7 @@ use broky_proto::vbucket_map::VBucketMap;
 use super::Slot;
 use crate::topology::Topology;
 
-/// The node that leads some vbuckets, and the group of these vbuckets. Vbuckets of one group wait for the same
-/// followers.
+/// The node that leads some vbuckets, and the group of these vbuckets. Vbuckets of one group have the same followers.
 #[derive(Debug)]
 pub(super) struct Destination {
     /// `host:port`. The address identifies the node, because lanes connect to addresses.
