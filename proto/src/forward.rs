@@ -17,7 +17,7 @@ use crate::wire::{Push, scan_push};
 /// The greatest length of one frame, in bytes. This has room for the largest request and the indices of its messages.
 pub const FORWARD_BYTES_MAX: usize = 8 << 20;
 
-/// Why a forwarded part is rejected. Close the link.
+/// Why a frame with forwarded messages is invalid. The receiver must close the link to the sending node.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum ForwardError {
     /// The frame is not protobuf.

@@ -55,12 +55,12 @@ pub fn encode(message: &impl prost::Message) -> Bytes {
     out.freeze()
 }
 
-/// Encodes a message up to the bytes of its last field. Send these `len` bytes directly after the result, without a
-/// copy.
+/// Encodes a message without the content of its last field, which has `len` bytes. The caller sends this content
+/// directly after the result, so the content is never copied.
 ///
-/// The message has one field, with the tag `outer`. This field contains `meta`, followed by the last field, with the
-/// tag `inner`. So decoders read the last field as a field of `meta`. Both tags must have one byte, and both fields
-/// must be length-delimited. The result begins with the gRPC prefix.
+/// The layout is `outer { fields of meta, inner { content } }`, where `outer` and `inner` are protobuf tags. So
+/// decoders read the content as a field of `meta`. Both tags must have one byte, and both fields must be
+/// length-delimited. The result begins with the gRPC prefix.
 #[must_use]
 pub fn encode_head(outer: u8, meta: &impl prost::Message, inner: u8, len: usize) -> Bytes {
     let meta_len = meta.encoded_len();

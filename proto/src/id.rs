@@ -1,4 +1,4 @@
-//! Ids, positions and sizes. Each meaning has its own newtype, so that a signature cannot confuse two of them.
+//! Ids, positions and sizes. Each kind of number has its own newtype, so that a signature cannot confuse two of them.
 //!
 //! The terms are those of Kafka, Couchbase and Cassandra; see the glossary in ARCHITECTURE.md.
 
@@ -190,8 +190,8 @@ impl VBucketCount {
     }
 }
 
-/// The cluster's 128-bit id, chosen at random when the cluster is founded. Every hello between nodes and every resume
-/// token contains it.
+/// The cluster's 128-bit id, chosen at random when the cluster is founded. Every handshake between nodes and every
+/// resume token contains it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 pub struct ClusterId(pub [u8; 16]);
 

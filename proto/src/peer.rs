@@ -59,11 +59,12 @@ pub enum Reply {
     Ok,
     /// The listener is in another cluster. Do not dial again: one of the addresses is wrong.
     OtherCluster,
-    /// This incarnation of its node has replaced the dialing process. The dialing process must exit.
+    /// A newer process of the same node has replaced the dialing process. The value is the incarnation of the newer
+    /// process. The dialing process must exit.
     Replaced(Incarnation),
     /// The dialing process was removed from the cluster and must exit.
     Forgotten,
-    /// The listener is not the requested process. That process is gone.
+    /// The listener is not the process in [`Hello::to`], so that process no longer runs at this address.
     NotMe,
     /// The listener uses this version of the peer protocol, and the hello has another one.
     Version(u16),

@@ -1,8 +1,8 @@
-//! Deliberate bugs. They prove that the simulator's rules and the history checker find such bugs.
+//! Deliberate bugs. Tests switch them on (*plant* them), to prove that the simulator's rules and the history checker
+//! detect them.
 //!
 //! A pure crate asks [`Bug::is_planted`] at the place of the bug. Only the simulator plants bugs, one per process, with
-//! `sim --plant NAME`. The switch is a global variable because a bug has no place in the signatures of the correct
-//! code.
+//! `sim --plant NAME`. The switch is a global variable, so that production functions need no extra parameter for it.
 //!
 //! **Invariant:** a build without debug assertions contains no planted bug. There [`Bug::is_planted`] is the constant
 //! `false`, and the compiler removes the branch.
@@ -30,7 +30,7 @@ pub enum Bug {
     ElectUnclean,
     /// Readers get no notice of a gap.
     SkipGap,
-    /// A subscription uses match results from before it existed.
+    /// A subscription uses pattern matches that were computed before it was opened.
     StaleMatches,
     /// Followers deliver messages that are not committed.
     ServePastHw,

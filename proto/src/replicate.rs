@@ -11,7 +11,7 @@ use thiserror::Error;
 use crate::data_v1::{Replicated, ToFollower, ToLeader, to_follower, to_leader};
 use crate::id::{Epoch, Offset, ProducerId, Sequence, VBucketCount, VBucketId};
 
-/// The greatest length of one frame. It has room for a block with the largest request and all its runs, and for the
+/// The greatest length of one frame. It has room for a block with the largest request and its header, and for the
 /// blocks that a follower copies to catch up.
 pub const FRAME_BYTES_MAX: usize = 16 << 20;
 

@@ -5,7 +5,8 @@ use std::sync::LazyLock;
 use super::reader::{FIXED32, FIXED64, LEN, Reader, VARINT, WireError, expect_type};
 use crate::limits::UID_BYTES;
 
-/// Each new hasher detects the features of the processor again. A clone does not.
+/// An empty hasher to clone for each message. A clone is faster than `Hasher::new`, which detects the CPU's features on
+/// each call.
 static FRESH_HASHER: LazyLock<crc32fast::Hasher> = LazyLock::new(crc32fast::Hasher::new);
 
 /// A range of bytes inside a message.
@@ -141,8 +142,8 @@ impl Fields {
         self.token_and_checksum(message).1
     }
 
-    /// The message's token and its checksum. One pass computes both, because the token is the CRC-32 of the first bytes
-    /// that the checksum covers.
+    /// The message's token and its checksum. One pass computes both, because the token is an intermediate result of the
+    /// checksum. It is the CRC-32 of key_partition, or of the key if key_partition is empty.
     #[inline]
     #[must_use]
     pub fn token_and_checksum(&self, message: &[u8]) -> (u32, u32) {

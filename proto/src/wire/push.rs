@@ -133,7 +133,7 @@ impl Push {
         match field {
             2 => {
                 expect_type(field, wire_type, VARINT)?;
-                // For an unknown value, use the strongest known one: committed.
+                // An unknown `acks` value counts as `Committed`, the strongest guarantee.
                 let acks = i32::try_from(reader.varint()?).unwrap_or_default();
                 self.acks = Acks::try_from(acks).unwrap_or_default();
             }

@@ -164,7 +164,8 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// The varint at the start of `bytes`, and its length. This is no method, so that a reader can stay in registers.
+/// The varint at the start of `bytes`, and its length. The function takes no `&mut Reader`, so that the compiler can
+/// keep the caller's `Reader` in registers.
 fn long_varint(bytes: &[u8]) -> Result<(u64, usize), WireError> {
     let mut value = 0_u64;
     for at in 0..VARINT_BYTES_MAX {
