@@ -1,8 +1,8 @@
 //! Commands to the cluster state, and their outcomes.
 //!
 //! A command is one entry of the control log, the raft log that all nodes apply. Any command is legal in any state. The
-//! state rejects a stale, malformed or repeated command with a reason and changes nothing. So proposers need no lock
-//! and no current view: the log order decides.
+//! state rejects a stale, malformed or repeated command with a reason and changes nothing. So a node can propose a
+//! command without a lock, and from an outdated state. Of two conflicting commands, the first in the log wins.
 
 use std::num::NonZeroU16;
 
@@ -50,8 +50,8 @@ pub enum Command {
         zone: Zone,
     },
     /// Declares a process dead: the process loses leadership and ISR membership of every vbucket at once. The process
-    /// may still be alive. So where it holds all committed messages, it can be elected again after
-    /// [`Command::Unfence`].
+    /// may still be alive. So after [`Command::Unfence`], it can again lead the vbuckets for which it still holds all
+    /// committed messages.
     Fence {
         /// The process.
         member: Member,
@@ -63,7 +63,7 @@ pub enum Command {
         member: Member,
     },
     /// Allows the cluster to rebuild the copies of a process that stayed fenced too long. The process stays registered.
-    /// When it answers again, it can still be elected where it holds all committed messages.
+    /// When it answers again, it can still lead the vbuckets for which it holds all committed messages.
     Evict {
         /// The process.
         member: Member,
@@ -107,11 +107,11 @@ pub enum Command {
         vbucket: VBucketId,
         /// The epoch in which the proposer leads the vbucket.
         epoch: Epoch,
-        /// The first lineage that stays unreserved. See [`crate::lineage`].
+        /// The leader reserves all offsets below the first offset of this lineage. See [`crate::lineage`].
         end: Lineage,
     },
-    /// Sets the nodes that should hold copies. This moves no copy; a vbucket without any data takes its new replicas at
-    /// once.
+    /// Sets the *target* of vbuckets: the nodes that should hold their copies. Later `Move` commands copy the data.
+    /// Only a vbucket without any data takes its new replicas at once.
     Reassign {
         /// The vbuckets' new targets.
         targets: Vec<(VBucketId, Placement)>,

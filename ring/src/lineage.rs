@@ -16,9 +16,9 @@
 //! **Invariant:** a leader assigns offsets below `lineage_base(lineage_end)` only. Hence a new lineage starts above
 //! every offset of its predecessors.
 //!
-//! Rejected: start each lineage at `index << 40`, where `index` is that of the control-log entry that begins it. This
-//! overflows after 16 million entries. Without a reservation, it also guarantees nothing for logs longer than a
-//! stretch.
+//! A rejected alternative is to start each lineage at `index << 40`, where `index` is that of the control-log entry
+//! that begins it. This overflows after 16 million entries. Without a reservation, it also guarantees nothing for logs
+//! longer than a stretch.
 
 use broky_proto::id::{Lineage, Offset};
 
@@ -31,7 +31,7 @@ pub const LINEAGE_END: Lineage = Lineage(1 << (u64::BITS - STRETCH_BITS));
 
 /// The first offset of a lineage. The log of the previous lineage ends below it.
 ///
-/// From [`LINEAGE_END`] on, the result is the last offset.
+/// For [`LINEAGE_END`] and higher numbers, the result is `u64::MAX`.
 #[must_use]
 pub const fn lineage_base(lineage: Lineage) -> Offset {
     if lineage.0 < LINEAGE_END.0 { Offset(lineage.0 << STRETCH_BITS) } else { Offset(u64::MAX) }

@@ -1,8 +1,8 @@
 //! Differences of maps: the entries that a peer with an older map lacks.
 //!
 //! A difference contains each entry that changed after the version `since`, and always the whole entry. So a merge
-//! replaces entries, and a difference that starts earlier than needed does no harm. A forgotten node leaves no entry
-//! behind, so each difference also lists the ids of all registered nodes.
+//! replaces entries, and a difference that starts earlier than needed does no harm. A node that was removed from the
+//! cluster has no entry, so each difference also lists the ids of all registered nodes.
 
 use std::num::NonZeroU16;
 

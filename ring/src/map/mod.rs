@@ -1,6 +1,6 @@
 //! The cluster map: the one description of the cluster that every node and client follows.
 //!
-//! It is one versioned table, and only control-log entries change it. A consumer is level-triggered: it compares the
+//! It is one versioned table, and only control-log entries change it. Each component that uses the map compares the
 //! newest map with its current state and acts on the difference. So it may miss any number of versions. It also makes
 //! no difference whether a version comes as entries, as a snapshot or as a [`MapDiff`] from a peer.
 //!
@@ -59,8 +59,8 @@ pub struct Node {
 pub enum Liveness {
     /// The node's current process takes part in the cluster. It can lead vbuckets and be in an ISR.
     Alive,
-    /// The process was declared dead, so it leads no vbucket and is in no ISR. The process may still be alive. So where
-    /// it holds all committed messages, it can be elected when it answers again.
+    /// The process was declared dead, so it leads no vbucket and is in no ISR. The process may still be alive. When it
+    /// answers again, it can lead the vbuckets for which it still holds all committed messages.
     Fenced,
     /// The process was fenced for too long, so the cluster rebuilds its copies on other nodes.
     Evicted,
@@ -92,10 +92,11 @@ pub struct VBucket {
     pub min_isr: u8,
     /// The current history of the vbucket; see [`crate::lineage`].
     pub lineage: Lineage,
-    /// The first lineage that is not reserved. All offsets of the current lineage are below the first offset of this
-    /// one.
+    /// The limit of the reserved offsets: the leader assigns only offsets below the first offset of lineage
+    /// `lineage_end`. If all copies are lost, the next lineage gets this number.
     pub lineage_end: Lineage,
-    /// The nodes that should hold the copies. Moves bring `replicas` there step by step.
+    /// The nodes that should hold the copies. `Command::Move` changes `replicas` step by step until it equals this
+    /// list.
     pub target: Placement,
 }
 
@@ -199,8 +200,8 @@ impl ClusterMap {
 
     /// Whether this process is alive and in sync for every vbucket that should have a copy there.
     ///
-    /// A new node is not the target of any vbucket until the next placement. Until then it counts as settled only if
-    /// the cluster has fewer copies than nodes.
+    /// A new node is not the target of any vbucket until the next placement. Until then the result is false. The
+    /// exception is a cluster with more nodes than copies of all vbuckets together, where some nodes never get a copy.
     #[must_use]
     pub fn is_settled(&self, member: Member) -> bool {
         let copies: usize = self.vbuckets.iter().map(|vb| vb.target.0.len()).sum();

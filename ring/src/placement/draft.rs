@@ -17,9 +17,9 @@ pub(super) struct Draft<'a> {
     /// Whether no vbucket was placed before. Then every change is free, because no data has to move.
     is_founding: bool,
     sets: VBucketMap<Vec<Seat>>,
-    /// By node: the vbuckets it holds. Their order affects no decision.
+    /// For each node: the vbuckets that it holds, unsorted.
     held: Vec<Vec<VBucketId>>,
-    /// Whether a leader is chosen. The leader is then the first node.
+    /// For each vbucket: whether its leader is chosen. The leader is then the first node in `sets`.
     led: VBucketMap<bool>,
     /// By node: how many vbuckets it leads.
     leads: Vec<u64>,
@@ -28,7 +28,8 @@ pub(super) struct Draft<'a> {
 }
 
 /// How suitable a node is for one more copy, from the most to the least suitable. The first four values compare the
-/// node's load with its [`Share`]. A `Closed` node gets a copy only if no other node can take it.
+/// node's load with its [`Share`]. A `Closed` node is fenced (declared dead), and gets a copy only if no other node can
+/// take it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Welcome {
     UnderMean,

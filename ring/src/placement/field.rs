@@ -134,7 +134,7 @@ impl Field {
     }
 }
 
-/// Converts a length to the integer type of loads.
+/// Converts a length to `u64`, the type in which placement counts copies.
 pub(super) fn count(len: usize) -> u64 {
     u64::try_from(len).unwrap_or(u64::MAX)
 }

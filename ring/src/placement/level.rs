@@ -1,8 +1,8 @@
 //! Balances the number of copies per node. Nodes below their lower limit take copies from other nodes, and nodes above
 //! their upper limit give copies away. No other copy moves. A [`Seat`] is a node.
 //!
-//! The limits decide whether a node takes copies, and the mean decides how many. A node that is more than 5 % short is
-//! filled to the mean. So a joining node ends with its full share, not with 95 % of it.
+//! The *mean* of a node is its fair share of copies, and its limits are 5 % below and above the mean. A node below its
+//! lower limit takes copies until it reaches the mean. So a joining node ends with its full share, not with 95 % of it.
 //!
 //! Each copy comes from the node that is farthest above its mean at that moment. This node first gives copies that this
 //! computation has placed, because no data has to move for them. Among the other copies, it prefers vbuckets whose

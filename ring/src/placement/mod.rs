@@ -83,8 +83,8 @@ pub fn placement(nodes: &[Candidate], vbuckets: VBucketCount, replicas: u8, prev
     draft.finish()
 }
 
-/// How many copies each node should hold. All nodes have the same share, unless the rule about zones forces a larger or
-/// smaller one.
+/// How many copies each node should hold. All nodes have the same share, unless spreading the copies over zones forces
+/// a larger or smaller one.
 #[must_use]
 pub fn fair_shares(nodes: &[Candidate], vbuckets: VBucketCount, replicas: u8) -> Vec<(NodeId, Share)> {
     let field = Field::new(nodes, vbuckets, replicas);

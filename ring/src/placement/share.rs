@@ -2,7 +2,8 @@
 //!
 //! Without zones, the share of every node is the mean. With zones, that is not always possible. With three zones and
 //! three copies, each zone holds one copy of every vbucket. If one of these zones has only one node, that node holds
-//! every vbucket. So all nodes get the same number of copies, except in zones that are full or that must hold more.
+//! every vbucket. So all nodes get the same number of copies, except where the limits of their zone force fewer or more
+//! copies on them.
 
 /// The fair share of one node, when a number of things is divided evenly among some nodes. The things are copies or
 /// leaderships.
@@ -101,7 +102,8 @@ enum State {
     Full,
 }
 
-/// The limits of all zones. They determine the common share at which all copies are placed.
+/// The limits of all zones. They determine the *common share*: the number of copies per node in all zones that are not
+/// at a limit.
 struct Level<'a> {
     bounds: &'a [Bounds],
     vbuckets: u64,
@@ -119,8 +121,8 @@ impl Level<'_> {
         }
     }
 
-    /// The number of copies in all zones when every node holds `things / per`, within the limits of its zone. The
-    /// result is multiplied by `per`.
+    /// The number of copies in all zones when every node holds `things / per` copies, within the limits of its zone.
+    /// The result is multiplied by `per`, to avoid a division.
     fn held_at(&self, things: u64, per: u64) -> u128 {
         let held = |zone: &Bounds| {
             let (low, full) = (self.vbuckets * zone.at_least * per, self.vbuckets * zone.at_most * per);
@@ -129,7 +131,7 @@ impl Level<'_> {
         self.bounds.iter().map(held).sum()
     }
 
-    /// The number of copies that a limit fixes for a zone. Zero when the zone is free.
+    /// The total number of copies in a zone that is at its lower or upper limit. Zero for any other zone.
     fn fixed(&self, zone: &Bounds, state: State) -> u64 {
         match state {
             State::Free => 0,

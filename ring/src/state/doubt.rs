@@ -28,8 +28,9 @@ impl ClusterState {
         self.edit_all(|vbucket| {
             vbucket.lineage_end = Lineage((vbucket.lineage_end.0 + UNKNOWN_LINEAGES).min(LINEAGE_END.0));
             if !vbucket.has_holders() {
-                // The lost entries may have begun the lineage that this state has not begun yet. If there are holders,
-                // `settle` begins a new lineage, because the holders are removed below.
+                // In this state, the current lineage has never had a leader. But a lost entry may have elected one,
+                // which then assigned offsets. So skip this lineage. For all other vbuckets, `settle` begins a new
+                // lineage, because their ISR and eligible processes are cleared below.
                 vbucket.begin_lineage();
             }
             vbucket.isr.clear();

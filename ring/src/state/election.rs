@@ -20,9 +20,9 @@ use crate::lineage::LINEAGE_END;
 use crate::map::VBucket;
 use crate::member::Member;
 
-/// Numbers about the whole cluster, computed once per entry. `leads` counts the vbuckets that each node leads, so that
-/// elections spread the vbuckets of a dead leader. `min_isr` is the configured value, or less if the cluster has fewer
-/// nodes.
+/// Numbers about the whole cluster, computed once per entry of the control log. `leads` counts the vbuckets that each
+/// node leads, so that elections spread the vbuckets of a dead leader. `min_isr` is the configured value, or less if
+/// the cluster has fewer nodes.
 pub(super) struct Tally {
     leads: BTreeMap<NodeId, usize>,
     min_isr: u8,
@@ -77,8 +77,8 @@ impl ClusterState {
         vbucket.min_isr = vbucket.min_isr.max(tally.min_isr.min(in_sync));
     }
 
-    /// The process that should lead next: a member of the ISR if one is alive, else an eligible process. `but` is
-    /// excluded.
+    /// The process that should lead next: a member of the ISR if one is alive, else a process outside the ISR that
+    /// holds all committed messages (`eligible`). Never returns the process `but`.
     pub(super) fn successor(&self, vbucket: &VBucket, but: Option<Member>, tally: &Tally) -> Option<Member> {
         let alive = |members: &[Member]| -> Vec<Member> {
             members.iter().copied().filter(|member| Some(*member) != but && self.map.is_alive(*member)).collect()
@@ -137,7 +137,8 @@ impl ClusterState {
 }
 
 impl VBucket {
-    /// Removes members from the ISR. If fewer than `min_isr` remain, the removed ones become eligible.
+    /// Removes members from the ISR. If fewer than `min_isr` remain, no further message commits, so the removed members
+    /// stay eligible as leaders.
     pub(super) fn shrink(&mut self, leaves: impl Fn(&Member) -> bool) {
         let (left, stay) = self.isr.iter().partition(|member| leaves(member));
         self.isr = stay;
@@ -172,8 +173,8 @@ impl VBucket {
         self.leader = Some(leader);
     }
 
-    /// Begins the next lineage, because no message of the current one is left. After the last lineage the vbucket stays
-    /// without a leader.
+    /// Begins the next lineage, because no message of the current one is left. When all lineage numbers are used up,
+    /// the vbucket stays without a leader.
     pub(super) fn begin_lineage(&mut self) {
         self.lineage = self.lineage_end;
         self.lineage_end = Lineage((self.lineage_end.0 + 1).min(LINEAGE_END.0));

@@ -5,8 +5,8 @@
 //! processes of their nodes, and must not be fenced (KIP-841, KIP-903). So when a follower restarts while the leader
 //! proposes to add it, the change is rejected.
 //!
-//! Each ISR version allows one change, even if that change is rejected. A learner becomes a replica when it enters the
-//! ISR, so an incomplete copy never counts as a replica.
+//! A leader gets one proposal per ISR version: the version also rises when the proposed ISR is rejected. A learner
+//! becomes a replica when it enters the ISR, so an incomplete copy never counts as a replica.
 //!
 //! Committed messages are safe only if leaders also follow two rules:
 //! - The high watermark is the least log end over the committed ISR *and* every ISR that is proposed but not yet
@@ -93,9 +93,9 @@ pub enum Ineligible {
 impl IsrRefusal {
     /// Whether the rejected change uses up the ISR version that it was based on.
     ///
-    /// The leader may send a change twice, and the duplicate may arrive when the state would accept it. Because the
-    /// version is used up, the duplicate is rejected as well. So a leader needs only the map: while the map shows the
-    /// version of its proposal, the proposal may still be accepted.
+    /// The leader may send a proposal twice. Without a new version, the state could reject the first copy and later
+    /// accept the duplicate. With it, the map tells the leader when a proposal can no longer take effect: as soon as
+    /// the ISR version has changed.
     fn uses_up_version(&self) -> bool {
         match self {
             Self::UnknownVBucket | Self::NotLeader { .. } | Self::StaleVersion { .. } => false,

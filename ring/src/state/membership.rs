@@ -1,8 +1,8 @@
 //! Drain and forget: how a node leaves the cluster.
 //!
 //! A drain moves the copies of a node to other nodes, so no copy is lost. `Forget` removes a node that is empty or
-//! dead. When too few nodes remain, both lower the number of copies that the cluster aims for. A death does not lower
-//! it.
+//! dead. When too few nodes remain, both commands lower the number of copies per vbucket. The death of a node does not
+//! lower this number.
 
 use broky_proto::id::{Incarnation, NodeId};
 use serde::{Deserialize, Serialize};

@@ -6,8 +6,8 @@
 //! that could restart (KIP-903).
 //!
 //! Every change of a vbucket goes through `ClusterState::edit`. This function elects a leader if possible, updates the
-//! ISR and the eligible processes, and sets the version of the changed vbucket. So one entry carries out a death or a
-//! registration for every vbucket at once.
+//! ISR and the eligible processes, and sets the version of the changed vbucket. So a single log entry that fences or
+//! registers a process updates all vbuckets at once.
 //!
 //! The effect of a command is part of the cluster's protocol, because nodes of different versions apply the same log.
 //! To change the effect of a command, add a new command. The placement algorithm may change freely, because commands
@@ -105,7 +105,7 @@ impl ClusterState {
     }
 
     /// Applies the entry at `index`. The index must be above those of all applied entries. A rejected command changes
-    /// nothing but [`applied`](Self::applied).
+    /// nothing but [`applied`](Self::applied), except that a rejected ISR change can raise the ISR version.
     pub fn apply(&mut self, index: LogIndex, command: Command) -> Outcome {
         if index <= self.applied {
             return Outcome::StaleIndex { applied: self.applied };
@@ -181,8 +181,8 @@ impl ClusterState {
         if (after.leader, after.lineage) != (before.leader, before.lineage) {
             after.epoch = Epoch(self.applied.0);
         }
-        // A pending ISR proposal may name a node that has dropped its replica, or begun a new one. Because of the new
-        // ISR version, the proposal is rejected.
+        // A change of the learners also raises the ISR version, so that pending ISR proposals are rejected. A proposal
+        // could otherwise add a learner that has since dropped its copy, or begun an empty one.
         if after.isr != before.isr || after.learners != before.learners {
             after.isr_version = IsrVersion(self.applied.0);
         }

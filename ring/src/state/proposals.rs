@@ -3,8 +3,8 @@
 //!
 //! The controller computes the next commands, proposes them, waits until they are applied, and repeats this. No plan is
 //! stored: the difference between targets and replicas *is* the plan. So a new controller, or a proposal based on an
-//! old state, does no harm. First the targets are adapted to the nodes. Then each vbucket moves one step closer to its
-//! target. When every vbucket is at its target, there is no further command.
+//! old state, does no harm. First the controller computes each vbucket's *target*, the nodes that should hold it. Then
+//! each vbucket moves one step closer to its target. When every vbucket is at its target, there is no further command.
 //!
 //! Vbuckets with the fewest copies in sync come first.
 
@@ -29,8 +29,9 @@ pub struct MoveLimits {
     /// Vbuckets that are copied to one node at the same time. Default 64. A higher value has the same effects as for
     /// `learners`.
     pub learners_per_node: usize,
-    /// Copies that one proposal starts. Default 4. With a higher value, moves end sooner, but slow down pushes more.
-    /// While the replica set of a vbucket differs from all others, its messages need blocks of their own.
+    /// Learners that one proposal adds. Default 4. With a higher value, moves end sooner, but slow down pushes more.
+    /// The reason is that only vbuckets on the same nodes share blocks, so a moving vbucket often needs small blocks of
+    /// its own.
     pub starts: usize,
     /// Leaderships that one proposal transfers. Default 4. With a higher value more pushes wait at the same time.
     pub transfers: usize,
