@@ -19,9 +19,9 @@ use crate::{HTTP1, HTTP2, provider};
 /// The TLS settings of a client: the CA that it trusts, and its own certificate, if it has one. Clones share them.
 #[derive(Clone)]
 pub struct ClientTls {
-    /// For gRPC.
+    /// The settings for gRPC connections.
     http2: Arc<ClientConfig>,
-    /// For the admin port.
+    /// The settings for connections to the admin port.
     http1: Arc<ClientConfig>,
 }
 
@@ -41,8 +41,8 @@ impl ClientTls {
         Self::load(ca.as_ref(), None)
     }
 
-    /// Does the same as [`ClientTls::new`], and reads the client's own certificate and key. Nodes know the client by the
-    /// name in this certificate.
+    /// Does the same as [`ClientTls::new`], and reads the client's own certificate and key. Nodes identify the client
+    /// by the name in this certificate.
     ///
     /// # Errors
     /// When a file cannot be used; see [`TlsError`].
@@ -86,7 +86,7 @@ impl ClientTls {
     /// Begins TLS for the admin port on a blocking connection to `address`, `host:port`.
     ///
     /// # Errors
-    /// When `address` is not `host:port`. Errors of the handshake follow from the first read or write.
+    /// When `address` is not `host:port`. The handshake runs during the first read or write, which returns its errors.
     pub fn connect_blocking(
         &self,
         address: &str,
@@ -116,7 +116,7 @@ pub fn is_without_tls(error: &io::Error) -> bool {
         .is_some_and(|error| matches!(error, rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType)))
 }
 
-/// Adds the usual cause to an error of a handshake.
+/// Explains a handshake error for people: the other side uses no TLS, or another CA. Other errors stay unchanged.
 pub(crate) fn explain(error: io::Error) -> io::Error {
     match is_without_tls(&error) {
         true => io::Error::new(io::ErrorKind::InvalidData, "this port does not use TLS"),
@@ -124,8 +124,8 @@ pub(crate) fn explain(error: io::Error) -> io::Error {
     }
 }
 
-/// Adds the usual cause when one side has a certificate of another CA. All CAs of `broky cert` have the same name, so rustls
-/// reports a wrong signature for them.
+/// Adds an explanation to the error when the two sides use different CAs. All CAs that `broky cert` creates have the
+/// same name, so rustls reports a bad signature instead of an unknown issuer.
 #[must_use]
 pub fn explain_certificate(error: io::Error) -> io::Error {
     let cause = match error.get_ref().and_then(|inner| inner.downcast_ref()) {

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 
 use thiserror::Error;
 
-/// Why a certificate or key cannot be used or made. Nothing changed, except that [`issue`](crate::issue) may have written
-/// some files before the error.
+/// Why a certificate or key cannot be used or made. Nothing changed, except that [`issue`](crate::issue) may have
+/// written some files before the error.
 #[derive(Debug, Error)]
 pub enum TlsError {
     /// A file cannot be read or written.
@@ -22,7 +22,7 @@ pub enum TlsError {
     Content {
         /// The file.
         path: PathBuf,
-        /// The mistake.
+        /// Why the content is invalid.
         reason: String,
     },
     /// The certificate and the key do not belong together, or the certificate has a form that TLS cannot use.

@@ -12,14 +12,14 @@ use x509_cert::{Certificate, der::Decode as _};
 
 use crate::error::TlsError;
 
-/// The object identifier of the list of uses.
+/// The object identifier of the X.509 extension that lists a certificate's allowed uses, such as server or client.
 #[cfg(feature = "node")]
 const EXTENDED_KEY_USAGE: &str = "2.5.29.37";
 #[cfg(feature = "node")]
 /// The object identifier of the common name in a certificate's subject.
 const COMMON_NAME: &str = "2.5.4.3";
 
-/// A certificate with the certificates between it and its CA, and its key.
+/// A certificate, its intermediate certificates, and its private key.
 #[derive(Debug)]
 pub(crate) struct Identity {
     pub(crate) chain: Vec<CertificateDer<'static>>,
@@ -66,7 +66,7 @@ fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsErr
     match parsed {
         Ok(certificates) if !certificates.is_empty() => Ok(certificates),
         Ok(_) => Err(TlsError::content(path, "this file contains no certificate in PEM form")),
-        // The error of the parser can contain a line of the file, which may also have a key, so it is not shown.
+        // Hide the parser's error: it can quote a line of the file, and the file may also contain a private key.
         Err(_) => Err(TlsError::content(path, "a certificate in this file is incomplete, or not in PEM form")),
     }
 }

@@ -1,7 +1,7 @@
 //! Makes a certificate authority (CA), and certificates for nodes and clients.
 //!
-//! The CA's name and key are all that a new certificate needs. So the CA's own certificate is never read, and later calls
-//! add nodes and clients to the same CA.
+//! Signing a certificate needs only the CA's key and its name, which is a constant. So a later call adds nodes and
+//! clients to an existing CA without reading the CA's certificate.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -58,7 +58,7 @@ impl Subject {
         }
     }
 
-    /// Checks the name. It is also the name of two files.
+    /// Checks that the name is valid in a certificate, and as the file names `NAME.pem` and `NAME.key`.
     fn check(&self) -> Result<(), TlsError> {
         let name = self.name();
         let is_usual = |c: char| c.is_alphanumeric() || "-_.@".contains(c);
@@ -87,7 +87,8 @@ impl Subject {
             for address in addresses.iter().chain(&local) {
                 params.subject_alt_names.push(alternative_name(address)?);
             }
-            // A name such as `node_1` is no host name. Clients then need one of the addresses.
+            // Add the node's name only if it is a valid host name; `node_1` is not. Otherwise clients must connect to
+            // one of the addresses above.
             params.subject_alt_names.extend(alternative_name(name));
         }
         Ok(params)
@@ -108,12 +109,12 @@ fn alternative_name(address: &str) -> Result<SanType, TlsError> {
 
 /// Makes certificates and keys in a folder. Makes a CA there too, unless the folder has one. Never overwrites a file.
 ///
-/// The files are `ca.pem`, `ca.key`, and `NAME.pem` and `NAME.key` for each subject. The CA's key is needed only to make
-/// further certificates.
+/// The files are `ca.pem`, `ca.key`, and `NAME.pem` and `NAME.key` for each subject. The CA's key is needed only to
+/// make further certificates.
 ///
 /// # Errors
-/// When a name is wrong, or a file exists or cannot be written; see [`TlsError`]. Nothing is written when a name is wrong
-/// or a file exists.
+/// When a name is wrong, or a file exists or cannot be written; see [`TlsError`]. Nothing is written when a name is
+/// wrong or a file exists.
 pub fn issue(folder: &Path, subjects: &[Subject]) -> Result<Vec<Issued>, TlsError> {
     let mut planned = Vec::new();
     for subject in subjects {
@@ -144,8 +145,8 @@ pub fn issue(folder: &Path, subjects: &[Subject]) -> Result<Vec<Issued>, TlsErro
     Ok(issued)
 }
 
-/// A new key. Each connection costs a node one signature, and with P-256 that takes far less time than with rcgen's default,
-/// P-384.
+/// Generates a P-256 key. A node computes one signature per handshake, and with P-256 a signature takes far less time
+/// than with rcgen's default, P-384.
 fn new_key() -> Result<KeyPair, rcgen::Error> {
     KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
 }

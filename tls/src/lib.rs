@@ -5,13 +5,13 @@
 //! - [`ClientTls`] connects a client to nodes.
 //! - [`Stream`] is a connection with or without TLS.
 //!
-//! **Nodes and clients.** Both get their certificates from one CA. The certificate of a node may be used as a server and
-//! as a client, and that of a client only as a client. Nodes check both uses of each other. So a client certificate never
-//! opens the port for other nodes.
+//! **Nodes and clients.** Both get their certificates from one CA. The certificate of a node may be used as a server
+//! and as a client, and that of a client only as a client. A node accepts a peer only if the peer's certificate allows
+//! both uses. So a client cannot pose as a node.
 //!
-//! Clients need only [`ClientTls`] and [`Stream`]. The rest has the feature `node`.
+//! Clients need only [`ClientTls`] and [`Stream`]. The parts for nodes require the Cargo feature `node`.
 //!
-//! rustls does the cryptography, with the algorithms of ring.
+//! rustls does the cryptography, with the algorithms of the `ring` library.
 
 #![deny(missing_docs)]
 
@@ -43,8 +43,8 @@ const HTTP2: &[u8] = b"h2";
 /// The protocol of the admin port, as TLS names it (ALPN).
 const HTTP1: &[u8] = b"http/1.1";
 
-/// The algorithms of ring, without key exchanges on P-384. rustls would prefer these to X25519, although they take many
-/// times the CPU time, and most clients would need a second attempt.
+/// The algorithms of the `ring` library, without the P-384 key exchange. rustls would prefer P-384 to X25519, although
+/// P-384 takes many times the CPU time. Most clients would also have to repeat their first handshake message.
 #[expect(deprecated, reason = "the successor, aws-lc-rs, adds C code that takes longer to compile than all of broky")]
 fn provider() -> Arc<CryptoProvider> {
     use rustls::crypto::ring::{default_provider, kx_group};

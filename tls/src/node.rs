@@ -28,7 +28,7 @@ pub struct NodeTls {
     loaded: RwLock<Arc<Loaded>>,
 }
 
-/// The settings that follow from the files.
+/// The rustls configurations that were built from the files of the CA, the certificate and the key.
 struct Loaded {
     clients: Arc<ServerConfig>,
     admins: Arc<ServerConfig>,
@@ -39,7 +39,7 @@ struct Loaded {
     versions: Versions,
 }
 
-/// The identity, the size and the times of each file.
+/// The inode, size, mtime and ctime of each file. `None` for a file whose metadata cannot be read.
 type Versions = [Option<[i128; 4]>; 3];
 
 impl std::fmt::Debug for NodeTls {
@@ -133,8 +133,8 @@ impl NodeTls {
     }
 }
 
-/// This is no `async fn`, and neither is [`NodeTls::accept_client`]: their futures would be larger, and thousands of clients
-/// can abandon their handshakes.
+/// Runs the server side of a handshake. This function and [`NodeTls::accept_client`] avoid `async fn`, which would make
+/// their futures larger. The size matters, because thousands of unfinished handshakes can wait at once.
 fn accept(config: Arc<ServerConfig>, socket: TcpStream) -> impl Future<Output = io::Result<Stream>> + use<> {
     let mut accepting = TlsAcceptor::from(config).accept(Socket::Tcp(socket));
     std::future::poll_fn(move |cx| {
@@ -143,7 +143,8 @@ fn accept(config: Arc<ServerConfig>, socket: TcpStream) -> impl Future<Output = 
     })
 }
 
-/// Changes whenever the content of a file changes. Some programs set the time of the last change themselves.
+/// Reads the metadata that shows whether a file has changed. The mtime alone is not enough, because some programs
+/// preserve it when they replace a file.
 fn versions(files: &[PathBuf; 3]) -> Versions {
     files.each_ref().map(|file| {
         let it = std::fs::metadata(file).ok()?;

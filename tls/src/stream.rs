@@ -1,7 +1,7 @@
 //! A connection with or without TLS.
 //!
-//! A node accepts connections on one thread and serves them on others. A socket belongs to the runtime of one thread. So
-//! [`Stream::detach`] takes the socket out of its runtime, and [`Detached::attach`] gives it to another one.
+//! A node accepts connections on one thread and serves them on others. A socket belongs to the runtime of one thread.
+//! So [`Stream::detach`] takes the socket out of its runtime, and [`Detached::attach`] gives it to another one.
 
 use std::io;
 use std::pin::Pin;
@@ -24,18 +24,18 @@ pub enum Stream {
     Tls(Box<TlsStream<Socket>>),
 }
 
-/// What carries the bytes of a TLS connection.
+/// The transport below a TLS connection.
 #[derive(Debug)]
 pub enum Socket {
-    /// A socket.
+    /// A direct TCP connection.
     Tcp(TcpStream),
-    /// Another connection: a node carries this one to its destination.
+    /// A tunnel: a connection to a third node, which relays the bytes to the destination.
     Carried(Box<Stream>),
-    /// Nothing, while the connection moves to another thread. Reads and writes fail.
+    /// A placeholder while the connection moves to another thread. Reads and writes fail.
     Moving,
 }
 
-/// A connection without a runtime.
+/// A connection that is registered with no tokio runtime, so that it can move to another thread.
 #[derive(Debug)]
 pub struct Detached {
     socket: std::net::TcpStream,
@@ -54,7 +54,7 @@ impl Stream {
     /// Takes the connection out of the runtime of this thread.
     ///
     /// # Errors
-    /// When the system refuses it, or another node carries the connection.
+    /// When the runtime cannot deregister the socket, or the connection is a tunnel through a third node.
     pub fn detach(self) -> io::Result<Detached> {
         match self {
             Self::Plain(socket) => Ok(Detached { socket: socket.into_std()?, tls: None }),
@@ -82,7 +82,7 @@ impl Detached {
     /// Gives the connection to the runtime of this thread.
     ///
     /// # Errors
-    /// When the system refuses it.
+    /// When the runtime cannot register the socket.
     ///
     /// # Panics
     /// Outside of a tokio runtime.
@@ -103,7 +103,8 @@ impl Detached {
 /// # Errors
 /// When the connection breaks before the first byte.
 pub async fn begins_with_tls(socket: &TcpStream) -> io::Result<bool> {
-    // The future of `TcpStream::peek` is larger, and thousands of silent connections can wait here.
+    // `poll_peek` needs a smaller future than `TcpStream::peek`. The size matters, because thousands of silent
+    // connections can wait here.
     std::future::poll_fn(|cx| {
         let mut first = [0];
         Poll::Ready(match ready!(socket.poll_peek(cx, &mut ReadBuf::new(&mut first)))? {

@@ -1,7 +1,8 @@
 //! Checks the certificates that nodes show each other.
 //!
-//! The names in a certificate are not compared with the address, because nodes reach each other under many addresses. It
-//! would add nothing: the certificate of any node already opens the peer port of all nodes.
+//! The names in a certificate are not compared with the address, because nodes reach each other under many addresses.
+//! The comparison would add no security, because every node already accepts connections from any holder of a node
+//! certificate.
 
 use std::sync::Arc;
 
@@ -44,7 +45,8 @@ impl NodeVerifier {
     }
 }
 
-/// Converts an error, so that the other side gets the right alert, and people the right reason.
+/// Converts a webpki error to a rustls error. The variant selects the TLS alert for the peer, and the text for the
+/// operator.
 fn refuse(error: webpki::Error) -> Error {
     Error::InvalidCertificate(match error {
         webpki::Error::CertExpired { .. } => CertificateError::Expired,
@@ -56,7 +58,8 @@ fn refuse(error: webpki::Error) -> Error {
     })
 }
 
-/// rustls shows the `Debug` form of this error to people.
+/// A peer's certificate is not that of a node. rustls prints this error with `Debug`, so `Debug` writes the readable
+/// text.
 #[derive(thiserror::Error)]
 #[error("this is the certificate of a client, not of a node: it does not list the use as a server and as a client")]
 struct NotOfNode;

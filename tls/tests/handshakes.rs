@@ -66,8 +66,8 @@ async fn send(from: &mut Stream, to: &mut Stream) {
     assert_eq!(&read, b"hello");
 }
 
-/// Whether the side that connects can use its connection. With TLS 1.3 it learns only from the first read that the other
-/// side has rejected its certificate.
+/// Whether the side that connects can use its connection. With TLS 1.3 it learns only from the first read that the
+/// other side has rejected its certificate.
 async fn is_accepted(connected: io::Result<Stream>, accepted: io::Result<Stream>) -> Result<(), String> {
     let mut connected = connected.map_err(|error| error.to_string())?;
     match accepted {
