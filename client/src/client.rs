@@ -1,7 +1,7 @@
 //! [`Client`], the handle that opens producers and subscriptions.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use broky_proto::v1::TopologyResponse;
@@ -16,6 +16,7 @@ use crate::message::{AsMessage, Message};
 use crate::producer::{Lanes, Producer, ProducerOptions, PushError, PushNumbers, Receipt, unary};
 use crate::request::{Answer, ReplyError, Request, Requests, reply};
 use crate::subscription::{MessageView, Opener, SubscribeError, SubscribeOptions, Subscription, Upstream};
+use crate::sync::lock;
 use crate::topology::{Feed, Topology, TopologyError, TopologyWatch};
 use crate::transport::{Attempt, CallError, ConnectError, Dialing, Pool, ask_topology};
 
@@ -35,7 +36,7 @@ pub struct Client {
 pub(crate) struct Shared {
     pub(crate) pool: Arc<Pool>,
     pub(crate) connect_timeout: Duration,
-    backoff: Backoff,
+    pub(crate) backoff: Backoff,
     is_closed: AtomicBool,
     feed: Arc<Feed>,
     producers: Mutex<Vec<Weak<Lanes>>>,
@@ -97,7 +98,7 @@ impl Client {
             return Err(ConnectError::Closed);
         }
         let Shared { pool, feed, .. } = &*self.shared;
-        let producer = Producer::start(options, Arc::clone(pool), Arc::clone(feed), self.shared.backoff());
+        let producer = Producer::start(options, Arc::clone(pool), Arc::clone(feed), self.shared.backoff);
         register(&self.shared.producers, producer.lanes());
         Ok(producer)
     }
@@ -109,9 +110,6 @@ impl Client {
     /// # Errors
     /// When all messages fail for the same reason; see [`PushError`].
     pub async fn push(&self, messages: &[impl AsMessage]) -> Result<Vec<Result<Receipt, PushError>>, PushError> {
-        if self.shared.is_closed() {
-            return Err(PushError::Closed);
-        }
         unary::push(&self.shared, None, messages).await
     }
 
@@ -142,9 +140,6 @@ impl Client {
         numbers: PushNumbers,
         messages: &[impl AsMessage],
     ) -> Result<Vec<Result<Receipt, PushError>>, PushError> {
-        if self.shared.is_closed() {
-            return Err(PushError::Closed);
-        }
         unary::push(&self.shared, Some(numbers), messages).await
     }
 
@@ -332,10 +327,6 @@ impl Shared {
         self.is_closed.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn backoff(&self) -> Backoff {
-        self.backoff
-    }
-
     /// The newest cluster map. `None` until the client has received a map.
     pub(crate) fn map(&self) -> watch::Receiver<Option<Arc<Topology>>> {
         self.feed.subscribe()
@@ -366,10 +357,6 @@ fn register<T>(list: &Mutex<Vec<Weak<T>>>, entry: &Arc<T>) {
 
 fn registered<T>(list: &Mutex<Vec<Weak<T>>>) -> Vec<Arc<T>> {
     lock(list).iter().filter_map(Weak::upgrade).collect()
-}
-
-fn lock<T>(list: &Mutex<T>) -> MutexGuard<'_, T> {
-    list.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

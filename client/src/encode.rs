@@ -4,8 +4,10 @@
 //! batch as one `messages` field. When the batch is sent, [`append_options`] appends the request's options. Encoding
 //! allocates nothing per message. `encode::tests` compares the result with prost.
 
+use broky_proto::frame::{PREFIX_LEN, prefix};
 use broky_proto::id::{ProducerEpoch, ProducerId, Sequence, Token};
 use broky_proto::v1::Acks;
+use bytes::Bytes;
 
 use crate::message::{MessageRef, UID_BYTES};
 
@@ -134,8 +136,19 @@ pub(crate) struct Options {
     pub(crate) epoch: ProducerEpoch,
 }
 
+/// Completes a request: appends its options, and writes its gRPC prefix. `buffer` holds room for the prefix, followed
+/// by the encoded messages.
+pub(crate) fn finish_request(mut buffer: Vec<u8>, options: Options) -> Bytes {
+    append_options(&mut buffer, options);
+    let header = prefix(buffer.len() - PREFIX_LEN);
+    if let Some(place) = buffer.first_chunk_mut() {
+        *place = header;
+    }
+    buffer.into()
+}
+
 /// Appends fields 2 to 6 of a `PushRequest`.
-pub(crate) fn append_options(out: &mut Vec<u8>, options: Options) {
+fn append_options(out: &mut Vec<u8>, options: Options) {
     let acks = match options.acks {
         Acks::Committed => 0,
         Acks::Leader => 1,

@@ -51,6 +51,7 @@ mod producer;
 mod request;
 mod stream;
 mod subscription;
+mod sync;
 mod topology;
 mod transport;
 

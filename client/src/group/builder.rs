@@ -176,7 +176,7 @@ impl GroupBuilder {
         let session = Arc::new(Session::new(join.credit));
         shared.register_member(&session);
         let call = Consume { session: Arc::clone(&session), join, map };
-        let mut opening = Opening::new(&shared, call.clone(), silence_timeout, shared.backoff());
+        let mut opening = Opening::new(&shared, call.clone(), silence_timeout, shared.backoff);
         opening.deadline = Some(Instant::now() + shared.connect_timeout);
         let opened = opening.run().await?;
         session.handle_response(&opened.first)?;

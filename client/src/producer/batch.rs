@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use broky_proto::frame::{PREFIX_LEN, prefix};
+use broky_proto::frame::PREFIX_LEN;
 use broky_proto::id::{ProducerEpoch, Sequence, Token};
 use broky_proto::wire::scan_push;
 use bytes::{Bytes, BytesMut};
@@ -12,7 +12,7 @@ use super::error::PushError;
 use super::numbering::Numbering;
 use super::options::ProducerOptions;
 use super::ticket::{Outcomes, Settled};
-use crate::encode::{Encoder, OPTIONS_BYTES_MAX, Options, append_options, set_epoch};
+use crate::encode::{Encoder, OPTIONS_BYTES_MAX, Options, finish_request, set_epoch};
 
 /// Maximum number of buffers that the producer keeps for later batches.
 const SPARE_MAX: usize = 8;
@@ -118,22 +118,12 @@ impl Batch {
     ) -> Bytes {
         let sequence = *self.sequence.get_or_insert_with(|| numbering.take(self.messages));
         let framed = match std::mem::replace(&mut self.body, Body::Gone) {
-            Body::Open(mut buffer) => {
-                append_options(
-                    &mut buffer,
-                    Options {
-                        acks: options.acks,
-                        producer: numbering.producer(),
-                        sequence,
-                        want_positions: options.want_positions,
-                        epoch,
-                    },
-                );
-                let header = prefix(buffer.len() - PREFIX_LEN);
-                if let Some(place) = buffer.first_chunk_mut() {
-                    *place = header;
-                }
-                Bytes::from(buffer)
+            Body::Open(buffer) => {
+                let ProducerOptions { acks, want_positions, .. } = *options;
+                finish_request(
+                    buffer,
+                    Options { acks, producer: numbering.producer(), sequence, want_positions, epoch },
+                )
             }
             Body::Framed(framed) => {
                 // The transport may still hold the bytes of the previous attempt. Then copy them, because the new epoch

@@ -317,8 +317,7 @@ impl Driver {
     fn look_for_target(&mut self) -> Result<(), Stop> {
         let Some(connected) = &self.connected else { return Ok(()) };
         let Some(target) = self.lane.target().filter(|target| target != connected) else { return Ok(()) };
-        let found = self.found.take_if(|found| *found.address() != target || !found.is_usable());
-        drop(found);
+        self.found.take_if(|found| *found.address() != target || !found.is_usable());
         if self.found.is_some() {
             return if self.lane.handle_drain() { Err(Stop::Move) } else { Ok(()) };
         }

@@ -11,9 +11,10 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::answer::Violation;
-use super::lanes::{Lanes, wake};
+use super::lanes::Lanes;
 use super::router::Slot;
 use super::window::Next;
+use crate::sync::{store_waker, wake};
 use crate::transport::{CallError, Outgoing};
 
 /// The producer removes a lane (stream to a node) that is idle for this long, unless it is the only lane.
@@ -228,11 +229,7 @@ impl Outgoing for LaneBody {
         if state.router.is_over(self.slot) {
             return Poll::Ready(None);
         }
-        let parked = &mut state.port(self.slot).parked;
-        match parked {
-            Some(waker) => waker.clone_from(cx.waker()),
-            None => *parked = Some(cx.waker().clone()),
-        }
+        store_waker(&mut state.port(self.slot).parked, cx);
         Poll::Pending
     }
 }

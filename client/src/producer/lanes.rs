@@ -5,7 +5,7 @@
 //! wakes a transport only when the transport waits and has something to send: at most once per batch. [`super::lane`]
 //! has the methods for a lane's driver and request body.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::Waker;
 use std::time::Duration;
 
@@ -21,6 +21,7 @@ use super::router::{Router, Slot};
 use super::ticket::Outcomes;
 use crate::backoff::random;
 use crate::encode::Encoder;
+use crate::sync::{lock, wake};
 use crate::topology::Topology;
 
 /// The lanes (streams to nodes, with their unsettled messages) of one producer.
@@ -68,12 +69,6 @@ pub(super) struct Port {
     pub(super) idle_since: Option<Instant>,
     /// Wakes the driver task for a timeout check, after a push to an idle lane, a new map or the close of the producer.
     pub(super) driver: Arc<Notify>,
-}
-
-pub(super) fn wake(waker: Option<Waker>) {
-    if let Some(waker) = waker {
-        waker.wake();
-    }
 }
 
 impl Lanes {
@@ -196,12 +191,11 @@ impl Lanes {
     /// Why messages wait, as text. `None` while all streams send normally.
     pub(super) fn obstacle(&self) -> Option<String> {
         let state = self.lock();
-        let slots: Vec<Slot> = state.router.live().collect();
         let is_stuck = |slot: &Slot| {
             let window = state.router.window(*slot);
             !window.is_empty() && !window.is_flowing()
         };
-        let port = slots.into_iter().find(is_stuck).and_then(|slot| state.ports.get(slot.at()));
+        let port = state.router.live().find(is_stuck).and_then(|slot| state.ports.get(slot.at()));
         port.map(|port| port.last_error.clone()).filter(|error| !error.is_empty())
     }
 
@@ -217,7 +211,7 @@ impl Lanes {
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     pub(super) fn notify_progress(&self) {

@@ -6,13 +6,14 @@
 
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 
 use broky_proto::id::{Epoch, Lineage, Offset, VBucketId};
 use broky_proto::v1;
 
 use super::error::PushError;
+use crate::sync::lock;
 
 /// Where a message was stored.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -65,13 +66,13 @@ struct Inner {
 impl Outcomes {
     /// Settles every message that has no outcome.
     pub(crate) fn settle_rest(&self, outcome: Settled) {
-        self.lock().all = Some(outcome);
+        lock(&self.0).all = Some(outcome);
     }
 
     /// Settles the `count` messages from index `first` on, except messages that already have an outcome. `messages` is
     /// the size of the batch. Returns the number of newly settled messages.
     pub(crate) fn settle(&self, first: u32, count: u32, messages: u32, outcome: &Settled) -> u32 {
-        let mut inner = self.lock();
+        let mut inner = lock(&self.0);
         if inner.all.is_some() {
             return 0;
         }
@@ -89,7 +90,7 @@ impl Outcomes {
 
     /// Whether the message at this index has an outcome.
     pub(crate) fn is_settled(&self, index: u32) -> bool {
-        let inner = self.lock();
+        let inner = lock(&self.0);
         inner.all.is_some() || inner.each.get(index as usize).is_some_and(Option::is_some)
     }
 
@@ -98,22 +99,18 @@ impl Outcomes {
     pub(crate) fn add_positions(&self, mut positions: Vec<v1::Position>) {
         if !positions.is_empty() {
             positions.sort_unstable_by_key(|run| run.first);
-            self.lock().positions.push(positions);
+            lock(&self.0).positions.push(positions);
         }
     }
 
     /// Wakes every ticket that waits.
     pub(crate) fn wake(&self) {
         let wakers = {
-            let mut inner = self.lock();
+            let mut inner = lock(&self.0);
             inner.wakes = inner.wakes.wrapping_add(1);
             std::mem::take(&mut inner.wakers)
         };
         wakers.into_iter().for_each(Waker::wake);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -161,7 +158,7 @@ impl Ticket {
     /// The outcome, if it is already known.
     #[must_use]
     pub fn outcome(&self) -> Option<Result<Receipt, PushError>> {
-        self.outcomes.lock().outcome(self.index)
+        lock(&self.outcomes.0).outcome(self.index)
     }
 }
 
@@ -170,7 +167,7 @@ impl Future for Ticket {
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let this = self.get_mut();
-        let mut inner = this.outcomes.lock();
+        let mut inner = lock(&this.outcomes.0);
         if let Some(outcome) = inner.outcome(this.index) {
             return Poll::Ready(outcome);
         }
@@ -227,9 +224,9 @@ mod tests {
         for _ in 0..10 {
             assert!(poll(&mut ticket).is_pending());
         }
-        assert_eq!(outcomes.lock().wakers.len(), 1);
+        assert_eq!(lock(&outcomes.0).wakers.len(), 1);
         outcomes.wake();
         assert!(poll(&mut ticket).is_pending());
-        assert_eq!(outcomes.lock().wakers.len(), 1);
+        assert_eq!(lock(&outcomes.0).wakers.len(), 1);
     }
 }

@@ -3,7 +3,7 @@
 use std::num::NonZeroU64;
 use std::sync::Arc;
 
-use broky_proto::frame::{PREFIX_LEN, prefix};
+use broky_proto::frame::PREFIX_LEN;
 use broky_proto::id::{ProducerEpoch, ProducerId, Sequence};
 use broky_proto::limits::{BATCH_BYTES_MAX, BATCH_MESSAGES_MAX};
 use broky_proto::v1::{Acks, ErrorCode, OutcomeKind, PushResponse};
@@ -14,7 +14,7 @@ use super::answer::check_coverage;
 use super::error::PushError;
 use super::ticket::{Outcomes, Receipt, Settled, Ticket};
 use crate::client::Shared;
-use crate::encode::{Encoder, Options, append_options};
+use crate::encode::{Encoder, Options, finish_request};
 use crate::message::AsMessage;
 use crate::transport::{CallError, Dialing, Method, RequestBody};
 
@@ -39,6 +39,9 @@ pub(crate) async fn push(
     numbers: Option<PushNumbers>,
     messages: &[impl AsMessage],
 ) -> Result<Results, PushError> {
+    if shared.is_closed() {
+        return Err(PushError::Closed);
+    }
     if messages.is_empty() {
         return Ok(Vec::new());
     }
@@ -78,12 +81,7 @@ fn request(numbers: Option<PushNumbers>, messages: &[impl AsMessage]) -> Result<
         None => (ProducerId(0), ProducerEpoch(0), Sequence(0)),
     };
     let (acks, want_positions) = (Acks::Committed, true);
-    append_options(&mut buffer, Options { acks, producer, sequence, want_positions, epoch });
-    let header = prefix(buffer.len() - PREFIX_LEN);
-    if let Some(place) = buffer.first_chunk_mut() {
-        *place = header;
-    }
-    Ok(buffer.into())
+    Ok(finish_request(buffer, Options { acks, producer, sequence, want_positions, epoch }))
 }
 
 /// Converts the error of a failed call into the outcome of all its messages.

@@ -6,7 +6,7 @@
 
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use futures_core::Stream as _;
 use rustc_hash::FxHashMap;
@@ -18,6 +18,7 @@ use super::{CORRELATION_ID, ERROR};
 use crate::backoff::random;
 use crate::client::Client;
 use crate::subscription::{Event, Received, SubscribeError, SubscribeOptions, Subscription};
+use crate::sync::lock;
 use crate::transport::ConnectError;
 
 /// The inbox key is this text, followed by a random number. Patterns such as `*` match no key that begins with
@@ -60,7 +61,7 @@ impl Inbox {
     /// # Errors
     /// When the subscription has failed.
     pub(super) fn expect_reply(&self) -> Result<Expected, RequestError> {
-        let mut state = self.waiting.lock();
+        let mut state = lock(&self.waiting.0);
         if let Some(error) = &state.failure {
             return Err(RequestError::Inbox(error.clone()));
         }
@@ -101,7 +102,7 @@ impl Expected {
 
 impl Drop for Expected {
     fn drop(&mut self) {
-        self.waiting.lock().requests.remove(&self.id);
+        lock(&self.waiting.0).requests.remove(&self.id);
     }
 }
 
@@ -122,7 +123,7 @@ impl Waiting {
     fn handle_message(&self, message: Received) {
         let headers = message.view().headers();
         let id = headers.get(CORRELATION_ID).and_then(|id| std::str::from_utf8(id).ok()?.parse().ok());
-        let Some(request) = id.and_then(|id: u64| self.lock().requests.remove(&id)) else { return };
+        let Some(request) = id.and_then(|id: u64| lock(&self.0).requests.remove(&id)) else { return };
         let reply = match headers.get(ERROR) {
             Some(reason) => Err(RequestError::Failed(String::from_utf8_lossy(reason).into_owned())),
             None => Ok(message),
@@ -133,17 +134,13 @@ impl Waiting {
 
     fn handle_failure(&self, error: &SubscribeError) {
         let requests = {
-            let mut state = self.lock();
+            let mut state = lock(&self.0);
             state.failure = Some(error.clone());
             std::mem::take(&mut state.requests)
         };
         for request in requests.into_values() {
             let _ = request.send(Err(RequestError::Inbox(error.clone())));
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -30,7 +30,6 @@ impl MessageView<'_> {
 pub(crate) async fn reply(client: &Client, request: MessageView<'_>, answer: Answer) -> Result<(), ReplyError> {
     let mut headers = request.headers();
     let key = request.reply_to().ok_or(ReplyError::NotARequest)?;
-    headers.remove(REPLY_TO);
     let reply = match answer {
         Answer::Payload(payload) => Message::new(key, payload),
         Answer::Error(reason) => Message::new(key, "").header(ERROR, reason),

@@ -1,6 +1,6 @@
 //! Opens a stream to a node, for the first time or again after a break.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use broky_proto::v1::ErrorCode;
@@ -10,6 +10,7 @@ use tokio::time::Instant;
 
 use crate::backoff::{Backoff, random};
 use crate::client::Shared;
+use crate::sync::lock;
 use crate::transport::{CallError, ConnectError, Connection, Dialing, Lease, Method, RequestBody, Responses};
 
 /// The gRPC call that an [`Opening`] makes. The first response confirms the stream.
@@ -54,15 +55,11 @@ pub(crate) struct LastFailure(Arc<Mutex<Option<OpenError>>>);
 
 impl LastFailure {
     pub(crate) fn get(&self) -> Option<OpenError> {
-        self.lock().clone()
+        lock(&self.0).clone()
     }
 
     pub(crate) fn set(&self, error: Option<OpenError>) {
-        *self.lock() = error;
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Option<OpenError>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        *lock(&self.0) = error;
     }
 }
 
@@ -143,24 +140,17 @@ impl<C: Call> Opening<C> {
         let connecting = self.shared.pool.connection(Dialing::Shared, wanted.as_deref(), self.avoid.as_deref());
         let (connection, place) = connecting.await.map_err(Failure::Connect)?;
         let limit = self.silence_timeout;
-        match tokio::time::timeout(limit, self.confirm(&connection, place)).await {
-            Ok(Ok((responses, first))) => {
+        let confirmed = tokio::time::timeout(limit, self.confirm(&connection, place)).await;
+        match confirmed.unwrap_or(Err(CallError::TimedOut(limit))) {
+            Ok((responses, first)) => {
                 self.shared.pool.handle_answer(connection.address());
                 Ok(Opened { connection, responses, first, backoff: self.backoff })
             }
-            Ok(Err(error)) => {
-                match error {
-                    // The node rejected the stream, but another node may accept it.
-                    CallError::Refused { .. } => self.avoid = Some(Arc::clone(connection.address())),
-                    CallError::Connection(_) | CallError::Invalid(_) | CallError::TimedOut(_) => {
-                        self.give_up_on(&connection);
-                    }
-                }
+            Err(error) => {
+                self.shared.pool.handle_call_error(&connection, &error);
+                // Even after a rejection, try another node first, because it may accept the stream.
+                self.avoid = Some(Arc::clone(connection.address()));
                 Err(Failure::Call(error))
-            }
-            Err(_) => {
-                self.give_up_on(&connection);
-                Err(Failure::Call(CallError::TimedOut(limit)))
             }
         }
     }
@@ -188,11 +178,5 @@ impl<C: Call> Opening<C> {
             Some(first) => Ok((responses, first?)),
             None => Err(CallError::Connection("the stream ended before it was confirmed".to_owned())),
         }
-    }
-
-    fn give_up_on(&mut self, connection: &Connection) {
-        connection.suspect();
-        self.shared.pool.handle_failure(connection.address());
-        self.avoid = Some(Arc::clone(connection.address()));
     }
 }

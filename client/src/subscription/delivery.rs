@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use broky_proto::id::{Epoch, Offset, VBucketId};
 use broky_proto::v1;
@@ -12,6 +12,7 @@ use prost::Message as _;
 
 use super::cursors::{Gap, Slot};
 use crate::message::UID_BYTES;
+use crate::sync::lock;
 
 /// A message of a delivery: its range in the delivery's bytes, and its decoded fields.
 #[derive(Clone, Copy, Debug)]
@@ -31,12 +32,12 @@ const SPARE_MAX: usize = 2;
 
 impl Spare {
     pub(super) fn take(&self) -> Vec<Entry> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).pop().unwrap_or_default()
+        lock(&self.0).pop().unwrap_or_default()
     }
 
     fn give(&self, mut entries: Vec<Entry>) {
         entries.clear();
-        let mut spare = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut spare = lock(&self.0);
         if spare.len() < SPARE_MAX {
             spare.push(entries);
         }

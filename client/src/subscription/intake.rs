@@ -84,7 +84,7 @@ impl Intake {
                 }
             }
         });
-        let rest = rest.map_err(|error| SubscribeError::InvalidDelivery(error.to_string()))?;
+        let rest = rest.map_err(invalid)?;
         let messages = entries.len() as u64;
         let error = damaged.map(|(fields, actual)| SubscribeError::Corrupted {
             vbucket: VBucketId(u16::try_from(fields.vbucket).unwrap_or(u16::MAX)),
@@ -93,29 +93,29 @@ impl Intake {
             actual,
         });
         let mut batch = Batch { bytes, entries, gaps: Vec::new(), has_latest: false, spare: Arc::clone(&self.spare) };
-        self.apply(&rest, &mut batch, error.is_some()).map_err(violation)?;
+        self.apply(&rest, &mut batch, error.is_some())?;
         let is_empty = batch.entries.is_empty() && batch.gaps.is_empty() && !batch.has_latest;
         Ok(Taken { batch: (!is_empty).then_some(batch), messages, error })
     }
 
-    fn apply(&mut self, rest: &[u8], batch: &mut Batch, is_damaged: bool) -> Result<(), Refused> {
+    fn apply(&mut self, rest: &[u8], batch: &mut Batch, is_damaged: bool) -> Result<(), SubscribeError> {
         // Most deliveries contain only messages, so there is nothing more to decode.
         let rest = match rest {
             [] => v1::Delivery::default(),
-            rest => v1::Delivery::decode(rest).map_err(|error| Refused::Other(error.to_string()))?,
+            rest => v1::Delivery::decode(rest).map_err(invalid)?,
         };
         if let Some(confirmed) = &rest.confirmed {
-            self.cursors.handle_confirmed(confirmed)?;
+            self.cursors.handle_confirmed(confirmed).map_err(violation)?;
             self.is_confirmed = true;
             self.wants_progress = confirmed.wants_progress;
             if self.awaits_latest && !confirmed.knows_latest {
-                return Err(Refused::Other("the node is too old to send retained values".to_owned()));
+                return Err(invalid("the node is too old to send retained values"));
             }
         }
         if !self.is_confirmed {
-            return Err(Refused::Other("a delivery before the confirmation".to_owned()));
+            return Err(invalid("a delivery before the confirmation"));
         }
-        self.cursors.check(&rest, batch.entries.iter().map(|entry| entry.fields.vbucket).max())?;
+        self.cursors.check(&rest, batch.entries.iter().map(|entry| entry.fields.vbucket).max()).map_err(violation)?;
         for gap in &rest.gaps {
             batch.gaps.extend(self.cursors.apply_gap(gap));
         }
@@ -168,24 +168,17 @@ pub(crate) fn checksum(fresh: &crc32fast::Hasher, message: &[u8], fields: &Field
     crc.finalize()
 }
 
-/// Why the client rejected a delivery.
-enum Refused {
-    Violation(Violation),
-    Other(String),
-}
-
-impl From<Violation> for Refused {
-    fn from(violation: Violation) -> Self {
-        Self::Violation(violation)
+fn violation(violation: Violation) -> SubscribeError {
+    match violation {
+        Violation::Foreign { .. } => SubscribeError::ForeignCluster(violation.to_string()),
+        Violation::NoSuchVBucket(_) | Violation::Range { .. } | Violation::Count(_) | Violation::ClusterId => {
+            invalid(violation)
+        }
     }
 }
 
-fn violation(refused: Refused) -> SubscribeError {
-    match refused {
-        Refused::Violation(foreign @ Violation::Foreign { .. }) => SubscribeError::ForeignCluster(foreign.to_string()),
-        Refused::Violation(violation) => SubscribeError::InvalidDelivery(violation.to_string()),
-        Refused::Other(words) => SubscribeError::InvalidDelivery(words),
-    }
+fn invalid(reason: impl ToString) -> SubscribeError {
+    SubscribeError::InvalidDelivery(reason.to_string())
 }
 
 #[cfg(test)]

@@ -144,7 +144,7 @@ impl Subscription {
         }
         let upstream = Arc::new(Upstream::default());
         shared.register(&upstream);
-        let backoff = shared.backoff();
+        let backoff = shared.backoff;
         let mut subscription = Self {
             shared,
             upstream,
@@ -389,7 +389,7 @@ impl Subscription {
         match self.intake.handle_delivery(delivery) {
             Ok(taken) => {
                 if let Some(error) = taken.error {
-                    self.fail(error);
+                    self.state = State::Failed(error);
                 }
                 // The node counts dropped duplicates against the credit too, so renew the credit for them.
                 let dropped = taken.messages - taken.batch.as_ref().map_or(0, |batch| batch.entries.len() as u64);
@@ -398,7 +398,7 @@ impl Subscription {
                 taken.batch
             }
             Err(error) => {
-                self.fail(error);
+                self.state = State::Failed(error);
                 None
             }
         }
@@ -412,7 +412,7 @@ impl Subscription {
         }
         let wants_end = self.options.on_slow == OnSlow::Disconnect && error.code() == ErrorCode::SlowSubscriber;
         if wants_end || !error.is_retryable() {
-            self.fail(SubscribeError::refused(error));
+            self.state = State::Failed(SubscribeError::refused(error));
             return;
         }
         tracing::debug!(%error, "subscription lost, opening it again");
@@ -423,10 +423,6 @@ impl Subscription {
         self.reconnects += 1;
         self.lost_at.get_or_insert_with(Instant::now);
         self.state = State::Opening(Box::pin(self.opening(avoid, None, true).run()));
-    }
-
-    fn fail(&mut self, error: SubscribeError) {
-        self.state = State::Failed(error);
     }
 
     fn pending_unless_closed<T>(&mut self, cx: &Context<'_>) -> Poll<Option<T>> {

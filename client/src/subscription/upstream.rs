@@ -4,13 +4,14 @@
 //! Unsent credit is added up. A newer progress report or opening request replaces the unsent one. So there is no queue
 //! that could grow.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 
 use broky_proto::frame::encode;
 use broky_proto::v1::{Open, Progress, SubscribeRequest, subscribe_request::Request};
 use bytes::Bytes;
 
+use crate::sync::{lock, store_waker, wake};
 use crate::transport::Outgoing;
 
 /// The unsent requests of a subscription. The request body of the subscription's stream takes the requests from this
@@ -37,7 +38,7 @@ impl Upstream {
     /// Begins a stream with this opening request, and returns the stream's request body.
     pub(super) fn begin(self: &Arc<Self>, open: Open) -> UpstreamBody {
         let (body, stream) = {
-            let mut state = self.lock();
+            let mut state = lock(&self.0);
             state.stream += 1;
             state.credit = 0;
             state.progress = None;
@@ -51,7 +52,7 @@ impl Upstream {
     /// Allows the node to send this many more messages.
     pub(super) fn add_credit(&self, credit: u64) {
         let body = {
-            let mut state = self.lock();
+            let mut state = lock(&self.0);
             state.credit = state.credit.saturating_add(credit);
             state.body.take()
         };
@@ -61,7 +62,7 @@ impl Upstream {
     /// Reports the application's progress to the node.
     pub(super) fn report(&self, progress: Progress) {
         let body = {
-            let mut state = self.lock();
+            let mut state = lock(&self.0);
             state.progress = Some(progress);
             state.body.take()
         };
@@ -71,7 +72,7 @@ impl Upstream {
     /// Ends the subscription.
     pub(crate) fn close(&self) {
         let (body, reader) = {
-            let mut state = self.lock();
+            let mut state = lock(&self.0);
             state.is_closed = true;
             (state.body.take(), state.reader.take())
         };
@@ -81,22 +82,9 @@ impl Upstream {
 
     /// Whether the subscription is closed. If not, a later call of [`Upstream::close`] wakes the task of `cx`.
     pub(super) fn poll_closed(&self, cx: &Context<'_>) -> bool {
-        let mut state = self.lock();
-        match &mut state.reader {
-            Some(waker) => waker.clone_from(cx.waker()),
-            None => state.reader = Some(cx.waker().clone()),
-        }
+        let mut state = lock(&self.0);
+        store_waker(&mut state.reader, cx);
         state.is_closed
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-fn wake(waker: Option<Waker>) {
-    if let Some(waker) = waker {
-        waker.wake();
     }
 }
 
@@ -108,7 +96,7 @@ pub(super) struct UpstreamBody {
 
 impl Outgoing for UpstreamBody {
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
-        let mut state = self.upstream.lock();
+        let mut state = lock(&self.upstream.0);
         if state.is_closed || state.stream != self.stream {
             return Poll::Ready(None);
         }
@@ -122,10 +110,7 @@ impl Outgoing for UpstreamBody {
         if let Some(progress) = state.progress.take() {
             return Poll::Ready(Some(encode(&SubscribeRequest { request: Some(Request::Progress(progress)) })));
         }
-        match &mut state.body {
-            Some(waker) => waker.clone_from(cx.waker()),
-            None => state.body = Some(cx.waker().clone()),
-        }
+        store_waker(&mut state.body, cx);
         Poll::Pending
     }
 }

@@ -10,7 +10,7 @@
 //! replaced the old one, and its versions are not comparable with the old ones.
 
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 
 use futures_core::Stream;
@@ -18,8 +18,9 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::Topology;
-use super::search::{MapStream, decode, give_up_on, search};
+use super::search::{MapStream, decode, search};
 use crate::backoff::{Backoff, random};
+use crate::sync::lock;
 use crate::transport::{CallError, Connection, Pool, Responses};
 
 type Latest = Option<Arc<Topology>>;
@@ -45,7 +46,7 @@ impl Feed {
 
     /// Starts to receive new maps, on a stream that is already open.
     pub(crate) fn start(&self, connection: Connection, responses: Responses) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         if let State::Waiting = *state {
             *state = self.run(Some((connection, responses)));
         }
@@ -53,7 +54,7 @@ impl Feed {
 
     /// Returns a receiver of the newest map. The first call opens the stream of maps.
     pub(crate) fn subscribe(&self) -> watch::Receiver<Latest> {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         if let State::Waiting = *state {
             *state = self.run(None);
         }
@@ -65,7 +66,7 @@ impl Feed {
 
     /// Stops receiving new maps.
     pub(crate) fn stop(&self) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         let latest = match &*state {
             State::Running(latest, task) => {
                 task.abort();
@@ -80,10 +81,6 @@ impl Feed {
         let (sender, latest) = watch::channel(None);
         let follower = Follower { pool: Arc::clone(&self.pool), backoff: self.backoff, latest: sender };
         State::Running(latest, tokio::spawn(follower.run(first)))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -144,7 +141,7 @@ impl Follower {
                 }
                 Ok(false) => return Err(format!("{address} has an older map than another node")),
                 Err(error) => {
-                    give_up_on(&self.pool, &connection, &error);
+                    self.pool.handle_call_error(&connection, &error);
                     return Err(error.to_string());
                 }
             }

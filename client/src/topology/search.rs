@@ -72,7 +72,7 @@ async fn ask(pool: &Pool, address: Arc<str>, known: Option<&Topology>) -> Result
     };
     let answered = tokio::time::timeout(limit, answered).await.unwrap_or(Err(CallError::TimedOut(limit)));
     if let Err(error) = &answered {
-        give_up_on(pool, &connection, error);
+        pool.handle_call_error(&connection, error);
     }
     let (responses, map) = answered.map_err(|error| error.to_string())?;
     pool.handle_answer(&address);
@@ -90,13 +90,4 @@ pub(super) fn decode(message: Option<Result<Bytes, CallError>>) -> Result<Topolo
     let message = message.ok_or_else(|| CallError::Connection("the node ended the stream".to_owned()))??;
     let response = TopologyResponse::decode(message).map_err(|error| CallError::Invalid(error.to_string()))?;
     Topology::new(response)
-}
-
-/// After a failure, keeps new streams off the connection and moves its address to the end of the order of attempts.
-/// Does nothing when the node has sent an error status, because the status shows that the node is alive.
-pub(super) fn give_up_on(pool: &Pool, connection: &Connection, error: &CallError) {
-    if !matches!(error, CallError::Refused { .. }) {
-        connection.suspect();
-        pool.handle_failure(connection.address());
-    }
 }

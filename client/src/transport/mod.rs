@@ -26,8 +26,7 @@ mod status;
 
 pub(crate) use body::{Outgoing, RequestBody};
 pub(crate) use call::{Method, Responses};
-pub use connection::InvalidToken;
-pub use connection::{Attempt, ConnectError};
+pub use connection::{Attempt, ConnectError, InvalidToken};
 pub(crate) use connection::{Connection, Lease, Settings, Token};
 pub(crate) use pool::{Dialing, Pool};
 pub(crate) use probe::ask_topology;

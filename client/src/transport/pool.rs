@@ -5,7 +5,7 @@
 //! for a moment, the client also tries the next address. So it does not wait for the connect timeout of an address that
 //! drops packets.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::sync::{Notify, broadcast};
@@ -14,7 +14,9 @@ use tokio::time::Instant;
 
 use super::addresses::Addresses;
 use super::connection::{Attempt, ConnectError, Connection, Lease, Settings};
+use super::status::CallError;
 use crate::backoff::random;
+use crate::sync::lock;
 
 /// The intended use of a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -99,7 +101,7 @@ impl Pool {
         let fits = |address: &str| {
             avoid != Some(address) && wanted.is_none_or(|wanted| wanted == address) && self.is_trusted(address)
         };
-        if self.kept().is_closed {
+        if lock(&self.kept).is_closed {
             return Err(ConnectError::Closed);
         }
         if let Some(found) = self.find(dialing, fits) {
@@ -171,21 +173,21 @@ impl Pool {
 
     /// Drops every connection, and keeps no new ones. A connection closes when its last stream ends.
     pub(crate) fn close(&self) {
-        let mut kept = self.kept();
+        let mut kept = lock(&self.kept);
         kept.is_closed = true;
         kept.connections.clear();
     }
 
     /// Keeps a shared connection for later streams.
     pub(crate) fn keep(&self, connection: &Connection) {
-        let mut kept = self.kept();
+        let mut kept = lock(&self.kept);
         if !kept.is_closed {
             kept.connections.push(connection.clone());
         }
     }
 
     fn find(&self, dialing: Dialing, fits: impl Fn(&str) -> bool) -> Option<(Connection, Lease)> {
-        let connections = &mut self.kept().connections;
+        let connections = &mut lock(&self.kept).connections;
         connections.retain(Connection::is_usable);
         let has_room = |connection: &Connection| match dialing {
             Dialing::Dedicated => connection.is_free(),
@@ -204,16 +206,12 @@ impl Pool {
 
     /// Opens a new connection to this address.
     pub(crate) async fn dial(&self, address: &Arc<str>) -> Result<Connection, String> {
-        let dialed = Connection::dial(address, &self.settings).await;
-        if dialed.is_err() {
-            self.handle_failure(address);
-        }
-        dialed
+        Connection::dial(address, &self.settings).await.inspect_err(|_| self.handle_failure(address))
     }
 
     /// Every known address, in the order to try them.
     pub(crate) fn order(&self, wanted: Option<&str>, avoid: Option<&str>) -> Vec<Arc<str>> {
-        self.addresses().order(wanted, avoid, Instant::now(), random)
+        lock(&self.addresses).order(wanted, avoid, Instant::now(), random)
     }
 
     /// Returns every address like [`order`](Self::order), but addresses with a shared connection come first.
@@ -221,7 +219,7 @@ impl Pool {
         let mut addresses = self.order(None, avoid);
         let is_connected = |address: &str| {
             let leads_there = |connection: &Connection| connection.is_usable() && **connection.address() == *address;
-            self.kept().connections.iter().any(leads_there)
+            lock(&self.kept).connections.iter().any(leads_there)
         };
         addresses.sort_by_cached_key(|address| {
             let is_fit = avoid != Some(&**address) && self.is_trusted(address);
@@ -233,31 +231,40 @@ impl Pool {
     /// A shared connection to this address, if there is one. The [`Lease`] reserves room for a stream of the cluster
     /// map.
     pub(crate) fn shared_at(&self, address: &str) -> Option<(Connection, Lease)> {
-        let kept = self.kept();
+        let kept = lock(&self.kept);
         let mut usable = kept.connections.iter().filter(|connection| connection.is_usable());
         usable.find(|connection| **connection.address() == *address).map(|found| (found.clone(), found.map_lease()))
     }
 
     /// Adds the addresses that a new cluster map lists.
     pub(crate) fn learn(&self, addresses: &[Arc<str>]) {
-        self.addresses().learn(addresses);
+        lock(&self.addresses).learn(addresses);
     }
 
     /// Whether an address is known and has not failed recently.
     pub(crate) fn is_trusted(&self, address: &str) -> bool {
-        self.addresses().is_trusted(address, Instant::now())
+        lock(&self.addresses).is_trusted(address, Instant::now())
     }
 
     /// Records that a node answered a call at this address.
     pub(crate) fn handle_answer(&self, address: &str) {
-        self.addresses().handle_answer(address);
+        lock(&self.addresses).handle_answer(address);
     }
 
     /// Records that a connection or stream to this address failed. For a while, the client then tries this address
     /// last.
     pub(crate) fn handle_failure(&self, address: &str) {
-        self.addresses().handle_failure(address, Instant::now());
+        lock(&self.addresses).handle_failure(address, Instant::now());
         self.failed.notify_waiters();
+    }
+
+    /// After a failed call, keeps new streams off the connection, and records a failure of its address. Does nothing
+    /// when the node has sent an error status, because the status shows that the node is alive.
+    pub(crate) fn handle_call_error(&self, connection: &Connection, error: &CallError) {
+        if !matches!(error, CallError::Refused { .. }) {
+            connection.suspect();
+            self.handle_failure(connection.address());
+        }
     }
 
     /// Announces that the node at this address owes an answer for too long. The node may be slow, or dead.
@@ -281,14 +288,6 @@ impl Pool {
             }
             failed.await;
         }
-    }
-
-    fn kept(&self) -> MutexGuard<'_, Kept> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn addresses(&self) -> MutexGuard<'_, Addresses> {
-        self.addresses.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

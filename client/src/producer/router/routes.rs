@@ -85,17 +85,11 @@ impl Routes {
 
     /// Returns the index of the destination with this group and address. Creates the destination when there is none.
     fn way_to(&mut self, address: &str, group: u32) -> Option<u16> {
-        let at = match self
-            .destinations
-            .iter()
-            .position(|destination| destination.group == group && *destination.address == *address)
-        {
-            Some(at) => at,
-            None => {
-                self.destinations.push(Destination { address: Arc::from(address), group, lane: None });
-                self.destinations.len() - 1
-            }
-        };
+        let known = self.destinations.iter().position(|known| known.group == group && *known.address == *address);
+        let at = known.unwrap_or_else(|| {
+            self.destinations.push(Destination { address: Arc::from(address), group, lane: None });
+            self.destinations.len() - 1
+        });
         u16::try_from(at).ok()
     }
 
