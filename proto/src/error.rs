@@ -15,7 +15,6 @@ pub enum Status {
     Ok = 0,
     InvalidArgument = 3,
     DeadlineExceeded = 4,
-    NotFound = 5,
     PermissionDenied = 7,
     ResourceExhausted = 8,
     FailedPrecondition = 9,

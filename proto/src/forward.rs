@@ -11,7 +11,7 @@ use thiserror::Error;
 use crate::data_v1::{Forward, Forwarded};
 use crate::error::Refusal;
 use crate::id::Epoch;
-use crate::v1::{Acks, PushRequest};
+use crate::v1::PushRequest;
 use crate::wire::{Push, scan_push};
 
 /// The greatest length of one frame, in bytes. This has room for the largest request and the indices of its messages.
@@ -38,11 +38,7 @@ const TAG_MESSAGES: u8 = 1 << 3 | 2;
 #[must_use]
 pub fn encode(part: u64, request: &[u8], push: &Push) -> Bytes {
     let options = PushRequest {
-        acks: match push.acks {
-            Acks::Committed => Acks::Committed.into(),
-            Acks::Leader => Acks::Leader.into(),
-            Acks::None => Acks::None.into(),
-        },
+        acks: push.acks.into(),
         producer_id: push.producer.0,
         sequence: push.sequence.0,
         want_positions: push.want_positions,
@@ -103,7 +99,7 @@ mod tests {
 
     use super::*;
     use crate::frame::Deframer;
-    use crate::v1::Message;
+    use crate::v1::{Acks, Message};
 
     proptest! {
         #[test]
