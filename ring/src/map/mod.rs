@@ -169,7 +169,7 @@ impl ClusterMap {
     /// Whether this is the current process of a node that is [`Liveness::Alive`].
     #[must_use]
     pub fn is_alive(&self, member: Member) -> bool {
-        self.is_current(member) && self.alive(member.node) == Some(member)
+        self.alive(member.node) == Some(member)
     }
 
     /// The current process of a node. `None` unless the node is [`Liveness::Alive`].
@@ -182,7 +182,7 @@ impl ClusterMap {
     /// The number of vbuckets that have the node as a replica or learner.
     #[must_use]
     pub fn copies_at(&self, node: NodeId) -> usize {
-        self.vbuckets.iter().filter(|vb| vb.replicas.contains(&node) || vb.learners.contains(&node)).count()
+        self.vbuckets.iter().filter(|vb| vb.has_copy_at(node)).count()
     }
 
     /// Whether this process is alive and in sync wherever it is a replica.

@@ -29,7 +29,7 @@ fn distinct<T: Ord>(items: &[T]) -> bool {
 }
 
 fn ascending(members: &[Member]) -> bool {
-    members.is_sorted_by_key(|member| member.node) && distinct(&members.iter().map(|m| m.node).collect::<Vec<_>>())
+    members.is_sorted_by(|one, next| one.node < next.node)
 }
 
 impl ClusterState {

@@ -150,9 +150,7 @@ impl ClusterState {
             if !vbucket.has_copy_at(member.node) {
                 return Err(IsrRefusal::NoCopy { node: member.node });
             }
-            if let Err(reason) = self.check_member(member, vbucket) {
-                return Err(IsrRefusal::Ineligible { member, reason });
-            }
+            self.check_member(member, vbucket).map_err(|reason| IsrRefusal::Ineligible { member, reason })?;
         }
         Ok(isr)
     }

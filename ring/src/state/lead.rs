@@ -70,8 +70,7 @@ impl ClusterState {
             return Err(ExtendRefusal::TooFar { next });
         }
         let mut tally = Tally::of(self);
-        let is_changed = self.edit(id, &mut tally, |vbucket| vbucket.lineage_end = end.max(vbucket.lineage_end));
-        Ok(if is_changed { Effect::Changed } else { Effect::Unchanged })
+        Ok(self.edit(id, &mut tally, |vbucket| vbucket.lineage_end = end.max(vbucket.lineage_end)))
     }
 
     /// Checks that `leader` leads the vbucket in `epoch`. The error is the current epoch.

@@ -167,15 +167,14 @@ impl ClusterState {
         Ok(items.into_iter().map(|item| one(self, &mut tally, item)).collect())
     }
 
-    /// Changes one vbucket, restores its invariants, and sets its new version. Returns false when the vbucket did not
-    /// change.
-    fn edit(&mut self, id: VBucketId, tally: &mut Tally, change: impl FnOnce(&mut VBucket)) -> bool {
-        let Some(before) = self.map.vbucket(id) else { return false };
+    /// Changes one vbucket, restores its invariants, and sets its new version.
+    fn edit(&mut self, id: VBucketId, tally: &mut Tally, change: impl FnOnce(&mut VBucket)) -> Effect {
+        let Some(before) = self.map.vbucket(id) else { return Effect::Unchanged };
         let mut after = before.clone();
         change(&mut after);
         self.settle(before, &mut after, tally);
         if after == *before {
-            return false;
+            return Effect::Unchanged;
         }
         after.version = self.version();
         if (after.leader, after.lineage) != (before.leader, before.lineage) {
@@ -191,7 +190,7 @@ impl ClusterState {
         if let Some(place) = self.map.vbuckets.get_mut(usize::from(id.0)) {
             *place = after;
         }
-        true
+        Effect::Changed
     }
 
     /// Changes every vbucket as [`Self::edit`] does.

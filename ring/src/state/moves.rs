@@ -61,7 +61,7 @@ impl ClusterState {
             Step::TransferLeadership { to, .. } => self.map.alive(to),
             Step::AddLearner { .. } | Step::Drop { .. } => None,
         };
-        let is_changed = self.edit(id, tally, |vbucket| match step {
+        Ok(self.edit(id, tally, |vbucket| match step {
             Step::AddLearner { node, .. } => vbucket.learners.push(node),
             Step::TransferLeadership { .. } => vbucket.leader = leader.or(vbucket.leader),
             Step::Drop { node, .. } => {
@@ -69,8 +69,7 @@ impl ClusterState {
                 vbucket.replicas.retain(|other| *other != node);
                 vbucket.isr.retain(|member| member.node != node);
             }
-        });
-        Ok(if is_changed { Effect::Changed } else { Effect::Unchanged })
+        }))
     }
 
     /// Whether the vbucket can take this step of a move now.

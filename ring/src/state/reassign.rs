@@ -48,8 +48,7 @@ impl ClusterState {
         if let Some(node) = nodes.iter().copied().find(|node| !self.is_placeable(*node)) {
             return Err(ReassignRefusal::Unfit { node });
         }
-        let is_changed = self.edit(id, tally, |vbucket| vbucket.target = target);
-        Ok(if is_changed { Effect::Changed } else { Effect::Unchanged })
+        Ok(self.edit(id, tally, |vbucket| vbucket.target = target))
     }
 
     /// Whether this node may be the target of copies.
