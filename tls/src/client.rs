@@ -62,7 +62,7 @@ impl ClientTls {
         let mut config = match identity {
             None => builder.with_no_client_auth(),
             Some(identity) => {
-                let unusable = TlsError::unusable(identity.path());
+                let unusable = TlsError::unusable(&identity.path);
                 builder.with_client_auth_cert(identity.chain, identity.key).map_err(unusable)?
             }
         };

@@ -24,7 +24,7 @@ const COMMON_NAME: &str = "2.5.4.3";
 pub(crate) struct Identity {
     pub(crate) chain: Vec<CertificateDer<'static>>,
     pub(crate) key: PrivateKeyDer<'static>,
-    path: PathBuf,
+    pub(crate) path: PathBuf,
 }
 
 impl Identity {
@@ -44,10 +44,6 @@ impl Identity {
         let first = first.ok_or_else(|| TlsError::content(&self.path, "the certificate cannot be read"))?;
         let since_epoch: Duration = first.tbs_certificate.validity.not_after.to_unix_duration();
         Ok(UNIX_EPOCH + since_epoch)
-    }
-
-    pub(crate) fn path(&self) -> &Path {
-        &self.path
     }
 }
 

@@ -73,11 +73,7 @@ impl Subject {
     }
 
     fn params(&self) -> Result<CertificateParams, TlsError> {
-        let mut params = CertificateParams::default();
-        let now = OffsetDateTime::now_utc();
-        (params.not_before, params.not_after) = (now - BACKDATED, now + VALID);
-        params.distinguished_name = rcgen::DistinguishedName::new();
-        params.distinguished_name.push(DnType::CommonName, self.name());
+        let mut params = base_params(self.name(), VALID);
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         params.use_authority_key_identifier_extension = true;
@@ -93,6 +89,16 @@ impl Subject {
         }
         Ok(params)
     }
+}
+
+/// The parameters that every certificate has: its common name, and its period of validity.
+fn base_params(name: &str, valid_for: Duration) -> CertificateParams {
+    let mut params = CertificateParams::default();
+    let now = OffsetDateTime::now_utc();
+    (params.not_before, params.not_after) = (now - BACKDATED, now + valid_for);
+    params.distinguished_name = rcgen::DistinguishedName::new();
+    params.distinguished_name.push(DnType::CommonName, name);
+    params
 }
 
 fn alternative_name(address: &str) -> Result<SanType, TlsError> {
@@ -120,7 +126,7 @@ pub fn issue(folder: &Path, subjects: &[Subject]) -> Result<Vec<Issued>, TlsErro
     for subject in subjects {
         subject.check()?;
         let files = ["pem", "key"].map(|end| folder.join(format!("{}.{end}", subject.name())));
-        let is_twice = planned.iter().any(|(_, other, _)| *other == files);
+        let is_twice = planned.iter().any(|(other, _)| *other == files);
         if is_twice {
             let name = subject.name();
             return Err(TlsError::Subject(format!("{name:?} is named twice: nodes and clients need different names")));
@@ -129,12 +135,12 @@ pub fn issue(folder: &Path, subjects: &[Subject]) -> Result<Vec<Issued>, TlsErro
             let reason = "a certificate with this name exists; to renew it, move both of its files away first";
             return Err(TlsError::content(file, reason));
         }
-        planned.push((subject, files, subject.params()?));
+        planned.push((files, subject.params()?));
     }
     std::fs::create_dir_all(folder).map_err(TlsError::file(folder))?;
     let issuer = authority(folder)?;
     let mut issued = Vec::new();
-    for (_, [certificate, key], params) in planned {
+    for ([certificate, key], params) in planned {
         let pair = new_key().map_err(|error| TlsError::content(&key, error.to_string()))?;
         let signed = params.signed_by(&pair, &issuer);
         let signed = signed.map_err(|error| TlsError::content(&certificate, error.to_string()))?;
@@ -154,11 +160,7 @@ fn new_key() -> Result<KeyPair, rcgen::Error> {
 /// The CA of a folder. Makes one if there is none.
 fn authority(folder: &Path) -> Result<Issuer<'static, KeyPair>, TlsError> {
     let (certificate, key) = (folder.join("ca.pem"), folder.join("ca.key"));
-    let mut params = CertificateParams::default();
-    let now = OffsetDateTime::now_utc();
-    (params.not_before, params.not_after) = (now - BACKDATED, now + CA_VALID);
-    params.distinguished_name = rcgen::DistinguishedName::new();
-    params.distinguished_name.push(DnType::CommonName, CA_NAME);
+    let mut params = base_params(CA_NAME, CA_VALID);
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     let failed = |error: rcgen::Error| TlsError::content(&key, error.to_string());

@@ -73,12 +73,6 @@ impl Stream {
 }
 
 impl Detached {
-    /// A connection without TLS.
-    #[must_use]
-    pub fn plain(socket: std::net::TcpStream) -> Self {
-        Self { socket, tls: None }
-    }
-
     /// Gives the connection to the runtime of this thread.
     ///
     /// # Errors
