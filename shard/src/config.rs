@@ -1,7 +1,6 @@
 //! Settings of a shard.
 
-use broky_proto::id::Member;
-use broky_proto::id::{ClusterId, VBucketCount, VBucketId};
+use broky_proto::id::{ClusterId, Member, VBucketCount, VBucketId};
 use thiserror::Error;
 
 /// The number of a shard within its node. Each worker thread has one shard.

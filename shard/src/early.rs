@@ -59,8 +59,7 @@ impl EarlyRejections {
     /// Forgets rejected messages for earlier epochs.
     pub(crate) fn take(&mut self, vbucket: VBucketId, epoch: Epoch) -> Vec<Numbered> {
         let mut taken = Vec::new();
-        while let Some((&(_, known), _)) = self.refused.range((vbucket, Epoch(0))..=(vbucket, epoch)).next() {
-            let producers = self.refused.remove(&(vbucket, known)).unwrap_or_default();
+        for ((_, known), producers) in self.refused.extract_if((vbucket, Epoch(0))..=(vbucket, epoch), |_, _| true) {
             self.count -= producers.len();
             if known == epoch {
                 taken.extend(producers.into_values().flat_map(|Refused { first, last }| [first, last]));

@@ -17,12 +17,11 @@ use broky_proto::data_v1::{
     Ack, Attach, Begin, BeginVBucket, Committed, Detached, Reading, Replicated, Summaries, Summary, Synced,
     to_follower, to_leader,
 };
-use broky_proto::frame::PREFIX_LEN;
 use broky_proto::id::{Epoch, Lineage, MapVersion, Member, Offset, ProducerId, Sequence, VBucketId};
 use broky_proto::replicate::{PeerError, ReplicatedOrigin, ReplicatedRun, encode_to_leader, vbucket as vbucket_of};
 use broky_proto::time::Timestamp;
 use broky_proto::wire::{Fields, stored_messages};
-use broky_replication::{AttachError, Attachment, ProducerState, Replica, Role, SequenceRun};
+use broky_replication::{AttachError, Attachment, Following, ProducerState, Replica, Role, SequenceRun};
 use thiserror::Error;
 
 use crate::block::{Part, origins_of, part_of};
@@ -87,15 +86,7 @@ pub(crate) struct FromLeaders {
 impl Shard {
     /// Handles a newly opened link from a leader. Closes an older link from the same node.
     pub fn handle_inbound_open(&mut self, id: InboundId, leader: Member, out: &mut Outbox) {
-        let older: Vec<InboundId> = self
-            .from_leaders
-            .links
-            .iter()
-            .filter(|(_, link)| link.leader.node == leader.node)
-            .map(|(id, _)| *id)
-            .collect();
-        for older in older {
-            self.from_leaders.links.remove(&older);
+        for (older, _) in self.from_leaders.links.extract_if(.., |_, link| link.leader.node == leader.node) {
             out.close_inbound.push((older, "replaced by a newer link".to_owned()));
         }
         let link = Inbound { leader, waiting: None, blocks: VecDeque::new(), taken: 0, acknowledged: 0 };
@@ -411,7 +402,7 @@ impl Shard {
     /// Whether this node's replica of a vbucket accepts messages from this leader in this epoch.
     pub(crate) fn follows_in(&self, vbucket: VBucketId, leader: Member, epoch: Epoch) -> bool {
         let role = self.replica(vbucket).map(Replica::role);
-        role.is_some_and(|role| is_following(role, leader) && replica_epoch(role) == Some(epoch))
+        matches!(role, Some(Role::Follower(following)) if *following == Following { epoch, leader, is_attached: true })
     }
 
     fn handle_committed(&mut self, id: InboundId, leader: Member, news: &Committed) -> Result<(), InboundError> {
@@ -478,13 +469,6 @@ fn is_following(role: &Role, leader: Member) -> bool {
     matches!(role, Role::Follower(following) if following.leader == leader && following.is_attached)
 }
 
-fn replica_epoch(role: &Role) -> Option<Epoch> {
-    match role {
-        Role::Follower(following) => Some(following.epoch),
-        Role::Leader(_) | Role::Idle => None,
-    }
-}
-
 fn origin(origin: &ReplicatedOrigin) -> Origin {
     let ReplicatedOrigin { first, count, producer, sequence } = *origin;
     Origin { first, index: first, count, producer, sequence, reply: None }
@@ -506,8 +490,7 @@ fn merged(runs: &[ReplicatedRun]) -> Arc<[Run]> {
 
 /// Scans a block, and returns vbucket and offset of each message.
 fn places_of(block: &Block) -> Vec<(VBucketId, Offset)> {
-    let encoded = block.framed.get(PREFIX_LEN..).unwrap_or_default();
-    let fields = stored_messages(encoded).flatten().filter_map(|(_, message)| Fields::scan(message).ok());
+    let fields = stored_messages(block.encoded()).flatten().filter_map(|(_, message)| Fields::scan(message).ok());
     fields
         .filter_map(|fields| Some((u16::try_from(fields.vbucket).map(VBucketId).ok()?, Offset(fields.offset))))
         .collect()

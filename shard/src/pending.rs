@@ -62,8 +62,7 @@ impl Pending {
 
     /// The replies that wait for the newest uncommitted block with messages of a vbucket.
     pub(crate) fn last_of(&mut self, vbucket: VBucketId) -> Option<&mut Vec<Waiter>> {
-        let holds = |sealed: &&mut Sealed| sealed.block.runs.iter().any(|run| run.vbucket == vbucket);
-        self.blocks.iter_mut().rev().find(holds).map(|sealed| &mut sealed.waiting)
+        self.holding(vbucket).next_back().map(|sealed| &mut sealed.waiting)
     }
 
     /// Makes [`Pending::next_committed`] check every vbucket of a block instead of only the first, until no block is
@@ -125,11 +124,9 @@ impl Pending {
     pub(crate) fn purge(&mut self, vbucket: VBucketId, from: Offset) {
         let is_cut = |run: &Run| run.vbucket == vbucket && run.end() > from;
         for at in (0..self.blocks.len()).rev() {
-            let Some(sealed) = self.blocks.get_mut(at) else { continue };
-            if !sealed.block.runs.iter().any(is_cut) {
-                continue;
-            }
-            if let Some(sealed) = self.blocks.remove(at) {
+            if self.blocks.get(at).is_some_and(|sealed| sealed.block.runs.iter().any(is_cut))
+                && let Some(sealed) = self.blocks.remove(at)
+            {
                 self.gone.push(sealed.block.arena);
                 let (kept, _) = split(sealed, |of, offset| of != vbucket || offset < from);
                 if let Some(kept) = kept {
@@ -141,7 +138,7 @@ impl Pending {
     }
 
     /// Every uncommitted block that holds messages of a vbucket.
-    pub(crate) fn holding(&mut self, vbucket: VBucketId) -> impl Iterator<Item = &mut Sealed> {
+    pub(crate) fn holding(&mut self, vbucket: VBucketId) -> impl DoubleEndedIterator<Item = &mut Sealed> {
         self.blocks.iter_mut().filter(move |sealed| sealed.block.runs.iter().any(|run| run.vbucket == vbucket))
     }
 }

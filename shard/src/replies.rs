@@ -3,8 +3,7 @@
 use broky_proto::v1::ErrorCode;
 use slab::Slab;
 
-use crate::outbox::Reply;
-use crate::outbox::Ticket;
+use crate::outbox::{Reply, Ticket};
 use crate::outcome::{Exception, ExceptionKind, PartOutcome};
 
 /// Identifies a waiting reply.

@@ -30,6 +30,7 @@ use std::time::Duration;
 use broky_proto::id::{Epoch, Member, ProducerId, VBucketCount, VBucketId};
 use broky_proto::time::Timestamp;
 use broky_proto::v1::ErrorCode;
+use broky_proto::vbucket_map::VBucketMap;
 use broky_proto::wire::{Entry, Push};
 use broky_replication::Append;
 use broky_ring::map::ClusterMap;
@@ -140,8 +141,8 @@ pub struct Router {
     /// Whether this node leads every vbucket, and there is no other node that could take over a lead.
     is_alone: bool,
     /// Per vbucket: its leader, and the leader's epoch.
-    leaders: Vec<Option<(Target, Epoch)>>,
-    traffic: Vec<Traffic>,
+    leaders: VBucketMap<Option<(Target, Epoch)>>,
+    traffic: VBucketMap<Traffic>,
     unanswered: BTreeMap<PartId, (Target, Batch)>,
     waiting: VecDeque<Batch>,
     rows: Rows,
@@ -159,8 +160,8 @@ impl Router {
             shards,
             vbuckets,
             is_alone: false,
-            leaders: vec![None; vbuckets.len()],
-            traffic: vec![Traffic::default(); vbuckets.len()],
+            leaders: VBucketMap::new(vbuckets, |_| None),
+            traffic: VBucketMap::new(vbuckets, |_| Traffic::default()),
             unanswered: BTreeMap::new(),
             waiting: VecDeque::new(),
             rows: Rows::default(),
@@ -172,7 +173,7 @@ impl Router {
 
     /// Applies a newer map, and sends waiting messages to their new leaders.
     pub fn handle_map(&mut self, now: Timestamp, map: &ClusterMap, out: &mut Routed) {
-        for ((id, vbucket), leader) in map.vbuckets().zip(&mut self.leaders) {
+        for ((id, vbucket), leader) in map.vbuckets().zip(self.leaders.values_mut()) {
             let target = |leader| match leader == self.me {
                 true => Target::Shard(ShardId(id.0 % self.shards)),
                 false => Target::Node(leader),
@@ -180,7 +181,7 @@ impl Router {
             *leader = vbucket.leader.map(|leader| (target(leader), vbucket.epoch));
         }
         let is_own = |leader: &Option<(Target, Epoch)>| matches!(leader, Some((Target::Shard(_), _)));
-        self.is_alone = map.nodes().count() <= 1 && self.leaders.iter().all(is_own);
+        self.is_alone = map.nodes().count() <= 1 && self.leaders.values().all(is_own);
         self.resend_at = now;
         self.handle_timeout(now, out);
     }
@@ -204,17 +205,14 @@ impl Router {
         let (arrival, push) = (self.arrivals, Arc::new(push));
         let batch = Batch { request, arrival, bytes, push, deadline, is_in_doubt: false };
         let batch = self.refuse_behind_gaps(batch, out);
-        let rest = self.dispatch(batch, out, |router, vbucket| {
-            let traffic = router.traffic_of(vbucket);
+        self.dispatch(batch, out, |router, vbucket| {
+            let traffic = router.traffic.at(vbucket);
             match traffic.pinned {
                 _ if traffic.waiting > 0 => None,
                 Some(pinned) => Some(pinned),
-                None => router.leaders.get(usize::from(vbucket.0)).copied().flatten(),
+                None => *router.leaders.at(vbucket),
             }
         });
-        if let Some(rest) = rest {
-            self.wait(rest);
-        }
     }
 
     /// Rejects a whole request because there is no room for it. Until the producer retries it, the router also rejects
@@ -290,10 +288,10 @@ impl Router {
         let may_send = now >= self.resend_at;
         // `held` marks vbuckets with messages that still wait: later messages wait too. `begun` marks vbuckets with
         // messages that this call sends: later messages may follow to the same leader.
-        let mut held = vec![false; self.vbuckets.len()];
-        let mut begun = vec![false; self.vbuckets.len()];
+        let mut held = VBucketMap::new(self.vbuckets, |_| false);
+        let mut begun = VBucketMap::new(self.vbuckets, |_| false);
         for batch in std::mem::take(&mut self.waiting) {
-            self.no_longer_waiting(&batch);
+            self.update_traffic(&batch, |traffic| traffic.waiting -= 1);
             if now >= batch.deadline {
                 let told = end(&batch, batch.is_in_doubt, "no leader took the message in time");
                 self.note_gaps(&batch, &told.outcome.exceptions);
@@ -303,22 +301,15 @@ impl Router {
             // While this batch waited, earlier messages of its producer may have been rejected. Then reject the later
             // ones too.
             let batch = self.refuse_behind_gaps(batch, out);
-            let rest = self.dispatch(batch, out, |router, vbucket| {
-                let at = usize::from(vbucket.0);
-                let (is_held, has_begun) = (held.get(at) == Some(&true), begun.get(at) == Some(&true));
+            self.dispatch(batch, out, |router, vbucket| {
                 // Wait for unanswered messages: if the target rejects them, the router has to resend them before later
                 // ones.
-                let is_free = router.traffic_of(vbucket).unanswered == 0 || has_begun;
-                let leader = router.leaders.get(at).copied().flatten();
-                let target = leader.filter(|_| may_send && is_free && !is_held);
-                if let Some(state) = if target.is_some() { begun.get_mut(at) } else { held.get_mut(at) } {
-                    *state = true;
-                }
+                let is_free = router.traffic.at(vbucket).unanswered == 0 || *begun.at(vbucket);
+                let target = router.leaders.at(vbucket).filter(|_| may_send && is_free && !held.at(vbucket));
+                let marks = if target.is_some() { &mut begun } else { &mut held };
+                *marks.at_mut(vbucket) = true;
                 target
             });
-            if let Some(rest) = rest {
-                self.wait(rest);
-            }
         }
         if may_send && !self.waiting.is_empty() {
             self.resend_at = now.plus(PAUSE);
@@ -404,18 +395,19 @@ impl Router {
         }
     }
 
-    /// Sends the messages of a batch for which `target_of` returns a target. Returns the remaining messages.
+    /// Sends the messages of a batch for which `target_of` returns a target. The other messages wait.
     fn dispatch(
         &mut self,
         mut batch: Batch,
         out: &mut Routed,
         mut target_of: impl FnMut(&Self, VBucketId) -> Option<(Target, Epoch)>,
-    ) -> Option<Batch> {
+    ) {
         let mut groups = Groups::new(&batch.push.entries);
         for entry in &batch.push.entries {
             let vbucket = self.vbuckets.vbucket_of(entry.token);
             let target = target_of(self, vbucket);
-            if let (Some(to), Some(traffic)) = (target, self.traffic.get_mut(usize::from(vbucket.0))) {
+            if let Some(to) = target {
+                let traffic = self.traffic.at_mut(vbucket);
                 traffic.pinned = Some(to);
                 traffic.unanswered += 1;
             }
@@ -431,10 +423,11 @@ impl Router {
                 groups.into_iter().map(|(to, entries, epochs)| (to, with_entries(&batch, entries, epochs))).collect()
             }
         };
-        let mut rest = None;
         for (target, part) in divided {
             let Some(to) = target else {
-                rest = Some(part).filter(|part| !part.push.entries.is_empty());
+                if !part.push.entries.is_empty() {
+                    self.wait(part);
+                }
                 continue;
             };
             self.next += 1;
@@ -442,44 +435,29 @@ impl Router {
             out.parts.push(Part { id, to, request: part.bytes.clone(), push: part.push.clone() });
             self.unanswered.insert(id, (to, part));
         }
-        rest
     }
 
-    fn traffic_of(&self, vbucket: VBucketId) -> Traffic {
-        self.traffic.get(usize::from(vbucket.0)).copied().unwrap_or_default()
+    /// For each message of a batch, changes the counters of the message's vbucket.
+    fn update_traffic(&mut self, batch: &Batch, change: impl Fn(&mut Traffic)) {
+        for entry in &batch.push.entries {
+            change(self.traffic.at_mut(self.vbuckets.vbucket_of(entry.token)));
+        }
     }
 
     fn answered(&mut self, batch: &Batch) {
-        for entry in &batch.push.entries {
-            let vbucket = self.vbuckets.vbucket_of(entry.token);
-            if let Some(traffic) = self.traffic.get_mut(usize::from(vbucket.0)) {
-                traffic.unanswered -= 1;
-                if traffic.unanswered == 0 {
-                    traffic.pinned = None;
-                }
+        self.update_traffic(batch, |traffic| {
+            traffic.unanswered -= 1;
+            if traffic.unanswered == 0 {
+                traffic.pinned = None;
             }
-        }
+        });
     }
 
     fn wait(&mut self, batch: Batch) {
-        for entry in &batch.push.entries {
-            let vbucket = self.vbuckets.vbucket_of(entry.token);
-            if let Some(traffic) = self.traffic.get_mut(usize::from(vbucket.0)) {
-                traffic.waiting += 1;
-            }
-        }
+        self.update_traffic(&batch, |traffic| traffic.waiting += 1);
         // Keep the batches in order of arrival: a batch that a target rejected returns after later ones.
         let at = self.waiting.partition_point(|other| other.arrival <= batch.arrival);
         self.waiting.insert(at, batch);
-    }
-
-    fn no_longer_waiting(&mut self, batch: &Batch) {
-        for entry in &batch.push.entries {
-            let vbucket = self.vbuckets.vbucket_of(entry.token);
-            if let Some(traffic) = self.traffic.get_mut(usize::from(vbucket.0)) {
-                traffic.waiting -= 1;
-            }
-        }
     }
 }
 

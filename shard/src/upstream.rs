@@ -403,11 +403,16 @@ impl Shard {
     }
 
     fn pass(&mut self, id: UpstreamId, spans: &Spans, out: &mut Outbox) -> Result<(), PeerError> {
-        for Span { vbucket, end, .. } in self.attached_spans(id, spans)?.0 {
+        self.skip_spans(self.attached_spans(id, spans)?.0, out);
+        Ok(())
+    }
+
+    /// Moves readers past ranges of offsets that hold no message for them.
+    fn skip_spans(&mut self, spans: Vec<Span>, out: &mut Outbox) {
+        for Span { vbucket, end, .. } in spans {
             self.delivery.view_mut(vbucket).pass_relayed_to(end);
             self.mirror(Mirror::PassRelayed { vbucket, next: end }, out);
         }
-        Ok(())
     }
 
     fn take_relayed(&mut self, id: UpstreamId, block: &RelayedBlock, out: &mut Outbox) -> Result<(), PeerError> {
@@ -446,12 +451,7 @@ impl Shard {
         };
         match taken {
             Some(block) => self.deliver_relayed(block, out),
-            None => {
-                for Span { vbucket, end, .. } in spans {
-                    self.delivery.view_mut(vbucket).pass_relayed_to(end);
-                    self.mirror(Mirror::PassRelayed { vbucket, next: end }, out);
-                }
-            }
+            None => self.skip_spans(spans, out),
         }
         self.enforce_budget(out);
         Ok(())
