@@ -10,11 +10,10 @@ use std::sync::Arc;
 use broky_proto::frame::PREFIX_LEN;
 use broky_proto::id::{Offset, Token, VBucketId};
 use broky_proto::v1;
-use broky_proto::wire::{Fields, stored_messages};
 use bytes::Bytes;
 
 use crate::chunked::Chunked;
-use crate::matching::Matches;
+use crate::matching::{Matches, scan_stored};
 use crate::view::Kind;
 
 /// Number of a feed. A node has one feed per shard.
@@ -235,8 +234,7 @@ impl Feed {
 
     /// Time when the first message of a block was stored, in Unix nanoseconds.
     pub(crate) fn stored_at(&self, seq: BlockSeq) -> Option<i64> {
-        let (_, first) = stored_messages(self.slot(seq)?.block.encoded()).next()?.ok()?;
-        Fields::scan(first).ok().map(|fields| fields.ts_broker)
+        scan_stored(self.slot(seq)?.block.encoded()).map(|(_, fields)| fields.ts_broker)
     }
 
     /// Counts `bytes` that a reader copied to build a delivery. The feed keeps the copy for further readers.
@@ -265,9 +263,7 @@ impl Feed {
     pub(crate) fn pop(&mut self) -> Option<(Kind, Block)> {
         let slot = self.slots.pop_front()?;
         self.gathered_bytes -= slot.matches.map_or(0, |matches| matches.gathered_bytes());
-        if self.notes.front() == Some(&self.oldest) {
-            self.notes.pop_front();
-        }
+        self.notes.pop_front_if(|note| *note == self.oldest);
         self.oldest = self.oldest.next();
         Some((slot.kind, slot.block))
     }

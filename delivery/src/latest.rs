@@ -8,10 +8,10 @@
 use broky_proto::frame::{PREFIX_LEN, prefix};
 use broky_proto::id::{Offset, VBucketId};
 use broky_proto::vbucket_map::VBucketMap;
-use broky_proto::wire::{Fields, stored_messages};
 use bytes::Bytes;
 
 use crate::interest::Interest;
+use crate::matching::scan_stored;
 use crate::retained::Retained;
 
 /// The reader gets retained values in frames of about this size: 64 KiB.
@@ -67,9 +67,7 @@ impl Latest {
                     return values;
                 }
                 searched += 1;
-                let message = stored_messages(stored).next().and_then(Result::ok).map(|(_, message)| message);
-                let fields = message.and_then(|message| Some((message, Fields::scan(message).ok()?)));
-                if fields.is_some_and(|(message, fields)| interest.wants(message, &fields, &mut scratch)) {
+                if scan_stored(stored).is_some_and(|(message, fields)| interest.wants(message, &fields, &mut scratch)) {
                     values.framed.push(TAG_RETAINED);
                     values.framed.extend_from_slice(stored.get(1..).unwrap_or_default());
                     values.messages += 1;

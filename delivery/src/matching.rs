@@ -2,17 +2,31 @@
 //! distinct sets of patterns and key_partitions of subscriptions.
 
 use broky_proto::frame::{PREFIX_LEN, prefix};
-use broky_proto::wire::Fields;
+use broky_proto::wire::{Fields, stored_messages};
 use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::feed::{Block, Entry};
-use crate::interest::{InterestId, Interests, effective_partition};
+use crate::interest::{InterestId, Interests};
 
 /// The range of one message in a block, including the message's tag and length.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Piece {
     pub(crate) start: u32,
     pub(crate) len: u32,
+}
+
+impl Piece {
+    /// The message in this range of a block, and its fields.
+    pub(crate) fn scan(self, block: &Block) -> Option<(&[u8], Fields)> {
+        scan_stored(block.framed.get(self.start as usize..(self.start + self.len) as usize)?)
+    }
+}
+
+/// Scans a message that begins with its tag and length. Returns the message without these two, and its fields. The
+/// push has validated the message, so the scan fails only on bytes from a faulty node.
+pub(crate) fn scan_stored(stored: &[u8]) -> Option<(&[u8], Fields)> {
+    let (_, message) = stored_messages(stored).next()?.ok()?;
+    Some((message, Fields::scan(message).ok()?))
 }
 
 /// The messages of a block that one interest wants. `first` and `count` select them in [`Matches::pieces`].
@@ -109,17 +123,16 @@ impl Matches {
     }
 }
 
-/// The range of every message in a block.
-pub(crate) fn all_pieces(block: &Block) -> Vec<Piece> {
-    let mut pieces = Vec::with_capacity(block.messages as usize);
+/// Every message of a block, with its range.
+pub(crate) fn pieces_of(block: &Block) -> impl Iterator<Item = (Piece, &[u8])> {
     let mut start = PREFIX_LEN;
-    for (span, _) in broky_proto::wire::stored_messages(block.encoded()).flatten() {
+    stored_messages(block.encoded()).flatten().map(move |(span, message)| {
         let end = PREFIX_LEN + (span.start + span.len) as usize;
         #[expect(clippy::cast_possible_truncation, reason = "positions inside a block")]
-        pieces.push(Piece { start: start as u32, len: (end - start) as u32 });
+        let piece = Piece { start: start as u32, len: (end - start) as u32 };
         start = end;
-    }
-    pieces
+        (piece, message)
+    })
 }
 
 /// Builds a framed delivery of these messages of a block. If they are all messages of the block, the result shares the
@@ -221,8 +234,6 @@ fn wants_partition(interests: &Interests, interest: InterestId, block: &Block, e
     if !interest.may_want_token(entry.token) {
         return false;
     }
-    let start = entry.start as usize;
-    let stored = block.framed.get(start..start + entry.len as usize).unwrap_or_default();
-    let Some(Ok((_, message))) = broky_proto::wire::stored_messages(stored).next() else { return false };
-    Fields::scan(message).is_ok_and(|fields| interest.wants_partition(effective_partition(message, &fields)))
+    let scanned = Piece { start: entry.start, len: entry.len }.scan(block);
+    scanned.is_some_and(|(message, fields)| interest.wants_partition_of(message, &fields))
 }

@@ -44,7 +44,7 @@ pub enum Poll {
 }
 
 /// One call searches about this many bytes of old blocks: 1 MiB. Then it returns, so that other readers do not wait.
-const SCAN_BYTES_MAX: usize = 1 << 20;
+pub(crate) const SCAN_BYTES_MAX: usize = 1 << 20;
 /// For a reader that is behind, deliveries below this size are copied into one frame. The copy costs no extra memory,
 /// because a transport needs about this many bytes of bookkeeping for each queued frame.
 const SMALL_BYTES: usize = 256;

@@ -9,12 +9,11 @@
 
 use std::collections::VecDeque;
 
-use broky_proto::frame::PREFIX_LEN;
 use broky_proto::id::{Lineage, Offset, VBucketId};
 use broky_proto::relay::Span;
 use broky_proto::v1::{self, GapReason};
 use broky_proto::vbucket_map::VBucketMap;
-use broky_proto::wire::{Fields, stored_messages};
+use broky_proto::wire::Fields;
 use bytes::Bytes;
 use rustc_hash::{FxHashMap, FxHashSet};
 use slab::Slab;
@@ -23,7 +22,8 @@ use crate::feed::{Block, BlockSeq, Feed, FeedId, Slot};
 use crate::feed_map::FeedMap;
 use crate::feeds::{Feeds, gap};
 use crate::interest::{Interest, InterestId, InterestKey, Interests};
-use crate::matching::{Found, Matches, Piece, all_pieces, frame_pieces};
+use crate::matching::{Found, Matches, frame_pieces, pieces_of};
+use crate::poll::SCAN_BYTES_MAX;
 use crate::stats::DeliveryStats;
 use crate::view::{History, Kind};
 
@@ -131,9 +131,6 @@ impl Relays {
         }
     }
 }
-
-/// One call searches about this many bytes of blocks: 1 MiB. Then it returns, so that other readers do not wait.
-const SCAN_BYTES_MAX: usize = 1 << 20;
 
 /// Adds, changes and polls relays: other nodes that read messages here. Borrows only the necessary components of
 /// [`crate::Delivery`].
@@ -349,15 +346,14 @@ impl Relay {
             return found;
         }
         let mut pieces = match found? {
-            Found::All => all_pieces(&slot.block),
+            Found::All => {
+                let mut all = Vec::with_capacity(slot.block.messages as usize);
+                all.extend(pieces_of(&slot.block).map(|(piece, _)| piece));
+                all
+            }
             Found::Some(pieces) => pieces,
         };
-        pieces.retain(|piece| {
-            let bytes = slot.block.framed.get(piece.start as usize..(piece.start + piece.len) as usize);
-            let message = stored_messages(bytes.unwrap_or_default()).next().and_then(Result::ok);
-            let fields = message.and_then(|(_, message)| Fields::scan(message).ok());
-            fields.is_some_and(|fields| self.wants(&fields, &slot.block))
-        });
+        pieces.retain(|piece| piece.scan(&slot.block).is_some_and(|(_, fields)| self.wants(&fields, &slot.block)));
         (!pieces.is_empty()).then_some(Found::Some(pieces))
     }
 
@@ -368,17 +364,13 @@ impl Relay {
             return Some(Found::All);
         }
         let (mut pieces, mut found) = (Vec::new(), Vec::new());
-        let mut start = PREFIX_LEN;
-        for (span, message) in stored_messages(block.encoded()).flatten() {
-            let end = PREFIX_LEN + (span.start + span.len) as usize;
-            let begin = std::mem::replace(&mut start, end);
+        for (piece, message) in pieces_of(block) {
             let Ok(fields) = Fields::scan(message) else { continue };
             found.clear();
             interests.find(fields.key.of(message), true, &mut found);
             let wants = |interest: &InterestId| interests.at(*interest).wants_partition_of(message, &fields);
             if found.iter().any(|interest| self.asked.contains(interest) && wants(interest)) {
-                #[expect(clippy::cast_possible_truncation, reason = "positions inside a block")]
-                pieces.push(Piece { start: begin as u32, len: (end - begin) as u32 });
+                pieces.push(piece);
             }
         }
         (!pieces.is_empty()).then_some(Found::Some(pieces))

@@ -8,11 +8,11 @@ use std::collections::BTreeMap;
 
 use broky_proto::id::{Offset, VBucketCount, VBucketId};
 use broky_proto::vbucket_map::VBucketMap;
-use broky_proto::wire::{Fields, stored_messages};
 use bytes::Bytes;
 use rustc_hash::FxHashMap;
 
 use crate::interest::effective_partition;
+use crate::matching::scan_stored;
 
 /// Memory that a value needs in addition to its message: two entries in the tables, and the header of its allocation.
 const VALUE_OVERHEAD_BYTES: usize = 240;
@@ -43,9 +43,7 @@ impl Values {
     /// Makes a committed message with `retain` the value of its key. An empty payload removes the value. Ignores the
     /// message when a newer value is known.
     fn take(&mut self, stored: &Bytes) {
-        let Some(Ok((_, message))) = stored_messages(stored).next() else { return };
-        // The push validated the message, so the scan does not fail.
-        let Ok(fields) = Fields::scan(message) else { return };
+        let Some((message, fields)) = scan_stored(stored) else { return };
         let identity = Identity {
             key_partition: stored.slice_ref(effective_partition(message, &fields)),
             key: stored.slice_ref(fields.key.of(message)),
