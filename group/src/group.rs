@@ -266,11 +266,10 @@ impl Group {
     pub(crate) fn fail(&mut self, key: Key<Message>, until: Option<Timestamp>) {
         let message = &mut self.messages[key];
         message.last_holder = message.holder().map(|holder| self.members.all[holder].id);
-        if !std::mem::replace(&mut message.is_retry, true) {
-            message
-                .partition
-                .into_iter()
-                .for_each(|partition| self.partitions.handle_failed(partition, self.policy.now));
+        if !std::mem::replace(&mut message.is_retry, true)
+            && let Some(partition) = message.partition
+        {
+            self.partitions.handle_failed(partition, self.policy.now);
         }
         let vbucket = message.vbucket;
         self.mark_dirty(vbucket);

@@ -119,21 +119,19 @@ impl Members {
     }
 
     pub(crate) fn insert(&mut self, id: MemberId, name: String, weight: u32, credit: u64) -> Key<Member> {
-        let (presence, served) = (Presence::Active, self.served);
-        let (outstanding, pass, ready, busy_since, patience) = (0, 0, List::default(), None, PATIENCE_MIN);
         let key = self.all.insert(Member {
             id,
             name,
             weight,
             credit,
             confirms_gaps: false,
-            outstanding,
-            ready,
-            presence,
-            pass,
-            served,
-            busy_since,
-            patience,
+            outstanding: 0,
+            ready: List::default(),
+            presence: Presence::Active,
+            pass: 0,
+            served: self.served,
+            busy_since: None,
+            patience: PATIENCE_MIN,
         });
         self.by_id.insert(id, key);
         self.active += 1;

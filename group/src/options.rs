@@ -46,9 +46,7 @@ impl GroupName {
             None => Ok(Self(name.to_owned())),
         }
     }
-}
 
-impl GroupName {
     /// The name as text.
     #[must_use]
     pub fn as_str(&self) -> &str {
@@ -223,8 +221,8 @@ impl Options {
 
     /// Checks that the options of a member are the same as those of its group.
     pub(crate) fn check_same(&self, member: &Self) -> Result<(), OptionError> {
-        let pairs = self.values().into_iter().zip(member.values());
-        if let Some(((option, group), (_, member))) = pairs.into_iter().find(|(group, member)| group != member) {
+        let mut pairs = self.values().into_iter().zip(member.values());
+        if let Some(((option, group), (_, member))) = pairs.find(|(group, member)| group != member) {
             return Err(OptionError::Differs { option, group, member });
         }
         let lists = [

@@ -28,6 +28,7 @@ use crate::pool::{Key, Pool};
 /// The new messages of one key_partition may use at most the member's credit divided by this number.
 const CREDIT_PARTS: usize = 8;
 
+#[derive(Default)]
 pub(crate) struct Partition {
     token: Token,
     queue: Queue,
@@ -81,22 +82,7 @@ impl Partitions {
     /// Counts an unsettled message in the key_partition with this token (hash). Creates the entry of the key_partition
     /// if there is none.
     pub(crate) fn admit(&mut self, token: Token, is_retry: bool, now: Timestamp) -> Key<Partition> {
-        let new = || {
-            let (queue, owner, is_ready) = (Queue::default(), None, false);
-            let (unsettled, outstanding, retries, suspended) = (0, 0, 0, 0);
-            Partition {
-                token,
-                queue,
-                owner,
-                is_ready,
-                unsettled,
-                outstanding,
-                outstanding_max: 1,
-                retries,
-                suspended,
-                failed_at: now,
-            }
-        };
+        let new = || Partition { token, outstanding_max: 1, failed_at: now, ..Partition::default() };
         let key = *self.by_token.entry(token).or_insert_with(|| self.all.insert(new()));
         let partition = &mut self.all[key];
         partition.unsettled += 1;

@@ -86,12 +86,11 @@ impl Postponed {
     pub(crate) fn release(&mut self, next: Offset, is_free: impl Fn(Token) -> bool) -> Option<(Offset, u64)> {
         let free: Vec<_> = self.blocked.extract_if(.., |token, _| is_free(*token)).collect();
         let messages = free.iter().map(|(_, blocked)| blocked.messages).sum();
-        let free: Vec<_> = free.into_iter().map(|(token, blocked)| (token, blocked.from)).collect();
-        let first = free.iter().map(|(_, from)| *from).min();
+        let first = free.iter().map(|(_, blocked)| blocked.from).min();
         // The coordinator has already read the key_partitions in `returning` again up to `next`. The group must not
         // take those messages twice when the read position moves back.
         self.returning.values_mut().for_each(|from| *from = next.max(*from));
-        self.returning.extend(free);
+        self.returning.extend(free.into_iter().map(|(token, blocked)| (token, blocked.from)));
         first.map(|first| (first, messages))
     }
 
@@ -169,11 +168,8 @@ impl Group {
                 message.offset >= self.vbuckets.at(message.vbucket).claimed
             });
             let messages: Vec<_> = messages.collect();
-            let Some((id, first)) =
-                messages.first().map(|key| (self.messages[*key].vbucket, self.messages[*key].offset))
-            else {
-                continue;
-            };
+            let Some(&first) = messages.first() else { continue };
+            let (id, first) = (self.messages[first].vbucket, self.messages[first].offset);
             let (token, count) = (self.partitions.token(partition), messages.len() as u64);
             for key in messages {
                 let offset = self.messages[key].offset;

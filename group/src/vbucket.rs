@@ -100,8 +100,7 @@ impl Ring {
     /// Removes settled entries from the start of the list. Removes all settled entries when they are more than half of
     /// a long list.
     fn trim(&mut self) {
-        while self.entries.front().is_some_and(|entry| entry.message.is_none()) {
-            self.entries.pop_front();
+        while self.entries.pop_front_if(|entry| entry.message.is_none()).is_some() {
             self.settled -= 1;
         }
         if self.entries.len() >= COMPACT_MIN && self.settled > self.entries.len() / 2 {
