@@ -91,9 +91,8 @@ impl Followed {
             asked.get(voters.len() / 2).copied()
         };
         // While raft replaces the voters, there is an old and a new set of voters. A quorum then needs a majority of
-        // each set.
-        let both = |a: Option<Instant>, b: Option<Instant>| a.zip(b).map(|(a, b)| a.min(b));
-        let quorum = membership.get_joint_config().iter().map(followed).reduce(both).flatten();
+        // each set. When one set lacks a majority, the minimum is `None`.
+        let quorum = membership.get_joint_config().iter().map(followed).min().flatten();
         self.quorum = self.quorum.max(quorum);
     }
 
@@ -163,7 +162,7 @@ impl Shared {
         let metrics = group.metrics();
         let membership = metrics.membership_config.membership();
         let voters: BTreeSet<RaftId> = membership.voter_ids().filter(|id| *id != group.raft_id).collect();
-        let needed = voters.len().saturating_sub(voters.len().div_ceil(2));
+        let needed = voters.len() / 2;
         let losses = lock(&self.losses.seen);
         let contact = group.last_contact();
         let lost = |id: &RaftId| losses.get(&self.node.node_called(&membership.get_node(id)?.name)?.0).copied();

@@ -109,12 +109,12 @@ impl Shared {
         let name = self.config.name.clone();
         let mine = self.promise(request).await;
         let mine = mine.map_err(|refusal| FoundingError::Refused { name, reason: refusal.to_string() })?;
-        let mut founders = BTreeMap::new();
+        let mut voters = BTreeMap::new();
         for (process, answer) in self.ask_promises(&plan.others, request).await {
             let name = process.name.clone();
             match answer {
                 Some(answer) if answer.granted => {
-                    founders.insert(RaftId(answer.raft), Peer { name, address: process.address });
+                    voters.insert(RaftId(answer.raft), Peer { name, address: process.address });
                 }
                 Some(answer) => return Err(FoundingError::Refused { name, reason: answer.reason }),
                 None => return Err(FoundingError::Refused { name, reason: "no answer".to_owned() }),
@@ -122,7 +122,6 @@ impl Shared {
         }
         // At first, all participants vote. Otherwise two foundings could both succeed, as the module header explains.
         // Later the raft leader reduces the number of voters (`super::steward`).
-        let mut voters = founders;
         voters.insert(mine, Peer { name: self.config.name.clone(), address: self.config.addresses.peer.clone() });
         let _changing = self.groups.changing.lock().await;
         let group = self.groups.by_id(&id.0).ok_or(FoundingError::Raft("the promise has expired".to_owned()))?;

@@ -10,13 +10,15 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use rustix::process::{Resource, getrlimit};
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, oneshot};
+
+use super::shared::lock;
 
 /// Connections of clients must leave a quarter of all file descriptors free for the rest of the process. This reserve
 /// has a minimum and a maximum.
@@ -168,7 +170,7 @@ impl Port {
             accepted: self.accepted.load(Ordering::Relaxed),
             refused: self.refused.load(Ordering::Relaxed),
             timed_out: self.timed_out.load(Ordering::Relaxed),
-            open: self.state().open,
+            open: lock(&self.state).open,
             open_max: self.open_max,
         }
     }
@@ -185,7 +187,7 @@ impl Port {
         if let Some(permit) = self.try_permit() {
             return Some(permit);
         }
-        let (_, oldest) = self.state().unused.pop_first()?;
+        let (_, oldest) = lock(&self.state).unused.pop_first()?;
         self.refused.fetch_add(1, Ordering::Relaxed);
         // The send fails when the task of that connection is ending already.
         let _ = oldest.send(());
@@ -201,7 +203,7 @@ impl Port {
     }
 
     fn try_permit(self: &Arc<Self>) -> Option<Permit> {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         if state.open >= self.open_max || state.unused.len() >= self.unused_max {
             return None;
         }
@@ -211,10 +213,6 @@ impl Port {
         state.next += 1;
         state.unused.insert(number, revoke);
         Some(Permit { port: self.clone(), number, revoked: Some(revoked), is_used: AtomicBool::new(false) })
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -255,7 +253,7 @@ impl Permit {
     pub fn note_request(&self) {
         if !self.is_used.load(Ordering::Relaxed) {
             self.is_used.store(true, Ordering::Relaxed);
-            self.port.state().unused.remove(&self.number);
+            lock(&self.port.state).unused.remove(&self.number);
         }
     }
 
@@ -279,7 +277,7 @@ async fn revocation(revoked: Option<impl Future<Output = Result<(), oneshot::err
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        let mut state = self.port.state();
+        let mut state = lock(&self.port.state);
         state.open -= 1;
         state.unused.remove(&self.number);
         drop(state);

@@ -15,7 +15,7 @@
 //! unique. If no survivor was in contact with the group when it lost its majority ([`super::contact`]), every vbucket
 //! begins a new lineage. Then readers get a notice of the loss, and the new lineage uses only higher offsets.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -154,9 +154,7 @@ async fn meet_all(shared: &Arc<Shared>, group: &Arc<Group>) -> Vec<Answer> {
     let map = shared.node.map();
     let nodes = map.nodes().map(|(_, node)| node.addresses.peer.clone());
     let met = shared.acquaintances.recent().into_iter().map(|process| process.address);
-    let mut addresses: Vec<String> = members.chain(nodes).chain(met).collect();
-    addresses.sort();
-    addresses.dedup();
+    let addresses: BTreeSet<String> = members.chain(nodes).chain(met).collect();
     let mut meeting = JoinSet::new();
     for address in addresses.into_iter().filter(|address| *address != shared.config.addresses.peer) {
         let shared = shared.clone();

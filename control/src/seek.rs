@@ -238,27 +238,21 @@ impl Shared {
     /// Asks the node at `address` to register this process. When that node names the raft leader, asks the leader.
     /// Returns true when this process is registered.
     async fn join_at(self: &Arc<Self>, address: &str, raft: RaftId) -> bool {
-        let Some(answer) = self.ask_to_join(address, raft).await else { return false };
-        let answer = match answer.joining() {
-            pb::Joining::Redirect => match self.ask_to_join(&answer.leader, raft).await {
-                Some(answer) => answer,
-                None => return false,
-            },
-            _ => answer,
-        };
+        let Some(mut answer) = self.ask_to_join(address, raft).await else { return false };
+        if answer.joining() == pb::Joining::Redirect {
+            let Some(of_leader) = self.ask_to_join(&answer.leader, raft).await else { return false };
+            answer = of_leader;
+        }
         match answer.joining() {
-            pb::Joining::Done => self.joined(&answer, raft).await.is_some(),
+            pb::Joining::Done => return self.joined(&answer, raft).await.is_some(),
             pb::Joining::Replaced => {
                 let by = broky_proto::id::Incarnation(answer.reason.parse().unwrap_or_default());
                 self.node.end(End::Replaced { name: self.config.name.clone(), by });
-                false
             }
-            pb::Joining::Refused => {
-                self.node.end(End::Refused(answer.reason));
-                false
-            }
-            pb::Joining::Redirect | pb::Joining::Later | pb::Joining::Unspecified => false,
+            pb::Joining::Refused => self.node.end(End::Refused(answer.reason)),
+            pb::Joining::Redirect | pb::Joining::Later | pb::Joining::Unspecified => {}
         }
+        false
     }
 
     async fn ask_to_join(self: &Arc<Self>, address: &str, raft: RaftId) -> Option<pb::JoinResponse> {

@@ -52,10 +52,10 @@ impl Reason {
     /// Sets the reason. Returns whether the caller should log the reason.
     fn set(&mut self, text: String, now: Instant) -> bool {
         self.text = text;
-        let is_news = match &self.logged {
-            Some((logged, at)) => *logged != self.text && now.duration_since(*at) >= LOG_EVERY,
-            None => true,
-        };
+        let is_news = self
+            .logged
+            .as_ref()
+            .is_none_or(|(logged, at)| *logged != self.text && now.duration_since(*at) >= LOG_EVERY);
         if is_news {
             self.logged = Some((self.text.clone(), now));
         }

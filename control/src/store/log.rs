@@ -147,11 +147,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             Ok(())
         });
         let stored = stored.await;
-        let result = match &stored {
-            Ok(()) => Ok(()),
-            Err(error) => Err(std::io::Error::other(error.to_string())),
-        };
-        callback.log_io_completed(result);
+        callback.log_io_completed(stored.as_ref().copied().map_err(|error| std::io::Error::other(error.to_string())));
         stored.map_err(|error| writing(&error))
     }
 

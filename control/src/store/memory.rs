@@ -5,9 +5,11 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 
 use redb::StorageBackend;
+
+use crate::shared::lock;
 
 const PAGE_BYTES: usize = 16 << 10;
 
@@ -20,12 +22,6 @@ struct File {
 /// A redb backend in memory, made of pages.
 #[derive(Debug, Default)]
 pub(super) struct MemoryBackend(Mutex<File>);
-
-impl MemoryBackend {
-    fn file(&self) -> MutexGuard<'_, File> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
 
 /// Splits a range of the file into pieces, each within one page. A piece has the page number, the offset in the page,
 /// and the part of the range that the piece covers.
@@ -48,11 +44,11 @@ fn pieces(offset: u64, len: usize) -> impl Iterator<Item = (u64, usize, std::ops
 
 impl StorageBackend for MemoryBackend {
     fn len(&self) -> io::Result<u64> {
-        Ok(self.file().len)
+        Ok(lock(&self.0).len)
     }
 
     fn read(&self, offset: u64, len: usize) -> io::Result<Vec<u8>> {
-        let file = self.file();
+        let file = lock(&self.0);
         if offset + len as u64 > file.len {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
@@ -67,7 +63,7 @@ impl StorageBackend for MemoryBackend {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        let mut file = self.file();
+        let mut file = lock(&self.0);
         file.len = len;
         let end = len.div_ceil(PAGE_BYTES as u64);
         drop(file.pages.split_off(&end));
@@ -86,7 +82,7 @@ impl StorageBackend for MemoryBackend {
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        let mut file = self.file();
+        let mut file = lock(&self.0);
         if offset + data.len() as u64 > file.len {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }

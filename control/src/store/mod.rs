@@ -238,10 +238,6 @@ impl Store {
         }
     }
 
-    fn is_durable(&self) -> bool {
-        self.path.is_some()
-    }
-
     /// Changes the database atomically. Returns when the change is stored.
     fn write<T>(
         &self,
@@ -262,7 +258,7 @@ impl Store {
         durability: Durability,
         change: impl FnOnce(&redb::WriteTransaction) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, StoreError> {
-        if !self.is_durable() {
+        if self.path.is_none() {
             return self.write(durability, change);
         }
         let store = self.clone();
