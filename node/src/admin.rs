@@ -7,7 +7,6 @@
 //! names the page, not this node.
 
 use std::net::IpAddr;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
@@ -33,7 +32,7 @@ use crate::metrics::{Exporter, Snapshot};
 use crate::process::{AbortOnDrop, host_name};
 use crate::report::events::keep_watching;
 use crate::report::{Journal, keep_history};
-use crate::worker::{Deletion, HeldLog, Inbox, ToWorker, WorkerStats, group_name, render_group_metrics};
+use crate::worker::{Deletion, Inbox, ToWorker, WorkerStats, group_name, render_group_metrics};
 
 mod page;
 
@@ -103,7 +102,7 @@ impl Admin {
     /// Collects the counters of all workers, of the ports and of the control plane. `None` when a worker does not
     /// answer in time.
     pub(crate) async fn snapshot(&self) -> Option<Snapshot> {
-        let workers = self.worker_stats().await?;
+        let workers = self.ask_workers(ToWorker::Stats).await?;
         let peers = self.control.peers();
         Some(Snapshot {
             workers,
@@ -112,14 +111,7 @@ impl Admin {
                 ("peers", peers.port.stats()),
                 ("admin", self.admin_port.stats()),
             ],
-            accepted: self.client_port.stats().accepted,
-            refused: self.client_port.stats().refused,
-            peers_accepted: peers.accepted.load(Ordering::Relaxed),
-            peers_refused: peers.refused.load(Ordering::Relaxed),
-            peers_bad: peers.bad.load(Ordering::Relaxed),
-            peers_carried: peers.carried.load(Ordering::Relaxed),
-            comparisons: peers.comparisons.load(Ordering::Relaxed),
-            newer_maps: peers.newer_maps.load(Ordering::Relaxed),
+            peers,
             memory_max_bytes: self.memory_max_bytes,
             uptime_seconds: self.started.elapsed().as_secs_f64(),
             certificate_expires: self.certificate_expires(),
@@ -128,13 +120,13 @@ impl Admin {
         })
     }
 
-    /// The counters of all workers. `None` when a worker does not answer.
-    pub(crate) async fn worker_stats(&self) -> Option<Vec<WorkerStats>> {
-        let mut workers = Vec::new();
+    /// Sends a question to each worker in turn, and returns the answers. `None` when a worker does not answer.
+    pub(crate) async fn ask_workers<T>(&self, question: impl Fn(oneshot::Sender<T>) -> ToWorker) -> Option<Vec<T>> {
+        let mut answers = Vec::new();
         for inbox in self.inboxes.get().into_iter().flatten() {
-            workers.push(ask(inbox, ToWorker::Stats).await?);
+            answers.push(ask(inbox, &question).await?);
         }
-        Some(workers)
+        Some(answers)
     }
 }
 
@@ -147,7 +139,7 @@ pub(crate) async fn ask<T>(inbox: &Inbox, question: impl FnOnce(oneshot::Sender<
 }
 
 fn unresponsive() -> Response {
-    (StatusCode::SERVICE_UNAVAILABLE, "a worker does not answer\n").into_response()
+    answer(StatusCode::SERVICE_UNAVAILABLE, "a worker does not answer")
 }
 
 async fn metrics(State(admin): State<Arc<Admin>>) -> Response {
@@ -160,10 +152,10 @@ async fn metrics(State(admin): State<Arc<Admin>>) -> Response {
 
 async fn readyz(State(admin): State<Arc<Admin>>) -> Response {
     if let Some(reason) = admin.control.not_ready() {
-        return (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")).into_response();
+        return answer(StatusCode::SERVICE_UNAVAILABLE, reason);
     }
     if admin.inboxes.get().is_none() {
-        return (StatusCode::SERVICE_UNAVAILABLE, "starting\n").into_response();
+        return answer(StatusCode::SERVICE_UNAVAILABLE, "starting");
     }
     match admin.snapshot().await {
         Some(_) => "ready\n".into_response(),
@@ -250,11 +242,9 @@ async fn explain(State(admin): State<Arc<Admin>>, RawQuery(query): RawQuery) -> 
 /// Returns one entry for each vbucket log on this node: the vbucket's number, its lineage, the first offset and the end
 /// offset. Compare the answers of two nodes to see how far one node is behind the other.
 async fn logs(State(admin): State<Arc<Admin>>) -> Response {
-    let mut logs = Vec::new();
-    for inbox in admin.inboxes.get().into_iter().flatten() {
-        let Some(held) = ask(inbox, ToWorker::Logs).await else { return unresponsive() };
-        logs.extend(held.iter().map(|log: &HeldLog| (log.vbucket.0, log.lineage.0, log.start.0, log.end.0)));
-    }
+    let Some(logs) = admin.ask_workers(ToWorker::Logs).await else { return unresponsive() };
+    let logs: Vec<_> =
+        logs.iter().flatten().map(|log| (log.vbucket.0, log.lineage.0, log.start.0, log.end.0)).collect();
     json(&serde_json::json!(logs))
 }
 
@@ -308,16 +298,11 @@ impl Admin {
         }
     }
 
-    /// Whether the `Host` header of a request names this node. If not, a foreign web page may have sent the request.
-    fn is_addressed(&self, headers: &HeaderMap) -> bool {
-        let host = headers.get(header::HOST).and_then(|host| host.to_str().ok());
-        host.is_some_and(|host| self.is_ours(host))
-    }
-
     /// Whether a `Host` header names this node: by an IP address, `localhost`, this machine's name, or the advertised
     /// name. A request of a foreign web page names the host of that page, even when that host name resolves to this
     /// machine.
-    fn is_ours(&self, host: &str) -> bool {
+    fn is_addressed(&self, headers: &HeaderMap) -> bool {
+        let Some(host) = headers.get(header::HOST).and_then(|host| host.to_str().ok()) else { return false };
         let (host, _) = split(host);
         let bare = host.trim_start_matches('[').trim_end_matches(']');
         let advertised = self.host.as_deref().map(|host| split(host).0);

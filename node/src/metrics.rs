@@ -1,8 +1,11 @@
 //! Prometheus metrics. Each scrape reads the counters of the workers, so the data path spends no time on metrics.
 
-use broky_control::{ClusterStatus, PortStats};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use broky_control::{ClusterStatus, PeerStats, PortStats};
 use metrics::{Unit, counter, describe_counter, describe_gauge, gauge, with_local_recorder};
-use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle, PrometheusRecorder};
+use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusRecorder};
 
 use crate::log::dropped_log_lines;
 use crate::process;
@@ -11,16 +14,9 @@ use crate::worker::{Lag, Latencies, WorkerStats};
 /// All values of one scrape.
 pub(crate) struct Snapshot {
     pub(crate) workers: Vec<WorkerStats>,
-    /// The counters of each port, with the port's name.
+    /// The counters of each port, with the port's name. The port of clients comes first.
     pub(crate) ports: [(&'static str, PortStats); 3],
-    pub(crate) accepted: u64,
-    pub(crate) refused: u64,
-    pub(crate) peers_accepted: u64,
-    pub(crate) peers_refused: u64,
-    pub(crate) peers_bad: u64,
-    pub(crate) peers_carried: u64,
-    pub(crate) comparisons: u64,
-    pub(crate) newer_maps: u64,
+    pub(crate) peers: Arc<PeerStats>,
     pub(crate) memory_max_bytes: usize,
     pub(crate) uptime_seconds: f64,
     /// See [`crate::admin::Admin`]. `None` without TLS.
@@ -40,21 +36,19 @@ impl Snapshot {
 /// Renders snapshots in Prometheus' text format.
 pub(crate) struct Exporter {
     recorder: PrometheusRecorder,
-    handle: PrometheusHandle,
 }
 
 impl Exporter {
     pub(crate) fn new() -> Self {
         let recorder = PrometheusBuilder::new().build_recorder();
-        let handle = recorder.handle();
         with_local_recorder(&recorder, describe);
-        Self { recorder, handle }
+        Self { recorder }
     }
 
     pub(crate) fn render(&self, snapshot: &Snapshot) -> String {
         with_local_recorder(&self.recorder, || record(snapshot));
         let latencies = snapshot.workers.iter().fold(Latencies::default(), |sum, worker| sum.merge(&worker.latencies));
-        self.handle.render() + &latencies.render("broky_push_seconds", PUSH_SECONDS)
+        self.recorder.handle().render() + &latencies.render("broky_push_seconds", PUSH_SECONDS)
     }
 }
 
@@ -300,8 +294,9 @@ fn describe() {
 }
 
 fn record(snapshot: &Snapshot) {
-    counter!("broky_gossip_comparisons_total").absolute(snapshot.comparisons);
-    counter!("broky_gossip_newer_maps_total").absolute(snapshot.newer_maps);
+    let Snapshot { ports: [(_, clients), ..], peers, .. } = snapshot;
+    counter!("broky_gossip_comparisons_total").absolute(peers.comparisons.load(Ordering::Relaxed));
+    counter!("broky_gossip_newer_maps_total").absolute(peers.newer_maps.load(Ordering::Relaxed));
     FORMER_COUNTERS.iter().for_each(|name| counter!(*name).absolute(0));
     let sum = |of: fn(&WorkerStats) -> u64| snapshot.workers.iter().map(of).sum::<u64>();
     counter!("broky_push_messages_total").absolute(sum(|w| w.shard.pushed_messages));
@@ -327,12 +322,12 @@ fn record(snapshot: &Snapshot) {
         set_by("broky_port_connections_open", ("port", port), stats.open as u64);
         set_by("broky_port_connections_max", ("port", port), stats.open_max as u64);
     }
-    counter!("broky_connections_accepted_total").absolute(snapshot.accepted);
-    counter!("broky_connections_refused_total").absolute(snapshot.refused);
-    counter!("broky_peer_connections_accepted_total").absolute(snapshot.peers_accepted);
-    counter!("broky_peer_connections_refused_total").absolute(snapshot.peers_refused);
-    counter!("broky_peer_connections_bad_total").absolute(snapshot.peers_bad);
-    counter!("broky_peer_detours_carried_total").absolute(snapshot.peers_carried);
+    counter!("broky_connections_accepted_total").absolute(clients.accepted);
+    counter!("broky_connections_refused_total").absolute(clients.refused);
+    counter!("broky_peer_connections_accepted_total").absolute(peers.accepted.load(Ordering::Relaxed));
+    counter!("broky_peer_connections_refused_total").absolute(peers.refused.load(Ordering::Relaxed));
+    counter!("broky_peer_connections_bad_total").absolute(peers.bad.load(Ordering::Relaxed));
+    counter!("broky_peer_detours_carried_total").absolute(peers.carried.load(Ordering::Relaxed));
     counter!("broky_log_lines_dropped_total").absolute(dropped_log_lines());
     record_cluster(&snapshot.cluster);
     let lag = snapshot.lag();

@@ -15,7 +15,6 @@ use broky_proto::v1::TopologyResponse;
 use broky_ring::map::ClusterMap;
 use broky_ring::member::{Addresses, Zone};
 use broky_shard::{ShardConfig, ShardId};
-use broky_tls::NodeTls;
 use tokio::runtime::Runtime;
 use tokio::sync::{mpsc, oneshot, watch};
 use tonic::service::Routes;
@@ -113,7 +112,7 @@ impl Node {
         let admin = Admin {
             name: config.name.clone(),
             control: control.clone(),
-            address: addresses.client.clone(),
+            address: addresses.client,
             host: config.advertise.clone(),
             tls: config.tls.clone(),
             access: config.access.clone(),
@@ -128,7 +127,6 @@ impl Node {
             journal: Journal::default(),
         };
         let (report, started) = oneshot::channel();
-        let addresses_client = addresses.client;
         let shell = Shell {
             config,
             control: control.clone(),
@@ -136,7 +134,6 @@ impl Node {
             health,
             inboxes: inboxes.clone(),
             client_port,
-            client_address: addresses_client,
             data_connections,
         };
         let thread = shell.spawn(runtime, clients, admins, admin, report)?;
@@ -149,14 +146,10 @@ impl Node {
     /// # Errors
     /// See [`StartError`]. After an error, stop the node.
     pub async fn started(&mut self) -> Result<(), StartError> {
-        match &mut self.started {
-            Some(started) => {
-                let result = started.await.unwrap_or(Err(StartError::Stopped));
-                self.started = None;
-                result
-            }
-            None => Ok(()),
-        }
+        let Some(started) = &mut self.started else { return Ok(()) };
+        let result = started.await.unwrap_or(Err(StartError::Stopped));
+        self.started = None;
+        result
     }
 
     /// Waits until this process has to end, because another process took its place or an operator removed its node.
@@ -202,21 +195,17 @@ impl Node {
 
     /// Stops the node: rejects new connections, notifies subscribers and publishers, and waits until all threads have
     /// ended. That takes a few seconds at most.
-    pub fn stop(mut self) {
-        self.stop_threads();
-    }
-
-    fn stop_threads(&mut self) {
-        if let Some((stop, thread)) = self.thread.take() {
-            let _ = stop.send(());
-            let _ = thread.join();
-        }
+    pub fn stop(self) {
+        drop(self);
     }
 }
 
 impl Drop for Node {
     fn drop(&mut self) {
-        self.stop_threads();
+        if let Some((stop, thread)) = self.thread.take() {
+            let _ = stop.send(());
+            let _ = thread.join();
+        }
     }
 }
 
@@ -267,8 +256,6 @@ struct Shell {
     /// The inboxes of the workers. Empty until the workers run.
     inboxes: Arc<OnceLock<Vec<Inbox>>>,
     client_port: Arc<Port>,
-    /// The address that clients get from the cluster map.
-    client_address: String,
     data_connections: mpsc::UnboundedReceiver<DataConnection>,
 }
 
@@ -288,13 +275,14 @@ impl Shell {
             else {
                 return tracing::error!("the listeners cannot be registered with the runtime");
             };
+            let address = admin.address.clone();
             let serving = tokio::spawn(admin::serve(admins, Arc::new(admin)));
             let _permissions = AbortOnDrop(tokio::spawn(access::keep_fresh(self.config.access.clone())));
-            let _fresh = self.config.tls.clone().map(|tls| AbortOnDrop(tokio::spawn(self.keep_certificate(tls))));
+            let _fresh = self.config.tls.clone().map(|tls| AbortOnDrop(tokio::spawn(keep_fresh(tls, address))));
             let mut workers = Vec::new();
             tokio::select! {
                 () = self.serve(clients, report, &mut workers) => {}
-                // `Node::stop_threads` sends this message. A dropped sender also stops the node.
+                // `Node::drop` sends this message. A dropped sender also stops the node.
                 _ = stopped => {}
             }
             set_not_serving(&self.health).await;
@@ -314,12 +302,6 @@ impl Shell {
         Ok((stop, thread.map_err(|source| StartError::System { what: "the control thread", source })?))
     }
 
-    /// Reads the certificate again when it changes. Reports one that does not have the address at which clients look for
-    /// this node.
-    fn keep_certificate(&self, tls: Arc<NodeTls>) -> impl Future<Output = ()> + Send + use<> {
-        keep_fresh(tls, self.client_address.clone())
-    }
-
     /// Waits for a cluster, starts the workers, and serves clients. Returns when the process cannot register in a
     /// cluster, or when the workers cannot start.
     async fn serve(
@@ -336,7 +318,7 @@ impl Shell {
         let is_placed = |map: &Arc<ClusterMap>| map.vbuckets().all(|(_, vbucket)| vbucket.leader.is_some());
         let _ = tokio::time::timeout(PLACEMENT_TIMEOUT, map.wait_for(is_placed)).await;
         let newest = map.borrow_and_update().clone();
-        let told = watch::Sender::new(self.topology(&newest));
+        let told = watch::Sender::new(topology(&newest, self.config.message_bytes_max));
         let (to_control, mut from_workers) = mpsc::unbounded_channel();
         let started = self.start_workers(me, &newest, &told, &to_control, workers);
         let has_started = started.is_ok();
@@ -354,7 +336,7 @@ impl Shell {
                         return;
                     }
                     let newest = map.borrow_and_update().clone();
-                    told.send_replace(self.topology(&newest));
+                    told.send_replace(topology(&newest, self.config.message_bytes_max));
                     for inbox in self.inboxes.get().into_iter().flatten() {
                         // The send fails when the worker has ended. That worker needs no map any more.
                         let _ = inbox.send(ToWorker::Map(newest.clone()));
@@ -364,11 +346,6 @@ impl Shell {
                 Some(wish) = from_workers.recv() => self.carry_out(wish),
             }
         }
-    }
-
-    /// The map in the form that clients get.
-    fn topology(&self, map: &ClusterMap) -> TopologyResponse {
-        topology(map, self.config.message_bytes_max)
     }
 
     /// Passes a data connection of another node to the worker with the requested shard.

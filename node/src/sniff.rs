@@ -4,7 +4,7 @@
 
 use std::io;
 use std::pin::Pin;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use broky_tls::{NodeTls, Stream, begins_with_tls};
@@ -78,7 +78,7 @@ async fn begin(socket: TcpStream, tls: Option<&NodeTls>, has_begun_tls: bool) ->
             }
             Sniffed::Refused(io::Error::other("the client does not use TLS"))
         }
-        Ok(true) => Sniffed::Http2(Replayed { stream, read, at: 0 }),
+        Ok(true) => Sniffed::Http2(Replayed { stream, unread: PREFACE }),
         Ok(false) => {
             // To a TLS client, this text shows that the port does not use TLS.
             if looks_like_http1(&read) || has_begun_tls {
@@ -130,8 +130,8 @@ fn looks_like_http1(read: &[u8]) -> bool {
 #[derive(Debug)]
 pub(crate) struct Replayed {
     stream: Stream,
-    read: Vec<u8>,
-    at: usize,
+    /// The part of the preface that the HTTP/2 server has not read yet.
+    unread: &'static [u8],
 }
 
 impl Replayed {
@@ -147,19 +147,13 @@ impl Replayed {
 
 impl AsyncRead for Replayed {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let at = self.at;
-        match self.read.get(at..) {
-            Some(left) if !left.is_empty() => {
-                let count = left.len().min(out.remaining());
-                out.put_slice(left.get(..count).unwrap_or_default());
-                self.at += count;
-                Poll::Ready(Ok(()))
-            }
-            Some(_) | None => {
-                ready!(Pin::new(&mut self.stream).poll_read(cx, out))?;
-                Poll::Ready(Ok(()))
-            }
+        if self.unread.is_empty() {
+            return Pin::new(&mut self.stream).poll_read(cx, out);
         }
+        let (now, later) = self.unread.split_at(self.unread.len().min(out.remaining()));
+        out.put_slice(now);
+        self.unread = later;
+        Poll::Ready(Ok(()))
     }
 }
 

@@ -68,12 +68,8 @@ fn leader_of(vbucket: &VBucket) -> Option<NodeId> {
 /// The nodes that have a replica, in ascending order. `None` when the vbucket is about to return to its preferred
 /// leader.
 fn copies(vbucket: &VBucket) -> Option<Vec<NodeId>> {
-    let sorted = |nodes: &[NodeId]| {
-        let mut nodes = nodes.to_vec();
-        nodes.sort_unstable();
-        nodes
-    };
-    let copies = sorted(&vbucket.replicas);
+    let mut copies = vbucket.replicas.to_vec();
+    copies.sort_unstable();
     let preferred = vbucket.target.leader();
     let returns = vbucket.isr.iter().any(|member| Some(member.node) == preferred) && preferred != leader_of(vbucket);
     (!returns).then_some(copies)

@@ -68,11 +68,7 @@ fn literal_prefix(pattern: &[u8]) -> (Vec<u8>, bool) {
         rest = match rest {
             [] => return (literal, false),
             [b'*' | b'?', ..] => return (literal, true),
-            [b'\\', escaped, rest @ ..] => {
-                literal.push(*escaped);
-                rest
-            }
-            [byte, rest @ ..] => {
+            [b'\\', byte, rest @ ..] | [byte, rest @ ..] => {
                 literal.push(*byte);
                 rest
             }

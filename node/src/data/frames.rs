@@ -6,13 +6,14 @@ use std::convert::Infallible;
 use std::io::IoSlice;
 use std::pin::Pin;
 use std::rc::Rc;
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll, Waker, ready};
 
 use broky_shard::Frame;
 use bytes::{Buf, Bytes};
 use http_body::Body;
 
-use super::relay::Read;
+use super::consume::MemberBody;
+use super::relay::{HistoryBody, RelayBody};
 
 /// The bytes of one frame: a header, followed by the block, which is not copied.
 #[derive(Debug, Default)]
@@ -49,7 +50,7 @@ impl Buf for FrameBuf {
 
 #[derive(Default)]
 struct Queue {
-    frames: VecDeque<FrameBuf>,
+    frames: VecDeque<Frame>,
     /// The transport's task, when it waits for the next frame.
     waker: Option<Waker>,
     /// The task that waits until the queue is shorter. It wakes when the transport takes a frame.
@@ -67,7 +68,7 @@ pub(crate) struct FrameQueue(Rc<RefCell<Queue>>);
 impl FrameQueue {
     pub(crate) fn push(&self, frame: Frame) {
         let mut queue = self.0.borrow_mut();
-        queue.frames.push_back(frame.into());
+        queue.frames.push_back(frame);
         if let Some(waker) = queue.waker.take() {
             waker.wake();
         }
@@ -110,20 +111,33 @@ impl FrameQueue {
     pub(crate) fn frames(&self) -> Frames {
         Frames::Queue(self.clone())
     }
-}
 
-/// The HTTP body that carries frames to another node.
-pub(crate) enum Frames {
-    /// Frames that are pushed into a queue.
-    Queue(FrameQueue),
-    /// Frames that are produced when the other node reads them.
-    Read(Read),
-}
-
-impl From<Frame> for FrameBuf {
-    fn from(frame: Frame) -> Self {
-        Self { head: frame.head, body: frame.body }
+    fn poll_next(&self, cx: &Context<'_>) -> Poll<Option<Frame>> {
+        let mut queue = self.0.borrow_mut();
+        match queue.frames.pop_front() {
+            Some(frame) => {
+                queue.has_given = true;
+                if let Some(waker) = queue.room_waker.take() {
+                    waker.wake();
+                }
+                Poll::Ready(Some(frame))
+            }
+            None if queue.is_closed => Poll::Ready(None),
+            None => {
+                queue.waker = Some(cx.waker().clone());
+                Poll::Pending
+            }
+        }
     }
+}
+
+/// The HTTP body that carries frames to another node. Only `Queue` holds finished frames. The other variants produce a
+/// frame when the transport has room for it.
+pub(crate) enum Frames {
+    Queue(FrameQueue),
+    Relay(Box<RelayBody>),
+    History(Box<HistoryBody>),
+    Consume(Box<MemberBody>),
 }
 
 impl Body for Frames {
@@ -134,27 +148,13 @@ impl Body for Frames {
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<http_body::Frame<FrameBuf>, Infallible>>> {
-        let queue = match self.get_mut() {
-            Self::Queue(queue) => queue,
-            Self::Read(read) => {
-                return Pin::new(read).poll_next(cx).map(|frame| Some(Ok(http_body::Frame::data(frame?.into()))));
-            }
-        };
-        let mut queue = queue.0.borrow_mut();
-        match queue.frames.pop_front() {
-            Some(frame) => {
-                queue.has_given = true;
-                if let Some(waker) = queue.room_waker.take() {
-                    waker.wake();
-                }
-                Poll::Ready(Some(Ok(http_body::Frame::data(frame))))
-            }
-            None if queue.is_closed => Poll::Ready(None),
-            None => {
-                queue.waker = Some(cx.waker().clone());
-                Poll::Pending
-            }
-        }
+        let next = ready!(match self.get_mut() {
+            Self::Queue(queue) => queue.poll_next(cx),
+            Self::Relay(body) => body.poll_next(cx),
+            Self::History(body) => body.poll_next(cx),
+            Self::Consume(body) => body.poll_next(cx),
+        });
+        Poll::Ready(next.map(|Frame { head, body }| Ok(http_body::Frame::data(FrameBuf { head, body }))))
     }
 }
 

@@ -18,7 +18,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 
 use super::consume::MemberBody;
 use super::outbound::poll_message;
-use super::relay::{HistoryBody, Read, RelayBody};
+use super::relay::{HistoryBody, RelayBody};
 use super::{
     FRAME_BYTES_MAX, FrameQueue, Frames, Method, SERIAL, SERVED_KEEP_ALIVE, SERVED_KEEP_ALIVE_TIMEOUT,
     STREAM_WINDOW_BYTES,
@@ -43,26 +43,18 @@ impl Service<Request<Incoming>> for DataService {
         let method = Method::ALL.into_iter().find(|method| method.path() == request.uri().path());
         let (worker, from) = (self.worker.clone(), self.from);
         let serial = request.headers().get(SERIAL).and_then(|serial| serial.to_str().ok()?.parse().ok());
+        let body = request.into_body();
         match method {
             Some(Method::Replicate) => {
-                tokio::task::spawn_local(follow(worker, from, request.into_body(), queue));
+                tokio::task::spawn_local(follow(worker, from, body, queue));
             }
             Some(Method::Forward) => {
                 let link = ForwardLink { from, serial: serial.unwrap_or_default() };
-                tokio::task::spawn_local(take_forwards(worker, link, request.into_body(), queue));
+                tokio::task::spawn_local(take_forwards(worker, link, body, queue));
             }
-            Some(Method::Relay) => {
-                let body = RelayBody::new(worker, request.into_body());
-                *response.body_mut() = Frames::Read(Read::Relay(Box::new(body)));
-            }
-            Some(Method::History) => {
-                let body = HistoryBody::new(worker, request.into_body());
-                *response.body_mut() = Frames::Read(Read::History(Box::new(body)));
-            }
-            Some(Method::Consume) => {
-                let body = MemberBody::new(&worker, request.into_body());
-                *response.body_mut() = Frames::Read(Read::Consume(Box::new(body)));
-            }
+            Some(Method::Relay) => *response.body_mut() = Frames::Relay(Box::new(RelayBody::new(worker, body))),
+            Some(Method::History) => *response.body_mut() = Frames::History(Box::new(HistoryBody::new(worker, body))),
+            Some(Method::Consume) => *response.body_mut() = Frames::Consume(Box::new(MemberBody::new(&worker, body))),
             None => {
                 *response.status_mut() = StatusCode::NOT_FOUND;
                 queue.close();

@@ -18,23 +18,16 @@ use hyper::client::conn::http2;
 use hyper_util::rt::{TokioIo, TokioTimer};
 
 use super::{FRAME_BYTES_MAX, FrameQueue, KEEP_ALIVE, KEEP_ALIVE_TIMEOUT, Method, SERIAL};
+use crate::process::AbortOnDrop;
 use crate::worker::LocalExecutor;
 
 /// The receiving side of a stream to another process.
 pub(crate) struct Outbound {
     body: Incoming,
     deframer: Deframer,
-    _connection: Connection,
-}
-
-/// Closes the connection when this value is dropped, for example when the attempt to open a stream is cancelled. An
-/// open stream ends when its queue is closed.
-struct Connection(tokio::task::AbortHandle);
-
-impl Drop for Connection {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
+    /// Closes the connection on drop, also when the attempt to open the stream is cancelled. To end only the sending
+    /// side of an open stream, close its queue.
+    _connection: AbortOnDrop,
 }
 
 /// Connects to a process and begins to send it the frames of `queue`. When this fails, the process may still have
@@ -64,7 +57,7 @@ pub(crate) async fn open(
                 tracing::debug!(%error, "a data link ended");
             }
         });
-        let connection = Connection(connection.abort_handle());
+        let connection = AbortOnDrop(connection);
         let request = Request::post(format!("http://{address}{}", method.path()))
             .header(CONTENT_TYPE, HeaderValue::from_static("application/grpc"))
             .header(SERIAL, HeaderValue::from(serial))

@@ -1,7 +1,6 @@
 //! The streams that another node reads from this one: deliveries for its clients, and history for one of its
 //! subscriptions.
 
-use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
@@ -12,7 +11,6 @@ use broky_shard::Frame;
 use bytes::Bytes;
 use hyper::body::Incoming;
 
-use super::consume::MemberBody;
 use super::outbound::poll_message;
 use crate::worker::Worker;
 
@@ -120,22 +118,5 @@ impl HistoryBody {
 impl Drop for HistoryBody {
     fn drop(&mut self) {
         self.close();
-    }
-}
-
-/// The response bodies that produce frames when they are read.
-pub(crate) enum Read {
-    Relay(Box<RelayBody>),
-    History(Box<HistoryBody>),
-    Consume(Box<MemberBody>),
-}
-
-impl Read {
-    pub(super) fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Frame>> {
-        match self.get_mut() {
-            Self::Relay(body) => body.poll_next(cx),
-            Self::History(body) => body.poll_next(cx),
-            Self::Consume(body) => body.poll_next(cx),
-        }
     }
 }

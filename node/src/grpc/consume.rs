@@ -20,7 +20,7 @@ use tokio::sync::mpsc;
 use super::body::ServerBody;
 use super::read::Messages;
 use super::small::SmallFrames;
-use super::status::{ok_trailers, refusal_trailers, respond};
+use super::status::{ok_trailers, refusal_trailers, respond, violation};
 use crate::access::User;
 use crate::worker::{MemberCall, ResponseReceiver, StopWatch, Worker, group_name};
 
@@ -131,8 +131,4 @@ async fn join(
 
 async fn next(messages: &mut Messages) -> Result<Option<Bytes>, Refusal> {
     std::future::poll_fn(|cx| messages.poll_message(cx)).await.transpose()
-}
-
-fn violation(reason: &str) -> Refusal {
-    Refusal::new(ErrorCode::ProtocolViolation, reason)
 }

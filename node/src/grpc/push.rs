@@ -18,7 +18,7 @@ use super::body::ServerBody;
 use super::pace::PacedMessages;
 use super::read::Messages;
 use super::small::SmallFrames;
-use super::status::{ok_trailers, refusal_trailers, refuse, respond};
+use super::status::{ok_trailers, refusal_trailers, refuse, respond, violation};
 use crate::access::User;
 use crate::worker::{PushTicket, StopWatch, Worker};
 
@@ -40,7 +40,7 @@ pub(crate) async fn push(worker: Rc<Worker>, user: &User, request: Request<Incom
     let request = match std::future::poll_fn(|cx| messages.poll_message(cx)).await {
         Some(Ok(request)) => request,
         Some(Err(refusal)) => return refuse(&refusal),
-        None => return refuse(&Refusal::new(ErrorCode::ProtocolViolation, "the call holds no request")),
+        None => return refuse(&violation("the call holds no request")),
     };
     let mut ticket = match worker.push_as(user, request) {
         Ok(ticket) => ticket,
@@ -91,14 +91,10 @@ impl PushStream {
         if !self.in_flight.is_empty() {
             return Poll::Pending;
         }
-        match &self.end {
-            None => Poll::Pending,
-            Some(end) => {
-                self.is_over = true;
-                let trailers = end.as_ref().err().map_or_else(ok_trailers, refusal_trailers);
-                Poll::Ready(Some(Frame::trailers(trailers)))
-            }
-        }
+        let Some(end) = &self.end else { return Poll::Pending };
+        self.is_over = true;
+        let trailers = end.as_ref().err().map_or_else(ok_trailers, refusal_trailers);
+        Poll::Ready(Some(Frame::trailers(trailers)))
     }
 
     /// Reads the requests that have arrived, as long as few enough requests wait for their outcome.

@@ -84,8 +84,5 @@ fn ready(response: Response<ServerBody>) -> Pin<Box<dyn Future<Output = Result<R
 /// Whether the content type is `application/grpc`, alone or with a subtype or parameters.
 fn is_grpc(request: &Request<Incoming>) -> bool {
     let content_type = request.headers().get(header::CONTENT_TYPE).map(|value| value.as_bytes());
-    match content_type.and_then(|value| value.strip_prefix(b"application/grpc")) {
-        Some([]) | Some([b'+' | b';', ..]) => true,
-        Some(_) | None => false,
-    }
+    matches!(content_type.and_then(|value| value.strip_prefix(b"application/grpc")), Some([] | [b'+' | b';', ..]))
 }

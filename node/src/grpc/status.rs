@@ -4,6 +4,7 @@ use broky_proto::error::{CODE_METADATA, Refusal, Status};
 use broky_proto::frame::FrameError;
 use broky_proto::v1::ErrorCode;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
 use super::body::ServerBody;
 
@@ -85,16 +86,15 @@ pub(crate) fn framing(error: FrameError, too_large: ErrorCode, encoding: Option<
     }
 }
 
-/// Percent-encoding as the gRPC specification defines it: printable ASCII but `%` stays.
+/// The refusal of a request that the protocol does not allow at this point of the call.
+pub(crate) fn violation(reason: &str) -> Refusal {
+    Refusal::new(ErrorCode::ProtocolViolation, reason)
+}
+
+/// Percent-encodes as the gRPC specification demands: `%`, and all bytes that are not printable ASCII.
 fn percent_encode(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        match byte {
-            b' '..=b'~' if byte != b'%' => out.push(char::from(byte)),
-            _ => out.push_str(&format!("%{byte:02X}")),
-        }
-    }
-    out
+    const ENCODED: &AsciiSet = &CONTROLS.add(b'%');
+    utf8_percent_encode(text, ENCODED).to_string()
 }
 
 #[cfg(test)]

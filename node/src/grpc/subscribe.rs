@@ -21,7 +21,7 @@ use tokio::time::Sleep;
 use super::body::ServerBody;
 use super::read::Messages;
 use super::small::SmallFrames;
-use super::status::{ok_trailers, refusal_trailers, respond};
+use super::status::{ok_trailers, refusal_trailers, respond, violation};
 use crate::access::User;
 use crate::worker::{ConnectionId, Worker};
 
@@ -180,8 +180,4 @@ impl Drop for Subscribe {
     fn drop(&mut self) {
         self.close();
     }
-}
-
-fn violation(reason: &str) -> Refusal {
-    Refusal::new(ErrorCode::ProtocolViolation, reason)
 }

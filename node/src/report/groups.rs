@@ -12,11 +12,8 @@ use crate::worker::{Deletion, GroupReport, ToWorker, vbucket_of_group};
 impl Admin {
     /// The groups that this node coordinates: all, or only those that run. `None` when a worker does not answer.
     pub(crate) async fn own_groups(&self, is_running: bool) -> Option<Vec<GroupReport>> {
-        let mut groups = Vec::new();
-        for inbox in self.inboxes.get().into_iter().flatten() {
-            groups.extend(ask(inbox, |answer| ToWorker::Groups { is_running, answer }).await?);
-        }
-        Some(groups)
+        let groups = self.ask_workers(|answer| ToWorker::Groups { is_running, answer }).await?;
+        Some(groups.into_iter().flatten().collect())
     }
 
     /// The consumer groups of all nodes, with the largest lag first, and the names of the nodes that did not answer.

@@ -46,7 +46,8 @@ pub(crate) async fn keep_history(admin: Arc<Admin>) {
     let (mut gaps, mut missed) = (0, Missed::new());
     loop {
         rest(EVERY).await;
-        let Some(workers) = admin.worker_stats().await.filter(|workers| !workers.is_empty()) else { continue };
+        let workers = admin.ask_workers(ToWorker::Stats).await;
+        let Some(workers) = workers.filter(|workers| !workers.is_empty()) else { continue };
         let sum = |of: fn(&WorkerStats) -> u64| workers.iter().map(of).sum::<u64>();
         let (pushed, delivered) = (sum(|w| w.shard.pushed_messages), sum(|w| w.delivery.delivered_messages));
         admin.journal.history.lock().unwrap_or_else(PoisonError::into_inner).note(pushed, delivered);

@@ -145,11 +145,8 @@ impl Admin {
     }
 
     async fn readers(&self, asked: Option<(Bytes, Bytes)>) -> Option<Vec<ReaderReport>> {
-        let mut readers = Vec::new();
-        for inbox in self.inboxes.get().into_iter().flatten() {
-            readers.extend(ask(inbox, |answer| ToWorker::Readers(asked.clone(), answer)).await?);
-        }
-        Some(readers)
+        let readers = self.ask_workers(|answer| ToWorker::Readers(asked.clone(), answer)).await?;
+        Some(readers.into_iter().flatten().collect())
     }
 
     /// The start and end of this node's log of a vbucket, and the offset below which it is committed. `null` when the

@@ -76,24 +76,16 @@ impl Seat {
             let kind = kind.map_err(|_| self.violation(&format!("unknown settlement {}", settlement.kind)))?;
             // No cluster has a vbucket with the greatest number, so the group counts its settlement as unknown.
             let (vbucket, offset) = (VBucketId(u16::try_from(vbucket).unwrap_or(u16::MAX)), Offset(offset));
-            let nack = match kind {
-                SettleKind::Ack => {
-                    group.ack(from, vbucket, offset);
-                    continue;
-                }
-                SettleKind::AckTo => {
-                    group.ack_to(from, vbucket, offset);
-                    continue;
-                }
-                SettleKind::Extend => {
-                    group.extend(now, from, vbucket, offset);
-                    continue;
-                }
-                SettleKind::Nack if delay_ms == 0 => Nack::Now,
-                SettleKind::Nack => Nack::After(Duration::from_millis(delay_ms.into())),
-                SettleKind::DeadLetter => Nack::DeadLetter,
-            };
-            group.nack(now, from, vbucket, offset, nack).map_err(|error| self.violation(&error.to_string()))?;
+            let mut nack =
+                |how| group.nack(now, from, vbucket, offset, how).map_err(|error| self.violation(&error.to_string()));
+            match kind {
+                SettleKind::Ack => group.ack(from, vbucket, offset),
+                SettleKind::AckTo => group.ack_to(from, vbucket, offset),
+                SettleKind::Extend => group.extend(now, from, vbucket, offset),
+                SettleKind::Nack if delay_ms == 0 => nack(Nack::Now)?,
+                SettleKind::Nack => nack(Nack::After(Duration::from_millis(delay_ms.into())))?,
+                SettleKind::DeadLetter => nack(Nack::DeadLetter)?,
+            }
         }
         Ok(())
     }

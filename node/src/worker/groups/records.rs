@@ -52,32 +52,27 @@ pub(crate) fn vbucket_of(group: &GroupName, vbuckets: VBucketCount) -> VBucketId
 
 /// An encoded `PushRequest` that removes the records with these names.
 pub(super) fn removal_of(group: &GroupName, names: &[String]) -> Bytes {
+    let messages = names.iter().map(|name| record(group, name, Vec::new())).collect();
+    PushRequest { messages, ..PushRequest::default() }.encode_to_vec().into()
+}
+
+/// The message that stores the record `name`. An empty payload removes the record.
+fn record(group: &GroupName, name: &str, payload: Vec<u8>) -> Message {
     let partition = key_partition(group);
-    let message = |name| Message {
-        key_partition: partition.clone().into(),
-        key: format!("{partition}/{name}").into(),
-        retain: true,
-        ..Message::default()
-    };
-    PushRequest { messages: names.iter().map(message).collect(), ..PushRequest::default() }.encode_to_vec().into()
+    let key = format!("{partition}/{name}").into();
+    Message { key_partition: partition.into(), key, payload: payload.into(), retain: true, ..Message::default() }
 }
 
 impl Positions {
     /// Takes the records to store out of the outbox, as an encoded `PushRequest`. `None` when there are none.
     pub(super) fn take_request(&mut self, group: &GroupName, out: &mut Outbox) -> Option<Bytes> {
-        let partition = key_partition(group);
-        let record = |name: String, payload: Vec<u8>| Message {
-            key_partition: partition.clone().into(),
-            key: format!("{partition}/{name}").into(),
-            payload: payload.into(),
-            retain: true,
-            ..Message::default()
-        };
         let changed: BTreeSet<u16> = out.progress.iter().map(|(vbucket, _)| vbucket.0 / VBUCKETS_PER_RECORD).collect();
         self.0.extend(out.progress.drain(..));
-        let mut messages: Vec<_> =
-            changed.into_iter().map(|number| record(format!("{PROGRESS}{number}"), self.encode(number))).collect();
-        messages.extend(out.roster.take().map(|roster| record(ROSTER.to_owned(), roster.encode())));
+        let mut messages: Vec<_> = changed
+            .into_iter()
+            .map(|number| record(group, &format!("{PROGRESS}{number}"), self.encode(number)))
+            .collect();
+        messages.extend(out.roster.take().map(|roster| record(group, ROSTER, roster.encode())));
         let request = PushRequest { messages, ..PushRequest::default() };
         (!request.messages.is_empty()).then(|| request.encode_to_vec().into())
     }
