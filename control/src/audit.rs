@@ -83,7 +83,8 @@ impl Audit {
         }
     }
 
-    /// Records the rejected ones of the proposed ISR `changes`. `outcome` has the result of each change.
+    /// Records each of the proposed ISR `changes` that the cluster state has rejected. `outcome` has the result of each
+    /// change.
     pub(crate) fn isr_changes(&self, changes: Vec<IsrChange>, outcome: &Outcome) {
         if let Outcome::AlterIsr(Ok(outcomes)) = outcome {
             for (change, outcome) in changes.into_iter().zip(outcomes) {

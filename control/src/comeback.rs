@@ -18,8 +18,8 @@ use super::shared::Shared;
 
 impl Shared {
     /// Whether this process may register in the cluster of `group`. When another process already runs under the same
-    /// node name, this ends the calling process. When no member of the cluster answers, this returns false, and the
-    /// caller must ask again later.
+    /// node name, this process ends. When no member of the cluster answers, the result is false, and the caller must
+    /// ask again later.
     pub(super) async fn may_come_back(self: &Arc<Self>, group: &Group) -> bool {
         if !group.is_reopened.load(Ordering::Relaxed) {
             return true;

@@ -38,8 +38,8 @@ use super::shared::{Shared, lock};
 use super::timing;
 use super::types::{Membership, RaftId, Vote};
 
-/// How many answers of raft leaders this process remembers at most. Several are necessary: an answer counts only when
-/// this process has the map version that the leader had. Until then, an older answer counts.
+/// How many answers of raft leaders this process remembers at most. An answer proves that this process was up to date
+/// only after the leader's map version has arrived here. Until then, an older answer is the latest proof.
 const ANSWERS_MAX: usize = 16;
 
 /// [`Shared::look_around`] probes the other voters once after each of these pauses.
@@ -64,9 +64,8 @@ impl Contacts {
     }
 }
 
-/// The followers of this process while it is the raft leader. Each has the time of the latest request that it has
-/// answered. A member of the raft group counts as a follower when it accepts log entries, or rejects them only because
-/// its log conflicts.
+/// Records, while this process is the raft leader, when each member of the raft group last accepted it as the leader. A
+/// member does so when it accepts log entries, or rejects them only because its log conflicts.
 #[derive(Debug, Default)]
 pub(super) struct Followed {
     vote: Vote,
@@ -75,8 +74,8 @@ pub(super) struct Followed {
 }
 
 impl Followed {
-    /// Records that the member `by` followed `me`, the leader of `vote`. `asked` is when `me` sent the request that
-    /// `by` has answered.
+    /// Records that the member `by` has accepted `me` as the raft leader in the term of `vote`. `asked` is when `me`
+    /// sent the request that `by` has answered.
     pub(super) fn note(&mut self, vote: Vote, by: RaftId, asked: Instant, me: RaftId, membership: &Membership) {
         if self.vote != vote {
             (self.vote, self.by) = (vote, BTreeMap::new());
@@ -112,9 +111,9 @@ pub(super) struct Losses {
 }
 
 impl Losses {
-    /// Records that the voter `member` is dead since now. An earlier record of this voter keeps its time, unless
-    /// `contact`, the latest contact with a leader, is later. In that case the earlier probe may have been wrong. For
-    /// example, a process that has just registered rejects probes until it knows its own member id.
+    /// Records that a probe has just found the voter `member` dead. The time of the first such probe stays, unless this
+    /// process has had `contact` with a raft leader since. Then the first probe may have been wrong. For example, a
+    /// process that has just registered rejects probes until it knows its own member id.
     fn note(&self, member: Member, contact: Option<Instant>, map: &ClusterMap) {
         let mut losses = lock(&self.seen);
         losses.retain(|member, _| map.is_current(*member));
@@ -182,8 +181,9 @@ impl Shared {
     }
 }
 
-/// Whether this process has missed no decision. `contact` is its latest contact with a leader, and `lost` is when the
-/// group lost its majority. The time between them must be too short for a decision without this process.
+/// Whether this process has missed no decision. `contact` is its latest contact with a raft leader, and `lost` is when
+/// the group lost its majority. True when the time between them was too short for the other nodes to fence this
+/// process.
 fn knew_every_decision(contact: Option<Instant>, lost: Option<Instant>) -> bool {
     contact.zip(lost).is_some_and(|(contact, lost)| lost.saturating_duration_since(contact) < timing::SILENCE)
 }

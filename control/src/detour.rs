@@ -159,8 +159,8 @@ impl Shared {
             let (shared, address) = (self.clone(), address.to_owned());
             tokio::spawn(async move {
                 shared.find_path(&address, how, &path).await;
-                // After the search, no request needs a detour (a connection through a third node). So close the detour,
-                // if one is open.
+                // The search has ended: the peer is reachable directly, is gone, or is no longer needed. So close the
+                // connection through a third node, if one is open.
                 path.give_up(|found| found.is_detour);
                 path.is_sought.store(false, Ordering::Relaxed);
             });

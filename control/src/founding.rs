@@ -41,8 +41,8 @@ pub(super) struct Plan {
     pub(super) seed: Machine,
     /// The participants of the founding, without this process.
     pub(super) others: Vec<pb::Process>,
-    /// `None` for a new cluster. When the new group replaces a group that has lost its majority, this is the id of the
-    /// old group. The log id is that of the newest old entry that this process has.
+    /// The raft group that has lost its majority and that the new group replaces: its id, and its newest log entry at
+    /// this process. `None` for a new cluster.
     pub(super) previous: Option<(GroupId, Option<LogId>)>,
 }
 
@@ -220,8 +220,8 @@ impl Shared {
     async fn release(self: &Arc<Self>, id: GroupId) {
         let _changing = self.groups.changing.lock().await;
         let Some(group) = self.groups.take_promised(|group| group.id == id) else { return };
-        // After `halt`, the log gets no further entries. But an entry may have arrived just before `halt`, so look at
-        // the log again.
+        // A log entry shows that the founding has begun. Stop raft before looking at the log, so that no entry can
+        // arrive after the check.
         group.halt().await;
         if !group.log.has_entries() || self.is_abandoned(&group).await {
             group.retire().await;
@@ -233,9 +233,9 @@ impl Shared {
         }
     }
 
-    /// Whether the founding of `group` has failed for good. Then its seed, the initial state, is not applied, and every
-    /// other participant answers that it does not take part. A participant that does not answer may be paused, and may
-    /// continue later.
+    /// Whether the founding of `group` has failed for good: raft has not applied the initial state, and all other
+    /// participants answer that they have left. A silent participant makes the result false, because it may be paused
+    /// and continue the founding later.
     async fn is_abandoned(self: &Arc<Self>, group: &Arc<Group>) -> bool {
         if group.is_seeded() {
             return false;

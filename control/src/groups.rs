@@ -28,8 +28,8 @@ struct Current {
 #[derive(Default)]
 pub(super) struct Groups {
     current: Mutex<Current>,
-    /// Hold this lock while this process gives a promise, is released from it, or begins the founding that it has
-    /// promised to take part in.
+    /// Serializes the steps that change the raft groups of this process: promising to take part in a new group,
+    /// cancelling the promise, initializing, joining and leaving.
     pub(super) changing: tokio::sync::Mutex<()>,
     /// Wakes the search for a cluster ([`super::seek`]).
     pub(super) search: Notify,

@@ -27,8 +27,8 @@ const PERIOD: Duration = Duration::from_millis(100);
 const ELECTIONS_MAX: u32 = 10;
 
 impl Shared {
-    /// Hands over the lead of the raft group: asks the other voters to elect one of `candidates`. Waits until another
-    /// process leads, but not much longer than a second.
+    /// Hands over the lead of the raft group: asks the other voters to elect a member for which `candidates` is true.
+    /// Waits until another process leads, but not much longer than a second.
     pub(super) async fn resign(self: &Arc<Self>, group: &Group, candidates: impl Fn(&RaftId) -> bool) {
         let metrics = group.metrics();
         // The voters elect only a process that has the whole log.

@@ -206,8 +206,8 @@ impl LocalNode {
 
     /// Ends this process's membership in the cluster. Only the first call has an effect.
     pub(super) fn end(&self, end: End) {
-        // Mark the directory first. Once the reason is published, the process ends, and a supervisor may restart it at
-        // once.
+        // First write the file that forbids another start with this data directory. Once `ended` is set, the process
+        // exits, and a supervisor may restart it at once.
         if end.is_for_good()
             && self.ended.borrow().is_none()
             && let Some(directory) = &self.directory
@@ -236,8 +236,8 @@ impl LocalNode {
     }
 }
 
-/// Whether `member` is still in the cluster according to `map`, or was replaced or forgotten. A map that is older than
-/// the member's registration cannot show that. The answer is then `Ok`.
+/// Whether `member` is still in the cluster according to `map`, or was replaced or forgotten. Returns `Ok` when the map
+/// is older than the member's registration, because the map then knows nothing about the member.
 pub(super) fn standing(map: &ClusterMap, member: Member) -> pb::Standing {
     match map.node(member.node) {
         Some(node) if node.incarnation > member.incarnation => pb::Standing::Replaced,

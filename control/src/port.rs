@@ -61,11 +61,11 @@ struct Shares {
 }
 
 impl Shares {
-    /// The shares of a process that may open this many descriptors.
+    /// Divides `files`, the process's limit of open files, among the ports.
     fn of(files: usize) -> Self {
         let reserved = (files / 4).clamp(FILES_RESERVED_MIN, FILES_RESERVED_MAX);
-        // The nodes of the cluster may use all reserved descriptors. UNUSED_PEERS_MAX limits the connections of
-        // strangers to the peer port.
+        // The peer port may use all reserved descriptors. Programs that are not nodes cannot use them up: they send no
+        // valid hello, so UNUSED_PEERS_MAX limits their connections.
         Self { clients: files.saturating_sub(reserved).max(1), peers: reserved, admin: ADMIN_MAX.min(reserved / 4) }
     }
 }
@@ -181,8 +181,8 @@ impl Port {
         if let Some(permit) = self.try_permit() {
             return Some(permit);
         }
-        // Some connections may have sent a first request that their tasks have not read yet. Let these tasks run, so
-        // that the connections count as used.
+        // A first request may have arrived that the connection's task has not read yet. Let the tasks run first, so
+        // that the code below does not close a connection in use.
         tokio::task::yield_now().await;
         if let Some(permit) = self.try_permit() {
             return Some(permit);

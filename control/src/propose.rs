@@ -38,7 +38,8 @@ impl Control {
             loop {
                 match self.0.submit(Request::Command(command.clone())).await {
                     Ok(Answer::Outcome(outcome)) => return Ok(outcome),
-                    // Only seeds and raft's own entries have these answers, so a command never gets one.
+                    // A command never gets these answers. They are for raft's own log entries, and for the entry with
+                    // the initial state.
                     Ok(Answer::None | Answer::Seeded) => return Err(ProposeError::Unknown),
                     Err(ProposeError::NoLeader) if Instant::now() < deadline => tokio::time::sleep(timing::RETRY).await,
                     Err(error) => return Err(error),

@@ -60,7 +60,7 @@ pub(super) async fn keep_ready(shared: Arc<Shared>) {
     }
 }
 
-/// The answer of another process to this process's introduction.
+/// The state that another process reports in its answer to a `Meet` request.
 #[derive(Clone, Debug)]
 struct Answer {
     process: pb::Process,
@@ -112,8 +112,8 @@ fn plan(shared: &Arc<Shared>, group: &Group, answers: &[Answer]) -> Option<Plan>
     let heirs = missing.iter().filter_map(|peer| heir(&peer.name, answers)).filter(|heir| !heir.is_in_group);
     let others = members.values().copied().chain(heirs).map(|answer| answer.process.clone()).collect();
     let machine = group.newest_state().ok()?;
-    // When another member knew every decision, and its log is not newer than the log of this process, this process has
-    // every decision too.
+    // This process has the newest log of all survivors. So if any survivor knew every decision of the old group, the
+    // log of this process has them all.
     let knew_every_decision =
         shared.knew_every_decision(group) || members.values().any(|answer| answer.knew_every_decision);
     if !knew_every_decision {
@@ -139,8 +139,8 @@ fn heir<'a>(name: &str, answers: &'a [Answer]) -> Option<&'a Answer> {
     answers.iter().find(|answer| answer.process.name == name)
 }
 
-/// For the `missing` voters, the names of their nodes. Omits each node from which a newer process has answered, because
-/// that shows that the voter is dead. Also omits the node `me`, because this process is the newer process of that node.
+/// The node names of the `missing` voters that may still be alive. A voter is certainly dead when its node runs a newer
+/// process: one in `answers`, or this process, whose node is `me`.
 fn unaccounted<'a>(missing: &[&'a Peer], me: &str, answers: &[Answer]) -> Vec<&'a str> {
     let names = missing.iter().map(|peer| peer.name.as_str());
     names.filter(|name| *name != me && heir(name, answers).is_none()).collect()

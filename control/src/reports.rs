@@ -1,5 +1,5 @@
-//! Lets nodes ask one another for reports, for example about their subscribers. The node defines the questions
-//! and the reports.
+//! Lets nodes ask one another for reports, for example about their subscribers. This module only carries the bytes. The
+//! crate `node` defines the questions and the reports.
 
 use broky_proto::peer_v1 as pb;
 use bytes::Bytes;

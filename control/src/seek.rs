@@ -80,8 +80,8 @@ impl Shared {
 
     /// Registers this process in the cluster of its raft group.
     async fn register(self: &Arc<Self>, group: &Arc<Group>) {
-        // Publish the newest map first. If the map shows that the cluster has forgotten this node, this process ends.
-        // Otherwise the process would register again, as a new node.
+        // Publish the newest map first: `publish` ends this process if an operator has removed its node from the
+        // cluster. Without this step, a removed node would register again, as a new node.
         let newest = group.replicated.map().borrow().clone();
         self.node.publish(&newest);
         if self.node.has_ended() {
@@ -153,8 +153,8 @@ impl Shared {
                 continue;
             }
             self.node.waiting.set(format!("the cluster at {address}: it has no leader that could register this node"));
-            // If this process took part in the founding of that group, it has a raft id there, and is a voter. So it
-            // must join under this raft id. Under a new raft id, it would lose its vote for a while.
+            // A process that helped to found the cluster's raft group is already a voter there. It must join under the
+            // raft id of that voter, because a new raft id would have no vote for a while.
             let raft = self.groups.by_id(&answer.group).map_or(raft, |group| group.raft_id);
             if self.join_at(address, raft).await {
                 return true;

@@ -1,9 +1,9 @@
-//! Limits how often a log line appears that strangers can cause.
+//! Limits how often a log line appears, so that remote programs cannot flood the log, for example with bad connections.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// The shortest time between two such lines.
+/// The shortest time between two log lines that one [`Seldom`] allows.
 const PERIOD: Duration = Duration::from_secs(60);
 
 /// Lets one log line a minute through.

@@ -1,8 +1,8 @@
 //! The settings that must be equal on all nodes that found a cluster.
 //!
-//! The node that founds a cluster determines the settings, and users cannot know which node that will be. So nodes with
-//! different settings found no cluster, and report the differences. A node that joins later uses the settings of the
-//! cluster, and logs which of its own settings differ.
+//! The node that founds a cluster determines the settings, and users cannot know which node will be the founder. So
+//! nodes with different settings refuse to form a cluster, and report the differences. A node that joins later uses the
+//! settings of the cluster, and logs which of its own settings differ.
 
 use broky_proto::peer_v1 as pb;
 use broky_ring::map::ClusterMap;

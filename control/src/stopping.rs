@@ -142,8 +142,9 @@ impl View<'_> {
         None
     }
 
-    /// How many in-sync replicas a vbucket must have left while one of its nodes is down. If a commit needs every
-    /// replica, one replica less is enough: otherwise no node could ever restart. Pushes then wait for the node.
+    /// How many in-sync replicas each vbucket must keep when a node stops: normally `min_isr`. When `min_isr` equals
+    /// the number of replicas, the result is one less, because otherwise no node could ever restart. Pushes then wait
+    /// until the node is back.
     fn copies_needed(&self) -> usize {
         let staying = self.map.nodes().filter(|(_, node)| !node.is_draining).count();
         // Use the configured number of replicas, not the replicas that a vbucket has now. After a node was removed,

@@ -76,7 +76,7 @@ pub(crate) struct Peer {
 /// An entry of the control log.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum Request {
-    /// The initial state of the group. Only the first seed is applied.
+    /// The initial state of the group. When the log has several `Seed` entries, only the first has an effect.
     Seed(Box<Machine>),
     /// A command for the cluster state.
     Command(Command),
@@ -89,7 +89,7 @@ pub(crate) enum Request {
 pub(crate) enum Answer {
     /// The answer to raft's own entries.
     None,
-    /// The answer to a seed.
+    /// The answer to [`Request::Seed`].
     Seeded,
     /// The answer to a command.
     Outcome(Outcome),
@@ -102,8 +102,8 @@ const REFOUNDING_GAP: u64 = 1 << 20;
 /// The replicated state: the cluster state, and the raft ids of the registered processes.
 #[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 pub(crate) struct Machine {
-    /// The cluster state numbers its entries with this base plus the raft log index. Raft's own indices restart when a
-    /// group is re-founded, but epochs and incarnations come from these numbers, and must only grow.
+    /// This number is added to each raft log index before the cluster state sees the index. Epochs and incarnations
+    /// derive from the sum, and must only grow. Raft's own indices restart when a new raft group replaces a lost one.
     base: u64,
     state: ClusterState,
     /// For each node, the incarnation and raft id of its registered process.

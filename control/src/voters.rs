@@ -56,7 +56,8 @@ pub(super) struct View<'a> {
 /// How many voters there should be, when `living` nodes can vote. `has_dead` is true when a current voter is dead.
 fn voter_count(living: usize, has_dead: bool) -> usize {
     match living {
-        // With the dead voter, the number of voters is odd, and the majority is as large as without it.
+        // Keep the dead voter, because it may return. That costs nothing: 3 voters need the same majority as 2, and 5
+        // the same as 4.
         2 | 4 if has_dead => living + 1,
         0..=3 => living.max(1),
         4 => 3,

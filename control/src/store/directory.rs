@@ -23,7 +23,7 @@ use super::{StoreError, files};
 const LOCK: &str = "control.lock";
 /// This file exists when the process that used the directory was replaced, or was removed from the cluster.
 const MARK: &str = "control.ended";
-/// The reason to report when the mark is empty, because the disk was full when the mark was written.
+/// The reason to report when the file [`MARK`] has no text, because the disk was full when the file was written.
 const UNKNOWN: &str = "the last process of this node was replaced or forgotten";
 /// The extension of unfinished files.
 const DRAFT: &str = "unfinished";
@@ -137,7 +137,7 @@ impl Draft {
 
 impl Drop for Draft {
     fn drop(&mut self) {
-        // After `finish`, this fails, because the file has its final name.
+        // After `finish` has renamed the file, the removal fails, which does no harm.
         let _ = std::fs::remove_file(&self.path);
     }
 }

@@ -152,8 +152,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn truncate(&mut self, since: LogId) -> Result<(), StorageError> {
-        // Count the truncation before raft answers the proposers of the deleted entries. The proposers use this counter
-        // to find out whether their entry may be lost.
+        // Count the truncation before raft reports an error to the tasks that proposed the deleted entries. Each of
+        // these tasks compares the counter with its earlier value, to find out whether its entry may have been in the
+        // log.
         self.truncations.fetch_add(1, Ordering::Relaxed);
         let truncated = self.store.write_aside(Durability::Immediate, move |write| {
             Ok(write.open_table(LOG)?.retain_in(since.index.., |_, _| false)?)
