@@ -298,9 +298,9 @@ impl Admin {
         }
     }
 
-    /// Whether a `Host` header names this node: by an IP address, `localhost`, this machine's name, or the advertised
-    /// name. A request of a foreign web page names the host of that page, even when that host name resolves to this
-    /// machine.
+    /// Whether the `Host` header names this node: by an IP address, `localhost`, this machine's name, or the advertised
+    /// name. This check stops DNS rebinding. A request from a foreign web page names the page's host, even when that
+    /// name resolves to this machine.
     fn is_addressed(&self, headers: &HeaderMap) -> bool {
         let Some(host) = headers.get(header::HOST).and_then(|host| host.to_str().ok()) else { return false };
         let (host, _) = split(host);

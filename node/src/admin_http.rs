@@ -38,14 +38,15 @@ const OPEN: [&str; 3] = ["/healthz", "/readyz", "/metrics"];
 /// The answer to a client that does not use TLS.
 const TLS_REQUIRED: &[u8] = b"HTTP/1.1 400 Bad Request\r\ncontent-length: 47\r\nconnection: close\r\n\r\n\
     this port requires TLS: use https and --tls-ca\n";
-/// The answer to a client that uses TLS on a port without it. Any text shows the client that the port has no TLS.
+/// The answer to a client that uses TLS on a port without TLS. The content does not matter: any plain text shows the
+/// client that the port has no TLS.
 const NO_TLS: &[u8] = b"HTTP/1.1 400 Bad Request\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
-/// How much of such a request the node reads before it answers.
+/// How many bytes the node reads from a client before it answers with [`TLS_REQUIRED`] or [`NO_TLS`].
 const HEAD_BYTES: usize = 4 << 10;
 
 /// Accepts the connections of the admin port, and serves one request on each. Never returns.
 ///
-/// With `identities`, clients must use TLS. All pages but the [`OPEN`] ones then need an admin.
+/// With `identities`, clients must use TLS. Then only admin users may request the pages that are not in [`OPEN`].
 pub(crate) async fn serve(listener: TcpListener, identities: Option<Identities>, port: Arc<Port>, router: Router) {
     let complaints = Arc::new(Seldom::default());
     loop {
@@ -71,7 +72,8 @@ fn refuse(access: &Access, certificate: Option<&str>, request: &Request<Incoming
     }
 }
 
-/// Begins a connection. `None` when only one side uses TLS, or when the client's certificate is wrong.
+/// Performs the TLS handshake, if the port uses TLS. `None` when only one side uses TLS, or when the client's
+/// certificate is wrong.
 async fn begin(socket: TcpStream, tls: Option<&NodeTls>, complaints: &Seldom) -> Option<Stream> {
     let complain = |error: &str| {
         if complaints.is_due() {
@@ -84,7 +86,8 @@ async fn begin(socket: TcpStream, tls: Option<&NodeTls>, complaints: &Seldom) ->
             return tls.accept_admin(socket).await.inspect_err(|error| complain(&error.to_string())).ok();
         }
         (None, true) => {
-            // Commands on the node's machine try TLS first, and then continue without it.
+            // Log no warning for a local client: `broky` commands on the node's machine try TLS first, and then retry
+            // without TLS.
             if !socket.peer_addr().ok()?.ip().is_loopback() {
                 complain("the client uses TLS, and this port does not");
             }
@@ -96,7 +99,8 @@ async fn begin(socket: TcpStream, tls: Option<&NodeTls>, complaints: &Seldom) ->
         }
     };
     let mut stream = Stream::Plain(socket);
-    // Read the request first. Otherwise the system resets the connection, and the answer is lost.
+    // Read the request first. When a socket closes with unread bytes, the system resets the connection, and the client
+    // misses the answer.
     let _ = stream.read(&mut [0; HEAD_BYTES]).await;
     let _ = stream.write_all(answer).await;
     let _ = stream.shutdown().await;

@@ -5,11 +5,11 @@ use std::time::{Duration, SystemTime};
 
 use broky_tls::NodeTls;
 
-/// How often to look whether the files have changed.
+/// How often the node checks whether the certificate's files have changed.
 const PERIOD: Duration = Duration::from_secs(2);
-/// The log warns for this long before the certificate expires.
+/// The node begins to log warnings this long before the certificate expires.
 const WARN_BEFORE: Duration = Duration::from_secs(14 * 86_400);
-/// The time between two such warnings.
+/// The time between two warnings that the certificate expires soon.
 const WARN_EVERY: Duration = Duration::from_secs(86_400);
 
 /// Reads the certificate again whenever its files change. `address` is the address at which clients look for this node.
@@ -27,7 +27,8 @@ pub(crate) async fn keep_fresh(tls: Arc<NodeTls>, address: String) {
                 warn_of_address(&tls, &address);
                 (complaint, warned) = (String::new(), None);
             }
-            // The files of a certificate change one after the other, so the first attempt can fail.
+            // Log each error only once. A reload can fail for a while, because the certificate's files are replaced one
+            // after the other.
             Err(error) if complaint == error.to_string() => {}
             Err(error) => {
                 complaint = error.to_string();

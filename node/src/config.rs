@@ -18,7 +18,7 @@ use thiserror::Error;
 use crate::access::Access;
 use crate::limits::cores;
 
-/// The default number of shards of a node is at most this.
+/// The upper limit for a node's default number of shards.
 const SHARDS_MAX: usize = 64;
 
 /// The configuration of a node.
@@ -69,8 +69,8 @@ pub struct NodeConfig {
     /// that joins a cluster has as many workers as the other nodes. Default: one less than there are cores, at most 64,
     /// and only as many as the memory allows.
     pub workers: Option<NonZeroU16>,
-    /// A consumer group ends after this time without members. Default: 7 days. With a shorter time, a group can lose its
-    /// position while its program is stopped.
+    /// The node deletes a consumer group after this time without members. Default: 7 days. With a shorter time, a group
+    /// can lose its position while its consumers are stopped.
     pub group_idle: Duration,
     /// Whether this node publishes cluster events as messages, with keys that begin with `!system/events/`. Default:
     /// yes.
@@ -78,8 +78,8 @@ pub struct NodeConfig {
     /// The node's certificate, for all ports. Other nodes must then show a certificate too. The admin port uses it only
     /// when other machines can reach that port. Default: none, so that nothing is encrypted.
     pub tls: Option<Arc<NodeTls>>,
-    /// The users and their permissions. Default: every client with a certificate may do everything, and so may every client
-    /// of a port without TLS.
+    /// The users and their permissions. Default: every client with a certificate may do everything, and so may every
+    /// client of a port without TLS.
     pub access: Arc<Access>,
     /// The file in which this process records the decisions of the control log, as lines of
     /// [`AuditRecord`](crate::AuditRecord)s. Test checkers read it after a run. Default: none. The file grows without a

@@ -1,8 +1,9 @@
 //! Limits how many TLS handshakes of clients are open at the same time.
 //!
-//! An open handshake takes about 10 KiB, and thousands of clients can abandon theirs. At the limit, a new connection
-//! waits before the node reads its first message, and slow handshakes time out early. Closing the oldest handshake at
-//! once would be simpler. But when many clients reconnect together, each would then end the handshake of another.
+//! An open handshake takes about 10 KiB, and thousands of clients can abandon their handshakes. At the limit, a new
+//! connection waits before the node reads its first message, and slow handshakes time out early. Closing the oldest
+//! handshake at once would be simpler. But when many clients reconnect together, each new client would then abort the
+//! handshake of an earlier client.
 
 use std::time::Duration;
 
@@ -10,9 +11,9 @@ use tokio::sync::Semaphore;
 
 /// How many handshakes all workers of a node may have open.
 const OPEN_MAX: usize = 3072;
-/// With many workers, each worker may still have this many.
+/// Each worker may have at least this many open handshakes, even when its share of [`OPEN_MAX`] is smaller.
 const OPEN_MIN: usize = 64;
-/// At the limit, a client has this long to complete its handshake.
+/// While a worker has as many open handshakes as it may, a client has this long to complete its handshake.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The open handshakes of one worker.
@@ -35,9 +36,11 @@ impl Handshakes {
         // This fails only for a closed semaphore, and no code closes it.
         let _permit = self.permits.acquire().await.ok()?;
         tokio::select! {
-            // When the node itself was slow, the client's answer has arrived meanwhile. So look for it first.
+            // Poll the handshake before the timeout. When the node itself was slow, both are ready, and the client is
+            // not at fault.
             biased;
-            // Without the box, a waiting connection would reserve the memory of a handshake too.
+            // The box keeps the handshake's state out of this future. So a connection that waits for a permit takes
+            // little memory.
             done = Box::pin(begin()) => Some(done),
             () = self.time_out() => None,
         }

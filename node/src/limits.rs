@@ -59,8 +59,8 @@ const BUSY_BYTES: u64 = 150 << 20;
 const FULL_BYTES: u64 = 16 << 20;
 
 impl MemoryLimit {
-    /// The most memory for messages with which a busy node stays below this limit. It is at least a third of the limit,
-    /// because a node with few messages also uses less memory for everything else.
+    /// The largest `--memory` with which a busy node stays below this limit. The result is at least a third of the
+    /// limit, because a node with a small `--memory` also has less overhead.
     #[must_use]
     pub fn most_for_messages(self) -> usize {
         let share = self.bytes.saturating_sub(BUSY_BYTES).max(self.bytes / 3);

@@ -19,9 +19,10 @@ pub(crate) struct Snapshot {
     pub(crate) peers: Arc<PeerStats>,
     pub(crate) memory_max_bytes: usize,
     pub(crate) uptime_seconds: f64,
-    /// See [`crate::admin::Admin`]. `None` without TLS.
+    /// When the node's certificate expires, in seconds since the Unix epoch. `None` without TLS.
     pub(crate) certificate_expires: Option<u64>,
-    /// Rejected calls, and messages and calls without a permission.
+    /// Two counters: the calls without a known identity, and the messages and calls that a user's permissions or limits
+    /// did not allow.
     pub(crate) access: [u64; 2],
     pub(crate) cluster: ClusterStatus,
 }

@@ -360,7 +360,6 @@ impl Shell {
         }
     }
 
-    /// Carries out a request of a worker.
     fn carry_out(&self, wish: FromWorker) {
         match wish {
             FromWorker::Unreachable { member, how } => self.control.report_unreachable(member, how),

@@ -8,7 +8,7 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::ops::Range;
 
-/// The first port to hand out. Lower ports often belong to services.
+/// The lowest port for test nodes. Lower ports often belong to services.
 const FIRST: u16 = 10_000;
 /// The first port for outgoing connections, when the system does not report it.
 const EPHEMERAL_FIRST: u16 = 32_768;

@@ -16,15 +16,15 @@ use crate::handshakes::Handshakes;
 /// The first bytes that every HTTP/2 client sends.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// How long a client has to close the connection after its last answer.
+/// How long a rejected client has to close the connection after the node's answer.
 const DISMISS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The first HTTP/2 frame of a server.
 const EMPTY_SETTINGS: &[u8] = b"\0\0\0\x04\0\0\0\0\0";
 /// The frame that refuses a client without TLS: a GOAWAY with the error INADEQUATE_SECURITY and a text.
 const TLS_REQUIRED: &[u8] = b"\0\0\x1e\x07\0\0\0\0\0\0\0\0\0\0\0\0\x0cthis port requires TLS";
-/// The pause between these two frames. grpcio reports the text only when it has sent its call. Otherwise it reconnects at
-/// once, a thousand times a second.
+/// The pause between [`EMPTY_SETTINGS`] and [`TLS_REQUIRED`]. Python's grpcio reports the error text only if it has
+/// sent its call before. Without the pause, grpcio reconnects at once, a thousand times a second.
 const REFUSAL_DELAY: Duration = Duration::from_millis(100);
 
 /// The answer to an HTTP/1.1 client. `words` is the protocol of this port.
@@ -37,7 +37,7 @@ fn http1_answer(words: &str) -> String {
 /// The protocol of a connection.
 #[derive(Debug)]
 pub(crate) enum Sniffed {
-    /// HTTP/2. The stream yields the preface again.
+    /// The connection uses HTTP/2. Reading the stream returns the preface again, because the HTTP/2 server expects it.
     Http2(Replayed),
     /// The connection uses another protocol. If that is HTTP/1, the client has got an answer.
     Other,
@@ -54,7 +54,8 @@ pub(crate) enum Sniffed {
 /// With `tls`, the client must begin with TLS.
 pub(crate) async fn sniff(socket: TcpStream, tls: Option<&NodeTls>, handshakes: &Handshakes) -> Sniffed {
     let Ok(has_begun_tls) = begins_with_tls(&socket).await else { return Sniffed::Silent };
-    // Without the boxes, connections that wait here would also reserve memory for a handshake.
+    // The boxes keep the state of a TLS handshake out of this future. So a connection that has sent nothing yet takes
+    // little memory.
     if tls.is_none() || !has_begun_tls {
         return Box::pin(begin(socket, tls, has_begun_tls)).await;
     }
@@ -80,7 +81,7 @@ async fn begin(socket: TcpStream, tls: Option<&NodeTls>, has_begun_tls: bool) ->
         }
         Ok(true) => Sniffed::Http2(Replayed { stream, unread: PREFACE }),
         Ok(false) => {
-            // To a TLS client, this text shows that the port does not use TLS.
+            // A TLS client gets the HTTP/1 answer too: plain text shows the client that the port does not use TLS.
             if looks_like_http1(&read) || has_begun_tls {
                 let words = if tls.is_some() { "gRPC (HTTP/2 with TLS)" } else { "gRPC (HTTP/2 without TLS)" };
                 dismiss(&mut stream, http1_answer(words).as_bytes()).await;
@@ -100,7 +101,7 @@ async fn dismiss(stream: &mut Stream, answer: &[u8]) {
     let dismissed = async {
         stream.write_all(answer).await?;
         stream.shutdown().await?;
-        // On the heap. Otherwise, each handshake would reserve these bytes.
+        // The buffer is on the heap, because an array would enlarge the future of every handshake.
         let mut unread = vec![0; 4 << 10];
         while stream.read(&mut unread).await? > 0 {}
         io::Result::Ok(())

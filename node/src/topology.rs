@@ -35,8 +35,8 @@ pub(crate) fn topology(map: &ClusterMap, message_bytes_max: usize) -> TopologyRe
     }
 }
 
-/// How many groups the vbuckets of one leader form at most. A client sends the messages of each group on a stream of
-/// its own.
+/// Vbuckets with the same leader and the same replicas form a group, and a client pushes to each group on a separate
+/// stream. This is the highest number of groups for one leader.
 const GROUPS_MAX: usize = 8;
 /// The group number of all vbuckets that will soon get another leader.
 const MOVING: u32 = 0;

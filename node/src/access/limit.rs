@@ -1,12 +1,12 @@
 //! Limits of a user: how fast it may push, and how many connections it may have.
 //!
-//! All connections of a user to this node share one [`Meter`]. For the rate, the meter keeps a single number: the time at
-//! which the user would have sent all bytes so far, had it kept to its rate. A call that is ahead of its user's rate waits
-//! before it reads the next request. Each call waits for the time that held after its own last request. So calls of the
-//! same user take turns.
+//! All connections of a user to this node share one [`Meter`]. For the rate, the meter keeps a single number: the time
+//! at which all bytes so far would have arrived at exactly the allowed rate. Each request moves this time forward. The
+//! request's call then waits until the new time before it reads again. Later requests of other calls do not prolong the
+//! wait, so the calls of a user take turns.
 //!
-//! Clients take a node for dead that answers no request for some seconds. So a wait has a maximum, and a user with many
-//! calls and large requests can exceed a low rate.
+//! When a node answers no request for some seconds, clients consider the node dead. So a wait has a maximum, and a user
+//! with many calls and large requests can exceed a low rate.
 //!
 //! Source: the generic cell rate algorithm, <https://en.wikipedia.org/wiki/Generic_cell_rate_algorithm>.
 
@@ -18,12 +18,14 @@ use std::time::{Duration, Instant};
 use broky_proto::units::parse_bytes;
 use toml::Value;
 
-/// A user may be this far ahead of its rate without a wait. Timers are too coarse to delay each small request.
+/// A call waits only when its user's bytes have arrived more than this time too early for the user's rate. Timers are
+/// too coarse to delay each small request.
 const AHEAD_MAX: Duration = Duration::from_millis(100);
-/// The longest wait before a request. The Rust client leaves a node that owes an answer for 3 s.
+/// The longest time that a call waits before it reads its next request. It is below the 3 s after which the Rust client
+/// disconnects from a node that does not answer.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// The limits of a user, from the file. `None` means no limit.
+/// The limits of a user, from the access file. `None` means no limit.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(super) struct Limit {
     /// Pushed bytes per second.
@@ -59,7 +61,7 @@ impl Limit {
     }
 }
 
-/// Counts the use that a user makes of this node, over all its connections.
+/// Counts the connections and the pushed bytes of one user at this node.
 #[derive(Debug)]
 pub(crate) struct Meter {
     pub(super) limit: Limit,
@@ -80,8 +82,8 @@ impl Meter {
         self.limit.bytes.is_some()
     }
 
-    /// Counts a pushed request. Returns how long the same call must wait before it reads its next request. With 0 bytes,
-    /// returns how long a new call must wait.
+    /// Counts a pushed request. Returns how long the same call must wait before it reads its next request. With 0
+    /// bytes, returns how long a new call must wait.
     pub(crate) fn note_pushed(&self, now: Instant, bytes: usize) -> Duration {
         let Some(rate) = self.limit.bytes else { return Duration::ZERO };
         let now_ns = nanoseconds(now.saturating_duration_since(self.start).as_nanos());
@@ -94,7 +96,8 @@ impl Meter {
         Duration::from_nanos(add(before) - now_ns).saturating_sub(AHEAD_MAX)
     }
 
-    /// Counts a new connection, until the result is dropped. The error is the limit, when the user has reached it.
+    /// Counts a new connection, until the result is dropped. When the user has reached its limit of connections,
+    /// returns the limit as the error.
     pub(crate) fn connect(self: &Arc<Self>) -> Result<CountedConnection, usize> {
         let max = self.limit.connections.map_or(usize::MAX, NonZeroUsize::get);
         let add = |count: usize| (count < max).then_some(count + 1);

@@ -1,8 +1,8 @@
 //! Identifies the users behind calls, and checks their permissions.
 //!
-//! A user is known by the name in its client certificate, or by a token in the call's metadata. The file `--access` names
-//! the users and their permissions ([`rules`]). The node reads it again when it changes, and closes the connections of
-//! users whose permissions have changed.
+//! The node identifies a user by the name in its client certificate, or by a token in the call's metadata. The *access
+//! file* (`--access`) lists the users and their permissions ([`rules`]). When the file changes, the node reloads it,
+//! and closes the connections of users whose permissions have changed.
 //!
 //! Without a file, a client with a certificate of the cluster's CA may do everything, and so may every client of a port
 //! without TLS.
@@ -28,7 +28,7 @@ pub use rules::AccessError;
 pub(crate) use rules::User;
 use rules::{Rules, TokenHash};
 
-/// How often to look whether the file has changed.
+/// How often the node checks whether the access file has changed.
 const PERIOD: Duration = Duration::from_secs(1);
 
 /// The option of a consumer group that names the key of its dead letters.
@@ -41,9 +41,9 @@ pub(crate) enum Credential {
     Token(TokenHash),
     /// The name in a client certificate.
     Certificate(String),
-    /// None, on a port with TLS.
+    /// The call has no token and no certificate, and the port uses TLS.
     Nothing,
-    /// None, on a port without TLS.
+    /// The call has no token, and the port does not use TLS.
     Plaintext,
 }
 
@@ -81,8 +81,9 @@ impl Access {
         Self { file, rules: RwLock::new((0, Arc::new(rules))), refused, denied, complaints: Seldom::default() }
     }
 
-    /// The credentials of a call. `certificate` is the name in the client's certificate. Without a file, no user has a
-    /// token, and the node ignores tokens. It always ignores other kinds of authorization, which may be for a proxy.
+    /// The credentials of a call. `certificate` is the name in the client's certificate. Without an access file, no
+    /// user has a token, so the node ignores tokens. The node always ignores an `authorization` header that is not
+    /// `Bearer`, because the header may be meant for a proxy.
     pub(crate) fn credential(&self, is_encrypted: bool, certificate: Option<&str>, headers: &HeaderMap) -> Credential {
         let authorization = headers.get(header::AUTHORIZATION).filter(|_| self.file.is_some());
         if let Some(token) = authorization.and_then(|value| value.as_bytes().strip_prefix(b"Bearer ")) {
@@ -127,7 +128,7 @@ impl Access {
         if !user.may_join(&join.group) {
             return Err(self.deny(user, "join", format!("{} may not join the group {:?}", user.name, join.group)));
         }
-        // The coordinator pushes dead letters without a further check.
+        // Check the key for dead letters now, because the group's coordinator later pushes to it without a check.
         match join.options.get(DEAD_LETTER).filter(|key| !user.may_push(key.as_bytes())) {
             Some(key) => Err(self.deny(user, "push", format!("{} may not push dead letters to {key:?}", user.name))),
             None => Ok(()),
@@ -156,17 +157,18 @@ impl Access {
         self.file.is_some()
     }
 
-    /// The numbers of calls without a known identity, and of messages and calls that a user may not make.
+    /// Two counters: the calls without a known identity, and the messages and calls that a user's permissions or limits
+    /// did not allow.
     pub(crate) fn counts(&self) -> [u64; 2] {
         [&self.refused, &self.denied].map(|count| count.load(Ordering::Relaxed))
     }
 
-    /// Identifies the content of the file with the current permissions. `none` without a file.
+    /// A hash of the access file that is in effect. Without a file, the text `none`.
     pub(crate) fn file_hash(&self) -> String {
         self.rules().file_hash.clone()
     }
 
-    /// Rises each time that the permissions change.
+    /// A number that rises each time the node reloads the access file.
     pub(crate) fn version(&self) -> u64 {
         self.rules.read().unwrap_or_else(PoisonError::into_inner).0
     }
@@ -202,7 +204,8 @@ pub(crate) async fn keep_fresh(access: Arc<Access>) {
     }
 }
 
-/// Changes whenever the content of a file changes. Some programs set the time of the last change themselves.
+/// A value that changes whenever the content of the file changes. The modification time alone is not enough, because
+/// some programs set it themselves.
 fn version_of(file: &Path) -> Option<[i128; 4]> {
     let it = std::fs::metadata(file).ok()?;
     let change = i128::from(it.ctime()) * 1_000_000_000 + i128::from(it.ctime_nsec());

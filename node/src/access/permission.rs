@@ -1,10 +1,10 @@
 //! Permissions for keys and names: exact ones, and prefixes that end with `*`.
 
-/// Keys of the broker itself begin with this text. A prefix such as `*` does not cover them, as the pattern `*` does not
-/// match them. They must be named.
+/// Keys of the broker itself begin with this text. Only a permission that also begins with this text covers them. So
+/// the permission `*` excludes these keys, like the pattern `*` of a subscription.
 const SYSTEM: &[u8] = b"!system/";
-/// Keys to which responders send their replies. The rest of such a key is a random number. A user knows it only from its own
-/// requests, or from requests that it may read. So every user may subscribe to one of these keys.
+/// The prefix of the keys for replies to requests. The rest of a reply key is a random number, which a user learns only
+/// from requests that it has sent or may read. So every user may subscribe to an exact reply key.
 const INBOX: &[u8] = b"!system/inbox/";
 
 /// The keys or names that a user may use.
@@ -28,12 +28,12 @@ impl Permission {
         entries.iter().map(entry).collect::<Result<_, _>>().map(Self)
     }
 
-    /// Everything, also the keys of the broker itself.
+    /// The permission for all keys and names, including the keys of the broker itself.
     pub(super) fn all() -> Self {
         Self(vec![Entry::Prefix(Vec::new()), Entry::Prefix(SYSTEM.into())])
     }
 
-    /// Whether this allows every key without a check. Keys of the broker itself still need one.
+    /// Whether this permission equals [`Permission::all`], so that the caller need not check single keys.
     pub(super) fn is_all(&self) -> bool {
         *self == Self::all()
     }
@@ -52,7 +52,8 @@ impl Permission {
         if !has_wildcard {
             return literal.starts_with(INBOX) || self.allows(&literal);
         }
-        // An inbox key with a wildcard would show the replies to other users.
+        // A pattern with a wildcard needs a permission even for reply keys, because it would match the replies to other
+        // users.
         self.0.iter().any(|entry| matches!(entry, Entry::Prefix(prefix) if covers(prefix, &literal)))
     }
 }

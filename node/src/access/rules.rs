@@ -20,7 +20,7 @@ use super::permission::Permission;
 /// In the file, the hash of a token begins with this text.
 const HASH_PREFIX: &str = "sha256:";
 
-/// Replaces the hash of the file when there is none.
+/// The value of [`Rules::file_hash`] on a node without an access file.
 const NO_FILE: &str = "none";
 /// The length of the file's hash, in bytes.
 const FILE_HASH_BYTES: usize = 8;
@@ -80,7 +80,7 @@ pub(crate) struct User {
     subscribe: Permission,
     groups: Permission,
     pub(crate) is_admin: bool,
-    /// Measures the use that the user makes of this node. `None` without a limit.
+    /// Counts the user's connections and pushed bytes. `None` when the user has no limit.
     pub(crate) meter: Option<Arc<Meter>>,
     /// Limits the log lines about missing permissions.
     pub(super) complaints: Seldom,
@@ -153,11 +153,12 @@ pub(super) struct Rules {
     by_certificate: HashMap<String, Arc<User>>,
     /// The rights of clients without credentials.
     anonymous: Option<Arc<User>>,
-    /// The rights of each client with a certificate that the file does not name. `None` with a file.
+    /// Without an access file, the rights of every client with a certificate. `None` when the node has an access file.
     known: Option<Arc<User>>,
-    /// The rights of clients without credentials on a port without TLS. `None` with a file.
+    /// Without an access file, the rights of clients on a port without TLS. `None` when the node has an access file.
     plaintext: Option<Arc<User>>,
-    /// The first part of the SHA-256 of the file, in hexadecimal digits, or `none`. `broky status` compares the nodes by it.
+    /// The first part of the access file's SHA-256 in hexadecimal digits, or `none`. `broky status` uses it to find
+    /// nodes with different files.
     pub(super) file_hash: String,
     /// The meters of the users with a limit, by the name of the user's table in the file.
     meters: HashMap<String, Arc<Meter>>,
@@ -205,14 +206,14 @@ impl Entry {
 }
 
 impl Rules {
-    /// The rules without a file.
+    /// The rules of a node without an access file.
     pub(super) fn open() -> Self {
         let known = Some(Arc::new(User::all_powerful("a client with a certificate")));
         Self { plaintext: known.clone(), known, file_hash: NO_FILE.to_owned(), ..Self::default() }
     }
 
-    /// Reads the rules from a file. Users that keep their limit also keep their meter in `earlier`, because their open
-    /// connections use it.
+    /// Reads the rules from a file. `earlier` are the rules before the reload. A user with an unchanged limit keeps its
+    /// [`Meter`] from `earlier`, because the meter counts the user's open connections.
     pub(super) fn read(path: &Path, earlier: &Self) -> Result<Self, AccessError> {
         let text = std::fs::read_to_string(path);
         let text = text.map_err(|error| AccessError::File { path: path.to_owned(), error })?;
@@ -227,7 +228,7 @@ impl Rules {
         let content = text.trim_start_matches('\u{feff}');
         let file: File = toml::from_str(content).map_err(|error| explain(content, &error))?;
         if file.users.is_empty() && file.anonymous.is_none() {
-            // Perhaps the file is still being copied.
+            // An empty file would lock all users out, although it may only be empty because it is still being copied.
             return Err("this file names no user".to_owned());
         }
         let file_hash =
@@ -266,7 +267,7 @@ impl Rules {
         Ok(rules)
     }
 
-    /// The meter of the user with this table in the file. `None` without a limit.
+    /// The meter for the user that the TOML table `table` describes. `None` when the user has no limit.
     fn meter(&mut self, table: &str, entry: &Entry, earlier: &Self) -> Result<Option<Arc<Meter>>, String> {
         let Some(limit) = &entry.limit else { return Ok(None) };
         let limit = Limit::parse(limit).map_err(|error| format!("{table}: {error}"))?;
@@ -294,8 +295,8 @@ impl Rules {
     }
 }
 
-/// Replaces everything that can be a token or a hash: long runs of letters and digits. A token can also be in a wrong place of the
-/// file, such as the name of a field.
+/// Hides each long run of letters and digits in an error text, because the run may be a token or its hash. An error can
+/// quote a token that is in a wrong place of the file, for example in the name of a field.
 fn without_secrets(text: &str) -> String {
     const SECRET_MIN: usize = 16;
     let is_secret = |run: &str| run.len() >= SECRET_MIN && run.bytes().any(|byte| byte.is_ascii_digit());
@@ -307,8 +308,8 @@ fn without_secrets(text: &str) -> String {
     shown.collect()
 }
 
-/// Names the line and the mistake, but no value of the file: it can be a token or its hash, and the log shows this text.
-/// The parser's own text quotes the whole line.
+/// Describes a TOML error by its line number and its kind. The parser's own text quotes the whole line, and so could
+/// put a token or its hash into the log.
 fn explain(text: &str, error: &toml::de::Error) -> String {
     let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
     let line = before.matches('\n').count() + 1;

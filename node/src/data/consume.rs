@@ -1,7 +1,8 @@
-//! The call of a group's member, relayed between the node of its client and the coordinator of the group.
+//! When a member of a consumer group connects to a node that does not coordinate the group, the node relays the
+//! member's `Consume` call. This module has the format of the relayed stream, and the coordinator's end of it.
 //!
-//! The requests are those of the client. A response begins with a byte: [`RESPONSE`] before a framed `ConsumeResponse`,
-//! or [`REFUSAL`] before the reason for the end of the call, as error code and text.
+//! The relaying node passes on the client's requests. Each response begins with one byte. [`RESPONSE`] precedes a
+//! `ConsumeResponse` with its gRPC prefix. [`REFUSAL`] precedes the error code and the text that end the call.
 
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
@@ -37,7 +38,8 @@ fn encode_response(response: Result<Bytes, Refusal>) -> Frame {
     Frame { head: vec![a, b, c, d, e, kind].into(), body }
 }
 
-/// A framed response of the coordinator, or the reason for the end of the call.
+/// Decodes a message of a group's coordinator: a `ConsumeResponse` with its gRPC prefix, or the error that ends the
+/// call.
 pub(crate) fn decode_response(message: &Bytes) -> Result<Bytes, Refusal> {
     match &**message {
         [RESPONSE, framed @ ..] if framed.len() >= PREFIX_LEN => Ok(message.slice_ref(framed)),
@@ -49,11 +51,11 @@ pub(crate) fn decode_response(message: &Bytes) -> Result<Bytes, Refusal> {
     }
 }
 
-/// The response body with the messages for a member at another node.
+/// The response body with which a group's coordinator sends messages to a member that is connected to another node.
 pub(crate) struct MemberBody(ResponseReceiver);
 
 impl MemberBody {
-    /// Serves a member that another node relays.
+    /// Starts to serve a group member's `Consume` call, which another node relays in `request`.
     pub(super) fn new(worker: &Rc<Worker>, mut request: Incoming) -> Self {
         let (call, requests, responses) = worker.new_call();
         worker.serve_member(call);

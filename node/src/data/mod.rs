@@ -44,8 +44,8 @@ impl Method {
     fn window(self) -> u32 {
         match self {
             Self::Replicate | Self::Forward | Self::Relay => STREAM_WINDOW_BYTES,
-            // Many such streams may be open, and their readers may be slow. So each stream may hold only little unread
-            // data.
+            // Many history and consumer streams may be open, and their readers may be slow. So each stream may hold
+            // only little unread data.
             Self::History | Self::Consume => HISTORY_WINDOW_BYTES,
         }
     }
@@ -77,7 +77,7 @@ const HISTORY_WINDOW_BYTES: u32 = 256 << 10;
 const KEEP_ALIVE: Duration = Duration::from_secs(1);
 /// When a ping has no answer for this long, the link ends.
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Interval and timeout of the pings that the dialled node sends. After that much silence, it closes the link and
-/// ignores pushes that arrive on it later: the node that forwarded them has most likely timed out.
+/// Interval and timeout of the pings that the accepting node sends. When a ping times out, the node closes the link.
+/// Pushes that are still under way are then not stored: their sender has most likely stopped waiting for the outcome.
 const SERVED_KEEP_ALIVE: Duration = Duration::from_secs(2);
 const SERVED_KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(3);

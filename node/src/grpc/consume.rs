@@ -102,7 +102,7 @@ async fn read(
 }
 
 /// Passes the call to the coordinator of the consumer group. The first request names the group. If the client sends no
-/// name for the member, the group shows `agent` instead.
+/// name for the member, the name is `agent`, the client's `user-agent` header.
 async fn join(
     worker: &Rc<Worker>,
     user: &User,

@@ -19,7 +19,7 @@ use crate::access::{Meter, User};
 /// The requests of a push call.
 pub(crate) struct PacedMessages {
     messages: Messages,
-    /// `None` when the user has no rate.
+    /// `None` when the user has no rate limit.
     pace: Option<Pace>,
 }
 
@@ -33,7 +33,8 @@ impl PacedMessages {
     pub(crate) fn new(messages: Messages, user: &User) -> Self {
         let pace = user.meter.as_ref().filter(|meter| meter.has_rate()).map(|meter| {
             let mut pace = Pace { meter: meter.clone(), wait: None };
-            // A new call also waits, so that a user gains nothing from a call for each request.
+            // A new call also waits. Otherwise a user could evade its rate limit by opening a new call for each
+            // request.
             pace.note_pushed(0);
             pace
         });

@@ -125,8 +125,8 @@ impl PushStream {
         }
     }
 
-    /// Whether to read the next request. A stream without waiting requests may always read, because no outcome would
-    /// wake this task later.
+    /// Whether to read the next request. A stream without requests in flight may read even when the worker is at its
+    /// limit. Only the outcome of one of its own requests wakes a paused stream, so it would never resume.
     fn has_room(&self) -> bool {
         let is_short = self.in_flight.len() < IN_FLIGHT_MAX && self.in_flight_bytes < IN_FLIGHT_BYTES_MAX;
         is_short && (self.in_flight.is_empty() || self.worker.pushes.bytes.may_read())

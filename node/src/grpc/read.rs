@@ -74,8 +74,8 @@ impl Messages {
                         self.deframer.push(data);
                     }
                 }
-                // The body has ended, or the client has closed the connection. In the second case, an error would not
-                // reach the client.
+                // Treat a broken connection like the end of the body, because an error could not reach the client any
+                // more.
                 Poll::Ready(Some(Err(_)) | None) => self.is_ended = true,
                 Poll::Pending => {
                     ready!(self.poll_deadline(cx));

@@ -17,14 +17,14 @@ use std::rc::Rc;
 use broky_proto::frame;
 use bytes::Bytes;
 
-/// Small frames are filled up to this size. h2 treats many small frames as an attack, but hardly counts frames of this
-/// size. It would write a longer frame with a system call of its own.
+/// Small frames are padded to this size. h2 treats many small frames as an attack, but hardly counts frames of this
+/// size. More padding would be slower, because h2 writes each longer frame with a separate system call.
 const FILLED_BYTES: usize = 255;
-/// Small frames go out unchanged until the bytes that they lack to [`FILLED_BYTES`] add up to this sum. It is half of
-/// 25,600, the smallest sum that h2 allows.
+/// A connection may omit this many bytes of padding in total. After that, each small frame is padded to
+/// [`FILLED_BYTES`]. The value is half of 25,600, the lowest sum at which a client's h2 ends the connection.
 const ALLOWANCE_BYTES: usize = 12_800;
 
-/// Adds up the bytes that the small frames of one connection lack to [`FILLED_BYTES`].
+/// Pads the small frames of one connection, after the connection has used up [`ALLOWANCE_BYTES`].
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SmallFrames {
     counted_bytes: Rc<Cell<usize>>,

@@ -30,7 +30,8 @@ pub(crate) fn refusal_trailers(refusal: &Refusal) -> HeaderMap {
 
 fn set_refusal(headers: &mut HeaderMap, refusal: &Refusal) {
     let status = match refusal.code {
-        // For this error the gRPC specification demands another status than the one of the error code.
+        // The gRPC specification demands the status INTERNAL for a wrong compression flag, unlike for other malformed
+        // messages.
         ErrorCode::Malformed if refusal.reason.starts_with(BAD_COMPRESSION_FLAG) => Status::Internal,
         code => code.status(),
     };

@@ -40,7 +40,6 @@ pub(crate) struct Event {
     kind: Kind,
 }
 
-/// The kind of an event.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 #[serde(tag = "event", rename_all = "kebab-case")]
 pub(crate) enum Kind {
@@ -114,8 +113,8 @@ impl Event {
 pub(crate) fn between(old: &ClusterMap, new: &ClusterMap) -> Vec<Event> {
     let mut events = Vec::new();
     let time = unix_seconds();
-    // Two nodes may see the same change between different maps. The changed entry has the same version on both nodes,
-    // so the event gets the same id.
+    // A node can skip map versions, so two nodes may find the same change between different maps. The event's id uses
+    // the version of the changed entry, not of the map, so it is equal on all nodes.
     let mut add = |node: &str, version: u64, kind: Kind| {
         let id = format!("{}/{node}/{version}", kind.name());
         events.push(Event { id, time, node: node.to_owned(), kind });
@@ -141,8 +140,8 @@ pub(crate) fn between(old: &ClusterMap, new: &ClusterMap) -> Vec<Event> {
     for (_, node) in old.nodes().filter(|(id, _)| new.node(*id).is_none()) {
         add(&node.name, node.version.0, Kind::NodeForgotten);
     }
-    // For each node that now leads vbuckets (true) or has lost the lead of vbuckets (false): their number, and the
-    // newest of their epochs.
+    // The key says whether a process has gained (true) or lost (false) the lead of vbuckets. The value is the number of
+    // these vbuckets, and their newest epoch.
     let mut changed: BTreeMap<(bool, Member), (usize, Epoch)> = BTreeMap::new();
     for ((_, before), (_, now)) in old.vbuckets().zip(new.vbuckets()) {
         let change = match (before.leader, now.leader) {

@@ -282,7 +282,8 @@ impl Admin {
     }
 }
 
-/// Puts the subscribers or groups of all nodes into one list, each with its node. Names the nodes without an answer.
+/// Merges the subscribers or groups in all `answers` into one list, and adds the node's name to each entry. `list`
+/// extracts the entries from an answer. Also returns the names of the nodes that did not answer.
 fn gather(answers: Vec<(String, Option<Value>)>, list: impl Fn(Value) -> Value) -> (Vec<Value>, Vec<String>) {
     let (mut all, mut silent) = (Vec::new(), Vec::new());
     for (name, answer) in answers {

@@ -48,9 +48,10 @@ const STREAM_WINDOW_BYTES: u32 = 512 << 10;
 /// How many bytes a client may send on all streams of a connection together before the node reads them. This is much
 /// more than one stream may send. So a stream that the node does not read leaves room for the other streams.
 ///
-/// h2 also ends a connection that has too many unread small frames. A frame of n < 256 bytes counts 256 - n bytes, and
-/// the sum may reach half of this window. When the smallest pushes, of 10 bytes, fill the window of one stream, they
-/// count 12.3 MiB. So five such streams are allowed.
+/// The window also sets how many unread small frames the h2 library tolerates before it ends the connection. A frame of
+/// n < 256 bytes counts 256 - n bytes, and the sum may reach half of this window. When the smallest pushes, of 10
+/// bytes, fill the window of one stream, they count 12.3 MiB. So a connection survives five streams that are full of
+/// the smallest pushes.
 const CONNECTION_WINDOW_BYTES: u32 = 128 << 20;
 /// The largest HTTP/2 frame. A batch that fits into one frame arrives in one piece, so the node need not join its
 /// parts.
@@ -65,9 +66,9 @@ const KEEP_ALIVE: Duration = Duration::from_secs(20);
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(40);
 const RESETS_PENDING_MAX: usize = 20;
 const RESETS_OF_OURS_MAX: usize = 256;
-/// How often to look for new permissions.
+/// How often a worker checks whether the node has reloaded the access file.
 const USERS_PERIOD: Duration = Duration::from_secs(1);
-/// The number of users that the node remembers for each connection.
+/// How many different users may make calls on one connection.
 const USERS_MAX: usize = 4_096;
 
 /// Identifies a client connection of a worker.
@@ -83,7 +84,8 @@ struct Connection {
     is_encrypted: bool,
     /// The name in the client's certificate.
     certificate: Option<String>,
-    /// The credentials of the connection's calls, and the users that they belonged to. Mostly one.
+    /// Each credential that a call on this connection has used, with the user that it identified. Most connections have
+    /// one.
     users: Vec<(Credential, Arc<User>)>,
     /// Counts the connection towards the limits of its users.
     counted: Vec<CountedConnection>,
@@ -149,7 +151,8 @@ impl Clients {
             return Ok(user.clone());
         }
         let user = self.access.identify(&credential)?;
-        // A proxy can carry the calls of many users. The node must know all of them, to end the calls of removed users.
+        // A proxy can carry the calls of many users. When the list is full, reject the call instead of forgetting a
+        // user: the node must close the connection when any of its users is removed.
         if connection.users.len() >= USERS_MAX {
             let reason = format!("this connection has served {USERS_MAX} users: open another one");
             return Err(Refusal::new(ErrorCode::LimitExceeded, reason));
@@ -217,7 +220,8 @@ impl Worker {
             match permit.first_request(PREFACE_TIMEOUT, sniffed).await {
                 Some(Sniffed::Http2(stream)) => {
                     worker.clients.note_certificate(id, &stream);
-                    // Without the box, connections that send nothing would also reserve memory for HTTP/2.
+                    // The box keeps the HTTP/2 state out of this task's future. So a connection that sends nothing
+                    // takes little memory.
                     Box::pin(worker.serve_http2(stream, id, permit)).await;
                 }
                 Some(Sniffed::Other) => tracing::debug!("a connection did not begin as HTTP/2"),

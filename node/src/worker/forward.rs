@@ -32,7 +32,8 @@ struct Waiting {
     answers: FrameQueue,
 }
 
-/// A stream on which another process forwards pushes to this worker. The sender is the worker with the same number.
+/// A stream on which another process forwards pushes to this worker. The sending worker has the same shard number as
+/// this worker.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ForwardLink {
     pub(crate) from: Member,

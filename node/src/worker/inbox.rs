@@ -28,8 +28,8 @@ pub(crate) enum ToWorker {
     Push { request: Bytes, push: Arc<Push>, ticket: Ticket },
     /// The outcome of the messages that another shard has stored.
     Reply { ticket: Ticket, outcome: PartOutcome },
-    /// Changes of another shard: in its committed blocks, or in the interests of its readers. If `cut` is set, that
-    /// shard needs memory: disconnect the readers that still hold its evicted blocks up to this one.
+    /// The shard `from` reports changes in its committed blocks, or in the interests of its readers. If `cut` is set,
+    /// that shard needs memory: disconnect the readers that still hold its evicted blocks, up to the block `cut`.
     Mirror { from: ShardId, news: Vec<Mirror>, cut: Option<BlockSeq> },
     /// A newer cluster map.
     Map(Arc<ClusterMap>),
@@ -43,7 +43,8 @@ pub(crate) enum ToWorker {
     Logs(oneshot::Sender<Vec<HeldLog>>),
     /// Report all subscribers, or only those that get messages with this key and key_partition.
     Readers(Option<(Bytes, Bytes)>, oneshot::Sender<Vec<ReaderReport>>),
-    /// Report the groups that this worker coordinates: all, or only those that run.
+    /// Report the consumer groups that this worker coordinates. With `is_running`, omit the groups that are not
+    /// running.
     Groups { is_running: bool, answer: oneshot::Sender<Vec<GroupReport>> },
     /// Delete a group that this worker coordinates.
     DeleteGroup { group: GroupName, answer: oneshot::Sender<Deletion> },
@@ -98,7 +99,7 @@ impl Worker {
                 ToWorker::Map(map) => self.take_map(map),
                 ToWorker::Peer(connection) => self.serve_peer(connection),
                 ToWorker::Member(call) => self.serve_member(call),
-                // In this arm and the next three, the send fails only when the asking task has timed out.
+                // Sending an answer fails only when the asking task has timed out.
                 ToWorker::Stats(answer) => drop(answer.send(self.stats())),
                 ToWorker::Logs(answer) => drop(answer.send(self.logs())),
                 ToWorker::Readers(asked, answer) => {

@@ -5,7 +5,6 @@ use std::cell::{Cell, Ref, RefCell, RefMut};
 use broky_shard::{Outbox, Shard};
 use tokio::sync::Notify;
 
-/// The shard of a worker.
 pub(super) struct OwnShard {
     shard: RefCell<Shard>,
     /// Actions that the shard has requested since the last [`OwnShard::take_actions`].
@@ -24,7 +23,7 @@ impl OwnShard {
         self.shard.borrow()
     }
 
-    /// The shard, for a change that requests no action.
+    /// Borrows the shard for a change that needs no [`Outbox`].
     pub(super) fn write(&self) -> RefMut<'_, Shard> {
         self.shard.borrow_mut()
     }

@@ -46,7 +46,7 @@ struct Stream {
 pub(crate) struct Peers {
     started: Instant,
     me: Member,
-    /// The hello with which this worker begins a connection. Each connection adds its receiver.
+    /// The first message on each connection that this worker opens. [`Peers::open_at`] fills in the receiver.
     hello: Hello,
     map: RefCell<Arc<ClusterMap>>,
     to_control: mpsc::UnboundedSender<FromWorker>,
@@ -244,7 +244,7 @@ impl Worker {
         });
     }
 
-    /// Registers a replication stream from a leader. The receiver completes when the shard closes the stream.
+    /// Registers a replication stream from a leader. The returned channel completes when the shard closes the stream.
     pub(crate) fn open_inbound(
         self: &Rc<Self>,
         leader: Member,

@@ -17,7 +17,8 @@ impl Worker {
     /// Pushes an encoded `PushRequest`, and repeats that until all of its messages are committed. A repeated push is
     /// safe when the request names a producer.
     ///
-    /// An event often follows the death of a node. The router can then still send the message to that node.
+    /// Retries are necessary because an event often reports the death of a node. The router may still send the first
+    /// attempt to the dead node.
     pub(super) async fn publish(self: Rc<Self>, request: Bytes) {
         let started = Instant::now();
         loop {

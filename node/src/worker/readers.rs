@@ -25,7 +25,7 @@ use super::{ConnectionId, now_unix_ns};
 #[derive(Default)]
 struct Reader {
     waker: Option<Waker>,
-    /// The client's connection. `None` when the reader is another node.
+    /// The client's connection. `None` when the reader is another node or a consumer group.
     connection: Option<ConnectionId>,
     is_open: bool,
     name: Box<str>,
@@ -47,7 +47,7 @@ struct Taken {
 /// A subscriber, as operators see it.
 #[derive(Clone, Serialize, Deserialize, Debug)]
 pub(crate) struct ReaderReport {
-    /// Valid only at the worker that reports it: subscriptions of other workers may have the same id.
+    /// The subscription's id. It is unique only within one worker.
     #[serde(skip)]
     pub(crate) id: SubscriptionId,
     name: String,
@@ -76,7 +76,7 @@ impl ReaderReport {
     }
 }
 
-/// The largest lags of a group of readers.
+/// The largest lags among several readers.
 #[derive(Clone, Copy, PartialEq, Default, Debug)]
 pub(crate) struct Lag {
     /// The unread messages of the reader that has the most of them.
@@ -107,7 +107,8 @@ pub(super) struct Readers {
 }
 
 impl Readers {
-    /// Registers the reader of a subscription. `connection` is `None` when the reader is another node.
+    /// Registers the reader of a subscription. `connection` is `None` when the reader is another node or a consumer
+    /// group.
     pub(super) fn open(&self, id: SubscriptionId, connection: Option<ConnectionId>, name: &str) {
         let end = name.floor_char_boundary(NAME_BYTES_MAX);
         let name = name.get(..end).unwrap_or_default().into();

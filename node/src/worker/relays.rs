@@ -39,13 +39,14 @@ pub(super) struct Relays {
     pub(super) links: Links,
     queues: RefCell<BTreeMap<UpstreamId, FrameQueue>>,
     next_id: Cell<u64>,
-    /// The wakers of other nodes that wait for the next delivery from this worker.
+    /// The wakers of the streams on which other nodes wait for the next delivery from this worker.
     wakers: RefCell<HashMap<RelayId, Waker>>,
     /// Notified when a subscriber has read a delivery or has closed.
     pub(super) room: Notify,
     /// A task needs one of these permits to fetch older messages from another node.
     histories: Semaphore,
-    /// Extra permits, for tasks that fetch only the first of the older messages of a subscription.
+    /// Extra permits for when `histories` has none left. Each allows a task to fetch one delivery, which is enough to
+    /// confirm a subscription.
     beginnings: Semaphore,
 }
 
@@ -187,7 +188,7 @@ impl Worker {
         self.shard.write().close_relay(id);
     }
 
-    /// Opens a history for a subscription of another node.
+    /// Opens a subscription with which another node fetches older messages for one of its own subscribers.
     pub(crate) fn open_history(&self, request: Bytes) -> Result<broky_delivery::SubscriptionId, Refusal> {
         let history = decode_history(request).map_err(|error| Refusal::new(ErrorCode::Malformed, error.to_string()))?;
         let id = self.shard.write().open_history(&history)?;

@@ -28,13 +28,13 @@ impl RequestBytes {
         self.total.get()
     }
 
-    /// Whether a stream that has waiting requests may read another request.
+    /// Whether the count is below the limit. If not, push streams with requests in flight stop reading.
     pub(crate) fn may_read(&self) -> bool {
         self.total.get() < self.max
     }
 
-    /// Whether a request that was already read may wait. This limit is twice as high, because each stream may have read
-    /// one more request when the first limit was reached.
+    /// Whether the worker may accept a request of this size that it has already read. The count may reach twice the
+    /// limit here, because each stream may read one more request after the limit is reached.
     pub(super) fn may_wait(&self, bytes: usize) -> bool {
         self.total.get().saturating_add(bytes) <= 2 * self.max
     }

@@ -81,7 +81,8 @@ impl Pushes {
         self.requests.borrow_mut().insert(request)
     }
 
-    /// Stops counting the bytes of a request, because only this worker's shard needed them, and has stored them.
+    /// Stops counting a request in [`Pushes::bytes`]. Call this when this worker's shard has copied the messages, and
+    /// no other shard or node needs the request.
     fn release(&self, key: usize) {
         if let Some(request) = self.requests.borrow_mut().get_mut(key) {
             self.bytes.resize(std::mem::take(&mut request.abroad_bytes), 0);
@@ -263,7 +264,8 @@ impl Worker {
 /// The shortest pause between two attempts to resend messages.
 const REROUTE_MIN: Duration = Duration::from_millis(1);
 
-/// The right to the outcome of one push. If the ticket is dropped early, the outcome is discarded.
+/// A handle with which the caller waits for the outcome of one push. If the handle is dropped early, the outcome is
+/// discarded.
 pub(crate) struct PushTicket {
     requests: Rc<RefCell<Slab<Request>>>,
     key: usize,

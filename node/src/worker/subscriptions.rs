@@ -10,7 +10,8 @@ use broky_proto::v1::{ErrorCode, Open, Progress};
 use super::{ConnectionId, Worker, now_unix_ns};
 
 impl Worker {
-    /// Opens a subscription. If the client sends no name, lists of subscribers show `agent` instead.
+    /// Opens a subscription. If the client sends no name, lists of subscribers show `agent`, the client's `user-agent`
+    /// header.
     pub(crate) fn open_subscription(
         self: &Rc<Self>,
         connection: ConnectionId,
@@ -27,7 +28,7 @@ impl Worker {
         Ok(id)
     }
 
-    /// Opens a subscription of the node itself.
+    /// Opens a subscription without a client connection. Consumer groups read their messages in this way.
     pub(super) fn open_own_subscription(self: &Rc<Self>, open: &Open) -> Result<SubscriptionId, Refusal> {
         let id = self.act(|shard, out| shard.open_subscription(open, out))?;
         self.readers.open(id, None, &open.name);
@@ -49,8 +50,8 @@ impl Worker {
         self.shard.read().delivery().has_begun(id)
     }
 
-    /// The next frame for a subscription, without expired messages. When no frame is ready, the reader's task wakes as soon
-    /// as there is one.
+    /// The next frame for a subscription, without expired messages. When no frame is ready, the reader's task wakes as
+    /// soon as there is one.
     pub(crate) fn poll_subscription(&self, id: SubscriptionId, cx: &Context<'_>) -> Poll {
         let mut poll = self.poll_with_expired(id, cx);
         if let Poll::Frame(frame) = &mut poll

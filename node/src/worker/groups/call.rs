@@ -1,8 +1,8 @@
-//! The call of a group's member, between the worker that serves the client and the coordinator. They can be different
-//! workers, also of different nodes.
+//! The queues that carry a group member's `Consume` call between the worker with the client's connection and the
+//! group's coordinator. The coordinator can be another worker, on this node or on another node.
 //!
-//! Requests and responses have separate queues. So the coordinator handles a member's settlements also while the member
-//! reads no messages.
+//! Requests and responses have separate queues. So the coordinator handles a member's acknowledgements even while the
+//! member reads no messages.
 
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -14,7 +14,7 @@ use tokio::sync::{Semaphore, mpsc};
 
 /// When this many requests of a member wait for the coordinator, the node stops reading the call.
 const REQUESTS_MAX: usize = 16;
-/// Room for a few responses that are longer than usual: 8 MiB.
+/// Extra room in a member's queue of responses, for a few unusually long responses: 8 MiB.
 const LONG_RESPONSES_BYTES: usize = 8 << 20;
 
 /// The coordinator's end of a member's call.
@@ -29,7 +29,7 @@ pub(crate) struct MemberCall {
 #[derive(Clone, Debug)]
 pub(crate) struct ResponseSender {
     queue: mpsc::UnboundedSender<Queued>,
-    /// The bytes that fit into the queue.
+    /// Has one permit for each byte that still fits into the queue.
     room: Arc<Semaphore>,
     bytes_max: usize,
 }
@@ -46,20 +46,20 @@ pub(crate) struct ResponseReceiver {
 struct Queued {
     /// A framed `ConsumeResponse`, or the reason why the call ends.
     response: Result<Bytes, Refusal>,
-    /// The bytes of room that the response takes.
+    /// The number of `room` permits that the response holds until the receiver takes it.
     cost: usize,
 }
 
-/// The member does not read its messages.
+/// The queue of responses is full, because the member does not read its messages.
 #[derive(Debug)]
 pub(super) struct Full;
 
 impl MemberCall {
-    /// Creates a call. Returns also the ends for the worker that serves the client. `memory_bytes` is the memory of a
-    /// worker.
+    /// Creates the queues of a call. Returns the coordinator's end, and the two ends for the worker with the client's
+    /// connection. `memory_bytes` is the memory budget of one worker.
     ///
-    /// When the responses that the member does not read fill their queue, the call ends. The queue has more room than the
-    /// messages of a group take. So only a member with unread messages that were delivered again can fill it.
+    /// When unread responses fill their queue, the call ends. The queue is larger than all messages that a group may
+    /// hold. So it fills only when the group redelivers messages to a member that has not read the earlier deliveries.
     pub(crate) fn new(memory_bytes: usize) -> (Self, mpsc::Sender<Bytes>, ResponseReceiver) {
         let bytes_max = (memory_bytes / 2).min(2 * MESSAGE_BYTES_HELD_MAX) + LONG_RESPONSES_BYTES;
         let (to_coordinator, requests) = mpsc::channel(REQUESTS_MAX);
@@ -71,7 +71,8 @@ impl MemberCall {
 }
 
 impl ResponseSender {
-    /// Reduces the room, for a sender that waits for room.
+    /// Shrinks the queue to `bytes_max`. A small queue is enough for a caller of [`send`](Self::send), which waits when
+    /// the queue is full.
     pub(super) fn with_room(self, bytes_max: usize) -> Self {
         self.room.forget_permits(self.bytes_max - bytes_max);
         Self { bytes_max, ..self }

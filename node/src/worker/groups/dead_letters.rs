@@ -69,7 +69,8 @@ fn batch_len(letters: &[DeadLetter]) -> usize {
     letters.iter().take(BATCH_MESSAGES).take_while(fits).count().max(1)
 }
 
-/// The message with the dead letter key, and with headers that describe the original.
+/// Builds the message to push for a dead letter: a copy of the original message under `key`. Additional headers say
+/// where the original was, and why it failed.
 fn message(letter: &DeadLetter, key: &Bytes) -> Message {
     let original = stored_messages(&letter.body).next().and_then(Result::ok);
     // The message was valid when it was pushed, so it can be decoded.

@@ -16,7 +16,8 @@ use prost::Message as _;
 
 use crate::worker::Worker;
 
-/// Messages share copies of at most this size. So a message that is not settled for long keeps few others in memory.
+/// The messages of a group are copied into shared buffers of at most this size; a longer message has its own buffer. An
+/// unacknowledged message keeps its whole buffer in memory, so the buffers are small.
 const COPY_BYTES: usize = 1 << 10;
 
 /// The subscription with which a group reads.
@@ -42,7 +43,7 @@ impl Source {
         Ok(Self { worker: worker.clone(), id: worker.open_own_subscription(&open)? })
     }
 
-    /// Continues at the read positions of a group.
+    /// Opens a subscription that resumes at the group's read position in each vbucket.
     pub(super) fn resume(worker: &Rc<Worker>, name: &GroupName, group: &Group) -> Result<Self, Refusal> {
         let cursor = |(vbucket, lineage, offset): (VBucketId, Lineage, Offset)| v1::Cursor {
             vbucket: u32::from(vbucket.0),
@@ -90,12 +91,13 @@ struct Found {
     vbucket: VBucketId,
     offset: Offset,
     token: Token,
-    /// The start of the message's tag, and the end of the message.
+    /// `start..end` is the range of the message in the delivery, including its protobuf tag and length.
     start: usize,
     end: usize,
 }
 
-/// Passes a framed delivery to the group. Returns whether a message has a time to live.
+/// Passes the messages, gaps and cursors of a delivery to the group. `framed` includes the gRPC prefix. Returns whether
+/// any of the messages has a time to live.
 ///
 /// # Errors
 /// The delivery is invalid, which is a bug of this node.
@@ -161,12 +163,13 @@ pub(super) fn is_expired(stored: &[u8], now_unix_ns: i64) -> bool {
         .is_some_and(|fields| broky_delivery::is_expired(&fields, now_unix_ns))
 }
 
-/// The number of a vbucket in a message of this node.
+/// Converts a vbucket number from a delivery. This node has encoded the delivery itself, so the number always fits.
 fn vbucket(number: u32) -> VBucketId {
     VBucketId(u16::try_from(number).unwrap_or(u16::MAX))
 }
 
-/// The messages and gaps that wait for the end of a flush, to be sent to a member in one response.
+/// Collects the messages and gaps that one `Group::flush` assigns to a member, so that the member gets them in one
+/// response.
 #[derive(Default)]
 pub(super) struct Response {
     /// Each message with its tag and length, as in a block.
@@ -193,7 +196,8 @@ impl Response {
     }
 
     pub(super) fn push_gap(&mut self, vbucket: VBucketId, lineage: Lineage, gap: broky_group::Gap) {
-        // The group joins gaps of different reasons. Only the loss of all replicas has this length.
+        // The group merges gaps and does not keep their reasons, so derive the reason from the length. Only the loss of
+        // all replicas causes a gap of `COUNTED_GAP_MAX` offsets or more.
         let is_lost = gap.messages >= COUNTED_GAP_MAX;
         let reason = if is_lost { GapReason::Lost } else { GapReason::Evicted }.into();
         let (from, to) = (gap.from.0, gap.to.0);

@@ -1,4 +1,4 @@
-//! Ends groups for good: on request, or when no member has used them for a long time.
+//! Deletes consumer groups: on an operator's request, or when a group has had no members for a long time.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -16,13 +16,14 @@ use super::records::{ROSTER, removal_of};
 use super::report::GroupReport;
 use crate::worker::{Worker, now_unix_ns};
 
-/// The worker looks for unused groups in a period between these limits.
+/// The shortest and the longest interval at which a worker looks for unused groups.
 const PERIOD_MIN: Duration = Duration::from_secs(2);
 const PERIOD_MAX: Duration = Duration::from_secs(3_600);
 
-/// How often to check whether all records of a group are stored.
+/// How often a deletion checks whether the group's pending records are committed.
 const STORED_PERIOD: Duration = Duration::from_millis(5);
-/// A deletion waits at most this long for each condition. Meanwhile, no member can join.
+/// A deletion waits until the group's records are committed, and then until they are readable. This is the timeout of
+/// each wait. It is short, because no member can join during a deletion.
 const WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// The result of a request to delete a group.
@@ -67,7 +68,7 @@ impl Worker {
         let Some(epoch) = self.led_epoch(vbucket) else {
             return Deletion::Failed { reason: format!("this node does not lead vbucket {vbucket} any more") };
         };
-        // No member can join while this exists.
+        // No member can join the group until `_blocked` is dropped.
         let Some(_blocked) = self.groups.block(name).filter(|_| !self.groups.is_starting(name)) else {
             return Deletion::Failed {
                 reason: "a member is joining, or the group is being deleted already".to_owned(),
@@ -79,7 +80,8 @@ impl Worker {
             if !members.is_empty() {
                 return Deletion::InUse { members };
             }
-            // Otherwise a record that is on its way would bring the group back.
+            // Wait until the group's pending records are committed. A record that commits after the deletion would
+            // recreate the group.
             let stored = async {
                 while !group.is_over() && !group.look(|group, _| group.is_stored()) {
                     tokio::time::sleep(STORED_PERIOD).await;
@@ -106,16 +108,16 @@ impl Worker {
 
     /// Deletes the groups that have had no members for `idle_max`.
     ///
-    /// When the last member leaves, the group stores a record, so the time of the newest record counts. If the members
-    /// died together with their coordinator, no record says when. Then only the time counts in which this worker has seen
-    /// no member.
+    /// When the last member leaves, the group stores a record. So the idle time normally begins with the newest record.
+    /// If the members died together with their coordinator, the records still list them. Then the idle time begins when
+    /// this worker first sees the group without members.
     pub(in crate::worker) async fn keep_ending_groups(self: Rc<Self>, idle_max: Duration) {
         let idle_ns = i64::try_from(idle_max.as_nanos()).unwrap_or(i64::MAX);
         loop {
             tokio::time::sleep((idle_max / 8).clamp(PERIOD_MIN, PERIOD_MAX)).await;
             for (name, stored) in self.idle_groups().await {
                 let (seen, unchanged) = (self.groups.idle_time(&name), now_unix_ns().saturating_sub(stored.changed_at));
-                // The members of a group need some seconds to join a new coordinator.
+                // This worker may just have become the coordinator. So give the members `REJOIN_MAX` to join again.
                 let is_over = if stored.has_members() { seen >= idle_max } else { unchanged >= idle_ns };
                 if is_over && seen >= REJOIN_MAX {
                     let result = self.delete_group(&name).await;
@@ -136,7 +138,7 @@ impl Worker {
         groups
     }
 
-    /// The groups whose records this worker's shard leads, without those that run.
+    /// The groups that this worker coordinates, but that are not running: they exist only as stored records.
     async fn idle_groups(self: &Rc<Self>) -> BTreeMap<GroupName, Stored> {
         let vbuckets = self.shard.read().config().vbuckets;
         let mut groups = BTreeMap::new();
@@ -144,7 +146,7 @@ impl Worker {
             let stored = self.stored_groups(vbucket);
             if !stored.is_empty() {
                 groups.extend(stored);
-                // There can be many values. So other tasks get their turn.
+                // A vbucket can have many retained values to scan. So let other tasks run before the next vbucket.
                 tokio::task::yield_now().await;
             }
         }

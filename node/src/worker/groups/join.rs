@@ -11,9 +11,10 @@ use bytes::Bytes;
 
 use super::records::PREFIX;
 
-/// The most bytes of a group's patterns and key_partitions. Each change of the members stores them again.
+/// The limit for the total size of a group's patterns and key_partitions. It is low, because the group stores them
+/// again whenever a member joins or leaves.
 const INTEREST_BYTES_MAX: usize = 64 << 10;
-/// An error that names a member's own values is cut at this length, because it travels in an HTTP/2 header.
+/// Error texts are cut at this length. They can quote long values from the request, and must fit into an HTTP/2 header.
 const REASON_BYTES_MAX: usize = 2_000;
 
 /// A member's valid request to join a group.
@@ -24,7 +25,8 @@ pub(super) struct Joining {
 }
 
 impl Joining {
-    /// Checks a request. Messages that the member reports in vbuckets from `vbuckets` on do not exist, and are ignored.
+    /// Validates a request to join. `vbuckets` is the cluster's number of vbuckets. When the member claims to hold a
+    /// message of a vbucket that does not exist, the claim is ignored.
     ///
     /// # Errors
     /// The refusal names the invalid field.
@@ -55,7 +57,6 @@ impl Joining {
     }
 }
 
-/// Checks the name of a group.
 pub(crate) fn group_name(name: &str) -> Result<GroupName, Refusal> {
     GroupName::new(name).map_err(|error| {
         let code = match error {
@@ -118,7 +119,7 @@ fn interest(
     Ok((patterns, key_partitions))
 }
 
-/// Whether a canonical pattern can match a record of any group.
+/// Whether a pattern can match a key under which a consumer group stores its state ([`PREFIX`]).
 fn may_match_records(pattern: &[u8]) -> bool {
     let Ok(pattern) = Pattern::parse(pattern) else { return false };
     let (start, records) = (pattern.literal_prefix(), PREFIX.as_bytes());

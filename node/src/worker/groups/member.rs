@@ -18,7 +18,7 @@ use super::join::{Joining, refusal};
 use super::running::{CallId, Running};
 use crate::worker::Worker;
 
-/// A member that has joined. It leaves when this is dropped.
+/// A member that has joined a group. Dropping this value removes the member from the group.
 struct Seat {
     group: Rc<Running>,
     id: MemberId,
@@ -74,7 +74,8 @@ impl Seat {
             let Settlement { vbucket, offset, delay_ms, .. } = settlement;
             let kind = SettleKind::try_from(settlement.kind);
             let kind = kind.map_err(|_| self.violation(&format!("unknown settlement {}", settlement.kind)))?;
-            // No cluster has a vbucket with the greatest number, so the group counts its settlement as unknown.
+            // A number that is too large becomes `u16::MAX`. No cluster has this vbucket, so the group ignores the
+            // settlement and counts it as unknown.
             let (vbucket, offset) = (VBucketId(u16::try_from(vbucket).unwrap_or(u16::MAX)), Offset(offset));
             let mut nack =
                 |how| group.nack(now, from, vbucket, offset, how).map_err(|error| self.violation(&error.to_string()));

@@ -1,4 +1,5 @@
-//! Consumer groups. A group runs at its *coordinator*: the worker that leads the vbucket with the group's records.
+//! Consumer groups. A group stores its options, members and positions as *records*, which are messages in one vbucket.
+//! The group runs at its *coordinator*: the worker that leads this vbucket.
 //!
 //! The records are retained values, so each in-sync replica of the vbucket has them. When another node becomes the
 //! leader, the next member that joins there starts the group from the records.
@@ -46,7 +47,7 @@ use running::Running;
 
 /// The most groups that run at one worker.
 const GROUPS_MAX: usize = 1_024;
-/// Time that a group has to start.
+/// The timeout for starting a group when its first member joins.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A group that runs, or that is being started by one of its members.
@@ -58,7 +59,7 @@ pub(super) struct Groups {
     slots: RefCell<BTreeMap<GroupName, Slot>>,
     /// Groups whose records are being removed. No member can join them.
     blocked: RefCell<BTreeSet<GroupName>>,
-    /// Groups with records that did not run, each with the time when this worker first saw that.
+    /// For each group that is stored but not running, the time when this worker first saw it in this state.
     idle_since: RefCell<BTreeMap<GroupName, Instant>>,
     /// Bytes of the messages that all groups hold.
     held_bytes: Cell<usize>,
@@ -102,9 +103,9 @@ impl Groups {
         Ok(slots.entry(name.clone()).or_default().clone())
     }
 
-    /// Forgets a group that did not start, unless another member is starting it.
+    /// Removes the slot of a group that has failed to start, unless another member is still trying to start the group.
     fn forget_unstarted(&self, name: &GroupName, slot: &Slot) {
-        // The table and the caller have one reference each.
+        // `slots` and the caller hold one reference each. Any further reference belongs to another joining member.
         if slot.get().is_none() && Rc::strong_count(slot) <= 2 {
             self.slots.borrow_mut().remove(name);
         }
@@ -115,7 +116,7 @@ impl Groups {
         self.slots.borrow().values().filter_map(|slot| slot.get().cloned()).collect()
     }
 
-    /// Records that a group holds another number of message bytes.
+    /// Updates the total of all groups when the messages that one group holds change from `before` to `now` bytes.
     fn note_held(&self, before: usize, now: usize) {
         self.held_bytes.set(self.held_bytes.get() - before + now);
     }
@@ -151,7 +152,7 @@ impl Worker {
         Ok(())
     }
 
-    /// Creates the call of a member, with the ends for the code that serves the client.
+    /// Creates the queues for the `Consume` call of a group member: see [`MemberCall::new`].
     pub(crate) fn new_call(&self) -> (MemberCall, mpsc::Sender<Bytes>, ResponseReceiver) {
         MemberCall::new(self.shard.read().config().memory_bytes)
     }

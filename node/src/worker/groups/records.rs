@@ -5,8 +5,9 @@
 //! | `!system/group/NAME/roster` | the options and members |
 //! | `!system/group/NAME/progress/N` | the positions in 32 vbuckets, from vbucket 32 N on |
 //!
-//! All have the key_partition `!system/group/NAME`, so they are in one log, in order. A request stores the roster last.
-//! So when there is a roster, there is also a position for each vbucket that the group reads.
+//! All records of a group have the key_partition `!system/group/NAME`, so they are in one log, in order. In each push,
+//! the roster comes after the positions. So when there is a roster, there is also a position for each vbucket that the
+//! group reads.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -29,10 +30,10 @@ use crate::worker::Worker;
 pub(super) const PREFIX: &str = "!system/group/";
 pub(super) const ROSTER: &str = "roster";
 const PROGRESS: &str = "progress/";
-/// The number of vbuckets in one record. Under load, the positions in most vbuckets change between two stores. And each
-/// retained value takes memory in addition to its content. So a record for each vbucket would cost far more.
+/// One progress record holds the group's positions in this many vbuckets. A record for each vbucket would cost far
+/// more: under load, most positions change between two writes, and each retained value has a memory overhead.
 const VBUCKETS_PER_RECORD: u16 = 32;
-/// The pauses between two attempts to store records or dead letters.
+/// The shortest and the longest pause between two attempts to store records or dead letters.
 pub(super) const BACKOFF_MIN: Duration = Duration::from_millis(20);
 pub(super) const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
@@ -77,7 +78,7 @@ impl Positions {
         (!request.messages.is_empty()).then(|| request.encode_to_vec().into())
     }
 
-    /// The record with this number.
+    /// Encodes the payload of the record `progress/{number}`.
     fn encode(&self, number: u16) -> Vec<u8> {
         let first = number * VBUCKETS_PER_RECORD;
         let vbuckets = VBucketId(first)..=VBucketId(first + (VBUCKETS_PER_RECORD - 1));
@@ -137,9 +138,9 @@ impl Worker {
         Ok(roster.map(|roster| (roster, positions)))
     }
 
-    /// Stores records, and waits until they are committed. The limit for retained values stops new groups. It does not
-    /// apply to the records of running groups, because a group that cannot store its progress would deliver settled
-    /// messages again.
+    /// Stores records, and waits until they are committed. `value_limit` says whether the memory limit for retained
+    /// values applies. Callers enforce the limit only for a new group, because a running group that cannot store its
+    /// progress would redeliver settled messages.
     ///
     /// # Errors
     /// Some records are not committed. Storing them again is safe.

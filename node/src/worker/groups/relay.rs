@@ -41,7 +41,8 @@ impl Worker {
             has_ended = &mut receiving => if !has_ended {
                 refuse(ErrorCode::NotLeader, "has closed the link");
             },
-            // The member has left. The coordinator may still have a reason to refuse its last requests.
+            // The member has left. Keep receiving, because the coordinator may still answer the member's last requests
+            // with an error.
             () = send(requests, &queue) => drop(receiving.await),
         }
         queue.abandon();
@@ -57,8 +58,8 @@ async fn send(mut requests: mpsc::Receiver<bytes::Bytes>, queue: &FrameQueue) {
     queue.close();
 }
 
-/// Passes the responses of the coordinator on to the client. Returns whether the coordinator has given a reason for the
-/// end.
+/// Passes the responses of the coordinator on to the client. Returns true when the coordinator has ended the call with
+/// an error, and false when the stream has ended without one.
 async fn receive(mut stream: Outbound, responses: &ResponseSender) -> bool {
     while let Some(Ok(message)) = stream.next().await {
         match decode_response(&message) {

@@ -50,7 +50,7 @@ pub(super) struct MemberReport {
     weight: u32,
     credit: u64,
     outstanding_messages: usize,
-    /// Whether the member has let a deadline pass, and has settled nothing since.
+    /// Whether the member has missed the deadline to acknowledge a message, and has settled no message since.
     is_silent: bool,
 }
 
@@ -78,7 +78,7 @@ impl Worker {
 }
 
 impl GroupReport {
-    /// A group that does not run.
+    /// The report for a group that is not running. It has only the group's name and settings.
     pub(super) fn of_idle(name: String, options: &Options) -> Self {
         let patterns = options.patterns().iter().take(PATTERNS_SHOWN);
         Self {

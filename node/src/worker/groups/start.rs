@@ -15,7 +15,7 @@ use super::records::Positions;
 use super::running::Running;
 use crate::worker::Worker;
 
-/// How often to check whether the group's vbucket is readable.
+/// How often [`Worker::until_readable`] checks its condition.
 const PERIOD: Duration = Duration::from_millis(2);
 
 impl Worker {
@@ -50,8 +50,9 @@ impl Worker {
         Ok(running)
     }
 
-    /// Waits until the retained values contain all messages that the vbucket has now. A new leader may not know yet
-    /// that the last messages of the former leader are committed.
+    /// Waits until all messages that are now in the vbucket's log are visible to readers. Only then do the retained
+    /// values have the newest records of the groups. The wait occurs at a new leader, which may not know yet that the
+    /// former leader's last messages are committed.
     pub(super) async fn until_readable(&self, vbucket: VBucketId) {
         let Some(end) = self.shard.read().log(vbucket).map(|log| log.end()) else { return };
         while self.shard.read().delivery().feeds().view(vbucket).log().end() < end {
@@ -59,7 +60,8 @@ impl Worker {
         }
     }
 
-    /// Gives a new group its start positions, and stores them. So the group starts there also after a failover.
+    /// Determines the offsets at which a new group starts, and stores them. So after a failover, the next coordinator
+    /// starts at the same offsets.
     async fn begin_group(
         self: &Rc<Self>,
         joining: &Joining,
