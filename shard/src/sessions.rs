@@ -99,12 +99,36 @@ impl Ends {
 }
 
 #[derive(Debug)]
-struct InFlight {
+struct SentFrame {
     seq: u64,
     sent_at: Timestamp,
     bytes: usize,
     is_catch_up: bool,
     ends: Ends,
+}
+
+/// The frames that a follower has not acknowledged, oldest first, and their size.
+#[derive(Debug, Default)]
+struct InFlight {
+    frames: VecDeque<SentFrame>,
+    bytes: usize,
+    catch_up_bytes: usize,
+}
+
+impl InFlight {
+    fn push(&mut self, frame: SentFrame) {
+        self.bytes += frame.bytes;
+        self.catch_up_bytes += if frame.is_catch_up { frame.bytes } else { 0 };
+        self.frames.push_back(frame);
+    }
+
+    /// Removes the oldest frame if its number is at most `seq`.
+    fn pop_through(&mut self, seq: u64) -> Option<SentFrame> {
+        let frame = self.frames.pop_front_if(|frame| frame.seq <= seq)?;
+        self.bytes -= frame.bytes;
+        self.catch_up_bytes -= if frame.is_catch_up { frame.bytes } else { 0 };
+        Some(frame)
+    }
 }
 
 /// Retained values of a vbucket that the leader still has to send, because they are older than the follower's log. The
@@ -168,9 +192,7 @@ pub(crate) struct Session {
     acknowledged: u64,
     /// The number of the last frame that carried the deduplication state of a vbucket.
     synced: u64,
-    in_flight: VecDeque<InFlight>,
-    in_flight_bytes: usize,
-    catch_up_bytes: usize,
+    in_flight: InFlight,
     pub(crate) last_sent: Timestamp,
     pub(crate) notices: Notices,
     /// Whether the follower's node has subscribers, which wait for commits.
@@ -194,9 +216,7 @@ impl Session {
             next_seq: 1,
             acknowledged: 0,
             synced: 0,
-            in_flight: VecDeque::new(),
-            in_flight_bytes: 0,
-            catch_up_bytes: 0,
+            in_flight: InFlight::default(),
             last_sent: now,
             notices: Notices::default(),
             is_read: false,
@@ -261,7 +281,7 @@ impl Session {
 
     /// Restarts the time-out of all unacknowledged frames.
     pub(crate) fn restart_timeouts(&mut self, now: Timestamp) {
-        self.in_flight.iter_mut().for_each(|frame| frame.sent_at = frame.sent_at.max(now));
+        self.in_flight.frames.iter_mut().for_each(|frame| frame.sent_at = frame.sent_at.max(now));
     }
 
     pub(crate) fn next_seq(&self) -> u64 {
@@ -281,9 +301,7 @@ impl Session {
     pub(crate) fn send(&mut self, now: Timestamp, bytes: usize, is_catch_up: bool, ends: Ends) -> u64 {
         let seq = self.next_seq;
         self.next_seq += 1;
-        self.in_flight_bytes += bytes;
-        self.catch_up_bytes += if is_catch_up { bytes } else { 0 };
-        self.in_flight.push_back(InFlight { seq, sent_at: now, bytes, is_catch_up, ends });
+        self.in_flight.push(SentFrame { seq, sent_at: now, bytes, is_catch_up, ends });
         self.last_sent = now;
         seq
     }
@@ -297,10 +315,7 @@ impl Session {
         }
         self.acknowledged = self.acknowledged.max(seq);
         self.values.retain(|_, values| !matches!(values, OlderValues::Sent(sent) if *sent <= seq));
-        while self.in_flight.front().is_some_and(|frame| frame.seq <= seq) {
-            let Some(frame) = self.in_flight.pop_front() else { break };
-            self.in_flight_bytes -= frame.bytes;
-            self.catch_up_bytes -= if frame.is_catch_up { frame.bytes } else { 0 };
+        while let Some(frame) = self.in_flight.pop_through(seq) {
             let stages = &self.stages;
             frame.ends.for_each(|vbucket, end| {
                 let begun = stages.get(usize::from(vbucket.0)).and_then(|stage| stage.begun());
@@ -314,15 +329,15 @@ impl Session {
 
     /// When the oldest unacknowledged frame was sent.
     pub(crate) fn waits_since(&self) -> Option<Timestamp> {
-        self.in_flight.front().map(|frame| frame.sent_at)
+        self.in_flight.frames.front().map(|frame| frame.sent_at)
     }
 
     pub(crate) fn in_flight_bytes(&self) -> usize {
-        self.in_flight_bytes
+        self.in_flight.bytes
     }
 
     pub(crate) fn catch_up_bytes(&self) -> usize {
-        self.catch_up_bytes
+        self.in_flight.catch_up_bytes
     }
 }
 
