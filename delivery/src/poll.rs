@@ -77,7 +77,7 @@ pub(crate) struct Reader<'a> {
 impl Reader<'_> {
     pub(crate) fn poll(&mut self) -> Poll {
         self.subscription.transport.is_waiting = false;
-        self.subscription.may_expire = false;
+        self.subscription.transport.may_expire = false;
         if let Some(frame) = self.subscription.confirmation.take() {
             return self.sent(frame, 0);
         }
@@ -93,7 +93,7 @@ impl Reader<'_> {
         }
         match self.poll_fill() {
             Filled::Frame(frame, messages) => {
-                self.subscription.may_expire = true;
+                self.subscription.transport.may_expire = true;
                 return self.sent(frame, messages);
             }
             Filled::Waits => return Poll::Pending,
@@ -208,7 +208,8 @@ impl Reader<'_> {
     /// messages of this block that the reader had received before.
     fn note_read(&mut self, feed: FeedId, at: (BlockSeq, u32), part: &Part) {
         let (seq, skip) = at;
-        self.subscription.may_expire |= self.feeds.at_mut(feed).slot(seq).is_some_and(|slot| slot.block.has_ttl);
+        self.subscription.transport.may_expire |=
+            self.feeds.at_mut(feed).slot(seq).is_some_and(|slot| slot.block.has_ttl);
         match part.rest {
             0 => self.subscription.set_behind(feed, seq.next(), 0),
             _ => self.subscription.set_behind(feed, seq, skip + part.messages),

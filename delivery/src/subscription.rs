@@ -159,8 +159,6 @@ pub(crate) struct Subscription {
     pub(crate) credit: Option<u64>,
     pub(crate) on_slow: OnSlow,
     pub(crate) ended: Option<Refusal>,
-    /// Whether the last frame may hold messages whose time to live has passed.
-    pub(crate) may_expire: bool,
     pub(crate) heartbeats: Heartbeats,
     pub(crate) transport: Transport,
     pub(crate) progress: Progress,
@@ -187,6 +185,8 @@ pub(crate) struct Transport {
     /// Whether the subscription was ended because its transport holds evicted blocks. The transport keeps these blocks
     /// until the subscription is closed.
     pub(crate) is_cut: bool,
+    /// Whether the last frame for the transport may hold expired messages.
+    pub(crate) may_expire: bool,
 }
 
 /// Counters of a subscription, for operators.

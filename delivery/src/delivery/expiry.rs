@@ -23,7 +23,7 @@ impl Delivery {
     /// messages for its clients.
     #[must_use]
     pub fn may_expire(&self, id: SubscriptionId) -> bool {
-        self.readers.get(id).is_some_and(|subscription| subscription.may_expire && subscription.is_local)
+        self.readers.get(id).is_some_and(|subscription| subscription.transport.may_expire && subscription.is_local)
     }
 
     /// Removes the expired messages from a frame of a subscription, and writes their number into the frame. `now` is
