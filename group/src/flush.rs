@@ -66,8 +66,8 @@ impl Group {
     /// an input.
     #[must_use]
     pub fn next_timeout(&self) -> Option<Timestamp> {
-        let deadline = self.deadlines.first().map(|key| self.messages[key].deadline());
-        let delay = self.delayed.first().map(|(until, ..)| *until);
+        let deadline = self.schedule.first_outstanding().map(|key| self.messages[key].deadline());
+        let delay = self.schedule.first_delayed().map(|(until, ..)| *until);
         let take_over = self.take_over.as_ref().map(|take_over| take_over.until);
         let store = self.records.is_due().then_some(self.records.next_at);
         [deadline, delay, take_over, store, self.members.waits_until, self.gaps.deadline].into_iter().flatten().min()
@@ -82,14 +82,14 @@ impl Group {
     pub fn handle_timeout(&mut self, now: Timestamp) {
         self.policy.now = now;
         self.take_over.take_if(|take_over| take_over.until <= now);
-        while let Some(key) = self.deadlines.first().filter(|key| self.messages[*key].deadline() <= now) {
+        while let Some(key) = self.schedule.first_outstanding().filter(|key| self.messages[*key].deadline() <= now) {
             let holder = self.messages[key].holder();
             self.fail(key, None);
             if let Some(holder) = holder.filter(|holder| self.members.set_presence(*holder, Presence::Silent)) {
                 self.partitions.handle_left(holder, &mut self.members);
             }
         }
-        while let Some(&(until, vbucket, offset)) = self.delayed.first().filter(|(until, ..)| *until <= now) {
+        while let Some(&(until, vbucket, offset)) = self.schedule.first_delayed().filter(|(until, ..)| *until <= now) {
             match self.vbuckets.at(vbucket).find(offset) {
                 Known::Unsettled(key) => self.release(key, None),
                 Known::Settled | Known::Ahead => {
@@ -155,7 +155,7 @@ impl Group {
     }
 
     fn push_dead_letters(&mut self, out: &mut Outbox) {
-        while let Some(key) = self.dead_letters.first() {
+        while let Some(key) = self.schedule.first_dead_letter() {
             let message = &self.messages[key];
             out.dead_letters.push(DeadLetter {
                 vbucket: message.vbucket,

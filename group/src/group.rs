@@ -69,17 +69,9 @@ pub struct Group {
     pub(crate) members: Members,
     pub(crate) messages: Pool<Message>,
     pub(crate) vbuckets: VBuckets,
-    /// Messages that wait for delivery to any member. Empty in the mode `key_affinity`, which uses `partitions`.
-    queue: Queue,
+    pub(crate) schedule: Schedule,
     /// The `key_partition`s with unsettled messages. Empty in all modes except `key_affinity`.
     pub(crate) partitions: Partitions,
-    /// Messages that members hold, in the order of their deadlines. A delivered message goes to the end, because every
-    /// message gets the same time (`ack_deadline`).
-    pub(crate) deadlines: List<Message>,
-    /// Messages that members returned with a delay, sorted by the time of their redelivery.
-    pub(crate) delayed: BTreeSet<(Timestamp, VBucketId, Offset)>,
-    /// Messages that the next [`Group::flush`] pushes as dead letters.
-    pub(crate) dead_letters: List<Message>,
     /// Gaps (lost messages) that no member has confirmed.
     pub(crate) gaps: Gaps,
     pub(crate) records: Records,
@@ -90,6 +82,34 @@ pub struct Group {
     /// An empty list that [`Group::ack_to`] reuses, so that the call allocates no memory.
     pub(crate) scratch: Vec<Key<Message>>,
     pub(crate) stats: Stats,
+}
+
+/// The messages of a group, listed by the event that they wait for. Only [`Group::transition`] changes these lists.
+#[derive(Default)]
+pub(crate) struct Schedule {
+    /// Messages that wait for delivery to any member. Empty in the mode `key_affinity`, which uses [`Partitions`].
+    queue: Queue,
+    /// Messages that members hold, in the order of their deadlines. A delivered message goes to the end, because every
+    /// message gets the same time (`ack_deadline`).
+    deadlines: List<Message>,
+    /// Messages that members returned with a delay, sorted by the time of their redelivery.
+    delayed: BTreeSet<(Timestamp, VBucketId, Offset)>,
+    /// Messages that the next [`Group::flush`] pushes as dead letters.
+    dead_letters: List<Message>,
+}
+
+impl Schedule {
+    pub(crate) fn first_outstanding(&self) -> Option<Key<Message>> {
+        self.deadlines.first()
+    }
+
+    pub(crate) fn first_delayed(&self) -> Option<&(Timestamp, VBucketId, Offset)> {
+        self.delayed.first()
+    }
+
+    pub(crate) fn first_dead_letter(&self) -> Option<Key<Message>> {
+        self.dead_letters.first()
+    }
 }
 
 impl Group {
@@ -107,11 +127,8 @@ impl Group {
             members: Members::default(),
             messages: Pool::default(),
             vbuckets: VBuckets::default(),
-            queue: Queue::default(),
+            schedule: Schedule::default(),
             partitions: Partitions::default(),
-            deadlines: List::default(),
-            delayed: BTreeSet::new(),
-            dead_letters: List::default(),
             gaps: Gaps::default(),
             records: Records::default(),
             policy: Policy::default(),
@@ -213,32 +230,32 @@ impl Group {
         match from {
             State::Queued => match partition {
                 Some(partition) => self.partitions.queue(partition).remove(&mut self.messages, key),
-                None => self.queue.remove(&mut self.messages, key),
+                None => self.schedule.queue.remove(&mut self.messages, key),
             },
             State::Outstanding { holder, .. } => {
-                self.deadlines.remove(&mut self.messages, key);
+                self.schedule.deadlines.remove(&mut self.messages, key);
                 self.members.all[holder].outstanding -= 1;
             }
             State::Delayed { until } => {
-                self.delayed.remove(&(until, vbucket, offset));
+                self.schedule.delayed.remove(&(until, vbucket, offset));
             }
-            State::DeadLetterDue => self.dead_letters.remove(&mut self.messages, key),
+            State::DeadLetterDue => self.schedule.dead_letters.remove(&mut self.messages, key),
             State::Unread | State::DeadLetterSent | State::Settled => {}
         }
         match to {
             State::Queued => match partition {
                 Some(partition) => self.partitions.queue(partition).push_in_order(&mut self.messages, key),
-                None => self.queue.push(&mut self.messages, key),
+                None => self.schedule.queue.push(&mut self.messages, key),
             },
             State::Outstanding { holder, .. } => {
-                self.deadlines.push_back(&mut self.messages, key);
+                self.schedule.deadlines.push_back(&mut self.messages, key);
                 self.members.all[holder].outstanding += 1;
                 self.vbuckets.at(vbucket).handle_delivered(offset);
             }
             State::Delayed { until } => {
-                self.delayed.insert((until, vbucket, offset));
+                self.schedule.delayed.insert((until, vbucket, offset));
             }
-            State::DeadLetterDue => self.dead_letters.push_back(&mut self.messages, key),
+            State::DeadLetterDue => self.schedule.dead_letters.push_back(&mut self.messages, key),
             State::Unread | State::DeadLetterSent | State::Settled => {}
         }
         if let Some(partition) = partition {
@@ -319,7 +336,7 @@ impl Group {
 
     /// The messages that a member holds, in the order of their deadlines.
     pub(crate) fn held_by(&self, member: Key<Member>) -> Vec<Key<Message>> {
-        let all = std::iter::successors(self.deadlines.first(), |key| self.messages.next(*key));
+        let all = std::iter::successors(self.schedule.deadlines.first(), |key| self.messages.next(*key));
         all.filter(|key| self.messages[*key].holder() == Some(member)).collect()
     }
 
@@ -327,7 +344,7 @@ impl Group {
     pub(crate) fn next_assignment(&mut self, now: Timestamp) -> Option<(Key<Message>, Key<Member>)> {
         match self.options.mode {
             Mode::KeyAffinity => self.partitions.next(&mut self.members),
-            Mode::RoundRobin | Mode::Exclusive => Some((self.queue.first()?, self.members.next_in_turn(now)?)),
+            Mode::RoundRobin | Mode::Exclusive => Some((self.schedule.queue.first()?, self.members.next_in_turn(now)?)),
         }
     }
 
@@ -343,7 +360,7 @@ impl Group {
         for (key, member) in self.members.all.iter() {
             assert_eq!(self.held_by(key).len(), member.outstanding, "messages of {:?}", member.id);
         }
-        let deadlines = std::iter::successors(self.deadlines.first(), |key| self.messages.next(*key));
+        let deadlines = std::iter::successors(self.schedule.deadlines.first(), |key| self.messages.next(*key));
         assert!(deadlines.map(|key| self.messages[key].deadline()).is_sorted(), "deadlines ascend");
         self.partitions.check_invariants();
     }
