@@ -1,0 +1,181 @@
+//! Tests of the verdicts on new, retried and rejected messages.
+
+use broky_proto::id::ProducerEpoch;
+
+use super::*;
+
+const P: ProducerId = ProducerId(1);
+/// Passed as the high watermark when all messages are committed.
+const ALL: Offset = Offset(u64::MAX);
+
+fn message(sequence: u64) -> Numbered {
+    Numbered { producer: P, epoch: ProducerEpoch(1), sequence: Sequence(sequence) }
+}
+
+/// The same message, resent in the next producer epoch.
+fn again(sequence: u64) -> Numbered {
+    Numbered { epoch: ProducerEpoch(2), ..message(sequence) }
+}
+
+fn of(producer: u64, sequence: u64) -> Numbered {
+    Numbered { producer: ProducerId(producer), ..message(sequence) }
+}
+
+fn with(sequences: &[u64]) -> Dedup {
+    let mut dedup = Dedup::default();
+    for (offset, sequence) in sequences.iter().enumerate() {
+        assert_eq!(dedup.check(message(*sequence)), Verdict::New);
+        dedup.stored(message(*sequence), 1, Offset(offset as u64), ALL);
+    }
+    dedup
+}
+
+#[test]
+fn retry_is_a_duplicate_at_its_offset() {
+    let dedup = with(&[1, 2, 3, 7, 8]);
+    assert_eq!(dedup.check(message(2)), Verdict::Duplicate(Some(Offset(1))));
+    assert_eq!(dedup.check(message(8)), Verdict::Duplicate(Some(Offset(4))));
+    assert_eq!(dedup.check(message(9)), Verdict::New);
+}
+
+#[test]
+fn sequence_between_known_runs_was_never_stored() {
+    assert_eq!(with(&[1, 2, 7]).check(message(5)), Verdict::TooLow);
+}
+
+#[test]
+fn sequence_older_than_the_known_runs_is_a_duplicate_of_unknown_place() {
+    let sequences: Vec<u64> = (1..=20).map(|n| n * 2).collect();
+    assert_eq!(with(&sequences).check(message(2)), Verdict::Duplicate(None));
+}
+
+#[test]
+fn nothing_overtakes_a_refused_message() {
+    let mut dedup = with(&[1, 2]);
+    dedup.refused(message(4), Offset(2));
+    assert_eq!(dedup.check(message(5)), Verdict::OutOfSequence);
+    assert_eq!(dedup.check(message(4)), Verdict::New);
+    dedup.stored(message(4), 1, Offset(2), ALL);
+    assert_eq!(dedup.check(message(5)), Verdict::New);
+}
+
+#[test]
+fn nobody_waits_for_what_was_given_up_and_it_comes_too_late() {
+    let mut dedup = with(&[1, 2]);
+    dedup.refused(message(4), Offset(2));
+    assert_eq!(dedup.check(message(6)), Verdict::OutOfSequence);
+    assert_eq!(dedup.check(again(6)), Verdict::New);
+    dedup.stored(again(6), 1, Offset(2), ALL);
+    assert_eq!(dedup.check(message(4)), Verdict::TooLow);
+    assert_eq!(dedup.check(message(7)), Verdict::OutOfSequence, "of an epoch that is over");
+    assert_eq!(dedup.check(again(7)), Verdict::New);
+}
+
+#[test]
+fn what_is_stored_is_a_duplicate_in_whatever_epoch_it_comes() {
+    let mut dedup = with(&[1, 2]);
+    dedup.stored(again(3), 1, Offset(2), ALL);
+    assert_eq!(dedup.check(message(3)), Verdict::Duplicate(Some(Offset(2))));
+    assert_eq!(dedup.check(again(1)), Verdict::Duplicate(Some(Offset(0))));
+}
+
+#[test]
+fn first_refusal_of_an_unknown_producer_is_remembered() {
+    let mut dedup = Dedup::default();
+    dedup.refused(message(1), Offset(0));
+    assert_eq!(dedup.check(message(2)), Verdict::OutOfSequence);
+}
+
+#[test]
+fn least_recently_used_producer_gives_way() {
+    let mut dedup = Dedup::default();
+    let max = PRODUCERS_MAX as u64;
+    for n in 0..=max {
+        dedup.stored(of(n + 1, 1), 1, Offset(n), ALL);
+    }
+    assert_eq!(dedup.len(), PRODUCERS_MAX);
+    assert_eq!(dedup.check(of(1, 1)), Verdict::New);
+    assert_eq!(dedup.check(of(2, 1)), Verdict::Duplicate(Some(Offset(1))));
+}
+
+#[test]
+fn truncated_messages_are_new_again() {
+    let mut dedup = with(&[1, 2, 3, 7, 8]);
+    dedup.truncate(Offset(4));
+    assert_eq!(dedup.check(message(7)), Verdict::Duplicate(Some(Offset(3))));
+    assert_eq!(dedup.check(message(8)), Verdict::New);
+    dedup.truncate(Offset(2));
+    assert_eq!(dedup.check(message(3)), Verdict::New);
+    assert_eq!(dedup.check(message(2)), Verdict::Duplicate(Some(Offset(1))));
+    dedup.truncate(Offset(0));
+    assert!(dedup.is_empty());
+}
+
+#[test]
+fn committed_messages_outlive_a_truncation_of_many_runs() {
+    let mut dedup = Dedup::default();
+    for n in 0..40 {
+        dedup.stored(message(2 + 2 * n), 1, Offset(n), Offset(10));
+    }
+    dedup.truncate(Offset(10));
+    assert_eq!(dedup.check(message(20)), Verdict::Duplicate(Some(Offset(9))));
+    assert_eq!(dedup.check(message(2)), Verdict::Duplicate(None));
+    assert_eq!(dedup.check(message(22)), Verdict::New);
+}
+
+#[test]
+fn run_is_as_good_as_its_messages() {
+    let mut dedup = with(&[1, 2]);
+    dedup.stored(message(3), 3, Offset(2), ALL);
+    dedup.replicated(P, SequenceRun { first: Sequence(9), count: 1, offset: Offset(5) }, ALL);
+    assert_eq!(dedup.snapshot(), with(&[1, 2, 3, 4, 5, 9]).snapshot());
+}
+
+#[test]
+fn frontier_is_where_nothing_was_stored_beyond_and_nothing_is_held_up() {
+    let mut dedup = with(&[1, 2, 7]);
+    assert!(dedup.clone().store_if_new(of(2, 1), 1, Offset(100), Offset(0)), "an unknown producer");
+    assert!(!dedup.clone().store_if_new(message(7), 1, Offset(100), Offset(0)));
+    assert!(dedup.clone().store_if_new(message(8), 1, Offset(100), Offset(0)));
+    dedup.refused(message(9), Offset(3));
+    assert!(!dedup.clone().store_if_new(message(9), 1, Offset(100), Offset(0)), "the rejected message comes first");
+}
+
+#[test]
+fn snapshot_restores_everything_but_what_was_refused() {
+    let mut dedup = with(&[1, 2, 3, 7, 8]);
+    dedup.refused(message(9), Offset(5));
+    dedup.stored(of(2, 4), 1, Offset(5), ALL);
+    let mut other = with(&[1]);
+    other.restore(dedup.snapshot(), dedup.has_forgotten());
+    assert_eq!(other.snapshot(), dedup.snapshot());
+    assert_eq!(other.check(message(10)), Verdict::New);
+}
+
+#[test]
+fn what_was_refused_here_and_stored_by_another_is_not_waited_for() {
+    let mut dedup = with(&[1, 2]);
+    dedup.refused(message(3), Offset(2));
+    assert_eq!(dedup.check(message(4)), Verdict::OutOfSequence);
+    dedup.replicated(P, SequenceRun { first: Sequence(3), count: 1, offset: Offset(2) }, ALL);
+    assert_eq!(dedup.check(message(4)), Verdict::New);
+}
+
+#[test]
+fn sequence_below_all_that_were_ever_seen_was_never_stored() {
+    let dedup = with(&[7]);
+    assert_eq!(dedup.check(message(3)), Verdict::TooLow);
+}
+
+#[test]
+fn nothing_is_claimed_of_what_was_forgotten() {
+    let mut dedup = with(&[4]);
+    dedup.refused(message(5), Offset(1));
+    assert!(dedup.forget_oldest());
+    assert_eq!(dedup.check(message(6)), Verdict::New);
+    dedup.stored(message(6), 1, Offset(1), ALL);
+    assert_eq!(dedup.check(message(5)), Verdict::Forgotten, "it was refused");
+    assert_eq!(dedup.check(message(4)), Verdict::Forgotten, "it was stored");
+    assert!(dedup.forget_oldest());
+    assert!(!dedup.forget_oldest());
+}
