@@ -1,0 +1,114 @@
+//! The follower's side of the handshake that precedes the replication of a vbucket.
+//!
+//! The leader asks for a summary of the follower's log (`Attach`), and compares the summary with its own log. Then the
+//! leader sends the offset at which the follower continues (`Begin`). The follower truncates or restarts its log there.
+
+use broky_proto::data_v1::{Attach, Begin, BeginVBucket, Detached, Summaries, Summary, to_leader};
+use broky_proto::id::{Epoch, Lineage, MapVersion, Offset, VBucketId};
+use broky_proto::replicate::{encode_to_leader, vbucket as vbucket_of};
+use broky_replication::{AttachError, Attachment, Role};
+
+use super::{InboundError, detach};
+use crate::outbox::{InboundId, Mirror, Outbox};
+use crate::shard::Shard;
+
+impl Shard {
+    /// Answers the leaders' requests that waited for a newer map.
+    pub(crate) fn answer_waiting(&mut self, out: &mut Outbox) {
+        let waiting = self.from_leaders.links.iter_mut().filter_map(|(id, link)| Some((*id, link.waiting.take()?)));
+        for (id, attach) in waiting.collect::<Vec<_>>() {
+            // The request was checked when it arrived, so handling it cannot fail.
+            let _ = self.handle_attach(id, attach, out);
+        }
+    }
+
+    pub(super) fn handle_attach(
+        &mut self,
+        id: InboundId,
+        attach: Attach,
+        out: &mut Outbox,
+    ) -> Result<(), InboundError> {
+        attach.vbuckets.iter().try_for_each(|asked| vbucket_of(asked.vbucket, self.config.vbuckets).map(drop))?;
+        if MapVersion(attach.map_version) > self.cluster.version {
+            if let Some(link) = self.from_leaders.links.get_mut(&id) {
+                link.waiting = Some(attach);
+            }
+            return Ok(());
+        }
+        let mut summaries = Vec::with_capacity(attach.vbuckets.len());
+        for asked in attach.vbuckets {
+            let vbucket = vbucket_of(asked.vbucket, self.config.vbuckets)?;
+            summaries.push(self.summary(vbucket, Epoch(asked.epoch)));
+        }
+        let frame = to_leader::Frame::Summaries(Summaries { summaries });
+        out.to_leaders.push((id, encode_to_leader(frame).into()));
+        Ok(())
+    }
+
+    fn summary(&self, vbucket: VBucketId, epoch: Epoch) -> Summary {
+        let asked = Summary { vbucket: u32::from(vbucket.0), epoch: epoch.0, ..Summary::default() };
+        let Some(replica) = self.replica(vbucket) else { return Summary { is_refused: true, ..asked } };
+        if !matches!(replica.role(), Role::Follower(following) if following.epoch == epoch) {
+            return Summary { is_refused: true, ..asked };
+        }
+        let log = replica.summary();
+        Summary {
+            lineage: log.lineage.0,
+            start: log.start.0,
+            end: log.end.0,
+            epochs: log.epochs.starts().iter().map(|(epoch, _)| epoch.0).collect(),
+            epoch_starts: log.epochs.starts().iter().map(|(_, start)| start.0).collect(),
+            lacks_values: self.from_leaders.lacks_values.contains(&vbucket),
+            ..asked
+        }
+    }
+
+    pub(super) fn handle_begin(&mut self, id: InboundId, begin: Begin, out: &mut Outbox) -> Result<u64, InboundError> {
+        let mut detached = Detached::default();
+        for entry in begin.vbuckets {
+            let vbucket = vbucket_of(entry.vbucket, self.config.vbuckets)?;
+            if !self.attach(vbucket, &entry, out)? {
+                detached.vbuckets.push(entry.vbucket);
+                detached.epochs.push(entry.epoch);
+            }
+        }
+        detach(id, detached, out);
+        Ok(begin.seq)
+    }
+
+    /// Truncates or restarts this follower's log, so that the log continues at the offset that the leader sends next.
+    ///
+    /// Returns false when the follower must ignore the leader's messages of this vbucket. Then the follower has no
+    /// replica, follows another epoch or lineage, or has replaced the log that it reported to the leader.
+    fn attach(&mut self, vbucket: VBucketId, entry: &BeginVBucket, out: &mut Outbox) -> Result<bool, InboundError> {
+        let next = Offset(entry.next);
+        let attachment =
+            if entry.restart { Attachment::Restart { start: next } } else { Attachment::Keep { to: next } };
+        if entry.restart {
+            // Readers get the remaining committed messages first, and then the notice of the gap.
+            self.deliver_committed(out);
+        }
+        let Some(replica) = self.replicas.at_mut(vbucket) else { return Ok(false) };
+        let before = replica.log().clone();
+        let attached = replica.attach(Epoch(entry.epoch), Lineage(entry.lineage), attachment);
+        match attached {
+            Ok(_) => {}
+            Err(AttachError::OtherEpoch { .. } | AttachError::OtherLineage { .. } | AttachError::Short { .. }) => {
+                return Ok(false);
+            }
+            Err(source @ AttachError::Diverged { .. }) => return Err(InboundError::Attach { vbucket, source }),
+        }
+        let after = replica.log().clone();
+        let kept = if entry.restart { before.high_watermark() } else { after.end() };
+        if before.end() > kept {
+            self.purge(vbucket, kept);
+        }
+        if entry.restart && after.start() > before.high_watermark() {
+            self.delivery.skip_to(vbucket, after.start(), &mut out.wake);
+            self.mirror(Mirror::Skip { vbucket, next: after.start() }, out);
+            self.drop_values(vbucket, out);
+            self.from_leaders.lacks_values.insert(vbucket);
+        }
+        Ok(true)
+    }
+}
