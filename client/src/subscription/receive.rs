@@ -1,0 +1,192 @@
+//! The stream of a subscription: opens it, reads its deliveries, and opens another stream after a break.
+
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use broky_proto::v1::{self, ErrorCode};
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use super::progress::Taken;
+use super::{Batch, Left, OnSlow, Start, State, SubscribeError, Subscription, Upstream};
+use crate::stream::{Call, OpenStream, Opened, Opening};
+use crate::transport::{CallError, Method, RequestBody};
+
+/// The call that opens a subscription's stream.
+struct Subscribe {
+    upstream: Arc<Upstream>,
+    open: v1::Open,
+}
+
+impl Call for Subscribe {
+    const METHOD: Method = Method::Subscribe;
+
+    fn begin(&self) -> RequestBody {
+        RequestBody::Stream(Box::new(self.upstream.begin(self.open.clone())))
+    }
+
+    fn wanted(&self) -> Option<Arc<str>> {
+        None
+    }
+}
+
+impl Subscription {
+    pub(super) async fn open_first(&mut self) -> Result<(), SubscribeError> {
+        let deadline = Instant::now() + self.shared.connect_timeout;
+        let opened = self.opening(None, Some(deadline), false).run().await?;
+        self.handle_opened(opened)
+    }
+
+    fn opening(&self, avoid: Option<Arc<str>>, deadline: Option<Instant>, is_retry: bool) -> Opening<Subscribe> {
+        let start = match self.intake.awaits_latest {
+            // While retained values are missing, there is no position to resume at. So the subscription requests all
+            // retained values again.
+            true => v1::Start { start: Some(v1::start::Start::Latest(v1::Latest {})) },
+            false => self.intake.cursors.start(self.options.start.to_proto()),
+        };
+        let until = self.until.as_ref().map(|until| until.resume().cursors.clone()).unwrap_or_default();
+        let open = v1::Open { name: self.name.clone(), until, ..self.options.to_open(start) };
+        let call = Subscribe { upstream: Arc::clone(&self.upstream), open };
+        let mut opening = Opening::new(&self.shared, call, self.options.silence_timeout, self.backoff);
+        (opening.avoid, opening.deadline, opening.is_retry) = (avoid, deadline, is_retry);
+        opening.last_failure = self.last_failure.clone();
+        opening
+    }
+
+    /// Starts to read from a new stream. Also handles the first delivery, which the node sent to confirm the stream.
+    fn handle_opened(&mut self, opened: Opened) -> Result<(), SubscribeError> {
+        if self.intake.awaits_latest {
+            self.intake.cursors.clear();
+        }
+        self.intake.handle_open();
+        self.taken = 0;
+        self.taken_from_stream = Taken::default();
+        self.backoff = opened.backoff;
+        self.last_failure.set(None);
+        let taken = self.intake.handle_delivery(opened.first)?;
+        self.left = taken.batch.map(|batch| Left { batch, gap: 0, message: 0 });
+        let is_old = self.until.is_some() && !self.intake.wants_progress;
+        let is_old =
+            is_old.then(|| SubscribeError::Options("the node is too old for a subscription that ends".to_owned()));
+        self.state = match taken.error.or(is_old) {
+            Some(error) => State::Failed(error),
+            None => State::Open(Box::new(OpenStream::new(opened.connection, opened.responses))),
+        };
+        self.report_progress();
+        self.lost_at = None;
+        Ok(())
+    }
+
+    /// Called when the old cluster no longer exists and a new one answers. Reports the loss, and starts to read from
+    /// the new cluster.
+    fn begin_anew(&mut self) -> Batch {
+        self.options.start = Start::Earliest;
+        self.intake.awaits_latest = false;
+        let lost = self.intake.abandon();
+        // An end position belongs to the old cluster. All messages before the end position are lost, so the
+        // subscription ends.
+        self.state = match self.until {
+            Some(_) => State::Ended,
+            None => State::Opening(Box::pin(self.opening(None, None, false).run())),
+        };
+        lost
+    }
+
+    /// Reads from the stream until a delivery contains a message or a gap. If the stream breaks, first opens another
+    /// one.
+    pub(super) fn poll_received(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Batch, SubscribeError>>> {
+        loop {
+            match &mut self.state {
+                State::Ended => return Poll::Ready(None),
+                State::Failed(_) => {
+                    let State::Failed(error) = std::mem::replace(&mut self.state, State::Ended) else { continue };
+                    return Poll::Ready(Some(Err(error)));
+                }
+                State::Opening(opening) => {
+                    let Poll::Ready(opened) = opening.as_mut().poll(cx) else { return self.pending_unless_closed(cx) };
+                    match opened.map_err(Into::into).and_then(|opened| self.handle_opened(opened)) {
+                        Err(_) if self.shared.is_closed() => self.state = State::Ended,
+                        Err(SubscribeError::ForeignCluster(_)) if self.follows_new_clusters => {
+                            return Poll::Ready(Some(Ok(self.begin_anew())));
+                        }
+                        Err(error) => self.state = State::Failed(error),
+                        Ok(()) => {
+                            if let Some(left) = self.left.take() {
+                                return Poll::Ready(Some(Ok(left.batch)));
+                            }
+                        }
+                    }
+                }
+                State::Open(stream) => {
+                    let Poll::Ready(delivery) = stream.poll_next(cx, self.options.silence_timeout) else {
+                        return self.pending_unless_closed(cx);
+                    };
+                    match delivery {
+                        Some(Ok(delivery)) => {
+                            self.backoff.reset();
+                            if let Some(batch) = self.handle_delivery(delivery) {
+                                return Poll::Ready(Some(Ok(batch)));
+                            }
+                            // The delivery had nothing for the application, as in a heartbeat. Report progress here
+                            // too, so that the node learns the final count after messages stop.
+                            self.report_progress();
+                        }
+                        Some(Err(error)) => self.handle_break(error),
+                        None if self.until.is_some() => self.state = State::Ended,
+                        None => {
+                            self.handle_break(CallError::Connection("the node ended the stream".to_owned()));
+                        }
+                    }
+                }
+            }
+        }
+    }
+
+    fn handle_delivery(&mut self, delivery: Bytes) -> Option<Batch> {
+        match self.intake.handle_delivery(delivery) {
+            Ok(taken) => {
+                if let Some(error) = taken.error {
+                    self.state = State::Failed(error);
+                }
+                // The node counts dropped duplicates against the credit too, so renew the credit for them.
+                let dropped = taken.messages - taken.batch.as_ref().map_or(0, |batch| batch.entries.len() as u64);
+                self.taken_from_stream.messages += dropped;
+                self.give_credit(dropped);
+                taken.batch
+            }
+            Err(error) => {
+                self.state = State::Failed(error);
+                None
+            }
+        }
+    }
+
+    /// Handles a broken stream: opens another one, unless the error is permanent.
+    fn handle_break(&mut self, error: CallError) {
+        if self.shared.is_closed() {
+            self.state = State::Ended;
+            return;
+        }
+        let wants_end = self.options.on_slow == OnSlow::Disconnect && error.code() == ErrorCode::SlowSubscriber;
+        if wants_end || !error.is_retryable() {
+            self.state = State::Failed(SubscribeError::refused(error));
+            return;
+        }
+        tracing::debug!(%error, "subscription lost, opening it again");
+        let mut avoid = None;
+        if let State::Open(stream) = &self.state {
+            avoid = Some(stream.handle_break(&self.shared.pool, &error));
+        }
+        self.reconnects += 1;
+        self.lost_at.get_or_insert_with(Instant::now);
+        self.state = State::Opening(Box::pin(self.opening(avoid, None, true).run()));
+    }
+
+    fn pending_unless_closed<T>(&mut self, cx: &Context<'_>) -> Poll<Option<T>> {
+        if self.upstream.poll_closed(cx) {
+            self.state = State::Ended;
+            return Poll::Ready(None);
+        }
+        Poll::Pending
+    }
+}
