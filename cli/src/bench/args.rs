@@ -159,6 +159,17 @@ pub(crate) enum ReadFrom {
     Follower,
 }
 
+impl ReadFrom {
+    /// Whether subscribers may read from a node. `is_leader` says whether the node leads the first key.
+    pub(crate) fn fits(self, is_leader: bool) -> bool {
+        match self {
+            Self::Any => true,
+            Self::Leader => is_leader,
+            Self::Follower => !is_leader,
+        }
+    }
+}
+
 impl fmt::Display for ReadFrom {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {

@@ -23,9 +23,9 @@ use crate::exit::{OrExit as _, UNAVAILABLE};
 /// Number of names to try for a group.
 const NAMES_MAX: u32 = 1_000;
 
-/// The settings of a run that matter for broky.
+/// Opens broky publishers and subscribers for one worker thread of the benchmark.
 #[derive(Clone, Debug)]
-pub(crate) struct Config {
+pub(crate) struct Broky {
     addresses: Vec<String>,
     read_from: ReadFrom,
     size: usize,
@@ -33,7 +33,7 @@ pub(crate) struct Config {
     batch_bytes: Option<usize>,
 }
 
-impl Config {
+impl Broky {
     pub(crate) fn new(addresses: &[String], plan: &Plan) -> Self {
         Self {
             addresses: addresses.to_vec(),
@@ -44,26 +44,6 @@ impl Config {
         }
     }
 
-    /// Whether subscribers may read from a node. `is_leader` says whether the node leads the first key.
-    fn fits(&self, is_leader: bool) -> bool {
-        match self.read_from {
-            ReadFrom::Any => true,
-            ReadFrom::Leader => is_leader,
-            ReadFrom::Follower => !is_leader,
-        }
-    }
-}
-
-/// Opens broky publishers and subscribers for one worker thread of the benchmark.
-pub(crate) struct Broky {
-    config: Config,
-}
-
-impl Broky {
-    pub(crate) fn new(config: Config) -> Self {
-        Self { config }
-    }
-
     async fn connect(&self, addresses: &[String], streams: usize) -> Result<Client> {
         let builder = builder(addresses).streams_per_connection(streams);
         let client = builder.connect().await.with_context(|| format!("connecting to {}", addresses.join(",")));
@@ -72,13 +52,13 @@ impl Broky {
 
     /// Addresses of the nodes that subscribers may read from.
     async fn sources(&self) -> Result<Vec<String>> {
-        if self.config.read_from == ReadFrom::Any {
-            return Ok(self.config.addresses.clone());
+        if self.read_from == ReadFrom::Any {
+            return Ok(self.addresses.clone());
         }
         let topology = self.topology().await?;
-        let leader = topology.vbucket_of(b"", Subject::new(self.config.keys).of(0));
+        let leader = topology.vbucket_of(b"", Subject::new(self.keys).of(0));
         let (leader, _) = topology.leader(leader).context("the first key's vbucket has no leader")?;
-        let fits = |node: &&TopologyNode| self.config.fits(node.address == leader.address);
+        let fits = |node: &&TopologyNode| self.read_from.fits(node.address == leader.address);
         let sources: Vec<_> = topology.nodes.iter().filter(fits).map(|node| node.address.clone()).collect();
         ensure!(!sources.is_empty(), "there is no node but the leader");
         Ok(sources)
@@ -89,17 +69,17 @@ impl Broky {
     async fn group_name(&self) -> Result<String> {
         let topology = self.topology().await?;
         let leader = |partition: &[u8], key: &[u8]| topology.leader(topology.vbucket_of(partition, key));
-        let (source, _) = leader(b"", Subject::new(self.config.keys).of(0)).context("the first key has no leader")?;
+        let (source, _) = leader(b"", Subject::new(self.keys).of(0)).context("the first key has no leader")?;
         let names = (0..NAMES_MAX).map(|number| format!("bench-{}-{number}", std::process::id()));
         let mut fitting = names.filter(|name| {
             let coordinator = leader(format!("!system/group/{name}").as_bytes(), b"");
-            coordinator.is_some_and(|(node, _)| self.config.fits(node.address == source.address))
+            coordinator.is_some_and(|(node, _)| self.read_from.fits(node.address == source.address))
         });
-        fitting.next().with_context(|| format!("no group has its coordinator at the {}", self.config.read_from))
+        fitting.next().with_context(|| format!("no group has its coordinator at the {}", self.read_from))
     }
 
     async fn topology(&self) -> Result<Topology> {
-        Ok(self.connect(&self.config.addresses, 1).await?.topology().await?)
+        Ok(self.connect(&self.addresses, 1).await?.topology().await?)
     }
 }
 
@@ -109,21 +89,21 @@ impl Target for Broky {
     type Members = Members;
 
     async fn publisher(&self) -> Result<Publisher> {
-        let client = self.connect(&self.config.addresses, 1).await?;
+        let client = self.connect(&self.addresses, 1).await?;
         let mut options = ProducerOptions { message_bytes_max: usize::MAX, ..ProducerOptions::default() };
-        if let Some(bytes) = self.config.batch_bytes {
+        if let Some(bytes) = self.batch_bytes {
             options.batch_bytes_max = bytes;
         }
         let producer = client.producer_with(options)?;
-        let payload = vec![b'.'; self.config.size];
-        Ok(Publisher { producer, payload, subject: Subject::new(self.config.keys), _client: client })
+        let payload = vec![b'.'; self.size];
+        Ok(Publisher { producer, payload, subject: Subject::new(self.keys), _client: client })
     }
 
     async fn subscribers(&self, count: usize) -> Result<Vec<Subscriber>> {
         let client = self.connect(&self.sources().await?, count).await?;
         let mut subscribers = Vec::with_capacity(count);
         for _ in 0..count {
-            let options = SubscribeOptions::new([Subject::pattern(self.config.keys)]);
+            let options = SubscribeOptions::new([Subject::pattern(self.keys)]);
             let subscription = client.subscribe(options).await?;
             subscribers.push(Subscriber { subscription, _client: client.clone() });
         }
@@ -134,9 +114,9 @@ impl Target for Broky {
         let name = self.group_name().await?;
         let mut clients = Vec::with_capacity(group.members.into());
         for _ in 0..group.members {
-            clients.push(self.connect(&self.config.addresses, 1).await?);
+            clients.push(self.connect(&self.addresses, 1).await?);
         }
-        Members::join(clients, &name, &Subject::pattern(self.config.keys), group.credit).await
+        Members::join(clients, &name, &Subject::pattern(self.keys), group.credit).await
     }
 
     async fn describe(&self) -> Result<String> {

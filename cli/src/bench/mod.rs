@@ -62,8 +62,8 @@ pub(crate) fn run(args: &BenchArgs) -> Result<()> {
             drive::drive(&plan, move || nats::jetstream::JetStream::new(config.clone()))?
         }
         Broker::Broky(addresses) => {
-            let config = broky::Config::new(addresses, &plan);
-            drive::drive(&plan, move || broky::Broky::new(config.clone()))?
+            let target = broky::Broky::new(addresses, &plan);
+            drive::drive(&plan, move || target.clone())?
         }
     };
     report::print(&plan, &machine, &outcome, args.json)?;

@@ -28,6 +28,7 @@ use self::parse::Parser;
 use self::reader::{Buffer, Reader, Subscriber};
 use super::plan::{Group, Plan};
 use super::run::{Outgoing, Sink};
+use super::subject::Subject;
 use super::target::{Publish, Receive, Target};
 
 /// The settings of a run that matter for NATS core.
@@ -68,7 +69,7 @@ impl Target for Nats {
     }
 
     async fn subscribers(&self, count: usize) -> Result<Vec<Subscriber>> {
-        let subject = frame::subscription(self.config.keys);
+        let subject = Subject::pattern(self.config.keys);
         let requests: String = (0..count).map(|sid| format!("SUB {subject} {sid}\r\n")).collect();
         let (stream, _) = connect(&self.config.address, requests.as_bytes()).await?;
         let parser = Parser::new(frame::subject_len(self.config.keys));

@@ -1,9 +1,9 @@
 //! Builds the message keys of a benchmark: a single key, or a prefix with a fixed number of digits.
 
 /// The only key, or the prefix of several keys.
-const SUBJECT: &str = "b";
+pub(crate) const SUBJECT: &str = "b";
 /// Number of digits after the prefix of a key.
-const KEY_DIGITS: usize = 4;
+pub(crate) const KEY_DIGITS: usize = 4;
 
 /// Builds keys without an allocation for each message.
 pub(crate) struct Subject {
@@ -20,7 +20,8 @@ impl Subject {
         }
     }
 
-    /// The pattern that matches all keys. When there is only one key, the pattern has no wildcard.
+    /// The pattern that matches all keys. When there is only one key, the pattern has no wildcard, because
+    /// nats-server matches a literal pattern fastest.
     pub(crate) fn pattern(keys: usize) -> String {
         if keys == 1 { SUBJECT.to_owned() } else { format!("{SUBJECT}.*") }
     }
@@ -38,5 +39,6 @@ impl Subject {
 /// The decimal digits of a key's number, which is below 10,000.
 #[inline]
 pub(crate) fn digits(key: u16) -> [u8; KEY_DIGITS] {
-    [1000, 100, 10, 1].map(|divisor: u16| b'0' + u8::try_from(key / divisor % 10).unwrap_or_default())
+    let digit = |divisor: u16| b'0' + u8::try_from(key / divisor % 10).unwrap_or_default();
+    [digit(1000), digit(100), digit(10), digit(1)]
 }

@@ -1,13 +1,9 @@
 //! Opens connections to a nats-server, and sends single requests to its API.
 
-use std::future::poll_fn;
-use std::pin::Pin;
-use std::task::{Context, Poll, ready};
-
 use anyhow::{Context as _, Result, ensure};
 use broky_tls::Stream;
 use serde_json::Value;
-use tokio::io::{AsyncRead, AsyncWriteExt as _, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use super::parse::Parser;
@@ -98,21 +94,11 @@ pub(super) async fn request(address: &str, subject: &str, question: &Value) -> R
 
 async fn read_more(stream: &mut (impl AsyncRead + Unpin), into: &mut Vec<u8>) -> Result<()> {
     ensure!(into.len() < ANSWER_BYTES_MAX, "does not answer as one");
-    let count = poll_fn(|cx| read_some(stream, cx, into)).await?;
+    let mut chunk = [0; 4096];
+    let count = stream.read(&mut chunk).await?;
+    into.extend(chunk.iter().take(count));
     ensure!(count > 0, "hung up: {}", String::from_utf8_lossy(into));
     Ok(())
-}
-
-fn read_some(
-    stream: &mut (impl AsyncRead + Unpin),
-    cx: &mut Context<'_>,
-    into: &mut Vec<u8>,
-) -> Poll<std::io::Result<usize>> {
-    let mut chunk = [0; 4096];
-    let mut read = ReadBuf::new(&mut chunk);
-    ready!(Pin::new(stream).poll_read(cx, &mut read))?;
-    into.extend_from_slice(read.filled());
-    Poll::Ready(Ok(read.filled().len()))
 }
 
 #[cfg(test)]

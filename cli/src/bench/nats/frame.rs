@@ -2,20 +2,10 @@
 //! message.
 
 use super::super::check::{STAMP_BYTES, Stamp};
+use super::super::subject::{KEY_DIGITS, SUBJECT, digits};
 
-/// Beginning of every subject (the key of a NATS message). Subjects have a fixed length, so that neither the sender nor
-/// the parser has to search for their end.
-const SUBJECT: &str = "b";
-/// Number of digits that follow `SUBJECT` when there are several keys.
-const KEY_DIGITS: usize = 4;
-
-/// The pattern to which subscribers subscribe. With only one key the pattern has no wildcard, because the server
-/// matches such a pattern fastest.
-pub(super) fn subscription(keys: usize) -> String {
-    if keys == 1 { SUBJECT.to_owned() } else { format!("{SUBJECT}.*") }
-}
-
-/// Length of the subjects that messages carry.
+/// Length of each subject (the key of a NATS message). The length is fixed, so that neither the sender nor the parser
+/// has to search for the end of a subject.
 pub(super) fn subject_len(keys: usize) -> usize {
     if keys == 1 { SUBJECT.len() } else { SUBJECT.len() + 1 + KEY_DIGITS }
 }
@@ -54,17 +44,10 @@ impl Frame {
         if let (Some(place), Some(encoded)) = (place, encoded.get(..self.stamp_len)) {
             place.copy_from_slice(encoded);
         }
-        if let Some(at) = self.key_at {
-            self.patch_key(at, stamp.key);
+        if let Some(place) = self.key_at.and_then(|at| self.bytes.get_mut(at..at + KEY_DIGITS)) {
+            place.copy_from_slice(&digits(stamp.key));
         }
         buffer.extend_from_slice(&self.bytes);
-    }
-
-    fn patch_key(&mut self, at: usize, key: u16) {
-        let digit = |divisor: u16| b'0' + u8::try_from(key / divisor % 10).unwrap_or_default();
-        if let Some(place) = self.bytes.get_mut(at..at + KEY_DIGITS) {
-            place.copy_from_slice(&[digit(1000), digit(100), digit(10), digit(1)]);
-        }
     }
 }
 

@@ -89,7 +89,7 @@ impl Cluster {
             let consumer = ask(self.leader()?, &format!("CONSUMER.CREATE.{STREAM}"), &question).await?;
             let place = leader(&consumer);
             let name = consumer.get("name").and_then(Value::as_str).context("a consumer without a name")?;
-            if fits(read_from, place == self.leader) {
+            if read_from.fits(place == self.leader) {
                 return Ok((self.address(place)?, name.to_owned()));
             }
             ask(self.leader()?, &format!("CONSUMER.DELETE.{STREAM}.{name}"), &Value::Null).await?;
@@ -101,14 +101,6 @@ impl Cluster {
         let mut found = self.servers.iter().filter(|server| server.name == name || self.servers.len() == 1);
         let server = found.next().with_context(|| format!("the address of server {name:?} was not given"))?;
         Ok(&server.address)
-    }
-}
-
-fn fits(read_from: ReadFrom, is_leader: bool) -> bool {
-    match read_from {
-        ReadFrom::Any => true,
-        ReadFrom::Leader => is_leader,
-        ReadFrom::Follower => !is_leader,
     }
 }
 
