@@ -46,10 +46,8 @@ pub(super) struct Tally {
     seen: Numbers,
     /// For each key_partition, the highest message number so far. A lower number is out of order.
     next: Vec<u64>,
-    delivered: u64,
-    duplicated: u64,
-    reordered: u64,
-    wrong: u64,
+    /// The counts so far, without `expected` and `lost`.
+    counts: Verdict,
 }
 
 /// A message as it was delivered.
@@ -63,33 +61,25 @@ pub(super) struct Delivered<'a> {
 
 impl Tally {
     pub(super) fn new(input: &Input, wants: fn(&[u8]) -> bool) -> Self {
-        Self {
-            wants,
-            seen: Numbers::new(input.total()),
-            next: vec![0; input.partitions()],
-            delivered: 0,
-            duplicated: 0,
-            reordered: 0,
-            wrong: 0,
-        }
+        Self { wants, seen: Numbers::new(input.total()), next: vec![0; input.partitions()], counts: Verdict::default() }
     }
 
     pub(super) fn add(&mut self, input: &Input, message: Delivered<'_>) {
         let pushed = number_of(message.uid, input.run()).filter(|number| *number < input.total());
         let Some((number, line)) = pushed.map(|number| (number, input.line(number))) else {
-            self.wrong += 1;
+            self.counts.wrong += 1;
             return;
         };
         let Delivered { partition, key, payload, .. } = message;
         if (line.partition, line.key, line.payload) != (partition, key, payload) || !(self.wants)(key) {
-            self.wrong += 1;
+            self.counts.wrong += 1;
         } else if !self.seen.insert(number) {
-            self.duplicated += 1;
+            self.counts.duplicated += 1;
         } else {
-            self.delivered += 1;
+            self.counts.delivered += 1;
             let next = self.next.get_mut(input.partition_of(number));
             if let Some(next) = next {
-                self.reordered += u64::from(number < *next);
+                self.counts.reordered += u64::from(number < *next);
                 *next = number.max(*next);
             }
         }
@@ -99,14 +89,7 @@ impl Tally {
     pub(super) fn judge(&self, input: &Input, unacked: &Numbers) -> Verdict {
         let wanted = || (0..input.total()).filter(|number| (self.wants)(input.line(*number).key));
         let is_lost = |number: &u64| !self.seen.contains(*number) && !unacked.contains(*number);
-        Verdict {
-            expected: wanted().count() as u64,
-            delivered: self.delivered,
-            lost: wanted().filter(is_lost).count() as u64,
-            duplicated: self.duplicated,
-            reordered: self.reordered,
-            wrong: self.wrong,
-        }
+        Verdict { expected: wanted().count() as u64, lost: wanted().filter(is_lost).count() as u64, ..self.counts }
     }
 }
 

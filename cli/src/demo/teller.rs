@@ -15,12 +15,8 @@ impl Teller {
         Self { started: Instant::now() }
     }
 
-    pub(super) fn elapsed(&self) -> Duration {
-        self.started.elapsed()
-    }
-
     pub(super) fn say(&self, words: impl std::fmt::Display) {
-        say!("{:5.1} s  {words}", self.elapsed().as_secs_f64());
+        say!("{:5.1} s  {words}", self.started.elapsed().as_secs_f64());
     }
 }
 

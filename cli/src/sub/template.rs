@@ -34,14 +34,17 @@ impl Template {
         while let Some(character) = characters.next() {
             let field = match character {
                 '%' => match characters.next() {
-                    Some('%') => None,
-                    Some('k') => Some(Part::Key),
-                    Some('p') => Some(Part::Payload),
-                    Some('P') => Some(Part::Partition),
-                    Some('h') => Some(Part::Headers),
-                    Some('t') => Some(Part::Time),
-                    Some('v') => Some(Part::VBucket),
-                    Some('o') => Some(Part::Offset),
+                    Some('%') => {
+                        literal.push('%');
+                        continue;
+                    }
+                    Some('k') => Part::Key,
+                    Some('p') => Part::Payload,
+                    Some('P') => Part::Partition,
+                    Some('h') => Part::Headers,
+                    Some('t') => Part::Time,
+                    Some('v') => Part::VBucket,
+                    Some('o') => Part::Offset,
                     Some(other) => return Err(format!("there is no field %{other}; for a percent sign, write %%")),
                     None => return Err("a % at the end names no field; for a percent sign, write %%".to_owned()),
                 },
@@ -62,15 +65,10 @@ impl Template {
                     continue;
                 }
             };
-            match field {
-                None => literal.push('%'),
-                Some(field) => {
-                    if !literal.is_empty() {
-                        parts.push(Part::Text(std::mem::take(&mut literal)));
-                    }
-                    parts.push(field);
-                }
+            if !literal.is_empty() {
+                parts.push(Part::Text(std::mem::take(&mut literal)));
             }
+            parts.push(field);
         }
         if !literal.is_empty() {
             parts.push(Part::Text(literal));

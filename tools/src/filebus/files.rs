@@ -133,15 +133,10 @@ pub(crate) fn open_existing(path: &Path) -> io::Result<Option<File>> {
 /// Whether the path leads to this open file. An open file keeps its inode number, so no other file can have the same.
 pub(crate) fn is_at(file: &File, path: &Path) -> io::Result<bool> {
     match fs::metadata(path) {
-        Ok(found) => Ok(is_same(&found, &file.metadata()?)),
+        Ok(found) => file.metadata().map(|open| (open.dev(), open.ino()) == (found.dev(), found.ino())),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
         Err(error) => Err(error),
     }
-}
-
-/// Whether both describe the same file.
-pub(crate) fn is_same(one: &fs::Metadata, other: &fs::Metadata) -> bool {
-    (one.dev(), one.ino()) == (other.dev(), other.ino())
 }
 
 #[cfg(test)]

@@ -90,10 +90,7 @@ impl Gateway {
     pub(super) async fn run(&self, feed: Feed) -> anyhow::Error {
         let Feed { mut subscription, marks } = feed;
         tokio::select! {
-            outcome = self.deliver(&mut subscription) => match outcome {
-                Ok(never) => match never {},
-                Err(error) => error,
-            },
+            Err(error) = self.deliver(&mut subscription) => error,
             never = self.backlog.settle(marks) => match never {},
         }
     }

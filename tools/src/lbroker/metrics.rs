@@ -1,6 +1,5 @@
 //! The counters of the gateway, and the messages that report them.
 
-use std::fmt::Write as _;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -70,22 +69,14 @@ impl Report {
 
     /// A line for the log: a JSON object, or text.
     pub(super) fn line(&self, is_json: bool) -> String {
-        let mut line = String::new();
-        for (name, metric) in self.metrics() {
+        let fields = self.metrics().map(|(name, metric)| {
             let value = match metric {
                 Metric::Count(count) => count.to_string(),
                 Metric::PerSecond(rate) => format!("{rate:.2}"),
             };
-            // Writing to a string cannot fail.
-            let _ = match is_json {
-                true => write!(line, "{}\"{name}\":{value}", if line.is_empty() { '{' } else { ',' }),
-                false => write!(line, "{}{name}={value}", if line.is_empty() { "broky: " } else { " " }),
-            };
-        }
-        if is_json {
-            line.push('}');
-        }
-        line
+            if is_json { format!("\"{name}\":{value}") } else { format!("{name}={value}") }
+        });
+        if is_json { format!("{{{}}}", fields.join(",")) } else { format!("broky: {}", fields.join(" ")) }
     }
 }
 

@@ -81,7 +81,7 @@ impl Topics {
         let names = lists.iter().flat_map(|list| list.split(',')).map(str::trim);
         let keys: BTreeSet<String> = names.filter_map(|name| self.key(name).ok()).collect();
         let patterns: Vec<_> = match &self.known {
-            _ if !is_excluding && !lists.is_empty() => keys.iter().map(|key| pattern(key)).collect(),
+            _ if !is_excluding && !lists.is_empty() => keys.iter().map(|key| escape(key).into()).collect(),
             None => {
                 let all = format!("{}*", escape(&self.prefix)).into();
                 let excluded = keys.into_iter().map(String::into_bytes).collect();
@@ -89,27 +89,16 @@ impl Topics {
             }
             Some(known) => {
                 let all = known.iter().filter_map(|topic| self.key(topic).ok());
-                all.filter(|key| !keys.contains(key)).map(|key| pattern(&key)).collect()
+                all.filter(|key| !keys.contains(key)).map(|key| escape(&key).into()).collect()
             }
         };
         (!patterns.is_empty()).then(|| Selection { patterns, excluded: BTreeSet::new() })
     }
 }
 
-/// The pattern that matches only this key.
-fn pattern(key: &str) -> Bytes {
-    escape(key).into()
-}
-
+/// Escapes the wildcards in a text, so that a pattern matches the text literally.
 fn escape(text: &str) -> String {
-    let mut escaped = String::with_capacity(text.len());
-    for character in text.chars() {
-        if matches!(character, '*' | '?' | '\\') {
-            escaped.push('\\');
-        }
-        escaped.push(character);
-    }
-    escaped
+    text.replace('\\', r"\\").replace('*', r"\*").replace('?', r"\?")
 }
 
 #[cfg(test)]
