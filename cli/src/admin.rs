@@ -30,7 +30,7 @@ pub(crate) fn get(address: &str, path: &str) -> anyhow::Result<String> {
 /// Does the same as [`get`], with another timeout.
 pub(crate) fn get_within(address: &str, path: &str, timeout: Duration) -> anyhow::Result<String> {
     let answer = ask(address, "GET", path, timeout)?;
-    anyhow::ensure!(answer.status == 200, "status {}: {}", answer.status, answer.body.trim());
+    anyhow::ensure!(answer.status == 200, "{}: status {}: {}", no_answer(address), answer.status, answer.body.trim());
     Ok(answer.body)
 }
 
@@ -49,13 +49,18 @@ pub(crate) fn post(address: &str, path: &str) -> anyhow::Result<Answer> {
 /// The admin port of a node uses no TLS when only the node's machine can reach the port. So after a failure, a command on
 /// this machine tries again without TLS.
 fn ask(address: &str, method: &str, path: &str, timeout: Duration) -> anyhow::Result<Answer> {
-    let Some(tls) = tls() else { return exchange(address, None, method, path, timeout) };
-    match exchange(address, Some(tls), method, path, timeout) {
-        Err(error) if error.downcast_ref().is_some_and(is_without_tls) && is_local(address) => {
+    let answer = match exchange(address, tls(), method, path, timeout) {
+        Err(error) if tls().is_some() && error.downcast_ref().is_some_and(is_without_tls) && is_local(address) => {
             exchange(address, None, method, path, timeout)
         }
         outcome => outcome,
-    }
+    };
+    answer.with_context(|| no_answer(address))
+}
+
+/// The beginning of the error text for every failed request.
+pub(crate) fn no_answer(address: &str) -> String {
+    format!("no node answers on {address}")
 }
 
 fn is_local(address: &str) -> bool {
@@ -104,13 +109,9 @@ fn connect(address: &str, timeout: Duration) -> io::Result<TcpStream> {
     Err(failed)
 }
 
-/// Encodes a name for use in a URL's path.
-pub(crate) fn encode(name: &str) -> String {
-    encode_bytes(name.as_bytes())
-}
-
 /// Encodes bytes for use in a URL's path or query.
-pub(crate) fn encode_bytes(bytes: &[u8]) -> String {
+pub(crate) fn encode(bytes: impl AsRef<[u8]>) -> String {
+    let bytes = bytes.as_ref();
     let mut out = String::with_capacity(bytes.len());
     for byte in bytes.iter().copied() {
         match byte {

@@ -6,7 +6,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use anyhow::Context as _;
 use serde::Deserialize;
 
-use crate::admin::{encode_bytes, get};
+use crate::admin::{encode, get};
 use crate::args::ExplainArgs;
 use crate::exit::{IO_ERROR, OrExit as _, UNAVAILABLE};
 use crate::stdio::print;
@@ -40,12 +40,11 @@ struct Log {
 
 /// Shows the vbucket of a key, its replicas, and the subscribers that match.
 pub(crate) fn run(args: &ExplainArgs) -> anyhow::Result<()> {
-    let mut path = format!("/explain?key={}", encode_bytes(args.key.as_bytes()));
+    let mut path = format!("/explain?key={}", encode(args.key.as_bytes()));
     if let Some(partition) = &args.partition {
-        path += &format!("&partition={}", encode_bytes(partition.as_bytes()));
+        path += &format!("&partition={}", encode(partition.as_bytes()));
     }
-    let no_answer = || format!("no node answers on {}", args.admin);
-    let body = get(&args.admin, &path).with_context(no_answer).or_exit(UNAVAILABLE)?;
+    let body = get(&args.admin, &path).or_exit(UNAVAILABLE)?;
     if args.json {
         return print(&body).or_exit(IO_ERROR);
     }

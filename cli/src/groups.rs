@@ -79,7 +79,7 @@ pub(crate) fn run(args: &GroupsArgs) -> anyhow::Result<()> {
 }
 
 fn list(args: &ListArgs) -> anyhow::Result<()> {
-    let body = fetch(&args.admin)?;
+    let body = get(&args.admin, "/groups").or_exit(UNAVAILABLE)?;
     if args.json {
         return print(&body).or_exit(IO_ERROR);
     }
@@ -93,7 +93,7 @@ fn list(args: &ListArgs) -> anyhow::Result<()> {
 }
 
 fn show(args: &ListArgs, name: &str) -> anyhow::Result<()> {
-    let body = fetch(&args.admin)?;
+    let body = get(&args.admin, "/groups").or_exit(UNAVAILABLE)?;
     let Answer { groups, silent } = parse(&body)?;
     let Some(group) = groups.iter().find(|group| group.name == name) else {
         let silent = if silent.is_empty() { String::new() } else { format!("; {} did not answer", silent.join(", ")) };
@@ -110,21 +110,13 @@ fn show(args: &ListArgs, name: &str) -> anyhow::Result<()> {
 
 fn delete(args: &ListArgs, name: &str) -> anyhow::Result<()> {
     let path = format!("/groups/{}/delete", encode(name));
-    let answer = post(&args.admin, &path).with_context(|| no_answer(&args.admin)).or_exit(UNAVAILABLE)?;
+    let answer = post(&args.admin, &path).or_exit(UNAVAILABLE)?;
     match answer.status {
         200 => say!("{name} is deleted"),
         503 => return Err(fail(UNAVAILABLE, format!("{name} is not deleted: {}", answer.body.trim()))),
         _ => return Err(fail(FAILED, format!("{name} is not deleted: {}", answer.body.trim()))),
     }
     Ok(())
-}
-
-fn fetch(admin: &str) -> anyhow::Result<String> {
-    get(admin, "/groups").with_context(|| no_answer(admin)).or_exit(UNAVAILABLE)
-}
-
-fn no_answer(admin: &str) -> String {
-    format!("no node answers on {admin}")
 }
 
 fn parse(body: &str) -> anyhow::Result<Answer> {

@@ -22,8 +22,8 @@ mod table;
 mod time;
 mod top;
 
-use args::Command;
-use broky_command::{connect, exit, say, signals, stdio, units};
+use args::{Args, Command};
+use broky_command::{connect, exit, say, signals, stdin, stdio, stdout, units};
 
 /// The system's allocator returns large buffers to the kernel at once. For the next batch the kernel fills them with
 /// zeros again, which takes a tenth of a core under load. mimalloc keeps the buffers.
@@ -33,17 +33,18 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 fn main() -> std::process::ExitCode {
     say::take_panics();
     say::set_drop_counter(broky_node::count_dropped_log_lines);
-    let args = settings::read();
-    if let Err(error) = args.prepare_identity() {
-        let code = exit::code_of(Err(error));
-        say::finish();
-        return code;
-    }
+    let code = exit::code_of(run(settings::read()));
+    say::finish();
+    code
+}
+
+fn run(args: Args) -> anyhow::Result<()> {
+    args.prepare_identity()?;
     // The programs that `broky reply` starts would inherit the setting.
     if !matches!(args.command, Command::Reply(_)) {
         disable_huge_pages();
     }
-    let outcome = match args.command {
+    match args.command {
         Command::Demo(args) => demo::run(&args),
         Command::Serve(serve) => serve::run(&serve, &args.tls),
         Command::Push(args) => push::run(&args),
@@ -62,10 +63,7 @@ fn main() -> std::process::ExitCode {
         Command::Token => cert::print_token(),
         Command::Manual(args) => manual::run(&args),
         Command::Tool(tool) => tool.run(),
-    };
-    let code = exit::code_of(outcome);
-    say::finish();
-    code
+    }
 }
 
 /// Makes the kernel use pages of 4 KiB only. With huge pages of 2 MiB, an idle node takes twice the memory, and a busy node

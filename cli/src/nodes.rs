@@ -51,7 +51,7 @@ fn interrupted(node: &str) -> anyhow::Error {
 
 /// Asks the cluster to drain or forget a node. `refused` is the text for a rejected request, such as "is not drained".
 fn decide(admin: &str, path: &str, node: &str, refused: &str) -> anyhow::Result<()> {
-    let answer = post(admin, path).with_context(|| format!("no node answers on {admin}")).or_exit(UNAVAILABLE)?;
+    let answer = post(admin, path).or_exit(UNAVAILABLE)?;
     let words = answer.body.trim();
     match answer.status {
         200 => Ok(()),

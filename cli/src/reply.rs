@@ -19,7 +19,7 @@ use futures_util::stream::FuturesUnordered;
 use tokio::time::MissedTickBehavior;
 
 use crate::connect::{Reach, connect};
-use crate::exit::{FAILED, INTERRUPTED, fail};
+use crate::exit::{FAILED, fail};
 use crate::say::say;
 use crate::signals::{Ending, Signals};
 use crate::sub::{Connected, Gaps, LOOK_EVERY, Notices, bytes};
@@ -70,19 +70,12 @@ async fn reply_until_signal(args: &ReplyArgs) -> anyhow::Result<()> {
     loop {
         let (client, requests) = tokio::select! {
             opened = open(args) => opened?,
-            ending = signals.next() => return end(ending),
+            ending = signals.next() => return ending.outcome(),
         };
         if let Some(ending) = serve(args, &client, requests, &mut signals).await? {
-            return end(ending);
+            return ending.outcome();
         }
         say!("broky: the broker was started anew: requests may be lost");
-    }
-}
-
-fn end(ending: Ending) -> anyhow::Result<()> {
-    match ending {
-        Ending::Interrupt => Err(fail(INTERRUPTED, "interrupted")),
-        Ending::Terminate => Ok(()),
     }
 }
 

@@ -48,8 +48,7 @@ const HEADER: [(&str, Align); 8] = [
 
 /// Lists the subscribers of all nodes.
 pub(crate) fn run(args: &ListArgs) -> anyhow::Result<()> {
-    let no_answer = || format!("no node answers on {}", args.admin);
-    let body = get(&args.admin, "/subscribers").with_context(no_answer).or_exit(UNAVAILABLE)?;
+    let body = get(&args.admin, "/subscribers").or_exit(UNAVAILABLE)?;
     if args.json {
         return print(&body).or_exit(IO_ERROR);
     }

@@ -11,7 +11,7 @@ use serde::Deserialize;
 
 use crate::admin::get_within;
 use crate::args::TopArgs;
-use crate::exit::{INTERRUPTED, IO_ERROR, OrExit as _, UNAVAILABLE, fail};
+use crate::exit::{IO_ERROR, OrExit as _, UNAVAILABLE};
 use crate::signals::{Ending, Signals};
 use crate::status::{Cluster, Node};
 use crate::stdio::print;
@@ -92,10 +92,7 @@ pub(crate) fn run(args: &TopArgs) -> anyhow::Result<()> {
     let shown = runtime.block_on(keep_showing(&args.admin));
     print(LEAVE).or_exit(IO_ERROR)?;
     runtime.shutdown_background();
-    match shown? {
-        Ending::Interrupt => Err(fail(INTERRUPTED, "interrupted")),
-        Ending::Terminate => Ok(()),
-    }
+    shown?.outcome()
 }
 
 async fn keep_showing(admin: &str) -> anyhow::Result<Ending> {
@@ -136,8 +133,7 @@ fn size() -> (usize, usize) {
 }
 
 fn fetch(admin: &str) -> anyhow::Result<Overview> {
-    let no_answer = || format!("no node answers on {admin}");
-    let body = get_within(admin, "/overview", TIMEOUT).with_context(no_answer).or_exit(UNAVAILABLE)?;
+    let body = get_within(admin, "/overview", TIMEOUT).or_exit(UNAVAILABLE)?;
     serde_json::from_str(&body).context("the node's answer is no overview")
 }
 

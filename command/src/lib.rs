@@ -1,4 +1,5 @@
-//! What all commands of broky share: messages on stderr, exit codes, signals, units, and the first connection.
+//! The code that all commands of broky share: stdin, stdout, stderr, exit codes, signals, units, and the first
+//! connection.
 //!
 //! The crates `cli` and `tools` use it. It knows the protocol through the client library, and nothing of nodes.
 
@@ -6,5 +7,7 @@ pub mod connect;
 pub mod exit;
 pub mod say;
 pub mod signals;
+pub mod stdin;
 pub mod stdio;
+pub mod stdout;
 pub mod units;

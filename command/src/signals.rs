@@ -20,6 +20,8 @@ use std::task::Poll;
 use rustix::process::Signal as Number;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
+use crate::exit::{INTERRUPTED, fail};
+
 /// The meaning of a signal for a command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Ending {
@@ -27,6 +29,19 @@ pub enum Ending {
     Interrupt,
     /// Another program ends the command (SIGTERM), or its terminal was closed (SIGHUP).
     Terminate,
+}
+
+impl Ending {
+    /// The outcome of a command that this signal has ended.
+    ///
+    /// # Errors
+    /// After SIGINT, with the exit code [`INTERRUPTED`].
+    pub fn outcome(self) -> anyhow::Result<()> {
+        match self {
+            Self::Interrupt => Err(fail(INTERRUPTED, "interrupted")),
+            Self::Terminate => Ok(()),
+        }
+    }
 }
 
 /// The meaning of a signal for a node.

@@ -1,18 +1,16 @@
-//! Reads stdin on a separate thread, because a read from a terminal or a pipe can block for a long time.
+//! Divides stdin into the messages of `push`. A separate thread reads stdin.
 //!
 //! After [`Input::stop`], [`Input::next`] still returns the content that the thread has already read. So `push` can
 //! report exactly how many messages it read and did not push. A message above the size limit is counted, but its bytes
 //! are not kept in memory.
 
-use std::fs::File;
-use std::io::{self, PipeReader, PipeWriter, Read as _};
-use std::os::fd::AsFd as _;
+use std::io::{self, PipeWriter};
 
 use bytes::{Buf as _, Bytes, BytesMut};
-use rustix::event::{PollFd, PollFlags, poll};
 use tokio::sync::mpsc;
 
 use crate::args::Chunk;
+use crate::stdin::{Stdin, read_on_thread};
 
 /// Maximum number of bytes in one read.
 const READ_BYTES: usize = 256 << 10;
@@ -41,25 +39,20 @@ impl Input {
     /// # Errors
     /// When stdin cannot be read.
     pub(super) fn open(chunk: Chunk, block_size: usize, bytes_max: usize) -> io::Result<Self> {
-        // Read from the file directly. The standard library would treat a stdin that is not open for reading as empty.
-        let mut file = File::from(io::stdin().as_fd().try_clone_to_owned()?);
-        // An empty read shows whether reads are possible. It fails when stdin is a folder, or a file that is open for
-        // writing only.
-        let _ = file.read(&mut [])?;
-        let metadata = file.metadata()?;
-        let (stopped, running) = io::pipe()?;
-        let (send, chunks) = mpsc::channel(READ_AHEAD);
-        let mut stdin = Stdin { file, stopped };
-        std::thread::Builder::new().name("broky-stdin".to_owned()).spawn(move || match chunk {
-            Chunk::Lines => read_all(&send, || stdin.read_some()),
-            Chunk::Raw => read_all(&send, || stdin.read_block(block_size, bytes_max)),
-            Chunk::Whole => {
-                // Send the content even if it is empty: an empty file is a message too. An error means that the push
-                // has ended.
-                let _ = send.blocking_send(stdin.read_block(usize::MAX, bytes_max));
-            }
+        let (mut stdin, running) = Stdin::open()?;
+        let bytes = stdin.file_bytes()?;
+        let mut is_first = true;
+        let chunks = read_on_thread(READ_AHEAD, move || match chunk {
+            Chunk::Lines => Ok(stdin.read_available(READ_BYTES)?.map(|bytes| Content::Bytes(bytes.into()))),
+            Chunk::Raw => match read_block(&mut stdin, block_size, bytes_max)? {
+                Content::Bytes(bytes) if bytes.is_empty() => Ok(None),
+                block => Ok(Some(block)),
+            },
+            // There is exactly one message, even if stdin is empty.
+            Chunk::Whole if std::mem::take(&mut is_first) => read_block(&mut stdin, usize::MAX, bytes_max).map(Some),
+            Chunk::Whole => Ok(None),
         })?;
-        Ok(Self { chunks, bytes: metadata.is_file().then_some(metadata.len()), running: Some(running) })
+        Ok(Self { chunks, bytes, running: Some(running) })
     }
 
     /// The size of stdin in bytes, if stdin is a file.
@@ -78,73 +71,18 @@ impl Input {
     }
 }
 
-/// Calls `read` repeatedly, and sends each result to [`Input`]. Stops after an empty result or an error.
-fn read_all(send: &mpsc::Sender<io::Result<Content>>, mut read: impl FnMut() -> io::Result<Content>) {
+/// Reads a whole block of `block_size` bytes. The last block of the input can be shorter.
+fn read_block(stdin: &mut Stdin, block_size: usize, bytes_max: usize) -> io::Result<Content> {
+    let mut block = Collected::default();
+    let mut buffer = vec![0; READ_BYTES.min(block_size)];
     loop {
-        let content = read();
-        let is_last = match &content {
-            Ok(Content::Bytes(bytes)) => bytes.is_empty(),
-            Ok(Content::TooLong(_)) => false,
-            Err(_) => true,
-        };
-        let is_end = is_last && content.is_ok();
-        if is_end || send.blocking_send(content).is_err() || is_last {
-            return;
+        let left = u64::try_from(block_size).unwrap_or(u64::MAX) - block.bytes;
+        let wanted = usize::try_from(left).unwrap_or(usize::MAX).min(buffer.len());
+        let count = stdin.read(buffer.get_mut(..wanted).unwrap_or_default())?;
+        if count == 0 {
+            return Ok(block.take());
         }
-    }
-}
-
-struct Stdin {
-    file: File,
-    /// A pipe that [`Input::stop`] closes at its other end. Then the thread stops reading.
-    stopped: PipeReader,
-}
-
-impl Stdin {
-    /// Waits for bytes. Returns 0 at the end of the input and after [`Input::stop`].
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        loop {
-            let mut files = [PollFd::new(&self.stopped, PollFlags::IN), PollFd::new(&self.file, PollFlags::IN)];
-            match poll(&mut files, None) {
-                Ok(_) | Err(rustix::io::Errno::INTR) => {}
-                Err(error) => return Err(error.into()),
-            }
-            let [stopped, file] = files.map(|file| !file.revents().is_empty());
-            if stopped {
-                return Ok(0);
-            }
-            if file {
-                // Retry after these errors. Stdin may be in non-blocking mode, and another process may have read the
-                // bytes first.
-                match self.file.read(buffer) {
-                    Err(error) if matches!(error.kind(), io::ErrorKind::Interrupted | io::ErrorKind::WouldBlock) => {}
-                    outcome => return outcome,
-                }
-            }
-        }
-    }
-
-    /// Reads the available bytes and does not wait for more, so that a typed line is pushed at once.
-    fn read_some(&mut self) -> io::Result<Content> {
-        let mut buffer = vec![0; READ_BYTES];
-        let count = self.read(&mut buffer)?;
-        buffer.truncate(count);
-        Ok(Content::Bytes(buffer.into()))
-    }
-
-    /// Reads a whole block of `block_size` bytes. The last block of the input can be shorter.
-    fn read_block(&mut self, block_size: usize, bytes_max: usize) -> io::Result<Content> {
-        let mut block = Collected::default();
-        let mut buffer = vec![0; READ_BYTES.min(block_size)];
-        loop {
-            let left = u64::try_from(block_size).unwrap_or(u64::MAX) - block.bytes;
-            let wanted = usize::try_from(left).unwrap_or(usize::MAX).min(buffer.len());
-            let count = self.read(buffer.get_mut(..wanted).unwrap_or_default())?;
-            if count == 0 {
-                return Ok(block.take());
-            }
-            block.add(buffer.get(..count).unwrap_or_default(), bytes_max);
-        }
+        block.add(buffer.get(..count).unwrap_or_default(), bytes_max);
     }
 }
 

@@ -15,7 +15,7 @@ use serde_json::{Value, to_value};
 use self::gather::gather;
 pub(crate) use self::model::{Cluster, Node, Raft, Status};
 use self::show::show;
-use crate::admin::{encode, get, probe};
+use crate::admin::{encode, get, no_answer, probe};
 use crate::args::StatusArgs;
 use crate::exit::{FAILED, IO_ERROR, NO_NODE, OrExit as _, UNAVAILABLE, fail};
 use crate::stdio::{Stdout, print};
@@ -30,7 +30,7 @@ pub(crate) fn run(args: &StatusArgs) -> anyhow::Result<()> {
     if let Some(node) = &args.can_stop {
         return can_stop(args, node);
     }
-    let body = fetch_body(&args.admin).or_exit(UNAVAILABLE)?;
+    let body = get(&args.admin, "/status").or_exit(UNAVAILABLE)?;
     let status: Status = serde_json::from_str(&body).context(NO_STATUS)?;
     let facts = gather(&status, &args.admin);
     let mut out = Vec::new();
@@ -51,21 +51,19 @@ pub(crate) fn run(args: &StatusArgs) -> anyhow::Result<()> {
 
 /// Asks a node whether it is ready. Container images without a shell use this command as their readiness probe.
 fn ready(args: &StatusArgs) -> anyhow::Result<()> {
-    let no_answer = || format!("no node answers on {}", args.admin);
-    let answer = probe(&args.admin, "/readyz").with_context(no_answer).or_exit(UNAVAILABLE)?;
+    let answer = probe(&args.admin, "/readyz").or_exit(UNAVAILABLE)?;
     let words = answer.body.trim();
     match answer.status {
         200 => print(&format!("{words}\n")).or_exit(IO_ERROR),
         503 => Err(fail(FAILED, format!("not ready: {words}"))),
-        status => Err(fail(UNAVAILABLE, format!("{}: status {status}: {words}", no_answer()))),
+        status => Err(fail(UNAVAILABLE, format!("{}: status {status}: {words}", no_answer(&args.admin)))),
     }
 }
 
 /// Asks the cluster whether a node may stop now without harm to the messages.
 fn can_stop(args: &StatusArgs, node: &str) -> anyhow::Result<()> {
-    let no_answer = || format!("no node answers on {}", args.admin);
     let path = format!("/nodes/{}/can-stop", encode(node));
-    let answer = probe(&args.admin, &path).with_context(no_answer).or_exit(UNAVAILABLE)?;
+    let answer = probe(&args.admin, &path).or_exit(UNAVAILABLE)?;
     let words = answer.body.trim();
     match answer.status {
         200 => print(&format!("{words}\n")).or_exit(IO_ERROR),
@@ -77,9 +75,5 @@ fn can_stop(args: &StatusArgs, node: &str) -> anyhow::Result<()> {
 
 /// Requests the status of a node and its cluster.
 pub(crate) fn fetch(admin: &str) -> anyhow::Result<Status> {
-    serde_json::from_str(&fetch_body(admin)?).context(NO_STATUS)
-}
-
-fn fetch_body(admin: &str) -> anyhow::Result<String> {
-    get(admin, "/status").with_context(|| format!("no node answers on {admin}"))
+    serde_json::from_str(&get(admin, "/status")?).context(NO_STATUS)
 }

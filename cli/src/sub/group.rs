@@ -18,13 +18,13 @@ use super::notices::Notices;
 use super::output::Output;
 use super::session::{DRAIN_WAIT, LOOK_EVERY};
 use super::settle::Settlements;
-use super::stdout;
 use super::then::Then;
 use crate::args::{Ack, Begin, Format, SubArgs};
 use crate::connect::{Reach, connect};
 use crate::exit::{FAILED, INTERRUPTED, IO_ERROR, OrExit as _, PIPE_CLOSED, USAGE, fail};
 use crate::say::say;
 use crate::signals::{Ending, Signals};
+use crate::stdout;
 
 /// The default for the maximum number of messages that this member holds. With a higher number, messages would wait for
 /// a slow stdout while other members are idle.

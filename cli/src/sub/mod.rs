@@ -10,7 +10,6 @@ mod position;
 mod recent;
 mod session;
 mod settle;
-mod stdout;
 mod template;
 mod then;
 
@@ -176,9 +175,8 @@ async fn open<T>(
 
 fn refusal(args: &SubArgs, error: SubscribeError) -> Refusal {
     match error {
-        SubscribeError::Connect(error) => error.into(),
-        SubscribeError::Open(error) if error.is_retryable() => Refusal::Passing(error.to_string()),
-        error => Refusal::Final(failure(args, &error)),
+        SubscribeError::ForeignCluster(_) => Refusal::Final(failure(args, &error)),
+        error => error.into(),
     }
 }
 

@@ -18,12 +18,12 @@ use super::notices::Notices;
 use super::output::Output;
 use super::position::PositionFile;
 use super::recent::Recent;
-use super::stdout;
 use super::then::Then;
 use crate::args::{Begin, SubArgs};
 use crate::exit::{INTERRUPTED, IO_ERROR, OrExit as _, PIPE_CLOSED};
 use crate::say::say;
 use crate::signals::{Ending, Signals};
+use crate::stdout;
 
 /// How often the position is stored.
 const KEEP_EVERY: Duration = Duration::from_secs(1);

@@ -22,6 +22,7 @@ use tokio::sync::mpsc;
 
 use crate::exit::{FAILED, IO_ERROR, OrExit as _, fail};
 use crate::say::say;
+use crate::stdin::read_on_thread;
 use crate::stdio::when_ready;
 use crate::units::parse_time;
 
@@ -55,17 +56,7 @@ impl Settlements {
     /// # Errors
     /// When the thread cannot be started.
     pub(super) fn read() -> anyhow::Result<Self> {
-        let (send, lines) = mpsc::channel(READ_AHEAD);
-        let read = move || {
-            while let Some(line) = read_line().transpose() {
-                let is_last = line.is_err();
-                if send.blocking_send(line).is_err() || is_last {
-                    return;
-                }
-            }
-        };
-        let thread = std::thread::Builder::new().name("broky-stdin".to_owned()).spawn(read);
-        thread.context("cannot read stdin").or_exit(FAILED)?;
+        let lines = read_on_thread(READ_AHEAD, read_line).context("cannot read stdin").or_exit(FAILED)?;
         Ok(Self { lines: Some(lines), open: HashMap::new() })
     }
 

@@ -29,9 +29,9 @@ use std::time::Duration;
 use anyhow::Context as _;
 use broky_client::Client;
 use broky_command::connect::{Reach, connect};
-use broky_command::exit::{CONFIG, INTERRUPTED, OrExit as _, fail};
+use broky_command::exit::{CONFIG, OrExit as _};
 use broky_command::say::say;
-use broky_command::signals::{Ending, Signals};
+use broky_command::signals::Signals;
 use broky_command::units::{parse_host_port, parse_listen, parse_time};
 use tokio::net::TcpListener;
 
@@ -132,7 +132,7 @@ async fn serve_until_signal(args: &FanoutArgs) -> anyhow::Result<()> {
     let servers = node.as_ref().map_or_else(|| args.server.clone(), |node| vec![node.address.clone()]);
     let (client, fanout) = tokio::select! {
         joined = join(args, &servers) => joined?,
-        ending = signals.next() => return end(ending),
+        ending = signals.next() => return ending.outcome(),
     };
     let kafka = if args.kafka.is_empty() { links::brokers(std::env::vars_os()) } else { args.kafka.clone() };
     let from = if kafka.is_empty() { String::new() } else { format!(" of Kafka at {}", kafka.join(",")) };
@@ -149,11 +149,7 @@ async fn serve_until_signal(args: &FanoutArgs) -> anyhow::Result<()> {
     source.finish().await;
     // The instances leave the group, so that other daemons get their records at once.
     client.close().await;
-    end(ending)
-}
-
-fn end(ending: Ending) -> anyhow::Result<()> {
-    if ending == Ending::Interrupt { Err(fail(INTERRUPTED, "interrupted")) } else { Ok(()) }
+    ending.outcome()
 }
 
 /// Connects to broky, and creates the group if it does not exist.

@@ -19,8 +19,7 @@ use std::time::Duration;
 
 use broky_client::Client;
 use broky_command::connect::Reach;
-use broky_command::exit::{INTERRUPTED, fail};
-use broky_command::signals::{Ending, Signals};
+use broky_command::signals::Signals;
 use broky_command::units::parse_host_port;
 
 use self::position::Topic;
@@ -83,7 +82,7 @@ async fn copy_until_signal(args: &KafkaArgs) -> anyhow::Result<()> {
     let reach = Reach { servers: &args.server, timeout: REACH_WITHIN, is_quiet: false };
     let client = tokio::select! {
         client = reach.connect() => client?,
-        ending = signals.next() => return end(ending),
+        ending = signals.next() => return ending.outcome(),
     };
     let mut source = Source::new(client.clone(), args.kafka.clone(), &args.source, &args.topic, args.from);
     source.skips_large = args.skip_large;
@@ -93,9 +92,5 @@ async fn copy_until_signal(args: &KafkaArgs) -> anyhow::Result<()> {
     };
     source.finish().await;
     client.close().await;
-    end(ending)
-}
-
-fn end(ending: Ending) -> anyhow::Result<()> {
-    if ending == Ending::Interrupt { Err(fail(INTERRUPTED, "interrupted")) } else { Ok(()) }
+    ending.outcome()
 }

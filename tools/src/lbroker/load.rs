@@ -5,8 +5,8 @@ use std::convert::Infallible;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use broky_command::exit::{INTERRUPTED, UNAVAILABLE, fail};
-use broky_command::signals::{Ending, Signals};
+use broky_command::exit::{UNAVAILABLE, fail};
+use broky_command::signals::Signals;
 use broky_command::stdio::print;
 use broky_command::units::show_count;
 use bytes::{Buf as _, BytesMut};
@@ -52,7 +52,7 @@ pub(super) async fn test(args: &TestClientArgs) -> anyhow::Result<()> {
     };
     let (published, received) = (counts.published.get(), counts.received.get());
     print(&format!("published {published} received {received} in {:.1} s\n", start.elapsed().as_secs_f64()))?;
-    end(ending)
+    ending.outcome()
 }
 
 async fn keep_printing(counts: &Counts) -> std::io::Result<Infallible> {
@@ -144,14 +144,7 @@ pub(super) async fn log_metrics(address: &str) -> anyhow::Result<()> {
                 let Some(message) = message else { return Err(fail(UNAVAILABLE, "the server closed the connection")) };
                 print(&format!("{} - {}\n", message.topic, message.value))?;
             }
-            ending = signals.next() => return end(ending),
+            ending = signals.next() => return ending.outcome(),
         }
-    }
-}
-
-fn end(ending: Ending) -> anyhow::Result<()> {
-    match ending {
-        Ending::Interrupt => Err(fail(INTERRUPTED, "interrupted")),
-        Ending::Terminate => Ok(()),
     }
 }

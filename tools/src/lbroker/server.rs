@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use broky_command::exit::{CONFIG, INTERRUPTED, OrExit as _, UNAVAILABLE, fail};
+use broky_command::exit::{CONFIG, OrExit as _, UNAVAILABLE, fail};
 use broky_command::say;
 use broky_command::signals::{Ending, Signals};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -42,10 +42,7 @@ pub(super) async fn run(args: &ServerArgs, log: Option<LogFormat>) -> anyhow::Re
         ending = serve(args, &servers, &listener, log, &mut signals) => ending?,
         error = node_end(&mut node) => return Err(error),
     };
-    match ending {
-        Ending::Interrupt => Err(fail(INTERRUPTED, "interrupted")),
-        Ending::Terminate => Ok(()),
-    }
+    ending.outcome()
 }
 
 /// Connects to the cluster, and serves clients until a signal arrives.

@@ -7,11 +7,9 @@
 //! reports their number on stderr and continues ([`backlog`], [`notices`]).
 
 mod backlog;
-mod input;
 mod lines;
 mod lock;
 mod notices;
-mod output;
 mod publish;
 mod subscribe;
 mod topics;

@@ -3,23 +3,27 @@
 //! The producer sends a line at once when no other request is on its way. Otherwise it collects lines, so batches grow
 //! with the load. `pubmsg` ends after the cluster has confirmed every line.
 
+use std::io;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use broky_client::{Client, MessageRef, Producer, ProducerOptions, PushError};
+use broky_client::{Client, MessageRef, Producer, ProducerOptions};
 use broky_command::exit::{FAILED, INTERRUPTED, IO_ERROR, NO_INPUT, OrExit as _, UNAVAILABLE, fail};
 use broky_command::say::say;
-use broky_command::signals::{Ending, Signals};
+use broky_command::signals::Signals;
+use broky_command::stdin::{Stdin, read_on_thread};
 use broky_command::stdio::print;
+use tokio::sync::mpsc;
 
 use super::PubmsgArgs;
-use super::input::{self, Chunks};
 use super::lines::{Line, Lines};
 use super::lock::Lock;
 use super::topics::Topics;
 
 /// Maximum number of bytes in one read.
 const READ_BYTES: usize = 256 << 10;
+/// Number of chunks of stdin to read ahead.
+const READ_AHEAD: usize = 4;
 /// Maximum size of a message with `--raw`. A pipe holds as many bytes, so one read takes whole writes.
 const RAW_BYTES: usize = 64 << 10;
 /// How much longer than its line a message can be: the key, and a few bytes for each field.
@@ -28,6 +32,8 @@ const OVERHEAD_BYTES: usize = 64;
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// When no line is committed for this long, stderr shows the reason.
 const NOTICE_AFTER: Duration = Duration::from_secs(1);
+
+type Chunks = mpsc::Receiver<io::Result<Vec<u8>>>;
 
 /// Publishes stdin until it ends.
 pub(crate) fn run(args: &PubmsgArgs) -> anyhow::Result<()> {
@@ -62,7 +68,9 @@ async fn copy_stdin(args: &PubmsgArgs, client: &Client, key: &str, lock: &mut Op
     let line_bytes_max = options.message_bytes_max.saturating_sub(key.len() + OVERHEAD_BYTES).max(1);
     let producer = client.producer_with(options).or_exit(UNAVAILABLE)?;
     let read_bytes = if args.raw { RAW_BYTES.min(line_bytes_max) } else { READ_BYTES };
-    let (chunks, reading) = input::open(read_bytes).context("cannot read stdin").or_exit(NO_INPUT)?;
+    let (mut stdin, reading) = Stdin::open().context("cannot read stdin").or_exit(NO_INPUT)?;
+    let chunks = read_on_thread(READ_AHEAD, move || stdin.read_available(read_bytes));
+    let chunks = chunks.context("cannot read stdin").or_exit(NO_INPUT)?;
     let mut reading = Some(reading);
     let mut signals = Signals::of_command()?;
     let mut ending = None;
@@ -100,8 +108,7 @@ async fn copy_stdin(args: &PubmsgArgs, client: &Client, key: &str, lock: &mut Op
         return Err(fail(FAILED, format!("{too_long} lines were too long, and were not published")));
     }
     match ending {
-        Some(Ending::Interrupt) => Err(fail(INTERRUPTED, "interrupted")),
-        Some(Ending::Terminate) => Ok(()),
+        Some(ending) => ending.outcome(),
         None => {
             say!("broky: end of input; published messages: {}", summary.committed);
             Ok(())
@@ -123,7 +130,7 @@ async fn copy_lines(producer: &Producer, key: &str, mut chunks: Chunks, bytes_ma
     let mut is_open = true;
     while is_open {
         match chunks.recv().await {
-            Some(chunk) => lines.add(chunk.context("cannot read stdin").or_exit(IO_ERROR)?),
+            Some(chunk) => lines.add(chunk.context("cannot read stdin").or_exit(IO_ERROR)?.into()),
             None => is_open = false,
         }
         while let Some(line) = if is_open { lines.next() } else { lines.last() } {
@@ -151,8 +158,7 @@ async fn copy_blocks(producer: &Producer, key: &str, mut chunks: Chunks) -> anyh
 }
 
 async fn push(producer: &Producer, key: &str, payload: &[u8]) -> anyhow::Result<()> {
-    let pushed: Result<(), PushError> = producer.push_detached(MessageRef::new(key.as_bytes(), payload)).await;
-    pushed.or_exit(FAILED)
+    producer.push_detached(MessageRef::new(key.as_bytes(), payload)).await.or_exit(FAILED)
 }
 
 /// Waits until another publisher has the lock. Returns the reason.

@@ -7,16 +7,16 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::Context as _;
 use broky_client::{Batch, MessageView, SubscribeOptions, Subscription};
-use broky_command::connect::{Refusal, connect};
+use broky_command::connect::connect;
 use broky_command::exit::{FAILED, INTERRUPTED, IO_ERROR, OrExit as _, PIPE_CLOSED, USAGE, fail};
 use broky_command::say::say;
 use broky_command::signals::{Ending, Signals};
+use broky_command::stdout::{self, Writer};
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 
 use super::SubmsgArgs;
 use super::backlog::Backlog;
 use super::notices::Notices;
-use super::output::{self, Output};
 use super::topics::{Selection, Topics};
 
 /// How often to report losses and check the connection.
@@ -44,8 +44,8 @@ async fn subscribe(args: &SubmsgArgs) -> anyhow::Result<()> {
     };
     let subscribed = args.reach().retry(async || {
         let client = connect(&args.server).await?;
-        let subscription = client.subscribe(SubscribeOptions::new(selection.patterns.clone())).await;
-        Ok((client, subscription.map_err(Refusal::from)?))
+        let subscription = client.subscribe(SubscribeOptions::new(selection.patterns.clone())).await?;
+        Ok((client, subscription))
     });
     let (_client, subscription) = subscribed.await?;
     // A script can send a signal as soon as it has read the notice.
@@ -55,7 +55,7 @@ async fn subscribe(args: &SubmsgArgs) -> anyhow::Result<()> {
     let code = tokio::select! {
         biased;
         ending = signals.next() => if ending == Ending::Interrupt { INTERRUPTED } else { 0 },
-        () = output::closed() => PIPE_CLOSED,
+        () = stdout::closed() => PIPE_CLOSED,
         copied = session.copy() => return copied,
     };
     if code != PIPE_CLOSED {
@@ -79,7 +79,7 @@ struct Session {
     is_raw: bool,
     subscription: Subscription,
     backlog: Backlog,
-    output: Output,
+    output: Writer<Vec<u8>>,
     notices: Notices,
     look: Interval,
     /// When the subscription became active, in nanoseconds since the Unix epoch.
@@ -100,7 +100,7 @@ impl Session {
             is_raw: args.raw,
             subscription,
             backlog: Backlog::new(args.buffer_size),
-            output: Output::start().or_exit(IO_ERROR)?,
+            output: Writer::start().or_exit(IO_ERROR)?,
             notices: Notices::default(),
             look,
             active_since: i64::try_from(since_epoch.as_nanos()).unwrap_or(i64::MAX),

@@ -1,31 +1,32 @@
-//! Writes to stdout on a separate thread. When the reader of a pipe stops reading, a write blocks, and `submsg` must still
-//! react to signals and new lines.
+//! Writes to stdout on a separate thread. When the reader of a pipe stops reading, a write blocks. The command must
+//! still react to signals and new messages then.
 
 use std::io::{self, Write as _};
 
-use broky_command::stdio::Stdout;
 use rustix::event::{PollFd, PollFlags, poll};
 use tokio::sync::{mpsc, oneshot};
 
-/// The thread that writes to stdout. It writes one buffer at a time.
-pub(crate) struct Output {
+use crate::stdio::Stdout;
+
+/// The thread that writes to stdout. It writes one buffer at a time. `B` is the type of the buffers.
+pub struct Writer<B> {
     is_writing: bool,
-    to_write: mpsc::Sender<Vec<u8>>,
-    written: mpsc::Receiver<io::Result<Vec<u8>>>,
+    to_write: mpsc::Sender<B>,
+    written: mpsc::Receiver<io::Result<B>>,
 }
 
-impl Output {
+impl<B: AsRef<[u8]> + Send + 'static> Writer<B> {
     /// Starts the thread.
     ///
     /// # Errors
     /// When stdout is closed, or the thread cannot be started.
-    pub(crate) fn start() -> io::Result<Self> {
+    pub fn start() -> io::Result<Self> {
         let mut stdout = Stdout::open()?;
-        let (to_write, mut buffers) = mpsc::channel::<Vec<u8>>(1);
+        let (to_write, mut buffers) = mpsc::channel::<B>(1);
         let (tell, written) = mpsc::channel(1);
         let write = move || {
             while let Some(buffer) = buffers.blocking_recv() {
-                let outcome = stdout.write_all(&buffer).map(|()| buffer);
+                let outcome = stdout.write_all(buffer.as_ref()).map(|()| buffer);
                 if tell.blocking_send(outcome).is_err() {
                     return;
                 }
@@ -35,12 +36,13 @@ impl Output {
         Ok(Self { is_writing: false, to_write, written })
     }
 
-    pub(crate) fn is_writing(&self) -> bool {
+    /// Whether the thread has a buffer that [`Writer::written`] has not returned yet.
+    pub fn is_writing(&self) -> bool {
         self.is_writing
     }
 
     /// Starts to write a buffer. Call it only when the thread is idle.
-    pub(crate) fn write(&mut self, buffer: Vec<u8>) {
+    pub fn write(&mut self, buffer: B) {
         debug_assert!(!self.is_writing, "the thread is idle");
         // The thread is idle, so the channel has room.
         self.is_writing = self.to_write.try_send(buffer).is_ok();
@@ -50,7 +52,7 @@ impl Output {
     ///
     /// # Errors
     /// When the write failed.
-    pub(crate) async fn written(&mut self) -> io::Result<Vec<u8>> {
+    pub async fn written(&mut self) -> io::Result<B> {
         let ended = || Err(io::Error::other("the thread that writes has ended"));
         let buffer = self.written.recv().await.unwrap_or_else(ended)?;
         self.is_writing = false;
@@ -58,9 +60,12 @@ impl Output {
     }
 }
 
-/// Waits until stdout has no reader. `submsg | head -1` must end when `head` ends, even if no further line arrives.
-pub(crate) async fn closed() {
-    let (closed, is_closed) = oneshot::channel::<()>();
+/// The returned future is ready when stdout is a pipe or socket without a reader. Otherwise it waits forever.
+///
+/// A failed write would also reveal the missing reader, but a subscription may have nothing to write for hours.
+/// `broky sub | head -1` must end when `head` ends.
+pub fn closed() -> std::pin::Pin<Box<dyn Future<Output = ()>>> {
+    let (closed, is_closed) = oneshot::channel();
     // Without requested events, poll still waits for errors and reports them.
     let watch = move || {
         let stdout = io::stdout();
@@ -77,7 +82,9 @@ pub(crate) async fn closed() {
     };
     // If the thread cannot be started, the next write notices the missing reader.
     let is_watched = std::thread::Builder::new().name("broky-stdout".to_owned()).spawn(watch).is_ok();
-    if !is_watched || is_closed.await.is_err() {
-        std::future::pending::<()>().await;
-    }
+    Box::pin(async move {
+        if !is_watched || is_closed.await.is_err() {
+            std::future::pending::<()>().await;
+        }
+    })
 }
