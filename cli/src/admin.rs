@@ -46,8 +46,8 @@ pub(crate) fn post(address: &str, path: &str) -> anyhow::Result<Answer> {
 
 /// Sends one HTTP/1.0 request and reads the answer. The body ends when the node closes the connection.
 ///
-/// The admin port of a node uses no TLS when only the node's machine can reach the port. So after a failure, a command on
-/// this machine tries again without TLS.
+/// An admin port on a loopback address uses no TLS. So when a loopback address answers without TLS, this function
+/// retries in plain text.
 fn ask(address: &str, method: &str, path: &str, timeout: Duration) -> anyhow::Result<Answer> {
     let answer = match exchange(address, tls(), method, path, timeout) {
         Err(error) if tls().is_some() && error.downcast_ref().is_some_and(is_without_tls) && is_local(address) => {

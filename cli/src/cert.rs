@@ -1,4 +1,5 @@
-//! `broky cert` makes a certificate authority (CA), and certificates for nodes and clients. `broky token` makes a token.
+//! `broky cert` makes a certificate authority (CA), and certificates for nodes and clients. `broky token` makes a
+//! token.
 
 use std::path::PathBuf;
 

@@ -28,7 +28,7 @@ struct Group {
     redelivered_messages: u64,
     dead_letters: u64,
     lost_messages: u64,
-    /// Settlements without effect, by cause.
+    /// Number of acknowledgements and other settlements that the group ignored, by cause.
     ignored_acks: BTreeMap<String, u64>,
 }
 

@@ -40,7 +40,7 @@ fn main() -> std::process::ExitCode {
 
 fn run(args: Args) -> anyhow::Result<()> {
     args.prepare_identity()?;
-    // The programs that `broky reply` starts would inherit the setting.
+    // `broky reply` keeps huge pages enabled, because the programs that it starts would inherit the setting.
     if !matches!(args.command, Command::Reply(_)) {
         disable_huge_pages();
     }
@@ -66,8 +66,8 @@ fn run(args: Args) -> anyhow::Result<()> {
     }
 }
 
-/// Makes the kernel use pages of 4 KiB only. With huge pages of 2 MiB, an idle node takes twice the memory, and a busy node
-/// needs more CPU time for each delivery. mimalloc's feature `no_thp` does the same for the time before this call.
+/// Makes the kernel use pages of 4 KiB only. With huge pages of 2 MiB, an idle node takes twice the memory, and a busy
+/// node needs more CPU time for each delivery. mimalloc's feature `no_thp` does the same for the time before this call.
 fn disable_huge_pages() {
     // A kernel without huge pages refuses this call, and needs no change.
     let _ = rustix::thread::disable_transparent_huge_pages(true);

@@ -1,7 +1,7 @@
 //! `broky reply`: runs a command for each request, and replies with the output of the command.
 //!
-//! The requests come from a subscription or, with `--group`, from a member of a group. The member acknowledges a request
-//! after the reply. So when this process dies, another member replies.
+//! The requests come from a subscription or, with `--group`, from a member of a group. The member acknowledges a
+//! request after the reply. So when this process dies, another member replies.
 
 mod command;
 
@@ -165,7 +165,8 @@ async fn reply(args: &ReplyArgs, client: &Client, request: Request) {
     };
     if let Err(error) = sent {
         say!("broky: a request for {key} got no reply: {error}");
-        // The broker rejects a reply that is too large. The requester can still get the reason.
+        // The broker rejects a reply that is too large. Send the error as the reply instead, so that the requester
+        // learns the reason.
         if matches!(&error, ReplyError::Push(error) if !error.is_retryable()) {
             let _ = client.reply_error(view, error.to_string()).await;
         }

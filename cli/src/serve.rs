@@ -109,7 +109,7 @@ fn code_of_end(end: &End) -> u8 {
 
 /// Reads the node's certificate. `None` without TLS.
 fn node_tls(args: &ServeArgs, given: &TlsArgs, name: &str) -> anyhow::Result<Option<Arc<NodeTls>>> {
-    // The variables for a client can be set in the same shell. So `--tls` has precedence.
+    // `--tls` has precedence, because the `BROKY_TLS_*` variables in the same shell may name the files of a client.
     let file = |given: &Option<PathBuf>, name: &str| {
         args.tls.as_ref().map(|folder| folder.join(name)).or_else(|| given.clone())
     };
@@ -306,8 +306,8 @@ impl StopRequest {
     }
 }
 
-/// Handles SIGHUP, which asks a service to read its files again. No setting names such a file today, so this only logs
-/// a line.
+/// Handles SIGHUP, which asks a service to read its files again. A node reads no file on this signal, and only logs a
+/// line.
 fn reload() {
     tracing::info!("SIGHUP received: no setting names a file that can be read again");
 }

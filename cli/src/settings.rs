@@ -35,8 +35,8 @@ pub(crate) fn read() -> Args {
     args
 }
 
-/// Replaces the usage line of an error with the line that the same words produce without variables. clap lists each flag
-/// that a variable sets, and the flag then looks mandatory.
+/// Replaces the usage line of an error with the line that the same arguments produce without environment variables.
+/// clap lists each flag that a variable sets, and the flag then looks mandatory.
 fn correct_usage(mut error: clap::Error, words: &[OsString]) -> clap::Error {
     let plain = map_args(Args::command(), |arg| arg.env(None::<&str>)).try_get_matches_from(words).err();
     let plain = plain.filter(|plain| plain.kind() == error.kind());

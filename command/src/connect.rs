@@ -24,7 +24,7 @@ static TLS: OnceLock<ClientTls> = OnceLock::new();
 
 /// Makes all later connections of this process use TLS. Only the first call has an effect.
 pub fn use_tls(tls: ClientTls) {
-    // An error means that there are settings already.
+    // An error means that an earlier call has set the TLS settings.
     let _ = TLS.set(tls);
 }
 
@@ -34,7 +34,7 @@ static TOKEN: OnceLock<String> = OnceLock::new();
 /// Sends this token with all later calls of this process. Only the first call has an effect.
 ///
 /// # Errors
-/// When this is no token.
+/// When the text is not a valid token.
 pub fn use_token(token: String) -> Result<(), InvalidToken> {
     Client::builder().token(&token)?;
     // An error means that there is a token already.

@@ -29,8 +29,8 @@ static LINES: Lines = Lines::new();
 /// Receives the number of dropped lines ([`set_drop_counter`]).
 static DROP_COUNTER: OnceLock<fn(u64)> = OnceLock::new();
 
-/// Sets the function that gets the number of dropped lines, each time that lines are dropped. Only the first call has an
-/// effect.
+/// Sets the function that gets the number of dropped lines, each time that lines are dropped. Only the first call has
+/// an effect.
 pub fn set_drop_counter(counter: fn(u64)) {
     // An error means that there is a counter.
     let _ = DROP_COUNTER.set(counter);

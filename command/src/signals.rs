@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | INT | stop | end; a shell sees 130 |
 //! | TERM | stop | end |
-//! | HUP | log a line, because there are no files to read again | end, unless `nohup` started the command |
+//! | HUP | log a line | end, unless `nohup` started the command |
 //! | QUIT | stop | the system's default |
 //! | USR1, USR2 | log a line | the system's default |
 //! | XFSZ | none: the write fails instead | the same |
@@ -49,7 +49,7 @@ impl Ending {
 pub enum NodeSignal {
     /// Stop the node: SIGINT, SIGTERM, SIGQUIT.
     Stop,
-    /// Read files again: SIGHUP. At present no setting names such a file.
+    /// SIGHUP, which by convention asks a service to read its files again. A node only logs a line.
     Reload,
     /// A signal without a use in a node, which only logs a line. Contains the signal's name.
     Unused(&'static str),

@@ -1,7 +1,8 @@
 //! Reads and writes stdin, stdout and stderr, even if they are in non-blocking mode.
 //!
 //! The mode belongs to the open file, which processes share. Any program on the same terminal or pipe can set it at any
-//! time. Then a read or a write fails in the middle of the data, where it should wait. The functions here wait.
+//! time. In non-blocking mode, a read or write fails with `WouldBlock` instead of waiting. The functions here wait and
+//! retry.
 
 use std::fs::File;
 use std::io::{self, Write};

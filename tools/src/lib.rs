@@ -1,9 +1,9 @@
 //! Tools that broky replaces. Each has the flags, protocol, files and exit behaviour of its original, so that a user
 //! changes the program's path and nothing else.
 //!
-//! The command runs as `broky filebus ..`, or as `filebus ..` through a link with this name ([`links`]). Each tool has a
-//! folder here and a page in `docs/`. The tools use the client library, and know nothing of nodes. A tool that needs a
-//! broker and gets no `--server` starts a node as a process of its own ([`node`]).
+//! The command runs as `broky filebus ..`, or as `filebus ..` through a link with this name ([`links`]). Each tool has
+//! a folder here and a page in `docs/`. The tools use the client library, and know nothing of nodes. A tool that needs
+//! a broker and gets no `--server` starts a node as a process of its own ([`node`]).
 
 mod fanout;
 mod filebus;

@@ -49,7 +49,7 @@ pub(crate) fn run(args: &ToolsArgs) -> anyhow::Result<()> {
     Ok(print(&text)?)
 }
 
-/// Makes a link to the program. Replaces a link that leads elsewhere, but no file: that could be the original.
+/// Makes a link to the program. Replaces an existing link, but never a regular file, which could be the original tool.
 fn make(program: &Path, link: &Path) -> std::io::Result<()> {
     match symlink(program, link) {
         Err(error) if error.kind() == ErrorKind::AlreadyExists && link.is_symlink() => {

@@ -26,7 +26,7 @@ impl LocalNode {
         }
         let [client, peer, admin] = free_addresses().context("no free ports").or_exit(CONFIG)?;
         let mut command = Command::new(std::env::current_exe()?);
-        // The user's variables are for the user's own nodes.
+        // Remove the user's `BROKY_*` variables. They are for the user's own nodes, not for this private node.
         for (name, _) in std::env::vars_os().filter(|(name, _)| name != "BROKY_LOG") {
             if name.to_string_lossy().starts_with("BROKY_") {
                 command.env_remove(name);
@@ -35,7 +35,7 @@ impl LocalNode {
         if std::env::var_os("BROKY_LOG").is_none() {
             command.env("BROKY_LOG", "warn");
         }
-        // This program may run under the name of a tool, and the node must not.
+        // Set the program name to `broky`. Under the name of a tool, the child would run that tool instead of `serve`.
         command.arg0("broky").args(["serve", "--name", "local", "--replicas", "1", "--stop-with-stdin"]);
         command.args([
             format!("--listen={client}"),
@@ -62,7 +62,7 @@ impl Drop for LocalNode {
     }
 }
 
-/// Three addresses that are free now. They are open at the same time, so they differ.
+/// Three addresses that are free now. All three listeners are open at the same time, so their ports differ.
 fn free_addresses() -> io::Result<[SocketAddr; 3]> {
     let listen = || TcpListener::bind((Ipv4Addr::LOCALHOST, 0));
     let [one, two, three] = [listen()?, listen()?, listen()?];

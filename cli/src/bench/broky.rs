@@ -20,7 +20,7 @@ use super::target::{Publish, Receive, Target};
 use crate::connect::builder;
 use crate::exit::{OrExit as _, UNAVAILABLE};
 
-/// Number of names to try for a group.
+/// Number of group names to try until the group's coordinator fits `--read-from`.
 const NAMES_MAX: u32 = 1_000;
 
 /// Opens broky publishers and subscribers for one worker thread of the benchmark.

@@ -11,8 +11,8 @@ use super::units::{narrow, wide};
 
 /// Length in bytes of an encoded [`Stamp`], which contains the number and the send time of a message.
 pub(crate) const STAMP_BYTES: usize = 16;
-/// Number of ranges of skipped messages that a subscriber remembers, to distinguish late messages from repeated ones.
-/// When there are more ranges, late messages of the others count as repeated.
+/// Number of ranges of skipped messages that a subscriber remembers, to distinguish late messages from repeated ones. A
+/// late message from a range beyond this limit counts as repeated.
 const HOLES_MAX: usize = 1024;
 
 /// The stamp of a benchmark message: the first bytes of its payload, in little endian. They are: u16 publisher, u16
@@ -71,7 +71,8 @@ struct Hole {
     count: u32,
 }
 
-/// A message this far ahead of the first missing one is from another run: no window has so many messages.
+/// A message this far ahead of the first missing one is from another run: the flow control never allows so many
+/// messages in flight.
 const AHEAD_MAX: u32 = 1 << 26;
 
 /// The messages with one publisher and key that the members of a consumer group have received.
@@ -79,13 +80,14 @@ const AHEAD_MAX: u32 = 1 << 26;
 struct AnyOrder {
     /// The first sequence number that is missing.
     missing: u32,
-    /// For `missing` and each later sequence number, whether the message has arrived. The [`Window`](super::window) limits
-    /// the length.
+    /// For `missing` and each later sequence number, whether the message has arrived. The [`Window`](super::window)
+    /// limits the length.
     later: VecDeque<bool>,
 }
 
 impl AnyOrder {
-    /// Adds a message. Returns how far `missing` has moved, or `None` if the message is a repetition or from another run.
+    /// Adds a message. Returns how far `missing` has moved, or `None` if the message is a repetition or from another
+    /// run.
     fn add(&mut self, sequence: u32) -> Option<u64> {
         let ahead = sequence.wrapping_sub(self.missing);
         if ahead >= AHEAD_MAX {

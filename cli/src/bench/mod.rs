@@ -9,7 +9,8 @@
 //! - Open loop: the latency at a fixed rate, from the *intended* send time. So a stall counts for every message that it
 //!   delays, not only for one.
 //!
-//! With `--members`, the subscriber is a consumer group: each message reaches one of the members, which acknowledges it.
+//! With `--members`, the subscriber is a consumer group: each message reaches one of the members, which acknowledges
+//! it.
 //!
 //! Publishers never run ahead of the slowest subscriber by more than a [`window`]. Some brokers drop messages for slow
 //! subscribers. Without the window, the benchmark would measure them while they lose messages.

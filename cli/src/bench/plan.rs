@@ -76,7 +76,8 @@ pub(crate) struct Plan {
     pub(crate) broker: Broker,
     pub(crate) read_from: ReadFrom,
     pub(crate) publishers: usize,
-    /// Number of subscribers that get every message. The members of a group count as one, because they share the messages.
+    /// Number of subscribers that get every message. The members of a group count as one, because they share the
+    /// messages.
     pub(crate) subscribers: usize,
     pub(crate) group: Option<Group>,
     pub(crate) subscribers_per_connection: usize,
@@ -159,7 +160,8 @@ impl Plan {
         self.size >= STAMP_BYTES
     }
 
-    /// Whether to record latencies. Under full load, a latency mostly depends on the size of the window.
+    /// Whether to record latencies. A throughput run records none, because under full load they mostly depend on
+    /// `--window`.
     pub(crate) fn records_latency(&self) -> bool {
         self.mode != Mode::Throughput
     }

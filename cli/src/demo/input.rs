@@ -97,7 +97,6 @@ impl Input {
         self.partitions.len()
     }
 
-    /// The key_partitions' names.
     pub(super) fn partition_names(&self) -> impl Iterator<Item = &[u8]> {
         self.partitions.iter().map(String::as_bytes)
     }

@@ -4,7 +4,6 @@ use std::time::{Duration, Instant};
 
 use crate::say::say;
 
-/// Writes the progress messages.
 #[derive(Clone, Copy)]
 pub(super) struct Teller {
     started: Instant,

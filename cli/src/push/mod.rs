@@ -222,7 +222,7 @@ impl<'a> Pusher<'a> {
             partition: bytes(&args.partition).unwrap_or_default(),
             headers: headers.collect(),
             retain: args.retain,
-            // The longest time to live is 49 days. A time below a millisecond counts as one.
+            // 32 bits of milliseconds limit the time to live to 49 days. Use at least 1 ms, because 0 means no expiry.
             ttl_ms: args.ttl.map_or(0, |ttl| u32::try_from(ttl.as_millis()).unwrap_or(u32::MAX).max(1)),
             message_bytes_max,
             pace: Pace::new(args.rate),

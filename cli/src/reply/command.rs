@@ -12,15 +12,15 @@ use bytes::Bytes;
 /// A request, and the command to run for it.
 pub(super) struct Job {
     pub(super) command: Vec<OsString>,
-    /// The servers for `broky` commands in the command.
+    /// The value of `BROKY_SERVER` for the child process, so that its own `broky` calls use the same nodes.
     pub(super) servers: String,
     pub(super) key: Vec<u8>,
     pub(super) payload: Bytes,
 }
 
 impl Job {
-    /// Runs the command with the payload as its stdin, and returns its stdout. Blocks until the command has ended. Of a
-    /// longer output than a message can have, returns only the beginning, which the client then rejects.
+    /// Runs the command with the payload as its stdin, and returns its stdout. Blocks until the command has ended. Cuts
+    /// the output at the protocol's size limit for a message. The client then rejects the reply as too large.
     ///
     /// # Errors
     /// When the command cannot be started, or fails. The error is a text for the requester.

@@ -131,7 +131,7 @@ impl Session<'_> {
         let mut notices =
             Notices::start(client, &self.member, args.quiet, &args.pattern, args.group.as_deref()).await?;
         let mut then = match &self.args.then {
-            // With `--ack manual`, stdin has the decisions.
+            // With `--ack manual`, `sub` reads acknowledgements from stdin, so the child must not read it.
             Some(command) if self.args.ack == Ack::Manual => Then::start(command, &self.args.server, Stdio::null())?,
             Some(command) => Then::start(command, &self.args.server, Stdio::inherit())?,
             None => Then::default(),

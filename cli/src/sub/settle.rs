@@ -33,7 +33,7 @@ const READ_AHEAD: usize = 256;
 
 type MessageId = (VBucketId, Offset);
 
-/// The messages that the program has not settled, and its decisions. Without `--ack manual`, this value has neither.
+/// The messages that the program has not settled, and its decisions. Empty without `--ack manual`.
 #[derive(Default)]
 pub(super) struct Settlements {
     lines: Option<mpsc::Receiver<io::Result<String>>>,

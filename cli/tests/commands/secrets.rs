@@ -1,5 +1,5 @@
-//! No secret may appear where other users or a log collector can read it: in logs, in the output of clients, on the admin
-//! port, or in the arguments of processes. Secrets are tokens, the hashes of tokens, and private keys.
+//! No secret may appear where other users or a log collector can read it: in logs, in the output of clients, on the
+//! admin port, or in the arguments of processes. Secrets are tokens, the hashes of tokens, and private keys.
 
 use std::fs;
 use std::process::Command;

@@ -1,4 +1,4 @@
-//! The connection of one instance: a task with bounded buffers.
+//! The task that serves the TCP connection of one service instance. Its buffers are bounded.
 
 use std::io;
 use std::pin::pin;
@@ -21,9 +21,9 @@ use super::slots::Slot;
 
 /// How long a client may take for its first line.
 const GREETING_WITHIN: Duration = Duration::from_secs(10);
-/// While more bytes wait for the socket, the instance gets no further record.
+/// While this many bytes wait for the socket, the instance gets no further record.
 const UNSENT_BYTES_MAX: usize = 256 << 10;
-/// Room for received bytes: hundreds of acknowledgements.
+/// Size of the read buffer, which holds hundreds of acknowledgements.
 const RECEIVED_BYTES: usize = 8 << 10;
 
 /// Why a connection ended.
@@ -155,7 +155,8 @@ impl<'a> Connection<'a> {
                     self.take_ready()?;
                 }
                 () = &mut timer => {
-                    // After a pause of this process, acknowledgements can wait in the socket. They are not late.
+                    // If this process was paused, timely acknowledgements can still be in the socket. Read them before
+                    // the deadlines are checked.
                     if reader.try_read_buf(&mut self.received).is_ok_and(|bytes| bytes > 0) {
                         self.handle_received()?;
                     }
@@ -191,11 +192,12 @@ impl<'a> Connection<'a> {
         let (id, attempt) = (id_of(&message), message.attempt());
         let record = Record::new(id, message.payload_bytes());
         if let Err(message) = self.instance.handle_record(Instant::now(), id, message) {
-            // Deliver it again once the record with the same id is settled.
+            // The instance holds another record with this id. The group redelivers this message when the deadline of
+            // the other record has passed.
             message.nack_after(self.fanout.limits.ack);
             return;
         }
-        // A message of a node is far smaller than the largest frame.
+        // `append` cannot fail, because a broky message is far smaller than the largest frame (2 GiB).
         record.append(&mut self.unsent);
         let level = if attempt > 1 { 2 } else { 3 };
         self.fanout.tell(level, || {
@@ -223,7 +225,7 @@ impl<'a> Connection<'a> {
         match self.instance.handle_timeout(Instant::now()) {
             None => {}
             Some(Action::Close) => return Err(End::Silent),
-            // Requests to an instance that reads nothing would fill the buffer.
+            // Skip the ack request: the instance does not read, so the buffer would grow without limit.
             Some(Action::Ask) if self.unsent.len() >= UNSENT_BYTES_MAX => {}
             Some(Action::Ask) => drop(Record::ack_request().append(&mut self.unsent)),
             Some(Action::Suspend) => {

@@ -61,7 +61,7 @@ impl Record {
     }
 }
 
-/// An instance's message: it has received the record.
+/// The message with which an instance acknowledges a record.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Ack {
     #[prost(int32, tag = "1")]

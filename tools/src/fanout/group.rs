@@ -1,10 +1,11 @@
 //! The consumer group behind fanout, and an instance's membership in it.
 //!
-//! Every daemon with the same `--id` and `--topic` uses the same group. So the daemons share the work, and the group keeps
-//! the position when no instance is connected.
+//! Every daemon with the same `--id` and `--topic` uses the same group. So the daemons share the work, and the group
+//! keeps the position when no instance is connected.
 //!
-//! The time to acknowledge is a setting of the daemon ([`Limits`]), and not of the group: the group would refuse a daemon
-//! with another value. The group's own deadline, [`DEADLINE`], returns the records of a daemon that hangs.
+//! The time to acknowledge is a setting of the daemon ([`Limits`]), and not of the group. As a group option, it would
+//! have to be equal in all daemons. The group's own deadline, [`DEADLINE`], only serves to redeliver the records of a
+//! daemon that hangs.
 
 use std::future::{IntoFuture as _, pending};
 use std::pin::Pin;
@@ -19,13 +20,13 @@ use crate::kafka::{OFFSET_HEADER, PARTITION_HEADER};
 
 /// After this time, the group delivers the records of a daemon that hangs to other members.
 const DEADLINE: Duration = Duration::from_secs(5);
-/// How often to extend the group's deadline for records that an instance may hold for longer.
+/// How often to extend the group's deadline for held records. `--ack-timeout` can be longer than [`DEADLINE`].
 pub(crate) const EXTEND_EVERY: Duration = Duration::from_secs(2);
-/// A shorter outage is not reported: another node takes over.
+/// Outages shorter than this are not reported, because another node usually takes over within this time.
 const OUTAGE_MIN: Duration = Duration::from_secs(3);
 /// The pause before another attempt to join the group.
 const PAUSE: Duration = Duration::from_millis(200);
-/// How long a member that creates the group waits for notices of lost messages.
+/// How long [`Group::touch`] waits for gaps (notices of lost messages) before it leaves the group.
 const TOUCH: Duration = Duration::from_millis(50);
 
 /// The group of all daemons with this id and topic.
@@ -39,7 +40,8 @@ pub(crate) struct Group {
 impl Group {
     pub(crate) fn new(client: Client, id: &str, topic: &str, limits: Limits) -> Self {
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
-        // Two topics can get the same name here. Then the group refuses the second one, because its pattern differs.
+        // The replacement can give two topics the same group name. The group then rejects the daemon of the second
+        // topic, because its pattern differs.
         let name = format!("fanout.{id}.{topic}").replace(|c| !is_allowed(c), "_");
         Self { client, name, topic: topic.to_owned(), limits }
     }
@@ -52,8 +54,9 @@ impl Group {
         self.client.group(&self.name, [self.topic.clone()]).ack_deadline(DEADLINE)
     }
 
-    /// Joins and leaves. This creates the group, so that it keeps the records that arrive before the first instance. For
-    /// an old group, this postpones its end: a group ends after seven days without members.
+    /// Joins the group and leaves it again. This creates a missing group, which then keeps the records that arrive
+    /// before the first instance. It also keeps an existing group from expiring: by default, a group ends after seven
+    /// days without members.
     pub(crate) async fn touch(&self) -> Result<(), GroupError> {
         let mut member = self.member().credit(1).name("fanout").await?;
         while let Ok(Some(event)) = tokio::time::timeout(TOUCH, member.next()).await {
@@ -91,7 +94,7 @@ type Joining = Pin<Box<dyn Future<Output = Result<GroupMember, GroupError>> + Se
 
 /// An instance's membership in the group.
 pub(crate) enum Membership {
-    /// The instance is suspended.
+    /// The instance is not in the group, because it has missed an acknowledgement.
     Out,
     Joining(Joining),
     In(GroupMember),
@@ -112,8 +115,8 @@ impl Membership {
         }))
     }
 
-    /// Why no node serves the instance, once that has lasted for a while. `None` when the instance is no member now, so that
-    /// it knows nothing.
+    /// Returns `Err` with the reason when no node has served this member for [`OUTAGE_MIN`], and otherwise `Ok`.
+    /// Returns `None` while the instance is not in the group.
     pub(crate) fn outage(&self) -> Option<Result<(), String>> {
         let Self::In(member) = self else { return None };
         let outage = member.outage().filter(|outage| outage.since.elapsed() >= OUTAGE_MIN);
@@ -125,7 +128,7 @@ impl Membership {
     /// The next message or gap. Without a membership, waits for ever. After a temporary error, joins again.
     ///
     /// # Errors
-    /// When the instance cannot take part.
+    /// When the group reports an error that a retry cannot fix.
     pub(crate) async fn next(&mut self, group: &Group, instance: &str, weight: u32) -> Result<GroupEvent, GroupError> {
         loop {
             let failure = match self {

@@ -1,12 +1,13 @@
 //! The state of one connected instance: the records that it has not acknowledged, and whether it gets more.
 //!
-//! An instance takes part while it acknowledges each record in time. When it has been idle for a while, it gets an ack
-//! request, which it must answer in the same time. After a missed acknowledgement, it is suspended: it leaves the
-//! group, and other instances get its records. After a pause it gets another ack request. When it answers, it takes
-//! part again. The pause doubles each time, so an instance that answers ack requests but no records delays few records.
+//! An instance gets records as long as it acknowledges each one in time. An idle instance gets an *ack request*: a ping
+//! with the same deadline as a record. An instance that misses a deadline is *suspended*: it leaves the group, and
+//! other instances get its records. After a pause, the suspended instance gets another ack request, and rejoins the
+//! group if it answers. The pause doubles with each suspension, so an instance that answers only ack requests delays
+//! few records.
 //!
-//! The time to acknowledge begins when the record is ready to be sent. So an instance that does not read from its
-//! connection keeps no record longer than any other.
+//! The time to acknowledge begins when the record is ready to be sent. So a record also times out when the instance
+//! does not read from its connection.
 //!
 //! The type is generic over the record, because the tests need no group.
 
@@ -17,10 +18,11 @@ use super::frames::RecordId;
 
 /// The longest pause before a suspended instance gets an ack request.
 const PAUSE_MAX: Duration = Duration::from_secs(30);
-/// An instance that has sent nothing for this long is gone. Longer than [`PAUSE_MAX`], so that it gets a last request.
+/// The connection is closed when the instance has sent nothing for this long. The time exceeds [`PAUSE_MAX`], so that
+/// the instance gets a last ack request.
 const SILENCE_MAX: Duration = Duration::from_secs(90);
 
-/// The time limits for an instance.
+/// The limits that apply to each instance.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Limits {
     /// The time to acknowledge a record or an ack request.
@@ -30,7 +32,7 @@ pub(crate) struct Limits {
 }
 
 impl Limits {
-    /// An instance that is idle for this long gets an ack request: 75 ms for the default of 50 ms.
+    /// An instance that is idle for this long gets an ack request: 75 ms with the default `--ack-timeout` of 50 ms.
     fn idle(&self) -> Duration {
         self.ack.mul_f64(1.5)
     }
@@ -50,7 +52,7 @@ pub(crate) enum Action {
 /// The meaning of an acknowledgement.
 #[derive(PartialEq, Eq, Debug)]
 pub(crate) enum Acked<R> {
-    /// The instance has this record.
+    /// The instance has acknowledged this record.
     Record(R),
     /// A suspended instance answers again: join the group.
     Resumed,
@@ -62,7 +64,7 @@ pub(crate) enum Acked<R> {
 enum Phase {
     /// The instance gets records.
     Active,
-    /// The instance gets no records. At this time, it gets an ack request.
+    /// The instance gets no records. The value is the time of its next ack request.
     Suspended(Instant),
 }
 
@@ -76,7 +78,7 @@ pub(crate) struct Instance<R> {
     deadlines: BTreeSet<(Instant, RecordId)>,
     /// Deadline of the ack request without an answer.
     asked: Option<Instant>,
-    /// The last time at which the instance got something or answered.
+    /// When the instance last got a record or sent an acknowledgement.
     active_at: Instant,
     /// The last time at which the instance sent something.
     heard_at: Instant,

@@ -1,7 +1,7 @@
 //! `fanout`: shares the records of a topic among service instances, behind the TCP protocol of fanout.
 //!
-//! Each connected instance is a member of a consumer group of broky. So several daemons with one `--id` share the work, and
-//! a daemon that dies loses nothing: the group delivers its records to other instances.
+//! Each connected instance is a member of a consumer group of broky. So several daemons with one `--id` share the work,
+//! and a daemon that dies loses nothing: the group delivers its records to other instances.
 //!
 //! - [`frames`]: the protocol as bytes.
 //! - [`instance`]: the records that an instance holds, and its time limits. It has no I/O.
@@ -45,7 +45,7 @@ use crate::node::LocalNode;
 
 /// How long to wait for a node at the start.
 const REACH_WITHIN: Duration = Duration::from_secs(30);
-/// How often to postpone the end of the group while no instance is connected.
+/// How often the daemon joins the group while no instance is connected, so that the group does not expire.
 const TOUCH_EVERY: Duration = Duration::from_secs(3600);
 /// The pause after a connection that the system did not accept, for example because of too many open files.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -85,19 +85,19 @@ pub struct FanoutArgs {
     pub(crate) verbose: u8,
 }
 
-/// What all connections share.
+/// The state that all connections share.
 pub(crate) struct Fanout {
     group: Group,
     limits: Limits,
     weights: Weights,
     slots: Slots,
     verbosity: u8,
-    /// Whether the user knows that no node answers.
+    /// Whether the daemon has reported the current outage of broky on stderr.
     is_outage_reported: AtomicBool,
 }
 
 impl Fanout {
-    /// Reports to the user, if `-v` was given at least this often.
+    /// Writes a line to stderr, if the user gave `-v` at least `level` times.
     fn tell(&self, level: u8, words: impl FnOnce() -> String) {
         if self.verbosity >= level {
             say!("fanout: {}", words());
@@ -184,7 +184,7 @@ async fn accept(fanout: &Arc<Fanout>, listener: TcpListener) -> Infallible {
     }
 }
 
-/// A group ends after some days without members. This prevents that while the daemon runs.
+/// Joins the group regularly while no instance is connected, because a group without members expires after some days.
 async fn keep_group(fanout: &Fanout) -> Infallible {
     loop {
         tokio::time::sleep(TOUCH_EVERY).await;

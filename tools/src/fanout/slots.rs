@@ -17,7 +17,7 @@ struct Inner {
     by_id: HashMap<String, (u64, oneshot::Sender<()>)>,
 }
 
-/// The place of a connection. Dropping it frees the id, unless a newer connection has taken the id.
+/// A connection's claim to an instance id. Dropping the slot frees the id, unless a newer connection has taken the id.
 pub(crate) struct Slot {
     slots: Slots,
     id: String,

@@ -1,4 +1,4 @@
-//! Divides the input into chunks. It reads nothing itself, so that tests can check each rule.
+//! Divides the input into chunks. This module does no I/O, so that tests can check each rule.
 
 /// The longest line that stays in one chunk. It bounds the memory for input without line ends.
 const LINE_BYTES_MAX: usize = 1 << 20;
@@ -35,7 +35,8 @@ impl Chunker {
         self.waiting.is_empty()
     }
 
-    /// Number of bytes that are missing to a full chunk, at least 1.
+    /// Number of bytes to read next, at least 1: the rest of the chunk, or another block when a long line has filled
+    /// the chunk.
     pub(crate) fn missing(&self) -> usize {
         match self.block_size.checked_sub(self.waiting.len()) {
             None | Some(0) => self.block_size,

@@ -38,7 +38,8 @@ pub(crate) fn run(files: Files, settings: Settings) -> anyhow::Result<()> {
     }
 }
 
-/// Copies each FILE that it sees. This needs no lock, and only read permission, because a FILE never changes.
+/// Runs a lossy consumer, which copies each new FILE that it finds. The consumer needs no lock and only read
+/// permission, because producers replace FILE and never modify it.
 fn copy_latest(files: &Files, settings: &Settings, watch: &Watch, mut output: Output) -> anyhow::Result<()> {
     settings.report(format_args!("reading {}, lossy", files.data.display()));
     // The last copied file stays open. Otherwise a new FILE could get its inode number, and look like the old one.
@@ -69,7 +70,7 @@ struct Consumer {
     output: Output,
 }
 
-/// The result of a look at FILE.
+/// The result of one attempt to take a chunk from FILE.
 enum Taken {
     Chunk,
     Nothing,
@@ -85,7 +86,7 @@ impl Consumer {
         }
         let guard = self.lock.acquire()?;
         if self.stream.has_ended()? {
-            // Any other FILE belongs to the next stream.
+            // Remove FILE only if it is the end marker of this stream. Any other FILE belongs to the next stream.
             if self.stream.is_marker(&self.files)? {
                 self.files.acknowledge(&guard)?;
             }

@@ -1,4 +1,4 @@
-//! The files of a bus, and what each process does with FILE.
+//! The paths of a bus (FILE and its helper files), and the operations on FILE.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -74,7 +74,7 @@ impl Files {
             Ok(file)
         });
         if published.is_err() {
-            // An incomplete chunk must not use up a disk that is full.
+            // Remove the incomplete chunk to free its space, because the disk may be full.
             let _ = fs::remove_file(&self.new);
         }
         published
@@ -82,7 +82,8 @@ impl Files {
 
     fn write_new(&self, chunk: &[u8]) -> io::Result<File> {
         let mut file = match File::create_new(&self.new) {
-            // A killed producer has left it. Removing it is safer than writing to it: it could be a link.
+            // A killed producer has left `FILE.__new__` behind. Remove the file instead of overwriting it, because it
+            // could be a link to another file.
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {
                 fs::remove_file(&self.new)?;
                 File::create_new(&self.new)?
@@ -111,7 +112,8 @@ impl<T> OrFail<T> for io::Result<T> {
     }
 }
 
-/// A container often mounts a single file. Such a file cannot be replaced.
+/// Adds a hint to the error when FILE is a mount point, which a rename cannot replace. Containers often mount single
+/// files.
 fn explain_mount(error: io::Error) -> io::Error {
     match error.kind() {
         kind @ (ErrorKind::ResourceBusy | ErrorKind::CrossesDevices) => {

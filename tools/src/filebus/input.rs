@@ -20,7 +20,7 @@ pub(crate) struct Input {
     stdin: File,
     chunker: Chunker,
     buffer: Vec<u8>,
-    /// After this time without input, a smaller chunk is complete.
+    /// After this time without input, the collected bytes become a chunk, even if they do not fill a block.
     idle_after: Timespec,
     has_ended: bool,
 }
@@ -57,7 +57,7 @@ impl Input {
         }
     }
 
-    /// Whether no input comes for some time.
+    /// Waits for input, and returns true when none arrives within `idle_after`.
     fn is_idle(&self) -> anyhow::Result<bool> {
         loop {
             match poll(&mut [PollFd::new(&self.stdin, PollFlags::IN)], Some(&self.idle_after)) {

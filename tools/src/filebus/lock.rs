@@ -1,6 +1,7 @@
 //! `FILE.lock`: only the process that holds this lock changes the files of a bus.
 //!
-//! The kernel releases the lock when its holder dies. The file itself stays for ever, and empty, as with the original.
+//! The kernel releases the lock when its holder dies. As in the original filebus, the lock file is empty and is never
+//! removed.
 
 use std::fs::File;
 use std::io::{self, ErrorKind};
@@ -38,7 +39,8 @@ impl Lock {
                 outcome => outcome?,
             }
             let guard = Guard(file.clone());
-            // When the file was removed, other processes lock a new one.
+            // If the lock file was removed meanwhile, other processes lock a new file. This lock then excludes none of
+            // them, so retry.
             if is_at(&file, &self.path)? {
                 self.file = Some(file);
                 return Ok(guard);

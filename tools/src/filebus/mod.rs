@@ -1,4 +1,5 @@
-//! `filebus`: connects programs through a file, without a broker. It works together with the original program.
+//! `filebus`: connects programs through a file, without a broker. It can share the file with the original filebus
+//! program, which it replaces.
 //!
 //! A producer copies stdin to FILE in chunks, and consumers copy the chunks to stdout. These files are the protocol:
 //!
@@ -10,11 +11,12 @@
 //! | `FILE.__stream__` | one byte while a lossless stream lives; the original ignores this file |
 //!
 //! - **Lossy**: a producer replaces FILE at any time. Each consumer copies each new FILE that it sees, without a lock.
-//! - **Lossless**: a producer waits until FILE does not exist. One consumer copies FILE and then removes it. This is the
-//!   acknowledgement. An empty FILE is the end marker.
+//! - **Lossless**: a producer waits until FILE does not exist. One consumer copies FILE and then removes it. This is
+//!   the acknowledgement. An empty FILE is the end marker.
 //!
 //! In the original, the first producer that ends also ends the stream, and only one consumer reads the end marker. Here
-//! the stream ends for all consumers, when the last producer ends. `FILE.__stream__` serves both rules ([`stream`]).
+//! the stream ends for all consumers, when the last producer ends. The processes coordinate this end through
+//! `FILE.__stream__` ([`stream`]).
 //!
 //! **Invariant:** a process can be killed between any two system calls, and the others continue. Locks end with their
 //! process. So the default action of signals is safe, and there are no handlers.
@@ -112,7 +114,7 @@ enum Implementation {
 #[derive(Clone, Copy, Debug)]
 struct Settings {
     is_lossless: bool,
-    /// The longest time between two looks at FILE.
+    /// The longest time between two checks of FILE.
     interval: Duration,
     /// Whether to use file events.
     has_events: bool,

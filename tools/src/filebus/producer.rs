@@ -9,7 +9,8 @@ use super::lock::{Guard, Lock};
 use super::stream::Stream;
 use super::watch::{Change, Watch};
 
-/// Runs a producer until the end of its input. `ends_for_all`: end a lossless stream while other producers write.
+/// Runs a producer until the end of its input. With `ends_for_all`, the producer then ends a lossless stream even if
+/// other producers still write.
 pub(crate) fn run(files: Files, settings: Settings, mut input: Input, ends_for_all: bool) -> anyhow::Result<()> {
     let mut lock = Lock::new(&files.lock);
     if !settings.is_lossless {
@@ -33,8 +34,9 @@ pub(crate) fn run(files: Files, settings: Settings, mut input: Input, ends_for_a
     Ok(())
 }
 
-/// Joins the stream. First waits until a consumer has read the end marker of the previous stream. Otherwise that
-/// consumer would take the marker for one that it must skip ([`super::stream`]).
+/// Joins the stream. First waits until a consumer has read the end marker of the previous stream. Otherwise the
+/// consumer would miss that end, because consumers skip end markers while a producer is in the stream
+/// ([`super::stream`]).
 fn join(files: &Files, settings: &Settings, lock: &mut Lock, watch: &Watch) -> anyhow::Result<Stream> {
     let mut has_reported = false;
     loop {
@@ -65,7 +67,7 @@ impl Producer {
     /// Waits until there is no FILE, and then publishes this chunk.
     fn publish(&mut self, chunk: &[u8]) -> anyhow::Result<()> {
         let guard = self.wait_until_free()?;
-        // An open file uses space on the disk even after its removal.
+        // Close the previous chunk first: an open file uses disk space even after its removal.
         self.last = None;
         self.join_current(&guard)?;
         self.last = Some(self.files.publish(chunk, &guard)?);
@@ -74,7 +76,8 @@ impl Producer {
 
     fn wait_until_free(&mut self) -> anyhow::Result<Guard> {
         loop {
-            // Most often FILE exists, so look before taking the lock. Another producer can be faster, so look again.
+            // FILE usually exists, so check without the lock first. Check again with the lock, because another producer
+            // may have published in between.
             if self.files.size()?.is_none() {
                 let guard = self.lock.acquire()?;
                 if self.files.size()?.is_none() {
@@ -86,7 +89,7 @@ impl Producer {
     }
 
     /// Waits until the last chunk was taken. Then ends the stream, unless other producers continue it. Returns whether
-    /// it has ended.
+    /// the stream has ended.
     fn finish(&mut self, ends_for_all: bool) -> anyhow::Result<bool> {
         while !self.is_last_taken()? {
             self.watch.wait()?;
@@ -100,7 +103,8 @@ impl Producer {
             if !ends_for_all && self.stream.leave(&guard)? {
                 return Ok(false);
             }
-            // A chunk of a killed producer still comes before the end.
+            // FILE can still hold a chunk of another producer, such as a killed one. The end marker must not overwrite
+            // that chunk.
             if self.files.size()?.is_none() {
                 self.stream.end_with_marker(&self.files, &guard)?;
                 return Ok(true);
@@ -110,7 +114,7 @@ impl Producer {
         }
     }
 
-    /// Joins the next stream when this one has ended, or when someone removed its file.
+    /// Joins the next stream when this one has ended, or when another program has removed `FILE.__stream__`.
     fn join_current(&mut self, guard: &Guard) -> anyhow::Result<()> {
         if !self.stream.is_current()? {
             self.stream = Stream::join_as_producer(&self.files, guard)?;

@@ -1,18 +1,18 @@
 //! `FILE.__stream__`: the processes of a lossless stream find each other through this file.
 //!
-//! Each lossless producer and consumer has the file open. Each producer also holds a shared lock on it, which the kernel
-//! releases when the producer dies. So a producer at the end of its input learns whether other producers still write.
-//! The last one ends the stream:
+//! Each lossless producer and consumer has the file open. Each producer also holds a shared lock on it, which the
+//! kernel releases when the producer dies. So a producer at the end of its input learns whether other producers still
+//! write. The last one ends the stream:
 //!
 //! 1. It truncates the file. All consumers that have the file open see that their stream has ended.
-//! 2. It renames the file to FILE, where it is the empty end marker of the original.
+//! 2. It renames the file to FILE, because an empty FILE is the end marker in the original filebus.
 //!
 //! The next stream gets a new file, so late consumers of the old stream take nothing from the new one. The original
 //! ignores `FILE.__stream__` and writes an end marker of its own. While one of our producers writes, our consumers skip
 //! such a marker. Otherwise the first consumer that reads the marker ends the stream for the others.
 //!
 //! When a process is killed between the two steps, the consumers end all the same, and the next stream replaces the
-//! truncated file. When someone removes the file, the next process that needs it makes a new one.
+//! truncated file. When another program removes the file, the next process that needs it makes a new one.
 
 use std::fs::{self, File, TryLockError};
 use std::io;
@@ -23,11 +23,11 @@ use broky_command::exit::{IO_ERROR, fail};
 use super::files::{Files, OrFail as _, is_at, open_existing};
 use super::lock::Guard;
 
-/// Size of the file while its stream lives. The file has no content, so a full disk does not keep consumers from
-/// emptying it.
+/// Size of `FILE.__stream__` until its stream ends. The file is sparse, so a consumer can create it and take chunks
+/// even when the disk is full.
 const LIVE_BYTES: u64 = 1;
 
-/// The part that this process takes in a stream.
+/// This process's membership in a stream: its open handle of `FILE.__stream__`.
 pub(crate) struct Stream {
     path: PathBuf,
     file: File,
@@ -62,18 +62,20 @@ impl Stream {
         Ok(self.file.metadata().or_fail("read", &self.path)?.len() == 0)
     }
 
-    /// Whether new processes join the same stream. This is false after the end, and after someone removed the file.
+    /// Whether new processes join the same stream. This is false after the end, and after another program has removed
+    /// the file.
     pub(crate) fn is_current(&self) -> anyhow::Result<bool> {
         let is_current = || Ok(is_at(&self.file, &self.path)? && self.file.metadata()?.len() == LIVE_BYTES);
         is_current().or_fail("read", &self.path)
     }
 
-    /// Whether this open FILE is the end marker of this stream.
+    /// Whether FILE is the end marker of this stream.
     pub(crate) fn is_marker(&self, files: &Files) -> anyhow::Result<bool> {
         is_at(&self.file, &files.data).or_fail("read", &files.data)
     }
 
-    /// Whether a producer takes part in the stream. For consumers.
+    /// Whether a producer takes part in the stream. The caller must not hold a producer's shared lock, because this
+    /// check would release it.
     pub(crate) fn has_producer(&self, _: &Guard) -> anyhow::Result<bool> {
         let is_free = match self.file.try_lock() {
             Ok(()) => self.file.unlock().map(|()| true),
@@ -98,7 +100,7 @@ impl Stream {
         self.end().and_then(|()| fs::rename(&self.path, &files.data)).or_fail("write the end to", &files.data)
     }
 
-    /// Ends the stream after a marker from a producer of the original.
+    /// Ends the stream without a new end marker, because a producer of the original filebus has published one.
     pub(crate) fn end_after_marker(&self, _: &Guard) -> anyhow::Result<()> {
         self.end().and_then(|()| fs::remove_file(&self.path)).or_fail("remove", &self.path)
     }

@@ -1,7 +1,7 @@
 //! Waits for a change of FILE: with inotify, and at the latest after `--sleep-interval`.
 //!
-//! The watch covers the folder of FILE, because it must also notice a FILE that does not exist yet. The kernel keeps the
-//! events until the next wait. So a change between a look at FILE and the wait ends the wait at once.
+//! The watch covers the folder of FILE, because it must also notice a FILE that does not exist yet. The kernel keeps
+//! the events until the next wait. So a change between a check of FILE and the wait ends the wait at once.
 
 use std::ffi::OsString;
 use std::io::{self, ErrorKind};
@@ -32,7 +32,7 @@ pub(crate) enum Change {
 }
 
 pub(crate) struct Watch {
-    /// `None` when there are no events, so that only the interval ends a wait.
+    /// The inotify descriptor. `None` when inotify is off or unavailable: then only the interval ends a wait.
     events: Option<OwnedFd>,
     change: Change,
     /// The name of FILE in its folder.

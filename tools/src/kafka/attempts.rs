@@ -1,4 +1,4 @@
-//! The pauses between the attempts of a step, and the report of a lasting problem.
+//! Retries with exponential backoff, and reports a lasting failure on stderr.
 
 use std::fmt::Display;
 use std::time::Duration;
@@ -15,7 +15,7 @@ const REPORT_AFTER: Duration = Duration::from_secs(3);
 
 /// The failed attempts of a step since its last success.
 pub(crate) struct Attempts {
-    /// The subject of the reports.
+    /// The topic or partition that the reports name.
     place: String,
     failures: u32,
     /// The time of the first failure.

@@ -1,8 +1,8 @@
 //! Finds the records in fetched data.
 //!
-//! Kafka stores records in batches, and returns whole ones. A batch can begin before the requested offset, and the last one
-//! can be incomplete. The batch of a *marker* ends a transaction. It has an offset, but no record for applications. Kafka
-//! also returns the records of aborted transactions, together with a list of these transactions.
+//! Kafka stores records in batches, and returns whole ones. A batch can begin before the requested offset, and the last
+//! one can be incomplete. The batch of a *marker* ends a transaction. It has an offset, but no record for applications.
+//! Kafka also returns the records of aborted transactions, together with a list of these transactions.
 
 use std::collections::HashSet;
 
@@ -12,9 +12,9 @@ use kafka_protocol::records::{Record, RecordBatchDecoder};
 
 use super::protocol::KafkaError;
 
-/// Length of the fields before a batch's length ends: the first offset, and the length itself.
+/// Size of the first two fields of a batch: base offset and batch length. The batch length does not count them.
 const PREFIX_BYTES: usize = 12;
-/// Position of the difference between the last and the first offset.
+/// Position of `lastOffsetDelta` in a batch.
 const LAST_OFFSET_AT: usize = 23;
 /// Position of the producer's id.
 const PRODUCER_AT: usize = 43;
@@ -35,7 +35,7 @@ pub(crate) fn records(data: PartitionData, next: u64) -> Result<(Vec<Record>, u6
         .collect();
     starts.sort_unstable();
     let mut starts = starts.into_iter().peekable();
-    // Each of these producers aborted its current transaction.
+    // The ids of the producers whose transaction at the current offset was aborted.
     let mut aborted = HashSet::new();
     let mut rest = data.records.unwrap_or_default();
     let (mut records, mut end) = (Vec::new(), next);

@@ -1,8 +1,9 @@
 //! Copies one partition.
 //!
-//! While a run of records is pushed, the next records are fetched. So at most two fetches are in memory, and a slow broker
-//! slows the reading. A run is pushed only after the previous one is committed. So all records before the latest run are
-//! stored, whatever fails, and a retry cannot change the order.
+//! A *run* is a sequence of records with consecutive offsets, which is pushed in one request. While runs are pushed,
+//! the next records are fetched. So at most two fetches are in memory, and a slow broky slows the reading. A run is
+//! pushed only after the previous one is committed. So after any failure, all records before the latest run are stored,
+//! and a retry cannot change the order.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -49,7 +50,8 @@ impl Partition {
                 Ok((runs, next)) => {
                     (waiting, fetched.next) = (runs, next);
                     if waiting.is_empty() {
-                        // Everything before this offset is stored, or it is no record.
+                        // The fetch has no records to push, at most transaction markers or aborted records. All earlier
+                        // records are stored, so the position can advance.
                         self.position.send_modify(|position| position.next = next);
                     }
                 }
@@ -66,7 +68,7 @@ impl Partition {
     /// Fetches the next records. Returns them, and the offset after them.
     ///
     /// # Errors
-    /// The position to continue at, when Kafka no longer has this one.
+    /// When the offset is out of range in Kafka. The error is the position to continue at.
     async fn fetch(&self, kafka: &mut Reader, position: Position) -> Result<(Vec<Run>, u64), Position> {
         let mut attempts = Attempts::new(self.place());
         loop {
@@ -118,7 +120,8 @@ struct Pusher<'a> {
 
 impl<'a> Pusher<'a> {
     fn new(partition: &'a Partition, saved: Position) -> Self {
-        // A later process has a higher epoch. With a lower one, the broker would reject its records.
+        // The producer epoch is the current time, so that it grows across restarts. broky would reject records with a
+        // lower epoch than that of the previous process.
         let seconds = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_secs());
         Self { partition, epoch: u32::try_from(seconds).unwrap_or(u32::MAX / 2), saved: (saved, Instant::now()) }
     }
@@ -147,7 +150,8 @@ impl<'a> Pusher<'a> {
             first += stored as u64;
             let Some(Err(error)) = outcomes.into_iter().nth(stored) else { continue };
             let is_old = matches!(error, PushError::Rejected { code: ErrorCode::OutOfSequence, .. });
-            // If the clock was set back, an earlier process can have a far higher epoch.
+            // Continue in a new producer epoch. After `OutOfSequence`, raise the epoch exponentially: if the clock was
+            // set back, an earlier process can have a far higher one.
             self.epoch = self.epoch.saturating_add(if is_old { 1 << attempts.failures().min(20) } else { 1 });
             if self.must_leave_out(&error) {
                 say!("kafka: {}: the record at offset {first} is left out: {error}", self.partition.place());
@@ -172,7 +176,8 @@ impl<'a> Pusher<'a> {
         let position = *self.partition.position.borrow();
         let (saved, tried_at) = self.saved;
         if saved != position && tried_at.elapsed() >= SAVE_EVERY {
-            // After an error, the next call tries again. An old position loses and repeats nothing.
+            // After an error, the next call tries again. An outdated stored position is harmless, because broky drops
+            // the records that a restart pushes again.
             let _ = self.save(position).await;
         }
     }

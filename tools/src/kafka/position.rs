@@ -1,12 +1,12 @@
 //! The position of the copy in each partition of a Kafka topic. It is a retained value in broky.
 //!
-//! The value has the offset of the next record, and the producer id of the copy. The broker stores a record with a known
-//! producer id and sequence only once, and the sequence comes from the record's offset. So a source that restarts at an old
-//! position repeats nothing. When a copy starts anew, for example because the topic was deleted and created again, it gets
-//! a new producer id. Otherwise the broker would take the new records for old ones.
+//! The value has the offset of the next record, and the producer id of the copy. broky stores a record with a known
+//! producer id and sequence only once, and the sequence comes from the record's offset. So a source that restarts at an
+//! old position repeats nothing. When a copy starts anew, for example because the topic was deleted and created again,
+//! it gets a new producer id. Otherwise broky would drop the new records as duplicates.
 //!
-//! The position has the same `key_partition` as the records. So both are in the same vbucket, and only the loss of all its
-//! replicas loses them, together.
+//! The position has the same `key_partition` as the records. So both are in the same vbucket, and only the loss of all
+//! its replicas loses them, together.
 
 use std::collections::BTreeMap;
 use std::collections::hash_map::RandomState;
@@ -17,7 +17,8 @@ use broky_client::{Client, Message, PushError, SubscribeError, SubscribeOptions}
 
 /// The positions of all sources have keys with this prefix. Patterns such as `*` do not match them.
 const PREFIX: &str = "!system/kafka";
-/// The last part of the key that marks a complete start: all partitions that existed then have a position.
+/// The last part of a marker's key. The first copy of a topic stores the marker once all existing partitions have a
+/// position.
 const STARTED: &str = "started";
 
 /// A topic of a Kafka cluster.
@@ -59,7 +60,7 @@ impl Position {
 #[derive(PartialEq, Eq, Default, Debug)]
 pub(crate) struct Stored {
     pub(crate) positions: BTreeMap<i32, Position>,
-    /// Whether an earlier start of the source was complete. Then a partition without a position is new.
+    /// Whether the marker [`STARTED`] is stored. If so, a partition without a position was added to the topic later.
     pub(crate) is_started: bool,
 }
 

@@ -27,9 +27,9 @@ type Api = (ApiKey, i16);
 const METADATA: Api = (ApiKey::Metadata, 4);
 const LIST_OFFSETS: Api = (ApiKey::ListOffsets, 2);
 const FETCH: Api = (ApiKey::Fetch, 4);
-/// Return only records of completed transactions.
+/// The isolation level that hides the records of open transactions.
 const READ_COMMITTED: i8 = 1;
-/// The id of a client, where followers have the id of their broker.
+/// The `replica_id` of a consumer. Only Kafka's followers send a broker id in this field.
 const NO_REPLICA: BrokerId = BrokerId(-1);
 
 /// How long a broker may take to accept a connection.
@@ -43,7 +43,8 @@ const FETCH_BYTES: i32 = 1 << 20;
 /// The maximum size of an answer. Kafka's own limit for a batch is usually 1 MiB.
 const ANSWER_BYTES_MAX: usize = 256 << 20;
 
-/// Why a call to Kafka failed. Retry with a new connection, unless the caller knows better.
+/// Why a call to Kafka failed. Retry with a new connection, unless the error code needs its own handling, as
+/// `OffsetOutOfRange` does.
 #[derive(Debug, Error)]
 pub(crate) enum KafkaError {
     #[error("{address}: {error}")]

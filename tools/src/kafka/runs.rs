@@ -67,7 +67,7 @@ fn size(record: &Record) -> usize {
     headers.sum::<usize>() + [&record.key, &record.value].into_iter().flatten().map(Bytes::len).sum::<usize>()
 }
 
-/// Converts a record. Its headers keep what broky has no field for.
+/// Converts a record to a message. Additional headers carry Kafka's key, partition and offset, and mark a null value.
 fn message(topic: &Topic, partition: i32, offset: u64, record: Record) -> Message {
     let is_null = record.value.is_none();
     let mut message = Message::new(topic.name.clone(), record.value.unwrap_or_default())

@@ -1,8 +1,9 @@
 //! Copies a topic: finds its partitions, and copies each of them in its own task.
 //!
-//! One source at a time copies a topic. It is the member of an exclusive group of broky. Other sources wait, and one of
-//! them takes over when the member leaves. For a moment, two sources can copy at the same time. That repeats no record,
-//! because both push the records with the same producer id and sequences.
+//! A *source* is a process that copies a topic. Only one source is active at a time: the member of an exclusive group
+//! of broky, which serves as a lock. Other sources wait, and one of them takes over when the member leaves. For a
+//! moment, two sources can copy at the same time. That repeats no record, because both push the records with the same
+//! producer id and sequences.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -26,9 +27,9 @@ const LOOK_EVERY: Duration = Duration::from_secs(5);
 const LOOK_FOR_TOPIC_EVERY: Duration = Duration::from_millis(500);
 /// How often a waiting source tries to take over.
 const TAKE_OVER_EVERY: Duration = Duration::from_millis(500);
-/// How long the end waits for broky to store the last positions.
+/// How long the command waits at its end for broky to store the last positions.
 const SAVE_WITHIN: Duration = Duration::from_secs(2);
-/// The group of a source reads messages with this key. No program pushes any.
+/// The key that the exclusive group subscribes to. The group is only a lock, so no program pushes to this key.
 const NO_KEY: &str = "!system/kafka-lock";
 
 /// A topic to copy.
@@ -40,7 +41,8 @@ pub(crate) struct Source {
     pub(crate) begin: Begin,
     /// Whether to leave out records that are too large for broky.
     pub(crate) skips_large: bool,
-    /// The positions of this process. They remain when broky loses its data.
+    /// The position of each partition, in the memory of this process. The copy continues there when broky has lost the
+    /// stored positions.
     pub(crate) positions: BTreeMap<i32, watch::Receiver<Position>>,
     /// Whether this source copies now. Otherwise its positions can be old.
     pub(crate) is_active: bool,
@@ -87,7 +89,7 @@ impl Source {
         }
     }
 
-    /// Stores the last positions. So a restart needs no help of the broker to repeat nothing.
+    /// Stores the last positions. A restart then pushes no record again, and does not depend on broky's deduplication.
     pub(crate) async fn finish(&self) {
         let save = async {
             for (partition, position) in &self.positions {
@@ -137,7 +139,7 @@ impl Source {
         loop {
             let mut new = match kafka.partitions().await {
                 Ok(partitions) => partitions,
-                // The running copies retry by themselves.
+                // Keep the tasks of the known partitions running. They retry by themselves when Kafka fails.
                 Err(_) if !tasks.is_empty() => Vec::new(),
                 Err(error) => return Err(error.into()),
             };
@@ -151,7 +153,8 @@ impl Source {
             }
             let mut opened = Vec::new();
             for partition in &new {
-                // A partition that appears later has no old records.
+                // A partition that was created after the first start has only new records, so copy it from its
+                // beginning.
                 let is_new = was_absent || stored.is_started;
                 opened.push(self.open(&kafka, *partition, &stored, is_new).await?);
             }
@@ -184,7 +187,8 @@ impl Source {
         let known = self.positions.get(&number).map(|position| *position.borrow());
         let in_broky = stored.positions.get(&number).copied();
         let position = match (known, in_broky) {
-            // Another source may have copied in the meantime.
+            // Use this process's position only if it is ahead of the stored one. Another source may have copied further
+            // in the meantime.
             (Some(known), Some(stored)) if known.producer == stored.producer && known.next > stored.next => known,
             (_, Some(stored)) => stored,
             (Some(known), None) => known,

@@ -1,11 +1,13 @@
-//! Tells when published messages have come back from the cluster.
+//! Tracks published messages until they *come back*: until the gateway's own subscription receives them from the
+//! cluster.
 //!
-//! **Limit.** Clients can publish faster than the gateway receives the messages back. Then the waiting messages would fill
-//! the memory of the nodes, and in the end the nodes would evict messages that no subscriber has. So the gateway marks a
-//! message from time to time. When too much was published since the last mark that has come back, publishers wait.
+//! **Limit.** Clients can publish faster than the gateway receives the messages back. Then the waiting messages would
+//! fill the memory of the nodes, and in the end the nodes would evict messages that no subscriber has received. So the
+//! gateway marks a message from time to time. When too much was published since the last mark that has come back,
+//! publishers wait.
 //!
-//! **Order.** A client can publish a message and then end its subscription. It still gets the message, because the gateway
-//! first waits until the message has come back.
+//! **Order.** A client can publish a message and then end its subscription. It still gets the message, because the
+//! gateway first waits until the message has come back.
 //!
 //! Slow subscribers do not matter here: their messages have left the cluster, and wait in [`super::queue`].
 
@@ -23,7 +25,7 @@ const MARK_BYTES: usize = 1 << 20;
 /// How long to wait for a stored message. It never comes back when the cluster has lost it.
 const LOST_AFTER: Duration = Duration::from_secs(1);
 
-/// The last message that a client has published.
+/// Identifies the last message that a client has published, for [`Backlog::wait_for`].
 pub(super) enum Published {
     Message(Ticket),
     /// The message has the mark with this number.
@@ -54,7 +56,8 @@ pub(super) struct Backlog {
 }
 
 impl Backlog {
-    /// Pass the returned receiver to [`Backlog::settle`]. It holds at most `BYTES_MAX / MARK_BYTES` marks.
+    /// Creates an empty backlog. Pass the returned receiver to [`Backlog::settle`]. The channel holds at most
+    /// `BYTES_MAX / MARK_BYTES` marks.
     pub(super) fn new() -> (Self, mpsc::UnboundedReceiver<Mark>) {
         let (marks, receiver) = mpsc::unbounded_channel();
         let backlog = Self {
@@ -112,7 +115,7 @@ impl Backlog {
         self.progress.notify_waiters();
     }
 
-    /// Waits for each marked message in turn, and then makes room.
+    /// Waits for each marked message in turn, and then subtracts its bytes from the backlog and wakes the publishers.
     pub(super) async fn settle(&self, mut marks: mpsc::UnboundedReceiver<Mark>) -> Infallible {
         loop {
             let Some(Mark { ticket, bytes }) = marks.recv().await else { return std::future::pending().await };

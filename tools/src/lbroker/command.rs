@@ -1,8 +1,8 @@
-//! The commands of clients, and the frames that clients receive.
+//! Decodes the commands of clients.
 //!
-//! A client sends msgpack values one after the other, without a frame around them. [`Decoder`] finds the commands in the
-//! bytes that have arrived so far. The serializer of the original writes a command as a map from its name to its
-//! arguments, and accepts several forms of both: names or their numbers, arrays or maps.
+//! A client sends msgpack values one after the other, without a frame around them. [`Decoder`] finds the commands in
+//! the bytes that have arrived so far. In the original lbroker, a command is a map from its name to its arguments. A
+//! number can replace the name, and the arguments can be an array or a map.
 
 use std::borrow::Cow;
 
@@ -77,7 +77,7 @@ impl Decoder {
         }
     }
 
-    /// Reads on in an incomplete command. Returns whether the command is complete.
+    /// Continues to scan an incomplete command. Returns whether the command is complete.
     fn is_complete(&mut self, bytes: &[u8]) -> Result<bool, Fault> {
         let Some(partial) = &mut self.partial else { return Ok(true) };
         match partial.advance(bytes)? {

@@ -55,8 +55,8 @@ impl Connection {
         Self { gateway: Rc::clone(gateway), id, peer }
     }
 
-    /// Serves the client until it leaves or breaks the protocol. The protocol has no errors, so the reason goes to the
-    /// log.
+    /// Serves the client until it leaves or breaks the protocol. The protocol has no error replies, so the reason goes
+    /// to the log.
     pub(super) async fn serve(self, stream: TcpStream) {
         let end = tokio::select! {
             end = read(&self, &stream) => end,
@@ -118,7 +118,8 @@ async fn read(connection: &Connection, stream: &TcpStream) -> Result<(), End> {
     }
 }
 
-/// Waits until the last message of this client has come back from the cluster. So its commands take effect in order.
+/// Waits until the gateway has received this client's last published message from the cluster. So a later `Subscribe`
+/// or `Unsubscribe` does not affect that message.
 async fn wait_for(gateway: &Gateway, last: &mut Option<Published>) {
     if let Some(last) = last.take() {
         gateway.backlog.wait_for(last).await;

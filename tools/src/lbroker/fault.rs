@@ -2,14 +2,14 @@
 
 use thiserror::Error;
 
-/// A fault in the input of a client. The protocol has no errors, so the gateway ends the connection and writes the fault
-/// to its log.
+/// A fault in the input of a client. The protocol has no error replies, so the gateway ends the connection and writes
+/// the fault to its log.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum Fault {
     /// The byte 0xc1 never occurs in msgpack.
     #[error("the byte 0xc1 is not msgpack")]
     ReservedByte,
-    /// The value has too many arrays and maps in each other.
+    /// The value has too many levels of nested arrays and maps.
     #[error("more than {depth_max} arrays and maps in each other")]
     TooDeep {
         /// The limit.

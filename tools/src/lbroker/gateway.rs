@@ -40,11 +40,12 @@ pub(super) struct Gateway {
     pub(super) command_bytes_max: usize,
     producer: Producer,
     pub(super) backlog: Backlog,
-    /// Messages of other programs that are not for lbroker clients, since the last report.
+    /// Number of messages since the last report that were skipped: the key is not UTF-8, or the payload is not one
+    /// msgpack value.
     ignored: Cell<u64>,
 }
 
-/// The input of the gateway's tasks.
+/// The input of [`Gateway::run`]: the subscription to the cluster, and the marked messages of the [`Backlog`].
 pub(super) struct Feed {
     subscription: Subscription,
     marks: mpsc::UnboundedReceiver<Mark>,
@@ -59,7 +60,8 @@ impl Gateway {
                 let client = connect(servers).await?;
                 let options = SubscribeOptions::new(ALL_KEYS).key_partitions([KEY_PARTITION]);
                 let mut subscription = client.subscription(options).name("lbroker").await?;
-                // A cluster that restarts has lost its messages, and the gateway serves the new ones.
+                // When the whole cluster restarts and loses its messages, continue with the new cluster instead of
+                // failing.
                 subscription.follow_new_clusters();
                 Ok((client, subscription))
             })

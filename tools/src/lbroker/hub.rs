@@ -1,13 +1,14 @@
 //! Passes messages from the cluster to the connections.
 //!
-//! The hub handles a delivery of the cluster in one go. [`Hub::deliver`] appends each message to the open chunk of every
-//! interest that matches its topic. [`Hub::flush`] then gives each chunk to the connections of the interest, as a reference
-//! to the same bytes. So a message is encoded once, and a connection is woken once for a delivery.
+//! Connections with the same patterns share an *interest*. A *chunk* is a buffer of encoded messages. The hub handles
+//! each delivery of the cluster without interruption. [`Hub::deliver`] appends each message to the open chunk of every
+//! interest that matches its topic. [`Hub::flush`] then gives each chunk to the connections of the interest, as a
+//! reference to the same bytes. So a message is encoded once, and a connection is woken once for a delivery.
 //!
-//! The interests of a topic are remembered, because most topics have many messages.
+//! The hub caches the matching interests of each topic, because most topics have many messages.
 //!
-//! **Invariant:** open chunks are empty while subscriptions change. So a connection gets all messages of its old interest
-//! before the first message of its new one.
+//! **Invariant:** open chunks are empty while subscriptions change. So a connection gets all messages of its old
+//! interest before the first message of its new one.
 
 use std::collections::{HashMap, VecDeque};
 use std::net::SocketAddr;
@@ -26,11 +27,12 @@ use super::retained::Retained;
 
 /// A chunk is closed when it has this size. A slow connection misses whole chunks.
 const CHUNK_BYTES: usize = 32 << 10;
-/// Number of bytes that a connection takes from its queue for one write. The hub cannot drop them any more.
+/// Number of bytes that a connection takes from its queue for one write. [`Hub::trim`] cannot drop messages that have
+/// left the queue.
 const WRITE_BYTES: usize = 64 << 10;
 /// The hub trims no queue below this size, in bytes.
 const TRIM_BYTES_MIN: usize = 1 << 10;
-/// Number of topics to remember. When it is reached, the hub forgets all of them.
+/// Maximum number of topics in the cache `routes`. The hub clears a full cache.
 const ROUTES_MAX: usize = 4_096;
 
 /// The connections, their subscriptions and their waiting messages.
@@ -40,7 +42,7 @@ pub(super) struct Hub {
     connections: Slab<Connection>,
     /// The interests of recent topics.
     routes: HashMap<Box<[u8]>, Route>,
-    /// The value of [`Interests::changes`] to which the routes belong.
+    /// The value of [`Interests::changes`] for which `routes` is valid.
     changes: u64,
     /// The open chunk of each interest, by its number.
     open: Vec<OpenChunk>,
@@ -87,7 +89,8 @@ impl Connection {
 }
 
 impl Hub {
-    /// Creates a hub without connections. It retains the last message of each topic in this much memory, if any.
+    /// Creates a hub without connections. With `retained_bytes_max`, the hub retains the last message of each topic, up
+    /// to this total size.
     pub(super) fn new(buffer_bytes_max: usize, retained_bytes_max: Option<usize>) -> Self {
         Self {
             interests: Interests::default(),
@@ -138,9 +141,9 @@ impl Hub {
         self.interests.unsubscribe(connection, pattern);
     }
 
-    /// Appends a message to the chunks of its subscribers. Returns whether the message is valid: its topic is UTF-8, and
-    /// its value is one msgpack value. Other programs can push any bytes, and a wrong value would make the rest of a
-    /// client's stream unreadable.
+    /// Appends a message to the chunks of its subscribers. Returns whether the message is valid: its topic is UTF-8,
+    /// and its value is one msgpack value. Other programs can push any bytes, and a wrong value would make the rest of
+    /// a client's stream unreadable.
     #[inline]
     pub(super) fn deliver(&mut self, topic: &[u8], value: &[u8]) -> bool {
         let mut cursor = Cursor::new(value);
@@ -250,7 +253,7 @@ impl Hub {
         report
     }
 
-    /// Finds the interests of a topic, if it is UTF-8.
+    /// Adds a topic and its matching interests to `routes`. Ignores a topic that is not UTF-8.
     #[cold]
     fn add_route(&mut self, topic: &[u8]) {
         let Ok(text) = std::str::from_utf8(topic) else { return };

@@ -1,9 +1,10 @@
 //! The subscriptions of all connections.
 //!
-//! Connections with the same patterns share one *interest*. The gateway matches a topic and encodes a message once for an
-//! interest, however many connections share it. So the cost of a message does not grow with connections times patterns.
+//! Connections with the same patterns share one *interest*. The gateway matches a topic and encodes a message once for
+//! an interest, however many connections share it. So the cost of a message does not grow with connections times
+//! patterns.
 //!
-//! Every `Subscribe` is counted, and a pattern ends with as many `Unsubscribe`.
+//! A connection that has subscribed to a pattern several times must unsubscribe equally often.
 
 use std::collections::HashMap;
 
@@ -141,7 +142,8 @@ impl Interests {
         if patterns.is_empty() {
             self.subscribers.remove(&connection);
         } else {
-            // Join the new interest first. Otherwise the patterns of both interests could end in between.
+            // Join the new interest first. Otherwise leaving the old interest could delete patterns that the new one
+            // needs.
             let interest = self.join(connection, patterns);
             let subscriber = self.subscribers.entry(connection);
             subscriber.or_insert_with(|| Subscriber { interest, counts: HashMap::new() }).interest = interest;

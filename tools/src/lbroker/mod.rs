@@ -1,10 +1,10 @@
 //! `lbroker`: a gateway for the msgpack protocol of a small broker with this name.
 //!
-//! The protocol is plain TCP. Each side sends msgpack values one after the other: clients send commands, and get arrays of
-//! a topic and a value. There are no replies and no errors.
+//! The protocol is plain TCP. Each side sends msgpack values one after the other: clients send commands, and get arrays
+//! of a topic and a value. There are no replies and no errors.
 //!
-//! A command passes these modules: [`connection`] reads bytes, and [`command`] finds the commands in them. [`gateway`] sends
-//! a published message to the cluster, and receives the messages of all gateways. [`hub`] matches them with the
+//! A command passes these modules: [`connection`] reads bytes, and [`command`] finds the commands in them. [`gateway`]
+//! sends a published message to the cluster, and receives the messages of all gateways. [`hub`] matches them with the
 //! subscriptions ([`interests`], [`pattern`]) and puts them into the [`queue`] of each connection, which writes them.
 
 mod args;

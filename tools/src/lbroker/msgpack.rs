@@ -1,8 +1,8 @@
 //! Reads msgpack from a buffer that may end in the middle of a value.
 //!
-//! [`Cursor::value`] returns a whole value in its shortest encoding. The original also sends this encoding to subscribers.
-//! Most clients already use it, and then the result is a slice of the buffer. [`Partial`] remembers how far an incomplete
-//! value was read. So each part of a long value is read once, and not again with every segment.
+//! [`Cursor::value`] returns a whole value in its shortest encoding. The original lbroker also sends this encoding to
+//! subscribers. Most clients already use it, and then the result is a slice of the buffer. [`Partial`] remembers how
+//! far an incomplete value was read. So each part of a long value is read once, and not again with every segment.
 //!
 //! No length from the input leads to an allocation. Nested values are counted and not read by recursion.
 
@@ -12,8 +12,8 @@ use rmp::{Marker, encode};
 
 use super::fault::Fault;
 
-/// Maximum depth of arrays and maps in each other. Subscribers get the value one level deeper, and common msgpack
-/// libraries reject 1,024 levels.
+/// Maximum nesting depth of arrays and maps. Subscribers get the value one level deeper, and common msgpack libraries
+/// reject 1,024 levels.
 const DEPTH_MAX: usize = 1_000;
 
 /// Why no value was read.
@@ -205,7 +205,7 @@ impl<'a> Cursor<'a> {
             let before = self.rest;
             let token = self.token()?;
             let (raw, _) = before.split_at(before.len() - self.rest.len());
-            // A number that is not negative has a shorter or an equally long unsigned encoding.
+            // Always rewrite a non-negative number that has a signed encoding. Its unsigned encoding is never longer.
             let is_signed = matches!((raw, token), ([0xd0..=0xd3, ..], Token::Unsigned(_)));
             if let Some(out) = &mut rewritten {
                 token.write(raw, out);
@@ -275,7 +275,7 @@ fn signed(value: i64) -> Token<'static> {
 struct Nesting {
     /// Number of values that are missing in the innermost array or map.
     missing: u64,
-    /// The same numbers for the arrays and maps around it.
+    /// The value of `missing` for each enclosing level, the outermost first.
     outer: Vec<u64>,
 }
 

@@ -1,4 +1,4 @@
-//! Tests of [`super`]. The crate `rmpv` is the second opinion.
+//! Tests of [`super`]. The crate `rmpv` is the reference implementation.
 
 use proptest::prelude::*;
 use rmpv::Value;

@@ -1,7 +1,7 @@
 //! Patterns for topics, and a set of patterns that finds those that match a topic.
 //!
-//! `?` matches one character, and `*` matches one or more. Every other character matches itself, and `/` is not special.
-//! The patterns of broky differ: there, `*` also matches nothing, and `?` matches one byte.
+//! `?` matches one character, and `*` matches one or more. Every other character matches itself, and `/` is not
+//! special. The patterns of broky differ: there, `*` also matches nothing, and `?` matches one byte.
 //!
 //! A topic that begins with `!system` only matches patterns that begin with the same text.
 
@@ -53,7 +53,7 @@ fn matches_text(mut pattern: &str, mut topic: &str) -> bool {
     }
 }
 
-/// The number of a pattern in a [`PatternSet`]'s caller.
+/// The id of a pattern. The caller of [`PatternSet::insert`] chooses it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
 pub(super) struct PatternId(pub(super) usize);
 
@@ -66,7 +66,7 @@ pub(super) struct PatternSet {
     exact: HashMap<Box<str>, PatternId>,
     /// The patterns with wildcards, by the text before the first wildcard.
     globs: HashMap<Box<str>, Vec<(Box<str>, PatternId)>>,
-    /// The lengths of these texts, each with the number of texts.
+    /// For each length in bytes, the number of keys in `globs` with this length.
     prefix_lens: BTreeMap<usize, usize>,
 }
 

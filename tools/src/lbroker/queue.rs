@@ -1,8 +1,8 @@
 //! The messages that wait for one connection.
 //!
 //! A slow client must not slow down others, and must not fill the memory. So the hub limits the memory of all queues
-//! together, and then trims the longest ones. A trimmed queue drops its oldest messages and counts them. The client gets
-//! the rest in order, from the oldest retained message on.
+//! together, and then trims the longest ones. A trimmed queue drops its oldest messages and counts them. The client
+//! gets the rest in order, from the oldest retained message on.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -29,7 +29,7 @@ pub(super) struct Chunk {
     lease: Rc<Lease>,
 }
 
-/// The part of the memory that a chunk and its clones take.
+/// Counts the bytes of a chunk in [`Memory`] until the last clone of the chunk is dropped.
 #[derive(Debug)]
 struct Lease {
     bytes: usize,

@@ -19,7 +19,7 @@ use super::connection::Connection;
 use super::gateway::{Gateway, LogFormat};
 use crate::node::LocalNode;
 
-/// How long to wait for the cluster at the end.
+/// How long the server waits at its end until the cluster has stored the published messages.
 const FINISH_WITHIN: Duration = Duration::from_secs(2);
 /// How often to check that the node of this command still runs.
 const CHECK_NODE_EVERY: Duration = Duration::from_millis(500);

@@ -1,8 +1,9 @@
 //! The lines that `submsg` has received, and stdout has not accepted yet.
 //!
-//! With `--buffer-size`, this is the ring buffer of the original: a reader that is exactly this many bytes behind loses
-//! nothing. One byte more is an *overrun*: all lines that wait are lost, and so are new lines until the reader reads
-//! again. Then it gets the newest lines. Lost lines are counted, and lines are always whole.
+//! With `--buffer-size`, the backlog behaves like the ring buffer of the original `/dev/baf` device: a reader that is
+//! exactly this many bytes behind loses nothing. One byte more is an *overrun*: all lines that wait are lost, and so
+//! are new lines until the reader reads again. Then it gets the newest lines. Lost lines are counted, and lines are
+//! always whole.
 //!
 //! Without `--buffer-size`, the caller stops receiving when [`Backlog::is_full`] returns true, and the nodes hold the
 //! lines.
@@ -14,7 +15,7 @@ pub(crate) struct Backlog {
     /// Lines that are not passed to stdout yet.
     gathered: Vec<u8>,
     gathered_lines: u64,
-    /// Number of bytes that stdout is accepting.
+    /// Number of bytes in the write to stdout that is in progress.
     writing_bytes: usize,
     /// The size of `--buffer-size`.
     bytes_max: Option<usize>,
@@ -43,8 +44,8 @@ impl Backlog {
         self.bytes_max.is_none() && self.gathered.len() >= CHUNK_BYTES
     }
 
-    /// Whether a line of this length, with its line end, would cause an overrun. A line that waits for no other line is
-    /// accepted in any length.
+    /// Whether a line of this length, with its line end, would cause an overrun. An empty backlog accepts a line of any
+    /// length.
     pub(crate) fn would_overrun(&self, line_bytes: usize) -> bool {
         let waiting = self.gathered.len() + self.writing_bytes;
         !self.is_overrun && waiting > 0 && self.bytes_max.is_some_and(|max| waiting + line_bytes > max)

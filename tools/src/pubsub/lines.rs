@@ -15,7 +15,7 @@ pub(crate) struct Lines {
     chunk: Bytes,
     /// The beginning of a line that continues in the next chunk. Empty once the line exceeds the limit.
     partial: BytesMut,
-    /// The length of that beginning.
+    /// The length of the incomplete line so far, including dropped bytes.
     partial_bytes: usize,
     bytes_max: usize,
 }

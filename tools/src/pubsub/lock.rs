@@ -14,7 +14,8 @@ use broky_command::connect::{Reach, Refusal};
 use broky_command::exit::{FAILED, USAGE, fail};
 use tokio::time::Instant;
 
-/// A pattern that matches no message: no program pushes to this key. Every user may subscribe to it, as to all inboxes.
+/// A pattern that matches no message: no program pushes to this key. The lock needs no permission for this key, because
+/// every user may subscribe to `!system/inbox/` keys.
 const NOTHING: &str = "!system/inbox/pubmsg";
 /// The longest name of a group.
 const GROUP_BYTES_MAX: usize = 128;
@@ -48,7 +49,7 @@ impl<'a> Lock<'a> {
                 Some(Ok(GroupEvent::Message(message))) => message.ack(),
                 Some(Ok(GroupEvent::Gap(_))) => {}
                 Some(Err(error)) if !error.is_retryable() => return in_use(&error.to_string()),
-                // After a restart, the broker knows nothing of the lock.
+                // Take the lock again. For example, a restarted cluster has forgotten the group.
                 Some(Err(_)) | None => match join(self.reach, &self.client, &self.group, Duration::ZERO).await {
                     Ok(member) => self.member = member,
                     Err(error) => return error,
@@ -93,8 +94,8 @@ fn in_use(reason: &str) -> anyhow::Error {
     fail(FAILED, words)
 }
 
-/// The name of the group that locks a key. Names of groups have only ASCII letters, digits, `.`, `-` and `_`, so `_`
-/// marks every other byte.
+/// The name of the group that locks a key. Names of groups have only ASCII letters, digits, `.`, `-` and `_`, so every
+/// other byte becomes `_` and two hex digits.
 fn group_name(key: &str) -> String {
     let mut name = "pubmsg.".to_owned();
     for byte in key.bytes() {

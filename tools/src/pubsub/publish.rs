@@ -24,9 +24,10 @@ use super::topics::Topics;
 const READ_BYTES: usize = 256 << 10;
 /// Number of chunks of stdin to read ahead.
 const READ_AHEAD: usize = 4;
-/// Maximum size of a message with `--raw`. A pipe holds as many bytes, so one read takes whole writes.
+/// Maximum size of a message with `--raw`. This is the default capacity of a pipe, so one read empties the pipe and
+/// splits no write that fits in it.
 const RAW_BYTES: usize = 64 << 10;
-/// How much longer than its line a message can be: the key, and a few bytes for each field.
+/// Bytes to reserve for the encoding of a message, in addition to its key and its line.
 const OVERHEAD_BYTES: usize = 64;
 /// How often to check whether lines are committed.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
@@ -51,7 +52,7 @@ async fn publish(args: &PubmsgArgs) -> anyhow::Result<()> {
     let client = args.reach().connect().await?;
     let mut lock = None;
     if !args.raw {
-        // The original prints these two lines in this form. An error of stdout is no reason to publish nothing.
+        // The original pubmsg prints these two lines, with the quotes. If stdout fails, publish anyway.
         let _ = print("\"Topic does exist\"\n");
         lock = Some(Lock::take(args.reach(), &client, &key, args.wait).await?);
         let _ = print("\"locked topic\"\n");

@@ -48,7 +48,7 @@ async fn subscribe(args: &SubmsgArgs) -> anyhow::Result<()> {
         Ok((client, subscription))
     });
     let (_client, subscription) = subscribed.await?;
-    // A script can send a signal as soon as it has read the notice.
+    // Install the handlers first, because a script can send a signal as soon as it has read the line below.
     let mut signals = Signals::of_command()?;
     say!("broky: subscribed to {}", show(&selection));
     let mut session = Session::new(args, selection, subscription)?;
@@ -59,7 +59,7 @@ async fn subscribe(args: &SubmsgArgs) -> anyhow::Result<()> {
         copied = session.copy() => return copied,
     };
     if code != PIPE_CLOSED {
-        // After the timeout, the remaining lines are lost for a reader that does not read.
+        // If stdout does not accept the remaining lines in time, drop them.
         tokio::time::timeout(DRAIN_WAIT, session.drain()).await.unwrap_or(Ok(()))?;
     }
     session.tell();
@@ -170,7 +170,7 @@ impl Session {
         self.notices.tell(&self.subscription);
     }
 
-    /// Passes the waiting lines to stdout, unless it still accepts the previous ones.
+    /// Passes the waiting lines to stdout, unless the previous write is still in progress.
     fn send(&mut self) {
         if !self.output.is_writing()
             && let Some(lines) = self.backlog.next_write()

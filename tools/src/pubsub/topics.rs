@@ -75,8 +75,8 @@ impl Topics {
         }
     }
 
-    /// Selects the topics in `lists`, or all others if `is_excluding` is true. Each list has names that are separated by
-    /// commas. Returns `None` when no topic is left.
+    /// Selects the topics in `lists`, or all others if `is_excluding` is true. Each list has names that are separated
+    /// by commas. Returns `None` when no topic is left.
     pub(crate) fn select(&self, lists: &[String], is_excluding: bool) -> Option<Selection> {
         let names = lists.iter().flat_map(|list| list.split(',')).map(str::trim);
         let keys: BTreeSet<String> = names.filter_map(|name| self.key(name).ok()).collect();

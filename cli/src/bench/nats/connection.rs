@@ -44,7 +44,8 @@ impl Greeting {
     }
 }
 
-/// Connects, with the TLS settings of this process. Sends the `CONNECT` command and `more`, and waits until the server has processed both.
+/// Connects, with the TLS settings of this process. Sends the `CONNECT` command and `more`, and waits until the server
+/// has processed both.
 ///
 /// # Errors
 /// When no server answers at the address, when it is not a nats-server, or when it rejects the connection.

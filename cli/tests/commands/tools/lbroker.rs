@@ -213,8 +213,8 @@ fn metrics_count_the_commands_and_deliveries_of_the_test_client() {
         sent += read("messages-sent") - 6.0;
         read("messages-sent-per-second");
         assert_eq!(read("messages-missed"), 0.0);
-        // Each client publishes to seven topics, and 30 of them get the messages of one topic. Deliveries can count in a
-        // later interval than their commands, so the sums need time to agree.
+        // Each client publishes to seven topics, and 30 of them get the messages of one topic. Deliveries can count in
+        // a later interval than their commands, so the sums need time to agree.
         (sent > 10_000.0 && (sent / commands / (30.0 / 7.0) - 1.0).abs() < 0.1).then_some(())
     });
     test.signal(Signal::TERM);
@@ -278,6 +278,7 @@ fn disconnected_clients_leave_neither_messages_nor_load() {
     };
     until("the server is idle", || {
         let before = ticks();
+        // This sleep is the interval over which the CPU time is measured.
         std::thread::sleep(Duration::from_millis(500));
         (ticks() - before <= 5).then_some(())
     });

@@ -2,8 +2,9 @@
 //!
 //! The settings are the cheapest ones for the servers. The consumer of a subscriber has its state in the memory of one
 //! server only. The consumer of a group has a copy on each server, so that its progress survives the death of a server,
-//! as with broky. There is no flow control, because the benchmark itself limits how far publishers may be ahead. JetStream places a consumer at
-//! a random server. So the benchmark creates consumers until one is at the wanted server, and deletes the others.
+//! as with broky. There is no flow control, because the benchmark itself limits how far publishers may be ahead.
+//! JetStream places a consumer at a random server. So the benchmark creates consumers until one is at the wanted
+//! server, and deletes the others.
 //!
 //! Each worker deletes all messages of the stream when it opens the stream. All workers do so before any of them
 //! publishes.
@@ -81,8 +82,8 @@ impl Cluster {
         self.servers.len()
     }
 
-    /// Creates a consumer that delivers all messages stored from now on. Returns the address of the consumer's server, and
-    /// the consumer's name.
+    /// Creates a consumer that delivers all messages stored from now on. Returns the address of the consumer's server,
+    /// and the consumer's name.
     pub(super) async fn consume(&self, config: &Value, read_from: ReadFrom) -> Result<(&str, String)> {
         let question = json!({ "stream_name": STREAM, "config": config });
         for _ in 0..PLACEMENTS_MAX {
@@ -137,8 +138,8 @@ pub(super) fn subscriber_config(inbox: &str) -> Value {
     })
 }
 
-/// The settings of a consumer with members, which acknowledge each message. With an inbox, the server sends the messages to
-/// it. Without one, the members request them.
+/// The settings of a consumer with members, which acknowledge each message. With an inbox (a subject for deliveries),
+/// this is a push consumer, and otherwise a pull consumer.
 pub(super) fn group_config(inbox: Option<&str>, replicas: usize, unacknowledged_max: u32) -> Value {
     let mut config = json!({
         "deliver_policy": "new",

@@ -55,7 +55,8 @@ impl Members {
         reader: impl Fn() -> Reader,
     ) -> Result<Self> {
         let is_push = group.consumer == Consumer::Push;
-        // A member with a pull request can hold half a batch more.
+        // Double the limit for a pull consumer: a member requests its next batch early, so it can hold one and a half
+        // batches.
         let unacknowledged_max = u32::from(group.members) * u32::from(group.credit) * if is_push { 1 } else { 2 };
         let config = group_config(is_push.then_some(inbox), cluster.replicas(), unacknowledged_max);
         let (address, consumer) = cluster.consume(&config, read_from).await?;
@@ -109,7 +110,7 @@ impl Member {
         let mut taker = (sink, &mut self.outgoing, &mut taken);
         let each = |(sink, outgoing, taken): &mut (&mut Sink, &mut Vec<u8>, &mut u64), message: Message<'_>| {
             sink.message(message.sid, message.payload);
-            // An empty message to this subject acknowledges.
+            // Acknowledge the message: publish an empty message to its reply subject.
             for part in [b"PUB ", message.reply, b" 0\r\n\r\n"] {
                 outgoing.extend_from_slice(part);
             }

@@ -78,8 +78,8 @@ fn chunk_of_a_killed_producer_stays() {
     assert_eq!(bus.names(), RESIDUE);
 }
 
-/// Whether this process ignores a signal, and so its children do too. A shell starts the background jobs of a script with
-/// SIGINT ignored.
+/// Whether this process ignores a signal, and so its children do too. A shell starts the background jobs of a script
+/// with SIGINT ignored.
 fn is_ignored(signal: Signal) -> bool {
     let status = fs::read_to_string("/proc/self/status").unwrap();
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:")).unwrap();

@@ -41,7 +41,8 @@ fn producer_waits_until_its_chunk_is_taken() {
     let mut producer = bus.produce(&["--lossless", "--block-size", "3", "--sleep-interval", "0.01"], b"onetwoend");
     for chunk in [b"one", b"two", b"end"] {
         bus.until_holds(chunk);
-        // Enough time for a producer that does not wait.
+        // A correct producer does nothing now, so there is no event to wait for. A faulty one would replace FILE within
+        // these ten intervals. A slow machine cannot make this check fail.
         thread::sleep(Duration::from_millis(100));
         assert_eq!(fs::read(bus.file()).unwrap(), chunk);
         assert!(producer.is_running());

@@ -111,7 +111,7 @@ fn lossy_consumer_changes_no_files() {
     fs::write(bus.file(), "chunk\n").unwrap();
     let mut consumer = bus.start(&["--sleep-interval", "0.01", "consumer"]);
     assert_eq!(read_line(&mut consumer), "chunk\n");
-    // Enough time for some more looks at FILE.
+    // Give the consumer time to check FILE several more times.
     thread::sleep(Duration::from_millis(50));
     assert_eq!(bus.names(), ["bus"]);
 }
