@@ -14,7 +14,6 @@ use std::collections::{BTreeMap, VecDeque};
 use broky_proto::frame;
 use broky_proto::id::{Lineage, Offset, VBucketId};
 use broky_proto::v1;
-use broky_proto::vbucket_map::VBucketMap;
 use broky_proto::wire::{Fields, Part, delivered_messages};
 use bytes::Bytes;
 use prost::Message as _;
@@ -42,9 +41,11 @@ pub struct Range {
 pub struct Filling {
     lacking: BTreeMap<VBucketId, Range>,
     queue: VecDeque<Queued>,
-    /// The start offsets that are already known, while the subscription's confirmation waits for leaders to report the
-    /// other start offsets. Otherwise `None`.
-    unconfirmed: Option<VBucketMap<Offset>>,
+    /// The start positions of the subscription, ascending by vbucket, with the lineages of that moment. A vbucket can
+    /// get a new lineage while the reader waits. The reader learns that from the feed, after the older messages.
+    starts: Vec<v1::Cursor>,
+    /// Whether the subscription's confirmation waits for leaders to report their start offsets.
+    is_unconfirmed: bool,
     /// The position in this node's retained values (the last message with `retain` of each key). The reader gets these
     /// values last. `None` when it needs no more of them.
     latest: Option<Latest>,
@@ -68,17 +69,19 @@ pub(crate) enum Filled {
 }
 
 impl Filling {
-    /// Returns `None` if the subscription needs neither older messages nor retained values. `from` has the start
-    /// offsets of the subscription, as far as this node knows them.
+    /// Returns `None` if the subscription needs neither older messages nor retained values. `starts` has the start
+    /// positions of the subscription, as far as this node knows them.
     pub(crate) fn new(
         lacking: &[(VBucketId, Range)],
-        from: VBucketMap<Offset>,
+        starts: &[v1::Cursor],
         latest: Option<Latest>,
     ) -> Option<Box<Self>> {
         let lacking: BTreeMap<_, _> = lacking.iter().copied().collect();
-        let unconfirmed = lacking.values().any(|range| range.from.is_none()).then_some(from);
+        let is_unconfirmed = lacking.values().any(|range| range.from.is_none());
         let is_needed = !lacking.is_empty() || latest.is_some();
-        is_needed.then(|| Box::new(Self { lacking, queue: VecDeque::new(), unconfirmed, latest }))
+        is_needed.then(|| {
+            Box::new(Self { lacking, queue: VecDeque::new(), starts: starts.to_vec(), is_unconfirmed, latest })
+        })
     }
 
     /// Whether the reader still needs retained values of a vbucket from this node.
@@ -104,7 +107,7 @@ impl Filling {
 
     /// Whether the subscription's confirmation still waits for start offsets from leaders.
     pub(crate) fn is_unconfirmed(&self) -> bool {
-        self.unconfirmed.is_some()
+        self.is_unconfirmed
     }
 
     /// Queues an encoded `Delivery` with older messages or retained values from another node.
@@ -133,19 +136,16 @@ impl Filling {
         unheard
     }
 
-    /// Returns the subscription's start offsets when all leaders have reported theirs. Returns `None` before that, and
-    /// on later calls.
-    fn take_begin(&mut self) -> Option<VBucketMap<Offset>> {
-        if self.lacking.values().any(|range| range.from.is_none()) {
-            return None;
-        }
-        let mut from = self.unconfirmed.take()?;
+    /// Returns the start positions for the subscription's confirmation. `None` until all leaders have reported theirs.
+    fn confirm(&mut self) -> Option<Vec<v1::Cursor>> {
         for (vbucket, range) in &self.lacking {
-            if let Some(first) = range.from {
-                *from.at_mut(*vbucket) = first;
+            let Offset(first) = range.from?;
+            if let Some(start) = start_of(&mut self.starts, vbucket.0.into()) {
+                start.offset = first;
             }
         }
-        Some(from)
+        self.is_unconfirmed = false;
+        Some(self.starts.clone())
     }
 
     /// Takes the start offsets from the first delivery of a stream, which carries them before any message.
@@ -172,8 +172,7 @@ impl Reader<'_> {
             let allowance = self.subscription.allowance();
             let Some(filling) = &mut self.subscription.filling else { return Filled::Done };
             if filling.is_unconfirmed() {
-                let Some(from) = filling.take_begin() else { return Filled::Waits };
-                let cursors = self.feeds.cursors(self.interest, |vbucket, _| *from.at(vbucket));
+                let Some(cursors) = filling.confirm() else { return Filled::Waits };
                 return Filled::Frame(self.info.confirmation(Vec::new(), cursors), 0);
             }
             if filling.lacking.is_empty() {
@@ -232,12 +231,14 @@ struct Taken {
 fn take(filling: &mut Filling, delivery: Bytes, allowance: u64) -> Option<Taken> {
     let is_retained = delivery.first() == Some(&TAG_RETAINED);
     if !is_messages(&delivery) && !is_retained {
-        let told = v1::Delivery::decode(delivery).ok()?;
+        let mut told = v1::Delivery::decode(delivery).ok()?;
         let gaps = told.gaps;
         for gap in &gaps {
             note(&mut filling.lacking, gap.vbucket, Offset(gap.to));
         }
-        for cursor in &told.cursors {
+        for cursor in &mut told.cursors {
+            // The leader may know a newer lineage than this node. Then a later cursor from the feed would go back.
+            cursor.lineage = start_of(&mut filling.starts, cursor.vbucket).map_or(cursor.lineage, |it| it.lineage);
             note(&mut filling.lacking, cursor.vbucket, Offset(cursor.offset));
         }
         if gaps.is_empty() && told.cursors.is_empty() {
@@ -276,6 +277,11 @@ const TAG_MESSAGES: u8 = 1 << 3 | 2;
 
 fn is_messages(delivery: &Bytes) -> bool {
     delivery.first() == Some(&TAG_MESSAGES)
+}
+
+fn start_of(starts: &mut [v1::Cursor], vbucket: u32) -> Option<&mut v1::Cursor> {
+    let at = starts.binary_search_by_key(&vbucket, |start| start.vbucket).ok()?;
+    starts.get_mut(at)
 }
 
 fn note(lacking: &mut BTreeMap<VBucketId, Range>, vbucket: u32, next: Offset) {

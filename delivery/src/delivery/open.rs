@@ -75,7 +75,7 @@ impl Delivery {
         {
             let mut below = self.feeds.per_vbucket(|_| Offset::ZERO);
             ranges.iter().filter(|(_, it)| it.is_latest).for_each(|(vbucket, it)| *below.at_mut(*vbucket) = it.to);
-            subscription.filling = Filling::new(&[], from.clone(), Some(Latest::new(below)));
+            subscription.filling = Filling::new(&[], &[], Some(Latest::new(below)));
         }
         let mut begin = Begin::at(&self.feeds, from);
         begin.end_at(&self.feeds, to);
@@ -148,11 +148,11 @@ impl Delivery {
         }
         let cursors = self.feeds.cursors(interest, |vbucket, _| *from.at(vbucket));
         let latest = matches!(start, Some(Start::Latest(_))).then(|| {
-            let mut below = from.clone();
+            let mut below = from;
             elsewhere.iter().for_each(|(vbucket, _)| *below.at_mut(*vbucket) = Offset::ZERO);
             Latest::new(below)
         });
-        subscription.filling = Filling::new(&elsewhere, from, latest);
+        subscription.filling = Filling::new(&elsewhere, &cursors, latest);
         let confirmation = subscription.is_confirmed().then(|| self.info.confirmation(gaps, cursors));
         if !elsewhere.is_empty() {
             self.fills.push((id, elsewhere));

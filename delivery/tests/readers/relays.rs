@@ -1,8 +1,8 @@
 //! Readers of vbuckets that another node relays.
 
-use broky_delivery::{InterestKey, Kind, Poll, Range, RelayId, Relayed};
+use broky_delivery::{History, InterestKey, Kind, Poll, Range, RelayId, Relayed};
 use broky_proto::frame::PREFIX_LEN;
-use broky_proto::id::{Lineage, Offset};
+use broky_proto::id::{Epoch, Lineage, Offset};
 use broky_proto::v1::start::Start;
 use broky_proto::v1::{self, ErrorCode, GapReason};
 use bytes::Bytes;
@@ -106,11 +106,9 @@ fn reader_goes_on_where_its_node_falls_out_of_sync_and_returns() {
     assert_eq!(again.read_all(reader), [3]);
 }
 
-#[test]
-fn reader_of_the_earliest_is_confirmed_when_the_owner_says_where_that_is() {
-    let (mut owner, mut relay) = (Feed::new(0), Feed::new(0));
-    (0..4).for_each(|_| drop(owner.block(&["a"])));
-    owner.evict(2);
+/// A relay at offset 4 of lineage 2, and a reader that waits for the older messages.
+fn reader_of_the_earliest() -> (Feed, broky_delivery::SubscriptionId) {
+    let mut relay = Feed::new(0);
     relay.fall_behind();
     relay.begin_relayed(4);
     let reader = subscribe_from(&mut relay, "*", earliest());
@@ -118,6 +116,31 @@ fn reader_of_the_earliest_is_confirmed_when_the_owner_says_where_that_is() {
         let broky_delivery::Want::Begun(want, _) = want else { panic!("nothing was closed") };
         relay.delivery.set_covered(want, broky_delivery::FeedId(0), &mut Vec::new());
     }
+    (relay, reader)
+}
+
+#[test]
+fn cursors_of_older_messages_keep_the_lineage_in_which_the_reader_began() {
+    for (at_relay, at_leader) in [(3, 2), (2, 3)] {
+        let (mut relay, reader) = reader_of_the_earliest();
+        if at_relay == 3 {
+            let history = History { lineage: Lineage(3), epoch: Epoch(2), base: Offset(100) };
+            relay.delivery.begin_relayed(VBUCKET, history, history.base, Vec::new(), &mut Vec::new());
+        }
+        let cursors = vec![v1::Cursor { vbucket: VBUCKET.0.into(), lineage: at_leader, epoch: 1, offset: 4 }];
+        let first = broky_proto::frame::encode(&v1::Delivery { cursors, ..v1::Delivery::default() });
+        relay.delivery.handle_fill(reader, first.slice(PREFIX_LEN..), &mut Vec::new());
+        for delivery in [relay.read(reader), relay.read(reader)] {
+            assert_eq!((delivery.cursors[0].lineage, delivery.cursors[0].offset), (2, 4), "relay in {at_relay}");
+        }
+    }
+}
+
+#[test]
+fn reader_of_the_earliest_is_confirmed_when_the_owner_says_where_that_is() {
+    let (mut owner, (mut relay, reader)) = (Feed::new(0), reader_of_the_earliest());
+    (0..4).for_each(|_| drop(owner.block(&["a"])));
+    owner.evict(2);
     let mut ask = |relay: &mut Feed| {
         let (id, ranges) = relay.delivery.take_fills().pop().unwrap();
         assert_eq!(id, reader);
