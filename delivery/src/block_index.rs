@@ -44,7 +44,7 @@ impl BlockIndex {
     /// The oldest offset, and the block at which a search for it begins.
     #[inline]
     pub(crate) fn first(&self) -> Option<(Offset, BlockSeq)> {
-        self.oldest.or(self.newest).map(|extent| (extent.first, extent.seq))
+        self.oldest.as_ref().or(self.newest.as_ref()).map(|extent| (extent.first, extent.seq))
     }
 
     /// Adds a run (a range of offsets) of block `seq`. Extends the newest entry if possible, but only if that entry
@@ -64,6 +64,7 @@ impl BlockIndex {
         }
     }
 
+    #[cold]
     fn push(&mut self, extent: Extent) {
         let Some(previous) = self.newest.replace(extent) else { return };
         match self.oldest {

@@ -51,7 +51,7 @@ impl Line {
         Self { start: next, end: next, ..Self::new(self.lineage, self.base) }
     }
 
-    #[inline]
+    #[inline(always)]
     fn append(&mut self, run: &Run, seq: BlockSeq, complete_since: BlockSeq) {
         debug_assert!(run.first >= self.end, "offsets ascend");
         if self.index.is_empty() {
@@ -80,7 +80,7 @@ impl Line {
 
     /// Removes the offsets of the oldest block, `seq`, because the feed evicts it. Does nothing if this line does not
     /// contain them.
-    #[inline]
+    #[inline(always)]
     fn evict(&mut self, run: &Run, seq: BlockSeq) {
         if self.index.evict(run, seq) {
             self.start = self.index.first().map_or(self.end, |(first, _)| first);

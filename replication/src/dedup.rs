@@ -134,7 +134,7 @@ impl Dedup {
     /// Records the messages, as [`Dedup::stored`] does, if they are certainly new. They are new when their sequences
     /// are above the producer's last stored one, their producer epoch is the known one, and no rejected message awaits
     /// its retry. Otherwise changes nothing, and returns false.
-    #[inline]
+    #[inline(always)]
     pub fn store_if_new(&mut self, message: Numbered, count: u64, offset: Offset, committed: Offset) -> bool {
         match self.producers.get_mut(message.producer) {
             Some(known) if known.row.is_whole(message.epoch) && message.sequence > known.last => {
@@ -270,7 +270,7 @@ impl Dedup {
 }
 
 impl Producer {
-    #[inline]
+    #[inline(always)]
     fn note_run(&mut self, run: SequenceRun, committed: Offset) {
         // Reading `runs` usually misses the processor's cache. These two flags come from other fields, and often make
         // the read unnecessary.

@@ -169,6 +169,11 @@ impl Leader {
         if self.isr.members.len() == 1 && self.proposed.is_none() {
             return Some(log_end);
         }
+        self.least_log_end(log_end)
+    }
+
+    /// The lowest log end of the members that count for the high watermark.
+    fn least_log_end(&self, log_end: Offset) -> Option<Offset> {
         let mut least = log_end;
         for member in self.maximal() {
             if member != self.me {

@@ -269,7 +269,7 @@ impl Replica {
 
     /// Assigns offsets to pushed messages with contiguous sequences. Returns the offset of the first one if all are
     /// stored. Otherwise nothing changed; call [`Replica::append`] for each message.
-    #[inline]
+    #[inline(always)]
     pub fn append_run(&mut self, first: Option<Numbered>, count: u64) -> Option<Offset> {
         let Role::Leader(leader) = &self.role else { return None };
         let last = self.log.end().plus(count.checked_sub(1)?);
@@ -300,7 +300,7 @@ impl Replica {
 
     /// Commits the messages that all in-sync replicas hold, if the ISR is large enough. Returns whether the high
     /// watermark moved.
-    #[inline]
+    #[inline(always)]
     pub fn advance_high_watermark(&mut self) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
         leader.committable(self.log.end()).is_some_and(|to| self.log.commit(to))

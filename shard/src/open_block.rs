@@ -144,7 +144,7 @@ impl OpenBlock {
     }
 
     /// Appends consecutive messages of a request. They get consecutive offsets, starting at `stored_at.offset`.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn append(&mut self, request: &[u8], run: &[wire::Entry], stored_at: StoredAt, source: Source) {
         // A block holds far fewer messages than u32::MAX.
         let count = u32::try_from(run.len()).unwrap_or(u32::MAX);

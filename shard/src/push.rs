@@ -10,10 +10,10 @@ use broky_proto::wire::{self, Push, stored_len_max};
 use broky_replication::{Append, Replica};
 
 use crate::config::ShardId;
-use crate::open_block::{Source, StoredAt, Waiter};
+use crate::open_block::{OpenBlock, Source, StoredAt, Waiter};
 use crate::outbox::{Outbox, Reply, Ticket};
 use crate::outcome::{Exception, ExceptionKind, PartOutcome, exception};
-use crate::replies::ReplyKey;
+use crate::replies::{Replies, ReplyKey};
 use crate::shard::Shard;
 use crate::writers::SetId;
 
@@ -89,8 +89,14 @@ impl Shard {
             let at = push.entries.len() - rest.len();
             let run;
             (run, rest) = rest.split_at(run_len(push, at, self.config.vbuckets));
-            if self.config.owns(vbucket) {
-                self.push_run(&mut storing, run, push.epochs.get(at).copied(), vbucket, out);
+            if !self.config.owns(vbucket) {
+                continue;
+            }
+            storing.outcome.messages += u32::try_from(run.len()).unwrap_or(u32::MAX);
+            if let Some(epoch) = push.epochs.get(at).filter(|epoch| !self.leads_in(vbucket, **epoch)) {
+                self.reject_run(&mut storing, run, *epoch, vbucket);
+            } else if self.lacks_room_for_values(&storing) || !self.store_run(&mut storing, run, vbucket) {
+                self.store_each(&mut storing, run, vbucket, out);
             }
         }
         match reply {
@@ -99,67 +105,37 @@ impl Shard {
         }
     }
 
-    /// Stores consecutive messages of one vbucket. If `epoch` is given and this shard does not lead the vbucket in that
-    /// epoch, rejects them.
-    #[inline]
-    fn push_run(
-        &mut self,
-        storing: &mut Storing<'_>,
-        mut run: &[wire::Entry],
-        epoch: Option<Epoch>,
-        vbucket: VBucketId,
-        out: &mut Outbox,
-    ) {
-        storing.outcome.messages += u32::try_from(run.len()).unwrap_or(u32::MAX);
-        if epoch.is_some_and(|epoch| !self.leads_in(vbucket, epoch)) {
-            self.stats.rejected_messages += run.len() as u64;
-            let epoch = epoch.unwrap_or_default();
-            for entry in run {
-                let is_noted = self.note_early(storing.push, entry, epoch, vbucket);
-                let refused = if is_noted { exception(entry.index, Append::NotLeader) } else { Some(forgotten(entry)) };
-                storing.outcome.exceptions.extend(refused);
-            }
-            return;
-        }
-        let set = self.writers.set_of(vbucket);
-        if storing.push.has_retained
-            && storing.value_limit == ValueLimit::Enforced
-            && !self.has_room_for_values(storing.request.len())
-        {
-            return self.store_values(storing, run, vbucket, set, out);
-        }
-        while !run.is_empty() {
-            let len = self.writers.open(set).len();
-            let fitting = fitting(run, len);
-            if fitting == 0 && len > 0 {
-                self.flush(out);
-                continue;
-            }
-            let (next, later) = run.split_at(fitting.max(1));
-            if !self.store_run(storing, next, vbucket, set) {
-                next.iter().for_each(|entry| self.store(storing, entry, vbucket, set));
-            }
-            run = later;
+    /// Rejects consecutive messages of one vbucket, because this shard does not lead the vbucket in `epoch`.
+    #[cold]
+    fn reject_run(&mut self, storing: &mut Storing<'_>, run: &[wire::Entry], epoch: Epoch, vbucket: VBucketId) {
+        self.stats.rejected_messages += run.len() as u64;
+        for entry in run {
+            let is_noted = self.note_early(storing.push, entry, epoch, vbucket);
+            let refused = if is_noted { exception(entry.index, Append::NotLeader) } else { Some(forgotten(entry)) };
+            storing.outcome.exceptions.extend(refused);
         }
     }
 
-    /// Stores consecutive messages of one vbucket one by one, because some of them may be retained values for which
-    /// there is no room. Rejects those.
-    fn store_values(
-        &mut self,
-        storing: &mut Storing<'_>,
-        run: &[wire::Entry],
-        vbucket: VBucketId,
-        set: SetId,
-        out: &mut Outbox,
-    ) {
+    /// Whether the request may contain retained values for which there is no room.
+    #[inline]
+    fn lacks_room_for_values(&self, storing: &Storing<'_>) -> bool {
+        storing.push.has_retained
+            && storing.value_limit == ValueLimit::Enforced
+            && !self.has_room_for_values(storing.request.len())
+    }
+
+    /// Stores consecutive messages of one vbucket one by one. Some may be duplicates, have to be rejected, or need a
+    /// new block.
+    #[cold]
+    fn store_each(&mut self, storing: &mut Storing<'_>, run: &[wire::Entry], vbucket: VBucketId, out: &mut Outbox) {
+        let (set, lacks_room) = (self.writers.set_of(vbucket), self.lacks_room_for_values(storing));
         for entry in run {
-            if let Some(refused) = self.refuse_value(storing.request, storing.push, entry) {
+            if lacks_room && let Some(refused) = self.refuse_value(storing.request, storing.push, entry) {
                 storing.outcome.exceptions.push(refused);
                 continue;
             }
-            let len = self.writers.open(set).len();
-            if fitting(std::slice::from_ref(entry), len) == 0 && len > 0 {
+            let open = self.writers.open(set);
+            if !fits(std::slice::from_ref(entry), open) && !open.is_empty() {
                 self.flush(out);
             }
             self.store(storing, entry, vbucket, set);
@@ -203,18 +179,22 @@ impl Shard {
         Ok(())
     }
 
-    /// Stores consecutive messages at once, if none of them is a duplicate or has to be rejected. Returns whether it
-    /// stored them; otherwise nothing changed.
-    #[inline]
-    fn store_run(&mut self, storing: &mut Storing<'_>, run: &[wire::Entry], vbucket: VBucketId, set: SetId) -> bool {
-        let (Some(first), Some(replica)) = (run.first(), self.replicas.at_mut(vbucket)) else {
-            return false;
-        };
-        let appended = replica.append_run(storing.push.message_of(first.index), run.len() as u64);
-        if let Some(offset) = appended {
-            self.write(storing, run, vbucket, set, offset);
+    /// Stores consecutive messages at once, if they fit the open block, and none is a duplicate or has to be rejected.
+    /// Returns whether it stored them; otherwise nothing changed.
+    ///
+    /// With many key_partitions, this runs once per message. So it looks up the replica and the block only once.
+    #[inline(always)]
+    fn store_run(&mut self, storing: &mut Storing<'_>, run: &[wire::Entry], vbucket: VBucketId) -> bool {
+        let open = self.writers.open(self.writers.set_of(vbucket));
+        if let (Some(first), Some(replica)) = (run.first(), self.replicas.at_mut(vbucket))
+            && fits(run, open)
+            && let Some(offset) = replica.append_run(storing.push.message_of(first.index), run.len() as u64)
+        {
+            storing.write(run, (vbucket, offset), replica, open, &mut self.replies);
+            self.stats.pushed_messages += run.len() as u64;
+            return true;
         }
-        appended.is_some()
+        false
     }
 
     /// Stores one message, or records why it is not stored.
@@ -228,7 +208,11 @@ impl Shard {
         let append = replica.append(push.message_of(entry.index));
         outcome.exceptions.extend(exception(entry.index, append));
         match append {
-            Append::Stored(offset) => self.write(storing, std::slice::from_ref(entry), vbucket, set, offset),
+            Append::Stored(offset) => {
+                let (run, open) = (std::slice::from_ref(entry), self.writers.open(set));
+                storing.write(run, (vbucket, offset), replica, open, &mut self.replies);
+                self.stats.pushed_messages += 1;
+            }
             Append::Duplicate(offset) => {
                 if let Some(offset) = offset.filter(|_| push.want_positions) {
                     note_positions(outcome, (entry.index, 1), vbucket, replica, offset);
@@ -247,41 +231,6 @@ impl Shard {
                 self.stats.rejected_messages += 1;
             }
         }
-    }
-
-    /// Writes messages into the open block. The log has already assigned their offsets, which start at `offset`.
-    #[inline]
-    fn write(
-        &mut self,
-        storing: &mut Storing<'_>,
-        run: &[wire::Entry],
-        vbucket: VBucketId,
-        set: SetId,
-        offset: Offset,
-    ) {
-        let (Some(first), Some(replica)) = (run.first(), self.replicas.at(vbucket)) else {
-            return;
-        };
-        let Storing { push, reply, now_unix_ns: ts_broker, .. } = *storing;
-        let count = u32::try_from(run.len()).unwrap_or(u32::MAX);
-        if push.want_positions {
-            note_positions(&mut storing.outcome, (first.index, count), vbucket, replica, offset);
-        }
-        let open = self.writers.open(set);
-        if let Some(reply) = reply {
-            let waiter = Waiter { reply, duplicate: None };
-            if open.waiting.last() != Some(&waiter) {
-                open.waiting.push(waiter);
-                self.replies.wait(reply);
-            }
-        }
-        let sequence = push.sequence.plus(u64::from(first.index));
-        let source = Source { producer: push.producer, sequence, index: first.index, reply };
-        let stored_at = StoredAt { ts_broker, epoch: replica.epoch(), vbucket, offset };
-        open.append(storing.request, run, stored_at, source);
-        open.has_retained |= push.has_retained;
-        open.has_ttl |= push.has_ttl;
-        self.stats.pushed_messages += u64::from(count);
     }
 
     /// Makes the reply to a duplicate wait until the vbucket's stored messages are committed. The original message is
@@ -321,6 +270,38 @@ impl Shard {
     }
 }
 
+impl Storing<'_> {
+    /// Writes messages into the open block. The replica has already assigned their offsets, which start at `offset`.
+    #[inline(always)]
+    fn write(
+        &mut self,
+        run: &[wire::Entry],
+        (vbucket, offset): (VBucketId, Offset),
+        replica: &Replica,
+        open: &mut OpenBlock,
+        replies: &mut Replies,
+    ) {
+        let Some(first) = run.first() else { return };
+        let Self { push, reply, now_unix_ns: ts_broker, .. } = *self;
+        if push.want_positions {
+            let count = u32::try_from(run.len()).unwrap_or(u32::MAX);
+            note_positions(&mut self.outcome, (first.index, count), vbucket, replica, offset);
+        }
+        if let Some(reply) = reply {
+            let waiter = Waiter { reply, duplicate: None };
+            if open.waiting.last() != Some(&waiter) {
+                open.waiting.push(waiter);
+                replies.wait(reply);
+            }
+        }
+        let sequence = push.sequence.plus(u64::from(first.index));
+        let source = Source { producer: push.producer, sequence, index: first.index, reply };
+        open.append(self.request, run, StoredAt { ts_broker, epoch: replica.epoch(), vbucket, offset }, source);
+        open.has_retained |= push.has_retained;
+        open.has_ttl |= push.has_ttl;
+    }
+}
+
 /// Rejects a message for a future epoch that [`crate::early`] has no room to remember. `Overloaded` makes the
 /// forwarding node report the rejection to the producer. After `NotLeader`, that node would resend the message itself,
 /// and the shard could store later messages first.
@@ -348,14 +329,11 @@ fn run_len(push: &Push, at: usize, vbuckets: VBucketCount) -> usize {
     1 + epochs.iter().take(followers).take_while(|next| *next == epoch).count()
 }
 
-/// Number of messages, from the first of `run` on, that fit into a block that already has `len` bytes.
+/// Whether a block still fits into one delivery after it has taken these messages.
 #[inline]
-fn fitting(run: &[wire::Entry], mut len: usize) -> usize {
-    let fits = |entry: &&wire::Entry| {
-        len += stored_len_max(entry.message.len as usize);
-        len <= DELIVERY_BYTES_MAX
-    };
-    run.iter().take_while(fits).count()
+fn fits(run: &[wire::Entry], open: &OpenBlock) -> bool {
+    let bytes: usize = run.iter().map(|entry| stored_len_max(entry.message.len as usize)).sum();
+    open.len() + bytes <= DELIVERY_BYTES_MAX
 }
 
 /// Records where `count` consecutive messages are stored; the first one has the index `first` in its request. Records
