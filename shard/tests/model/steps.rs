@@ -256,7 +256,8 @@ impl World {
             ts_producer: 17,
             uid: payload(number + 1, 20),
             headers: [("name".to_owned(), payload(number, 3))].into(),
-            retain: number.is_multiple_of(2),
+            // Small values never reach the limit of retained values, which the model does not know.
+            retain: number.is_multiple_of(2) && spec.payload_bytes < 10_000,
             ttl_ms: 9,
             ..v1::Message::default()
         };
