@@ -3,19 +3,25 @@
 //! A value stays in memory when its block is evicted, so each value has a copy of its message. The values of a vbucket
 //! are ordered by offset. A reader, or a link to a follower, continues after the offset of its last value. If a value
 //! is replaced in the meantime, the new value has a higher offset, and the reader gets it from the log.
+//!
+//! Expired values are freed when further values arrive, because only then their memory is needed. This needs no timer.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use broky_proto::id::{Offset, VBucketCount, VBucketId};
+use broky_proto::id::{Epoch, Offset, VBucketCount, VBucketId};
 use broky_proto::vbucket_map::VBucketMap;
+use broky_proto::wire::{Fields, Stored, stored_len};
 use bytes::Bytes;
 use rustc_hash::FxHashMap;
 
+use crate::delivery::expires_at;
 use crate::interest::effective_partition;
 use crate::matching::scan_stored;
 
 /// Memory that a value needs in addition to its message: two entries in the tables, and the header of its allocation.
 const VALUE_OVERHEAD_BYTES: usize = 240;
+/// One call frees at most this many expired values, so that a push never waits long.
+const EXPIRED_MAX: usize = 4_096;
 
 /// The key and key_partition of a value. Both are slices of the value's message, so they need no memory of their own.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
@@ -29,58 +35,97 @@ struct Identity {
 struct Values {
     by_offset: BTreeMap<Offset, Bytes>,
     by_identity: FxHashMap<Identity, Offset>,
-    bytes: usize,
 }
 
 /// The retained values of all vbuckets.
 #[derive(Debug)]
 pub struct Retained {
     vbuckets: VBucketMap<Option<Box<Values>>>,
+    /// The values with a time to live, ordered by their expiry in Unix nanoseconds.
+    by_expiry: BTreeSet<(i64, VBucketId, Offset)>,
     bytes: usize,
 }
 
-impl Values {
-    /// Makes a committed message with `retain` the value of its key. An empty payload removes the value. Ignores the
-    /// message when a newer value is known.
-    fn take(&mut self, stored: &Bytes) {
-        let Some((message, fields)) = scan_stored(stored) else { return };
-        let identity = Identity {
-            key_partition: stored.slice_ref(effective_partition(message, &fields)),
-            key: stored.slice_ref(fields.key.of(message)),
-        };
-        let offset = Offset(fields.offset);
-        if self.by_identity.get(&identity).is_some_and(|known| *known >= offset) {
-            return;
-        }
-        if let Some(old) = self.by_identity.remove(&identity).and_then(|old| self.by_offset.remove(&old)) {
-            self.bytes -= old.len() + VALUE_OVERHEAD_BYTES;
-        }
-        if fields.payload.len > 0 {
-            self.bytes += stored.len() + VALUE_OVERHEAD_BYTES;
-            self.by_identity.insert(identity, offset);
-            self.by_offset.insert(offset, stored.clone());
-        }
+impl Identity {
+    /// The identity of a message. `keep` slices or copies its two parts.
+    fn of(message: &[u8], fields: &Fields, keep: impl Fn(&[u8]) -> Bytes) -> Self {
+        Self { key_partition: keep(effective_partition(message, fields)), key: keep(fields.key.of(message)) }
     }
 }
 
 impl Retained {
     pub(crate) fn new(vbuckets: VBucketCount) -> Self {
-        Self { vbuckets: VBucketMap::new(vbuckets, |_| None), bytes: 0 }
+        Self { vbuckets: VBucketMap::new(vbuckets, |_| None), by_expiry: BTreeSet::new(), bytes: 0 }
     }
 
     /// Makes a committed message with `retain` the value of its key. `stored` is the message with its tag and length.
-    /// An empty payload removes the value.
+    /// An empty payload removes the value. Ignores the message when a newer value is known.
     pub fn take(&mut self, vbucket: VBucketId, stored: &Bytes) {
-        let values = self.vbuckets.at_mut(vbucket).get_or_insert_default();
-        self.bytes -= values.bytes;
-        values.take(stored);
-        self.bytes += values.bytes;
+        let Some((message, fields)) = scan_stored(stored) else { return };
+        let (identity, offset) = (Identity::of(message, &fields, |part| stored.slice_ref(part)), Offset(fields.offset));
+        match self.values_mut(vbucket).by_identity.get(&identity).copied() {
+            Some(known) if known >= offset => return,
+            Some(known) => self.remove(vbucket, known),
+            None => {}
+        }
+        self.expire(fields.ts_broker);
+        if fields.payload.len > 0 {
+            self.bytes += stored.len() + VALUE_OVERHEAD_BYTES;
+            self.by_expiry.extend(expires_at(&fields).map(|at| (at, vbucket, offset)));
+            let values = self.values_mut(vbucket);
+            values.by_identity.insert(identity, offset);
+            values.by_offset.insert(offset, stored.clone());
+        }
+    }
+
+    /// Frees values that expired before `now_unix_ns`.
+    pub fn expire(&mut self, now_unix_ns: i64) {
+        for _ in 0..EXPIRED_MAX {
+            let Some(&(_, vbucket, offset)) = self.by_expiry.first().filter(|(at, ..)| *at < now_unix_ns) else {
+                return;
+            };
+            self.by_expiry.pop_first();
+            self.remove(vbucket, offset);
+        }
+    }
+
+    /// Whether a pushed message would replace a value that is at least as long.
+    #[must_use]
+    pub fn fits_in_place(&self, vbucket: VBucketId, message: &[u8], fields: &Fields) -> bool {
+        let Some(values) = self.vbuckets.at(vbucket) else { return false };
+        let known = values.by_identity.get(&Identity::of(message, fields, Bytes::copy_from_slice));
+        let Some(old) = known.and_then(|offset| values.by_offset.get(offset)) else { return false };
+        // Of the assigned fields, only the epoch and the vbucket vary in length.
+        let epoch = Epoch(scan_stored(old).map_or(0, |(_, fields)| fields.epoch));
+        stored_len(message.len(), &Stored { crc32: 0, ts_broker: 0, epoch, vbucket, offset: Offset::ZERO }) <= old.len()
     }
 
     /// Forgets the values of a vbucket.
     pub(crate) fn clear(&mut self, vbucket: VBucketId) {
-        let values = self.vbuckets.at_mut(vbucket).take();
-        self.bytes -= values.map_or(0, |values| values.bytes);
+        let values = self.vbuckets.at_mut(vbucket).take().unwrap_or_default();
+        values.by_offset.values().for_each(|stored| self.release(vbucket, stored));
+    }
+
+    fn remove(&mut self, vbucket: VBucketId, offset: Offset) {
+        if let Some(stored) = self.values_mut(vbucket).by_offset.remove(&offset) {
+            self.release(vbucket, &stored);
+        }
+    }
+
+    /// Removes the index entries and the counted bytes of a value that has left `by_offset`.
+    fn release(&mut self, vbucket: VBucketId, stored: &Bytes) {
+        self.bytes -= stored.len() + VALUE_OVERHEAD_BYTES;
+        let Some((message, fields)) = scan_stored(stored) else { return };
+        if let Some(values) = self.vbuckets.at_mut(vbucket) {
+            values.by_identity.remove(&Identity::of(message, &fields, |part| stored.slice_ref(part)));
+        }
+        if let Some(at) = expires_at(&fields) {
+            self.by_expiry.remove(&(at, vbucket, Offset(fields.offset)));
+        }
+    }
+
+    fn values_mut(&mut self, vbucket: VBucketId) -> &mut Values {
+        self.vbuckets.at_mut(vbucket).get_or_insert_default()
     }
 
     /// The values of a vbucket from an offset on, in the order of their offsets.
@@ -101,9 +146,8 @@ impl Retained {
 
 #[cfg(test)]
 mod tests {
-    use broky_proto::id::Epoch;
     use broky_proto::v1::Message;
-    use broky_proto::wire::{Stored, append_stored};
+    use broky_proto::wire::append_stored;
     use bytes::BytesMut;
     use prost::Message as _;
 
@@ -119,7 +163,11 @@ mod tests {
             retain: true,
             ..Message::default()
         };
-        let assigned = Stored { crc32: 0, ts_broker: 0, epoch: Epoch(1), vbucket: VBUCKET, offset: Offset(offset) };
+        stored_at(offset, 0, &message)
+    }
+
+    fn stored_at(offset: u64, ts_broker: i64, message: &Message) -> Bytes {
+        let assigned = Stored { crc32: 0, ts_broker, epoch: Epoch(1), vbucket: VBUCKET, offset: Offset(offset) };
         let mut block = BytesMut::new();
         append_stored(&mut block, &message.encode_to_vec(), &assigned);
         block.freeze()
@@ -141,6 +189,20 @@ mod tests {
         assert_eq!(offsets(&retained), [2, 3, 4]);
         retained.take(VBUCKET, &stored(1, "p", "a", "2"));
         assert_eq!(offsets(&retained), [2, 3, 4], "an older message changes nothing");
+    }
+
+    #[test]
+    fn later_value_frees_expired_ones_but_not_their_replacements() {
+        let mut retained = Retained::new(VBucketCount::DEFAULT);
+        for (offset, ms, key, ttl_ms) in
+            [(0, 0, "a", 5), (1, 0, "b", 5), (2, 0, "c", 9), (3, 1, "b", 0), (4, 6, "d", 1)]
+        {
+            let message = Message { key: key.into(), payload: "1".into(), ttl_ms, ..Message::default() };
+            retained.take(VBUCKET, &stored_at(offset, ms * 1_000_000, &message));
+        }
+        assert_eq!(offsets(&retained), [2, 3, 4]);
+        retained.clear(VBUCKET);
+        assert_eq!((retained.by_expiry.len(), retained.bytes()), (0, 0));
     }
 
     #[test]

@@ -73,6 +73,9 @@ impl Shard {
         ticket: Ticket,
         out: &mut Outbox,
     ) {
+        if push.has_retained {
+            self.delivery.retained_mut().expire(now_unix_ns);
+        }
         if let Err(refusal) = self.make_room_for(request, push, out) {
             let outcome = self.refuse(push, &refusal);
             out.replies.push(Reply { ticket, outcome });

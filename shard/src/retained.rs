@@ -60,11 +60,12 @@ impl Shard {
 
     /// Rejects a message whose value does not fit the limit. Returns `None` for messages that set no value.
     pub(crate) fn refuse_value(&mut self, request: &[u8], push: &wire::Push, entry: &wire::Entry) -> Option<Exception> {
-        let fields = Fields::scan(entry.message.of(request)).ok()?;
-        if !fields.retain || fields.payload.len == 0 || self.has_room_for_values(entry.message.len as usize) {
+        let (message, vbucket) = (entry.message.of(request), self.config.vbuckets.vbucket_of(entry.token));
+        let fields = Fields::scan(message).ok().filter(|fields| fields.retain && fields.payload.len > 0)?;
+        if self.has_room_for_values(message.len()) || self.delivery.retained().fits_in_place(vbucket, message, &fields)
+        {
             return None;
         }
-        let vbucket = self.config.vbuckets.vbucket_of(entry.token);
         if let (Some(replica), Some(message)) = (self.replica_mut(vbucket), push.message_of(entry.index)) {
             replica.refuse(message);
         }

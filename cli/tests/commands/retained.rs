@@ -42,6 +42,18 @@ fn value_of_each_key_outlives_its_eviction_until_it_is_removed() {
 }
 
 #[test]
+fn expired_values_make_room_for_new_ones() {
+    let node = ServedNode::start_with(&["--memory", "16MiB"]);
+    // Each round fills three quarters of the memory for values.
+    for round in 0..2 {
+        let lines: String = (0..30).map(|key| format!("{round}.{key}={}\n", "x".repeat(100_000))).collect();
+        push(&node.address, &["--keyed==", "--retain", "--ttl", "500ms"], &lines).wait().with_code(0);
+        until("the values expire", || values(&node.address, "*").is_empty().then_some(()));
+    }
+    node.stop();
+}
+
+#[test]
 fn live_messages_follow_the_values() {
     let node = ServedNode::start();
     push(&node.address, &["--keyed==", "--retain"], "a=1\nb=2\n").wait().with_code(0);
@@ -64,6 +76,8 @@ fn values_over_their_share_of_the_memory_are_rejected_with_the_bytes_in_use() {
     for words in ["RETAINED_FULL", "of 4194304 bytes"] {
         assert!(ended.stderr.contains(words), "{words:?} is not in: {}", ended.stderr);
     }
+    push(&node.address, &["--keyed==", "--retain"], &line(0).replace('x', "y")).wait().with_code(0);
+    assert!(values(&node.address, "0")[0].starts_with("0=y"), "a value of the same length replaces the old one");
     push(&node.address, &["other"], "a message without a value\n").wait().with_code(0);
     push(&node.address, &["--keyed==", "--retain"], "0=\n1=\n2=\nsmall=1\n").wait().with_code(0);
     assert_eq!(values(&node.address, "small"), ["small=1"]);

@@ -89,8 +89,12 @@ fn fresh_part(framed: &Bytes, now: i64) -> Option<Fresh> {
 /// epoch.
 #[must_use]
 pub fn is_expired(fields: &Fields, now: i64) -> bool {
-    let expires_at = fields.ts_broker.saturating_add(i64::from(fields.ttl_ms) * NANOS_PER_MILLI);
-    fields.ttl_ms > 0 && expires_at < now
+    expires_at(fields).is_some_and(|at| at < now)
+}
+
+/// When a message expires, in nanoseconds since the Unix epoch. `None` for a message without a time to live.
+pub(crate) fn expires_at(fields: &Fields) -> Option<i64> {
+    (fields.ttl_ms > 0).then(|| fields.ts_broker.saturating_add(i64::from(fields.ttl_ms) * NANOS_PER_MILLI))
 }
 
 #[cfg(test)]
