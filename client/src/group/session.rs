@@ -4,8 +4,9 @@
 //! messages wait in this state until the application takes them. The credit limits their number.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::task::{Context, Poll, Waker};
+use std::pin::pin;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::task::{Context, Poll, Waker, ready};
 use std::time::Instant;
 
 use broky_proto::frame::encode;
@@ -19,6 +20,7 @@ use super::ledger::{Decision, Delivery, Ledger};
 use super::recent::Unstored;
 use super::response::{Response, invalid};
 use crate::subscription::{Gap, Received};
+use crate::sync::{lock, store_waker, wake};
 use crate::transport::Outgoing;
 
 /// The maximum number of messages that a member holds. A node that sends more ignores the member's credit. Then the
@@ -61,6 +63,8 @@ struct State {
     is_over: bool,
     /// Waker of the task that sends the request body. Only set while there is nothing to send.
     body: Option<Waker>,
+    /// Whether a settlement has just woken the task that sends the request body.
+    is_woken_to_settle: bool,
     /// Waker of the application's task. Only set while the application waits for a message.
     reader: Option<Waker>,
 }
@@ -95,6 +99,7 @@ impl Session {
             failure: None,
             is_over: false,
             body: None,
+            is_woken_to_settle: false,
             reader: None,
         };
         Self { state: Mutex::new(state), phase: watch::Sender::new(Phase::Active) }
@@ -154,10 +159,7 @@ impl Session {
         if state.is_over {
             return Poll::Ready(state.failure.take().map(Err));
         }
-        match &mut state.reader {
-            Some(waker) => waker.clone_from(cx.waker()),
-            None => state.reader = Some(cx.waker().clone()),
-        }
+        store_waker(&mut state.reader, cx);
         Poll::Pending
     }
 
@@ -220,13 +222,14 @@ impl Session {
         let body = {
             let mut state = self.lock();
             change(&mut state.ledger);
+            state.is_woken_to_settle |= state.body.is_some();
             state.body.take()
         };
         wake(body);
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 }
 
@@ -281,12 +284,6 @@ fn confirmation(gap: Gap) -> v1::Gap {
     v1::Gap { vbucket: gap.vbucket.0.into(), from: gap.from.0, to: gap.to.0, ..v1::Gap::default() }
 }
 
-fn wake(waker: Option<Waker>) {
-    if let Some(waker) = waker {
-        waker.wake();
-    }
-}
-
 /// The request body of one stream. The body ends once the member has left the group and sent its settlements.
 pub(super) struct Requests {
     session: Arc<Session>,
@@ -302,16 +299,18 @@ impl Outgoing for Requests {
         if let Some(join) = state.join.take() {
             return Poll::Ready(Some(join));
         }
+        if std::mem::take(&mut state.is_woken_to_settle) {
+            // Let the other ready tasks run first. Then the application's next push does not wait for this write, and
+            // more settlements share a request.
+            ready!(pin!(tokio::task::yield_now()).poll(cx));
+        }
         if let Some(request) = state.next_request() {
             return Poll::Ready(Some(encode(&ConsumeRequest { request: Some(request) })));
         }
         if state.is_over {
             return Poll::Ready(None);
         }
-        match &mut state.body {
-            Some(waker) => waker.clone_from(cx.waker()),
-            None => state.body = Some(cx.waker().clone()),
-        }
+        store_waker(&mut state.body, cx);
         Poll::Pending
     }
 }
