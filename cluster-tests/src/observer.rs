@@ -5,6 +5,7 @@
 //! from the peer port, which is meant for other nodes. The observer need not be a member of the cluster. Every request
 //! has a time limit, because a paused node accepts connections and never replies.
 
+use std::collections::HashMap;
 use std::future::Future;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -15,11 +16,14 @@ use broky_proto::peer::{Hello, Purpose, REPLY_BYTES, Reply};
 use broky_proto::peer_v1::{PullMapRequest, PullMapResponse};
 use broky_ring::map::{ClusterMap, MapDiff, VBucket};
 use broky_tls::Stream;
+use bytes::Bytes;
+use h2::client::SendRequest;
 use http::Request;
 use prost::Message as _;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
+use tokio::task::JoinSet;
 
 use crate::error::HarnessError;
 use crate::grpc::settings;
@@ -48,13 +52,53 @@ const MAP_BYTES_MAX: usize = 16 << 20;
 /// # Errors
 /// When the node does not reply in time, or when `peer` is not the peer address of a node.
 pub async fn pull_map(peer: SocketAddr) -> Result<ClusterMap, HarnessError> {
-    in_time(format!("pull the map of {peer}"), pull(peer)).await
+    Connections::default().pull_map(peer).await
 }
 
-async fn pull(peer: SocketAddr) -> Result<ClusterMap, HarnessError> {
+/// Open connections to peer ports. A wait keeps them between its polls, because a TLS handshake for each poll would
+/// take a fifth of a core from the cluster.
+#[derive(Default)]
+struct Connections(HashMap<SocketAddr, Connection>);
+
+struct Connection {
+    send: SendRequest<Bytes>,
+    /// The task that reads and writes the socket. It ends when this value is dropped.
+    _driver: JoinSet<Result<(), h2::Error>>,
+}
+
+impl Connections {
+    async fn pull_map(&mut self, peer: SocketAddr) -> Result<ClusterMap, HarnessError> {
+        in_time(format!("pull the map of {peer}"), async {
+            let connection = match self.0.remove(&peer) {
+                Some(connection) => connection,
+                None => connect(peer).await?,
+            };
+            let map = pull(peer, connection.send.clone()).await?;
+            self.0.insert(peer, connection);
+            Ok(map)
+        })
+        .await
+    }
+
+    async fn newest_map(&mut self, cluster: &Supervisor) -> Result<ClusterMap, HarnessError> {
+        let mut newest: Result<ClusterMap, _> = Err(HarnessError::answer("the cluster map", "no node runs"));
+        for (_, node) in cluster.running() {
+            match (self.pull_map(node.peer).await, &newest) {
+                (Ok(map), Ok(known)) if map.version() <= known.version() => {}
+                (Ok(map), _) => newest = Ok(map),
+                (Err(error), Err(_)) => newest = Err(error),
+                (Err(_), Ok(_)) => {}
+            }
+        }
+        newest
+    }
+}
+
+async fn connect(peer: SocketAddr) -> Result<Connection, HarnessError> {
     let asked = || format!("pull the map of {peer}");
     let fail = |words: &dyn std::fmt::Display| HarnessError::answer(asked(), words);
     let socket = TcpStream::connect(peer).await.map_err(HarnessError::io(asked()))?;
+    socket.set_nodelay(true).map_err(HarnessError::io(asked()))?;
     let mut stream = Stream::Plain(socket);
     if let Some(tls) = secure::peer() {
         stream = tls.connect_peer(stream).await.map_err(HarnessError::io(asked()))?;
@@ -69,7 +113,13 @@ async fn pull(peer: SocketAddr) -> Result<ClusterMap, HarnessError> {
         other => return Err(fail(&format!("{other:?}"))),
     }
     let (send, connection) = settings().handshake(stream).await.map_err(|error| fail(&error))?;
-    let driver = tokio::spawn(connection);
+    let mut driver = JoinSet::new();
+    driver.spawn(connection);
+    Ok(Connection { send, _driver: driver })
+}
+
+async fn pull(peer: SocketAddr, send: SendRequest<Bytes>) -> Result<ClusterMap, HarnessError> {
+    let fail = |words: &dyn std::fmt::Display| HarnessError::answer(format!("pull the map of {peer}"), words);
     let request = Request::post("http://peer/broky.peer.v1.Control/PullMap")
         .header("content-type", "application/grpc")
         .header("te", "trailers");
@@ -89,7 +139,6 @@ async fn pull(peer: SocketAddr) -> Result<ClusterMap, HarnessError> {
         let _ = answer.flow_control().release_capacity(data.len());
         deframer.push(data);
     };
-    driver.abort();
     let response = PullMapResponse::decode(message).map_err(|error| fail(&error))?;
     let diff: MapDiff = postcard::from_bytes(&response.diff).map_err(|error| fail(&error))?;
     let mut map = ClusterMap::default();
@@ -104,16 +153,7 @@ async fn pull(peer: SocketAddr) -> Result<ClusterMap, HarnessError> {
 /// # Errors
 /// When no node replies.
 pub async fn newest_map(cluster: &Supervisor) -> Result<ClusterMap, HarnessError> {
-    let mut newest: Result<ClusterMap, _> = Err(HarnessError::answer("the cluster map", "no node runs"));
-    for (_, node) in cluster.running() {
-        match (pull_map(node.peer).await, &newest) {
-            (Ok(map), Ok(known)) if map.version() <= known.version() => {}
-            (Ok(map), _) => newest = Ok(map),
-            (Err(error), Err(_)) => newest = Err(error),
-            (Err(_), Ok(_)) => {}
-        }
-    }
-    newest
+    Connections::default().newest_map(cluster).await
 }
 
 /// Polls the cluster map until the newest one satisfies the condition `is_met`, and returns this map.
@@ -126,9 +166,9 @@ pub async fn until_map(
     limit: Duration,
     is_met: impl Fn(&ClusterMap) -> bool,
 ) -> Result<ClusterMap, HarnessError> {
-    let begun = Instant::now();
+    let (begun, mut connections) = (Instant::now(), Connections::default());
     loop {
-        let map = newest_map(cluster).await;
+        let map = connections.newest_map(cluster).await;
         if let Ok(map) = &map
             && is_met(map)
         {
