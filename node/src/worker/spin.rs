@@ -18,14 +18,18 @@ const PAUSE_MAX: Duration = Duration::from_micros(100);
 /// The worker stays awake in a pause only while its confidence, a number, is above 0. A short pause adds [`EARNED`],
 /// and staying awake in vain costs [`LOST`]. So in the long run, the worker stays awake in vain in at most one pause in
 /// five.
-const EARNED: u32 = 1;
-const LOST: u32 = 4;
-const CONFIDENCE_MAX: u32 = 16;
+const EARNED: i32 = 1;
+const LOST: i32 = 4;
+const CONFIDENCE_MAX: i32 = 16;
+/// After a pause of this length, the confidence falls to [`CONFIDENCE_IDLE`]. So the pings of an idle cluster, which
+/// arrive in short bursts, do not keep the worker awake.
+const IDLE: Duration = Duration::from_millis(100);
+const CONFIDENCE_IDLE: i32 = -8;
 
 /// Decides whether the worker stays awake in its next pause, because its recent pauses were short.
 #[derive(Default)]
 pub(super) struct Spin {
-    confidence: Cell<u32>,
+    confidence: Cell<i32>,
     /// Whether there was work since the last check.
     has_worked: Cell<bool>,
     last_work: Cell<Option<Instant>>,
@@ -39,8 +43,11 @@ impl Spin {
             return;
         }
         let now = Instant::now();
-        if self.last_work.replace(Some(now)).is_some_and(|last| now - last < PAUSE_MAX) {
+        let pause = self.last_work.replace(Some(now)).map_or(IDLE, |last| now - last);
+        if pause < PAUSE_MAX {
             self.confidence.set((self.confidence.get() + EARNED).min(CONFIDENCE_MAX));
+        } else if pause >= IDLE {
+            self.confidence.set(CONFIDENCE_IDLE);
         }
         self.worked.notify_one();
     }
@@ -59,7 +66,7 @@ impl Spin {
                 if self.has_worked.replace(false) {
                     since = Instant::now();
                 } else if since.elapsed() >= PAUSE_MAX {
-                    self.confidence.set(self.confidence.get().saturating_sub(LOST));
+                    self.confidence.set((self.confidence.get() - LOST).max(0));
                     break;
                 }
             }
