@@ -165,7 +165,7 @@ impl Steward {
             return Ok(false);
         }
         let unsettled = self.unsettled();
-        let limits = MoveLimits::default();
+        let limits = MoveLimits::for_vbuckets(self.epochs.len());
         let moves = self.group.replicated.with(|machine| machine.state().next_moves_around(limits, &unsettled));
         for command in moves {
             self.group.write(Request::Command(command)).await?;

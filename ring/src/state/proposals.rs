@@ -43,6 +43,16 @@ impl Default for MoveLimits {
     }
 }
 
+impl MoveLimits {
+    /// The limits for a cluster with this many vbuckets. With fewer vbuckets, each has a larger share of the pushes and
+    /// of the data. So one proposal moves at most a 256th of them, but at least one.
+    #[must_use]
+    pub fn for_vbuckets(count: usize) -> Self {
+        let (most, share) = (Self::default(), count / 256);
+        Self { starts: share.clamp(1, most.starts), transfers: share.clamp(1, most.transfers), ..most }
+    }
+}
+
 /// The limits for moves, and the moves that already count towards them.
 struct Budget {
     limits: MoveLimits,
@@ -192,5 +202,16 @@ impl Budget {
         self.learners += usize::from(is_free);
         *at += usize::from(is_free);
         is_free
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clusters_with_few_vbuckets_move_fewer_at_a_time() {
+        let limits = [1, 64, 512, 1024, 32_768].map(MoveLimits::for_vbuckets);
+        assert_eq!(limits.map(|it| (it.starts, it.transfers)), [(1, 1), (1, 1), (2, 2), (4, 4), (4, 4)]);
     }
 }
