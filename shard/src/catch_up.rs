@@ -104,7 +104,7 @@ impl Shard {
         self.send_values(id, out);
         self.finish_current(id, out);
         for _ in 0..STEPS_MAX {
-            let Some(session) = self.sessions.get(&id) else { return };
+            let Some(session) = self.leading.sessions.get(&id) else { return };
             if session.is_settled() || session.catch_up_bytes() >= IN_FLIGHT_BYTES_MAX {
                 return;
             }
@@ -120,14 +120,14 @@ impl Shard {
                 // blocks it receives) now. `finish` sends the others.
                 self.flush(out);
                 if pass.at >= self.delivery.feeds().tail(feed) {
-                    if let Some(session) = self.sessions.get_mut(&id) {
+                    if let Some(session) = self.leading.sessions.get_mut(&id) {
                         session.pass = None;
                     }
                     self.finish(id, Turn::InPass, out);
                 }
                 continue;
             }
-            if self.sessions.get(&id).is_some_and(|session| session.allowance == 0) {
+            if self.leading.sessions.get(&id).is_some_and(|session| session.allowance == 0) {
                 return;
             }
             self.send_chunk(id, pass, out);
@@ -145,7 +145,7 @@ impl Shard {
             (_, Stage::Absent | Stage::Asked | Stage::Behind { .. } | Stage::Live { .. }) => false,
         };
         let is_current = |shard: &Self| {
-            let session = shard.sessions.get(&id).filter(|session| !session.is_settled());
+            let session = shard.leading.sessions.get(&id).filter(|session| !session.is_settled());
             session.is_some_and(|session| session.stages().any(|stage| lacks_nothing(shard, &stage)))
         };
         if !is_current(self) {
@@ -154,9 +154,9 @@ impl Shard {
         // Seal the open blocks first. The follower gets their messages of *live* vbuckets (those whose new blocks it
         // receives) now. `finish` sends the others.
         self.flush(out);
-        let Some(session) = self.sessions.get(&id) else { return };
+        let Some(session) = self.leading.sessions.get(&id) else { return };
         let current: Vec<_> = session.stages().filter(|stage| lacks_nothing(self, stage)).collect();
-        let Some(session) = self.sessions.get_mut(&id) else { return };
+        let Some(session) = self.leading.sessions.get_mut(&id) else { return };
         for (vbucket, stage) in current {
             if let Stage::Behind { begun, next, .. } = stage {
                 session.set_stage(vbucket, Stage::Behind { begun, next, turn: Turn::Now });
@@ -168,7 +168,7 @@ impl Shard {
     /// Begins a *pass*: the leader reads the committed blocks once, for all vbuckets in which the follower is behind.
     /// Returns false when there is no such vbucket.
     fn start_pass(&mut self, id: SessionId, out: &mut Outbox) -> bool {
-        let Some(session) = self.sessions.get(&id) else { return false };
+        let Some(session) = self.leading.sessions.get(&id) else { return false };
         let behind: Vec<(VBucketId, Offset)> = session
             .stages()
             .filter_map(|(vbucket, stage)| match stage {
@@ -191,7 +191,7 @@ impl Shard {
         let feeds = self.delivery.feeds();
         let first = behind.iter().filter_map(|(vbucket, next)| feeds.search_from(*vbucket, *next)).min();
         let at = first.unwrap_or_else(|| feeds.tail(feed));
-        let Some(session) = self.sessions.get_mut(&id) else { return false };
+        let Some(session) = self.leading.sessions.get_mut(&id) else { return false };
         for (vbucket, _) in behind {
             if let Stage::Behind { begun, next, .. } = session.stage(vbucket) {
                 session.set_stage(vbucket, Stage::Behind { begun, next, turn: Turn::InPass });
@@ -208,13 +208,13 @@ impl Shard {
         if pass.at < oldest {
             // The shard evicted blocks before the pass read them. End this pass. The next pass finds out which logs
             // have to restart.
-            if let Some(session) = self.sessions.get_mut(&id) {
+            if let Some(session) = self.leading.sessions.get_mut(&id) {
                 session.pass = None;
             }
             return;
         }
         let tail = self.delivery.feeds().tail(feed);
-        let Some(session) = self.sessions.get_mut(&id) else { return };
+        let Some(session) = self.leading.sessions.get_mut(&id) else { return };
         let mut chunk = Chunk { meta: Replicated { is_committed: true, ..Replicated::default() }, ..Chunk::default() };
         let mut at = pass.at;
         let (mut looked, mut work) = (0, 0);
@@ -235,7 +235,7 @@ impl Shard {
     /// follower gets each new block.
     fn finish(&mut self, id: SessionId, turn: Turn, out: &mut Outbox) {
         let now = self.now;
-        let Some(session) = self.sessions.get_mut(&id) else { return };
+        let Some(session) = self.leading.sessions.get_mut(&id) else { return };
         for sealed in self.pending.iter() {
             let mut chunk = Chunk::default();
             collect(session, turn, &self.replicas, &sealed.block, &sealed.origins, &mut chunk);

@@ -67,8 +67,8 @@ impl Shard {
             let is_answered = session.waits_since().is_none_or(|since| self.now.since(since) < TICK);
             session.is_synced_throughout() && !session.has_joiners && is_answered
         };
-        let is_calm = self.followers.is_calm()
-            && self.sessions.values().all(is_calm)
+        let is_calm = self.leading.followers.is_calm()
+            && self.leading.sessions.values().all(is_calm)
             && self.upstreams.is_unused()
             && !self.has_histories();
         if is_calm { PING_PERIOD } else { TICK }
@@ -78,13 +78,13 @@ impl Shard {
     /// nodes, call it after each [`Shard::tick_pause`]. `due` is the time for which the caller planned this call.
     pub fn handle_tick(&mut self, now: Timestamp, due: Timestamp, out: &mut Outbox) {
         self.now = self.now.max(now);
-        if self.followers.handle_tick(self.now, due) {
-            self.sessions.values_mut().for_each(|session| session.restart_timeouts(self.now));
+        if self.leading.followers.handle_tick(self.now, due) {
+            self.leading.sessions.values_mut().for_each(|session| session.restart_timeouts(self.now));
         }
         self.note_who_is_absent();
-        for id in self.sessions.keys().copied().collect::<Vec<SessionId>>() {
+        for id in self.leading.sessions.keys().copied().collect::<Vec<SessionId>>() {
             let is_urgent = self.lacks_copies(id);
-            let Some(session) = self.sessions.get_mut(&id) else { continue };
+            let Some(session) = self.leading.sessions.get_mut(&id) else { continue };
             session.allowance = if is_urgent { CATCH_UP_PER_TICK } else { MOVE_PER_TICK };
             if self.now.since(session.last_sent) >= PING_PERIOD {
                 self.ping(id, out);
@@ -109,12 +109,12 @@ impl Shard {
     /// Records which followers have a link that keeps them in sync, and which have none.
     fn note_who_is_absent(&mut self) {
         let is_current = |member: &Member| {
-            self.sessions.values().any(|session| session.member == *member && self.keeps_in_sync(session))
+            self.leading.sessions.values().any(|session| session.member == *member && self.keeps_in_sync(session))
         };
         let (present, lacking): (Vec<Member>, Vec<Member>) =
             self.cluster.wanted_sessions.iter().partition(|it| is_current(it));
-        present.into_iter().for_each(|member| self.followers.note_in_sync(member));
-        lacking.into_iter().for_each(|member| self.followers.note_absent(self.now, member, false));
+        present.into_iter().for_each(|member| self.leading.followers.note_in_sync(member));
+        lacking.into_iter().for_each(|member| self.leading.followers.note_absent(self.now, member, false));
     }
 
     /// Whether the follower of a link is up to date in every vbucket for which it is in the ISR.
@@ -128,7 +128,9 @@ impl Shard {
 
     /// Whether the follower on this link is catching up in a vbucket that has too few in-sync replicas.
     fn lacks_copies(&self, id: SessionId) -> bool {
-        let Some(session) = self.sessions.get(&id).filter(|session| !session.is_settled()) else { return false };
+        let Some(session) = self.leading.sessions.get(&id).filter(|session| !session.is_settled()) else {
+            return false;
+        };
         let mut assignments = session.stages().zip(self.cluster.assignments());
         assignments.any(|((_, stage), assignment)| stage.is_behind() && !assignment.is_whole)
     }
@@ -142,26 +144,28 @@ impl Shard {
             waits || session.in_flight_bytes() > bytes_max
         };
         let laggards: Vec<(SessionId, Member)> = self
+            .leading
             .sessions
             .iter()
             .filter(|(_, session)| lags(session))
             .map(|(id, session)| (*id, session.member))
             .collect();
         for (id, member) in laggards {
-            self.sessions.remove(&id);
+            self.leading.sessions.remove(&id);
             out.close_sessions.push(id);
-            self.followers.note_lagging(member);
+            self.leading.followers.note_lagging(member);
         }
     }
 
     /// Proposes the ISR changes that are due.
     fn propose(&mut self, out: &mut Outbox) {
-        let has_joiners = self.sessions.values().any(|session| session.has_joiners);
-        let Some(round) = self.followers.begin_round(self.now, has_joiners) else { return };
-        let considered = self.sessions.iter().filter(|(_, s)| round.is_again || round.may_join && s.has_joiners);
+        let has_joiners = self.leading.sessions.values().any(|session| session.has_joiners);
+        let Some(round) = self.leading.followers.begin_round(self.now, has_joiners) else { return };
+        let considered =
+            self.leading.sessions.iter().filter(|(_, s)| round.is_again || round.may_join && s.has_joiners);
         let sessions: Vec<(SessionId, Member)> = considered.map(|(id, s)| (*id, s.member)).collect();
         if !sessions.is_empty() {
-            self.followers.note_joiners(self.now);
+            self.leading.followers.note_joiners(self.now);
         }
         let led: Vec<VBucketId> = self.cluster.led().map(|(vbucket, _)| vbucket).collect();
         let mut still_joining = Vec::new();
@@ -169,7 +173,7 @@ impl Shard {
             self.propose_one(vbucket, &round, &sessions, &mut still_joining, out);
         }
         for (id, _) in sessions {
-            if let Some(session) = self.sessions.get_mut(&id) {
+            if let Some(session) = self.leading.sessions.get_mut(&id) {
                 session.has_joiners = still_joining.contains(&id);
             }
         }
@@ -184,12 +188,13 @@ impl Shard {
         out: &mut Outbox,
     ) {
         if out.isr_changes.len() >= BATCH_MAX {
-            self.followers.request_round();
+            self.leading.followers.request_round();
             return;
         }
-        let live = |id: &SessionId| self.sessions.get(id).is_some_and(|session| session.stage(vbucket).is_live());
+        let live =
+            |id: &SessionId| self.leading.sessions.get(id).is_some_and(|session| session.stage(vbucket).is_live());
         let Round { leaving, is_again, .. } = round;
-        let may_enter = |member: &Member| !self.followers.is_barred(member.node) && !leaving.contains(member);
+        let may_enter = |member: &Member| !self.leading.followers.is_barred(member.node) && !leaving.contains(member);
         let candidates: Vec<(SessionId, Member)> =
             sessions.iter().copied().filter(|(id, member)| live(id) && may_enter(member)).collect();
         let is_alone = self.is_cut_off(vbucket, leaving);
@@ -209,7 +214,7 @@ impl Shard {
                 continue;
             }
             still_joining.push(id);
-            let is_synced = self.sessions.get(&id).is_some_and(|session| session.is_synced(vbucket));
+            let is_synced = self.leading.sessions.get(&id).is_some_and(|session| session.is_synced(vbucket));
             if is_synced && leader.may_join(member, high_watermark) {
                 joins.push(member);
             }
@@ -231,11 +236,12 @@ impl Shard {
     /// and a live process that could lead is unreachable from here.
     fn is_cut_off(&self, vbucket: VBucketId, leaving: &[Member]) -> bool {
         let assignment = self.cluster.assignment(vbucket);
-        if self.now.since(assignment.since.max(self.followers.returned_at())) < ALONE_MIN {
+        if self.now.since(assignment.since.max(self.leading.followers.returned_at())) < ALONE_MIN {
             return false;
         }
-        let may_lead = |member: &Member| leaving.contains(member) && !self.followers.is_barred(member.node);
-        assignment.eligible.iter().any(may_lead) && !self.sessions.values().any(|it| it.stage(vbucket) != Stage::Absent)
+        let may_lead = |member: &Member| leaving.contains(member) && !self.leading.followers.is_barred(member.node);
+        assignment.eligible.iter().any(may_lead)
+            && !self.leading.sessions.values().any(|it| it.stage(vbucket) != Stage::Absent)
     }
 
     fn extend_lineages(&mut self, out: &mut Outbox) {

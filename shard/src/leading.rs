@@ -34,11 +34,11 @@ impl Shard {
     /// Handles a newly opened link to a follower.
     pub fn handle_session_open(&mut self, now: Timestamp, id: SessionId, member: Member, out: &mut Outbox) {
         self.now = self.now.max(now);
-        self.followers.note_link(member);
+        self.leading.followers.note_link(member);
         let mut session = Session::new(member, self.config.vbuckets, now);
         let led = self.cluster.led_with_copy_at(member);
         led.for_each(|vbucket| session.set_stage(vbucket, Stage::Asked));
-        self.sessions.insert(id, session);
+        self.leading.sessions.insert(id, session);
         self.ask(id, out);
     }
 
@@ -46,19 +46,19 @@ impl Shard {
     /// more.
     pub fn handle_session_closed(&mut self, now: Timestamp, id: SessionId, is_refused: bool) {
         self.now = self.now.max(now);
-        let Some(session) = self.sessions.remove(&id) else { return };
+        let Some(session) = self.leading.sessions.remove(&id) else { return };
         self.note_absent(session.member, is_refused);
     }
 
     /// Records that a follower's process is unreachable. `is_refused` is true when nothing listens at its address any
     /// more.
     pub fn note_absent(&mut self, member: Member, is_refused: bool) {
-        self.followers.note_absent(self.now, member, is_refused);
+        self.leading.followers.note_absent(self.now, member, is_refused);
     }
 
     /// Asks a follower where its logs end, for every vbucket whose stage is [`Stage::Asked`].
     pub(crate) fn ask(&mut self, id: SessionId, out: &mut Outbox) {
-        let Some(session) = self.sessions.get(&id).filter(|session| !session.is_settled()) else { return };
+        let Some(session) = self.leading.sessions.get(&id).filter(|session| !session.is_settled()) else { return };
         let asked = session.stages().filter(|(_, stage)| *stage == Stage::Asked);
         let epoch = |vbucket: VBucketId| self.replica(vbucket).map(|replica| replica.epoch().0).unwrap_or_default();
         let vbuckets: Vec<_> =
@@ -86,7 +86,7 @@ impl Shard {
             to_leader::Frame::Ack(ack) => self.handle_ack(id, ack.seq, out),
             to_leader::Frame::Detached(detached) => self.handle_detached(id, &detached),
             to_leader::Frame::Reading(Reading { is_read }) => {
-                if let Some(session) = self.sessions.get_mut(&id) {
+                if let Some(session) = self.leading.sessions.get_mut(&id) {
                     session.is_read = is_read;
                 }
                 self.send_notices(out);
@@ -96,7 +96,7 @@ impl Shard {
     }
 
     fn handle_ack(&mut self, id: SessionId, seq: u64, out: &mut Outbox) -> Result<(), PeerError> {
-        let Some(session) = self.sessions.get_mut(&id) else { return Ok(()) };
+        let Some(session) = self.leading.sessions.get_mut(&id) else { return Ok(()) };
         let (member, replicas) = (session.member, &mut self.replicas);
         let mut has_moved = false;
         let mut has_joiner = false;
@@ -126,7 +126,7 @@ impl Shard {
         for (number, epoch) in detached.vbuckets.iter().zip(&detached.epochs) {
             let vbucket = vbucket_of(*number, self.config.vbuckets)?;
             let is_present = self.replica(vbucket).is_some_and(|replica| replica.epoch().0 == *epoch);
-            if let Some(session) = self.sessions.get_mut(&id).filter(|_| is_present)
+            if let Some(session) = self.leading.sessions.get_mut(&id).filter(|_| is_present)
                 && session.stage(vbucket) != Stage::Absent
             {
                 session.set_stage(vbucket, Stage::Asked);
@@ -139,7 +139,7 @@ impl Shard {
         let (mut begins, mut lacking) = (Vec::new(), Vec::new());
         for summary in summaries {
             let vbucket = vbucket_of(summary.vbucket, self.config.vbuckets)?;
-            let Some(session) = self.sessions.get(&id) else { return Ok(()) };
+            let Some(session) = self.leading.sessions.get(&id) else { return Ok(()) };
             if session.stage(vbucket) != Stage::Asked || summary.is_refused {
                 continue;
             }
@@ -154,7 +154,7 @@ impl Shard {
             }
         }
         self.begin(id, &begins, out);
-        if let Some(session) = self.sessions.get_mut(&id) {
+        if let Some(session) = self.leading.sessions.get_mut(&id) {
             lacking.into_iter().for_each(|(vbucket, below)| session.lack_values(vbucket, below));
         }
         self.catch_up(id, out);
@@ -178,7 +178,7 @@ impl Shard {
         };
         let vbuckets = begins.iter().filter_map(entry).collect();
         let now = self.now;
-        let Some(session) = self.sessions.get_mut(&id) else { return };
+        let Some(session) = self.leading.sessions.get_mut(&id) else { return };
         // Send the waiting commit notices first, because they refer to the logs before this change.
         send_notice(id, session, out);
         let offsets = begins.iter().map(|(vbucket, attachment)| (*vbucket, attachment.next())).collect();
@@ -206,12 +206,12 @@ impl Shard {
     /// Sends a sealed block to its followers. Each follower gets the messages of the vbuckets that are live on its link
     /// ([`Stage::Live`]).
     pub(crate) fn send_block(&mut self, set: SetId, sealed: &mut Sealed, out: &mut Outbox) {
-        if self.sessions.is_empty() || self.writers.nodes(set).is_empty() {
+        if self.leading.sessions.is_empty() || self.writers.nodes(set).is_empty() {
             return;
         }
         let mut meta: Option<Replicated> = None;
         let nodes = self.writers.nodes(set);
-        for (id, session) in &mut self.sessions {
+        for (id, session) in &mut self.leading.sessions {
             if !nodes.contains(&session.member.node) {
                 continue;
             }
@@ -236,7 +236,7 @@ impl Shard {
 
     /// Records a commit, so that the next notices report it to the followers.
     pub(crate) fn note_commit(&mut self, sealed: &Sealed) {
-        for (id, session) in &mut self.sessions {
+        for (id, session) in &mut self.leading.sessions {
             match sealed.sent.iter().find(|(sent, _)| sent == id) {
                 Some((_, seq)) => {
                     session.notices.seqs.push(*seq);
@@ -258,7 +258,7 @@ impl Shard {
     /// Sends commit notices to followers whose nodes have subscribers. The others get the notices with the next block,
     /// or by [`Shard::send_late_notices`]. That saves them a wake-up.
     pub(crate) fn send_notices(&mut self, out: &mut Outbox) {
-        for (id, session) in &mut self.sessions {
+        for (id, session) in &mut self.leading.sessions {
             if session.is_read {
                 send_notice(*id, session, out);
             }
@@ -268,7 +268,7 @@ impl Shard {
 
     /// Sends all waiting commit notices. Call it [`NOTICE_DELAY`] after [`Outbox::has_late_notices`] was set.
     pub fn send_late_notices(&mut self, out: &mut Outbox) {
-        for (id, session) in &mut self.sessions {
+        for (id, session) in &mut self.leading.sessions {
             send_notice(*id, session, out);
         }
     }
@@ -276,7 +276,7 @@ impl Shard {
     /// Sends a frame without content. The follower has to acknowledge it, so the leader detects a silent follower.
     pub(crate) fn ping(&mut self, id: SessionId, out: &mut Outbox) {
         let now = self.now;
-        let Some(session) = self.sessions.get_mut(&id) else { return };
+        let Some(session) = self.leading.sessions.get_mut(&id) else { return };
         let seq = session.send(now, FRAME_OVERHEAD, false, Ends::Nothing);
         out.to_followers
             .push((id, encode_to_follower(to_follower::Frame::Ping(Ping { seq, values: Vec::new() })).into()));

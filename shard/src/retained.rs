@@ -77,7 +77,7 @@ impl Shard {
     /// Sends a follower the next values that it lacks, in one frame.
     pub(crate) fn send_values(&mut self, id: SessionId, out: &mut Outbox) {
         let now = self.now;
-        let Some(session) = self.sessions.get_mut(&id) else { return };
+        let Some(session) = self.leading.sessions.get_mut(&id) else { return };
         if session.catch_up_bytes() >= IN_FLIGHT_BYTES_MAX {
             return;
         }

@@ -25,7 +25,7 @@ impl Shard {
         self.cluster.handle_map(map);
         let is_barred = |node: &NodeId| map.alive(*node).is_none() || map.node(*node).is_some_and(|it| it.is_draining);
         let barred: Vec<NodeId> = map.nodes().map(|(node, _)| node).filter(is_barred).collect();
-        self.followers.handle_map(self.now, &self.cluster.members, barred);
+        self.leading.followers.handle_map(self.now, &self.cluster.members, barred);
         self.delivery.handle_map(map.version(), self.cluster.members.len() > 1);
         let mut has_changed = false;
         for (id, vbucket) in map.vbuckets().filter(|(id, _)| self.config.owns(*id)).collect::<Vec<_>>() {
@@ -37,11 +37,11 @@ impl Shard {
         self.cluster.update_wanted_sessions();
         if has_changed {
             self.pending.note_uneven();
-            for id in self.sessions.keys().copied().collect::<Vec<SessionId>>() {
+            for id in self.leading.sessions.keys().copied().collect::<Vec<SessionId>>() {
                 self.ask(id, out);
                 self.catch_up(id, out);
             }
-            self.followers.request_round();
+            self.leading.followers.request_round();
         }
         self.answer_waiting(out);
         self.deliver_committed(out);
@@ -189,7 +189,7 @@ impl Shard {
         let leads = assignment.leader == Some(self.config.me) && assignment.is_held;
         let (epoch_changed, isr_changed) =
             (former.epoch != assignment.epoch, former.isr_version != assignment.isr_version);
-        for session in self.sessions.values_mut() {
+        for session in self.leading.sessions.values_mut() {
             let is_wanted = leads && assignment.others.contains(&session.member.node);
             let stage = session.stage(id);
             if !is_wanted {

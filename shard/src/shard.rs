@@ -57,14 +57,21 @@ pub struct Shard {
     pub(crate) pending: Pending,
     pub(crate) replies: Replies,
     pub(crate) memory: Memory,
-    /// Links to followers.
-    pub(crate) sessions: Sessions,
-    pub(crate) followers: Followers,
+    pub(crate) leading: Leading,
     pub(crate) early: EarlyRejections,
     pub(crate) from_leaders: FromLeaders,
     pub(crate) upstreams: Upstreams,
     pub(crate) periodic: Periodic,
     pub(crate) stats: ShardStats,
+}
+
+/// The state that a shard keeps about its followers.
+#[derive(Default, Debug)]
+pub(crate) struct Leading {
+    /// Links to followers.
+    pub(crate) sessions: Sessions,
+    /// The state of the followers that stays when their links break.
+    pub(crate) followers: Followers,
 }
 
 /// The times at which the shard last did its periodic work.
@@ -100,8 +107,7 @@ impl Shard {
             pending: Pending::default(),
             replies: Replies::default(),
             memory: Memory::new(&config),
-            sessions: Sessions::new(),
-            followers: Followers::default(),
+            leading: Leading::default(),
             early: EarlyRejections::default(),
             from_leaders: FromLeaders::default(),
             upstreams: Upstreams::new(vbuckets),
