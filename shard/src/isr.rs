@@ -187,7 +187,7 @@ impl Shard {
         still_joining: &mut Vec<SessionId>,
         out: &mut Outbox,
     ) {
-        if out.isr_changes.len() >= BATCH_MAX {
+        if out.proposals.isr_changes.len() >= BATCH_MAX {
             self.leading.followers.request_round();
             return;
         }
@@ -203,7 +203,7 @@ impl Shard {
         let Some(leader) = replica.leader_mut() else { return };
         if let Some(proposal) = leader.proposed() {
             if *is_again {
-                out.isr_changes.push(change(vbucket, proposal));
+                out.proposals.isr_changes.push(change(vbucket, proposal));
             }
             still_joining.extend(candidates.iter().map(|(id, _)| *id));
             return;
@@ -224,12 +224,12 @@ impl Shard {
         let left = isr.members.len() + joins.len() - leaves.len();
         if left < isr.min && (!leaves.is_empty() || is_alone) {
             // Offer to resign further vbuckets after the control plane has decided on these.
-            if *is_again && out.resign.len() < BATCH_MAX {
-                out.resign.push((vbucket, leader.epoch()));
+            if *is_again && out.proposals.resign.len() < BATCH_MAX {
+                out.proposals.resign.push((vbucket, leader.epoch()));
             }
             return;
         }
-        out.isr_changes.extend(leader.propose(&joins, &leaves).map(|proposal| change(vbucket, proposal)));
+        out.proposals.isr_changes.extend(leader.propose(&joins, &leaves).map(|proposal| change(vbucket, proposal)));
     }
 
     /// Whether a leader is cut off from the other replicas of a vbucket. That is so when no follower has a link here,
@@ -252,7 +252,7 @@ impl Shard {
         for (vbucket, assignment) in self.cluster.led() {
             let Some(replica) = self.replica(vbucket) else { continue };
             if let Some(end) = extension_due(assignment.lineage_end, replica.log().end()) {
-                out.extend.push((vbucket, assignment.epoch, end));
+                out.proposals.extend.push((vbucket, assignment.epoch, end));
             }
         }
     }

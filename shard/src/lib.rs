@@ -60,7 +60,7 @@ pub use following::InboundError;
 pub use isr::TICK;
 pub use leading::NOTICE_DELAY;
 pub use outbox::{
-    Frame, HistoryId, InboundId, Mirror, MirrorBlock, Outbox, Reply, SessionId, Ticket, UpstreamId, Waits,
+    Frame, HistoryId, InboundId, Mirror, MirrorBlock, Outbox, Proposals, Reply, SessionId, Ticket, UpstreamId, Waits,
 };
 pub use outcome::{Collector, Exception, ExceptionKind, PartOutcome};
 pub use push::{ValueLimit, shards_of};

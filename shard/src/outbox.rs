@@ -232,13 +232,8 @@ pub struct Outbox {
     pub close_sessions: Vec<SessionId>,
     /// Links from leaders that the caller has to close, with the reason.
     pub close_inbound: Vec<(InboundId, String)>,
-    /// ISR changes that this process proposes to the control plane.
-    pub isr_changes: Vec<IsrChange>,
-    /// Vbuckets that this process offers to stop leading, each with its leader epoch.
-    pub resign: Vec<(VBucketId, Epoch)>,
-    /// Requests to the control plane to reserve more offsets for a vbucket. Offsets are reserved in ranges, one per
-    /// lineage number. Each request has the vbucket, its leader epoch, and the new end of the reserved numbers.
-    pub extend: Vec<(VBucketId, Epoch, Lineage)>,
+    /// Proposals for the control plane.
+    pub proposals: Proposals,
     /// Frames for the leaders that relay messages to this shard.
     pub to_owners: Vec<(UpstreamId, Frame)>,
     /// Links to other nodes for which this shard has messages to relay.
@@ -252,12 +247,30 @@ impl Outbox {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         let Self { replies, wake, cut, mirror, mirror_cut, to_followers, to_leaders, close_sessions, .. } = self;
-        let Self { close_inbound, isr_changes, resign, extend, to_owners, wake_relays, histories, .. } = self;
+        let Self { close_inbound, proposals, to_owners, wake_relays, histories, .. } = self;
         let is_node_quiet = replies.is_empty() && wake.is_empty() && cut.is_empty() && mirror.is_empty();
         let are_links_quiet = to_followers.is_empty() && to_leaders.is_empty() && close_sessions.is_empty();
-        let is_control_quiet =
-            close_inbound.is_empty() && isr_changes.is_empty() && resign.is_empty() && extend.is_empty();
+        let is_control_quiet = close_inbound.is_empty() && proposals.is_empty();
         let are_relays_quiet = to_owners.is_empty() && wake_relays.is_empty() && histories.is_empty();
         is_node_quiet && are_links_quiet && is_control_quiet && are_relays_quiet && mirror_cut.is_none()
+    }
+}
+
+/// Changes of the cluster state that a shard proposes to the control plane.
+#[derive(Debug, Default)]
+pub struct Proposals {
+    /// ISR changes that this process proposes to the control plane.
+    pub isr_changes: Vec<IsrChange>,
+    /// Vbuckets that this process offers to stop leading, each with its leader epoch.
+    pub resign: Vec<(VBucketId, Epoch)>,
+    /// Requests to the control plane to reserve more offsets for a vbucket. Offsets are reserved in ranges, one per
+    /// lineage number. Each request has the vbucket, its leader epoch, and the new end of the reserved numbers.
+    pub extend: Vec<(VBucketId, Epoch, Lineage)>,
+}
+
+impl Proposals {
+    fn is_empty(&self) -> bool {
+        let Self { isr_changes, resign, extend } = self;
+        isr_changes.is_empty() && resign.is_empty() && extend.is_empty()
     }
 }

@@ -141,16 +141,19 @@ impl World {
         }
         cut.into_iter().for_each(|id| self.close(id, Side::Listener, true));
         closed.into_iter().for_each(|(id, side)| self.close(id, side, false));
-        if !out.isr_changes.is_empty() {
+        if !out.proposals.isr_changes.is_empty() {
             self.tell(
                 at,
-                Message::Propose(Command::AlterIsr { leader, changes: std::mem::take(&mut out.isr_changes) }),
+                Message::Propose(Command::AlterIsr { leader, changes: std::mem::take(&mut out.proposals.isr_changes) }),
             );
         }
-        if !out.resign.is_empty() {
-            self.tell(at, Message::Propose(Command::Resign { leader, vbuckets: std::mem::take(&mut out.resign) }));
+        if !out.proposals.resign.is_empty() {
+            self.tell(
+                at,
+                Message::Propose(Command::Resign { leader, vbuckets: std::mem::take(&mut out.proposals.resign) }),
+            );
         }
-        for (vbucket, epoch, end) in out.extend.drain(..) {
+        for (vbucket, epoch, end) in out.proposals.extend.drain(..) {
             self.tell(at, Message::Propose(Command::ExtendLineage { leader, vbucket, epoch, end }));
         }
         for (name, member, request) in out.histories.drain(..) {

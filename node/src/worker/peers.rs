@@ -164,13 +164,13 @@ impl Peers {
         }
         let propose = |command| drop(self.to_control.send(FromWorker::Propose { command }));
         let leader = self.me;
-        if !outbox.isr_changes.is_empty() {
-            propose(Command::AlterIsr { leader, changes: std::mem::take(&mut outbox.isr_changes) });
+        if !outbox.proposals.isr_changes.is_empty() {
+            propose(Command::AlterIsr { leader, changes: std::mem::take(&mut outbox.proposals.isr_changes) });
         }
-        if !outbox.resign.is_empty() {
-            propose(Command::Resign { leader, vbuckets: std::mem::take(&mut outbox.resign) });
+        if !outbox.proposals.resign.is_empty() {
+            propose(Command::Resign { leader, vbuckets: std::mem::take(&mut outbox.proposals.resign) });
         }
-        for (vbucket, epoch, end) in outbox.extend.drain(..) {
+        for (vbucket, epoch, end) in outbox.proposals.extend.drain(..) {
             propose(Command::ExtendLineage { leader, vbucket, epoch, end });
         }
     }
