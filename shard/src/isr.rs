@@ -24,7 +24,7 @@
 
 use std::time::Duration;
 
-use broky_proto::id::{Epoch, Member, VBucketId};
+use broky_proto::id::{Member, VBucketId};
 use broky_proto::time::Timestamp;
 use broky_ring::command::{BATCH_MAX, IsrChange};
 use broky_ring::lineage::extension_due;
@@ -255,11 +255,6 @@ impl Shard {
                 out.proposals.extend.push((vbucket, assignment.epoch, end));
             }
         }
-    }
-
-    /// The vbuckets that this shard leads, each with its leader epoch.
-    pub fn led_epochs(&self) -> impl Iterator<Item = (VBucketId, Epoch)> {
-        self.cluster.led().map(|(vbucket, assignment)| (vbucket, assignment.epoch))
     }
 }
 
