@@ -86,7 +86,7 @@ pub use audit::{Audit, AuditEvent, AuditRecord};
 pub use evidence::NoAnswer;
 pub use local_node::End;
 pub use peer::{DataConnection, DialError, PeerStats, greet};
-pub use port::{Permit, Port, PortStats, bind, files_max};
+pub use port::{Permit, Port, PortStats, bind};
 pub use propose::ProposeError;
 pub use reports::Reporter;
 pub use seldom::Seldom;

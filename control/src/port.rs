@@ -47,8 +47,7 @@ pub fn bind(address: SocketAddr) -> io::Result<std::net::TcpListener> {
 }
 
 /// How many file descriptors this process may have open.
-#[must_use]
-pub fn files_max() -> usize {
+fn files_max() -> usize {
     getrlimit(Resource::Nofile).current.and_then(|files| usize::try_from(files).ok()).unwrap_or(usize::MAX)
 }
 
