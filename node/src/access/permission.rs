@@ -1,8 +1,8 @@
 //! Permissions for keys and names: exact ones, and prefixes that end with `*`.
 
-/// Keys of the broker itself begin with this text. Only a permission that also begins with this text covers them. So
-/// the permission `*` excludes these keys, like the pattern `*` of a subscription.
-const SYSTEM: &[u8] = b"!system/";
+use broky_delivery::is_system_key;
+use broky_proto::SYSTEM_PREFIX;
+
 /// The prefix of the keys for replies to requests. The rest of a reply key is a random number, which a user learns only
 /// from requests that it has sent or may read. So every user may subscribe to an exact reply key.
 const INBOX: &[u8] = b"!system/inbox/";
@@ -25,17 +25,24 @@ impl Permission {
             None if !text.is_empty() && !text.contains('*') => Ok(Entry::Exact(text.as_str().into())),
             _ => Err(format!("{text:?} is neither a key nor a prefix that ends with *")),
         };
-        entries.iter().map(entry).collect::<Result<_, _>>().map(Self)
+        let parsed = entries.iter().map(entry).collect::<Result<_, _>>().map(Self)?;
+        // The broker writes all its own keys below `!system/`. So access files use this pair to allow all keys.
+        let is_all = parsed.has_prefix(b"") && parsed.has_prefix(b"!system/");
+        Ok(if is_all { Self::all() } else { parsed })
     }
 
     /// The permission for all keys and names, including the keys of the broker itself.
     pub(super) fn all() -> Self {
-        Self(vec![Entry::Prefix(Vec::new()), Entry::Prefix(SYSTEM.into())])
+        Self(vec![Entry::Prefix(Vec::new()), Entry::Prefix(SYSTEM_PREFIX.into())])
     }
 
-    /// Whether this permission equals [`Permission::all`], so that the caller need not check single keys.
+    /// Whether this permission allows all keys, so that the caller need not check single keys.
     pub(super) fn is_all(&self) -> bool {
-        *self == Self::all()
+        self.has_prefix(b"") && self.has_prefix(SYSTEM_PREFIX)
+    }
+
+    fn has_prefix(&self, wanted: &[u8]) -> bool {
+        self.0.iter().any(|entry| matches!(entry, Entry::Prefix(prefix) if prefix == wanted))
     }
 
     /// Whether this allows a key or name.
@@ -58,8 +65,10 @@ impl Permission {
     }
 }
 
+/// Whether a permission for `prefix` includes `key`. A system key needs a prefix that begins with [`SYSTEM_PREFIX`].
+/// Patterns follow the same rule, so an allowed pattern matches only allowed keys.
 fn covers(prefix: &[u8], key: &[u8]) -> bool {
-    key.starts_with(prefix) && (!key.starts_with(SYSTEM) || prefix.starts_with(SYSTEM))
+    key.starts_with(prefix) && (!is_system_key(key) || is_system_key(prefix))
 }
 
 /// The beginning of a pattern up to its first wildcard, without escapes, and whether there is a wildcard.
@@ -127,5 +136,24 @@ mod tests {
         for wrong in ["a*b", "**", ""] {
             assert!(Permission::parse(&[wrong.to_owned()]).is_err(), "{wrong:?}");
         }
+    }
+
+    #[test]
+    fn ordinary_prefix_allows_no_pattern_that_matches_system_keys() {
+        for prefix in ["*", "!*", "!syste*"] {
+            for pattern in ["!system*", "!system?inbox/*", r"\!system*/roster", "!system.x"] {
+                assert!(!permission(&[prefix]).allows_pattern(pattern.as_bytes()), "{prefix} allows {pattern}");
+            }
+        }
+    }
+
+    #[test]
+    fn asterisk_with_either_system_prefix_allows_all_keys() {
+        for entries in [["*", "!system*"], ["*", "!system/*"], ["!system/*", "*"]] {
+            let all = permission(&entries);
+            assert!(all.is_all() && all.allows_pattern(b"!system*") && all.allows(b"!system/inbox/1"), "{entries:?}");
+        }
+        assert!(Permission::all().is_all());
+        assert!(!permission(&["*", "!system/events/*"]).is_all() && !permission(&["!system*"]).is_all());
     }
 }
