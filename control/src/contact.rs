@@ -160,16 +160,10 @@ impl Shared {
     pub(super) fn knew_every_decision(&self, group: &Group) -> bool {
         let metrics = group.metrics();
         let membership = metrics.membership_config.membership();
-        let voters: BTreeSet<RaftId> = membership.voter_ids().filter(|id| *id != group.raft_id).collect();
-        let needed = voters.len() / 2;
         let losses = lock(&self.losses.seen);
         let contact = group.last_contact();
         let lost = |id: &RaftId| losses.get(&self.node.node_called(&membership.get_node(id)?.name)?.0).copied();
-        let counts = |seen: &Instant| contact.is_none_or(|contact| *seen >= contact);
-        let mut seen: Vec<Instant> = voters.iter().filter_map(lost).filter(counts).collect();
-        seen.sort_unstable();
-        let last = needed.checked_sub(1).map(|last| seen.get(last).copied());
-        last.is_none_or(|lost| knew_every_decision(contact, lost))
+        was_in_contact_at_loss(membership, group.raft_id, contact, lost)
     }
 
     /// The times that [`knew_every_decision`](Self::knew_every_decision) compares, as text for the log: the latest
@@ -179,6 +173,27 @@ impl Shared {
         let losses: Vec<_> = lock(&self.losses.seen).iter().map(|(member, at)| (*member, at.elapsed())).collect();
         format!("in contact {contact:?} ago, losses {losses:?} ago")
     }
+}
+
+/// Whether the process `me` was in contact until the other voters could decide nothing without it. `lost` returns the
+/// time of a voter's death.
+fn was_in_contact_at_loss(
+    membership: &Membership,
+    me: RaftId,
+    contact: Option<Instant>,
+    lost: impl Fn(&RaftId) -> Option<Instant>,
+) -> bool {
+    let counts = |seen: &Instant| contact.is_none_or(|contact| *seen >= contact);
+    // While raft replaces the voters, there are two sets. Either set may have continued alone, so check both.
+    membership.get_joint_config().iter().all(|voters| {
+        let others = voters.iter().filter(|id| **id != me);
+        let majority = voters.len() / 2 + 1;
+        // The other voters still have a majority after `spare` deaths.
+        let Some(spare) = others.clone().count().checked_sub(majority) else { return true };
+        let mut deaths: Vec<Instant> = others.filter_map(&lost).filter(counts).collect();
+        deaths.sort_unstable();
+        knew_every_decision(contact, deaths.get(spare).copied())
+    })
 }
 
 /// Whether this process has missed no decision. `contact` is its latest contact with a raft leader, and `lost` is when
@@ -240,5 +255,32 @@ mod tests {
         assert!(!knew_every_decision(Some(contact), Some(contact + timing::SILENCE)));
         assert!(!knew_every_decision(None, Some(contact)));
         assert!(!knew_every_decision(Some(contact), None), "nobody saw them go");
+    }
+
+    /// Whether process 1 knew every decision, when the voters in `dead` died at its latest contact.
+    fn knew(sets: &[&[u64]], dead: &[u64]) -> bool {
+        let set = |ids: &[u64]| ids.iter().map(|id| RaftId(*id)).collect::<BTreeSet<_>>();
+        let membership = Membership::new(sets.iter().map(|ids| set(ids)).collect(), set(&[]));
+        let now = Instant::now();
+        was_in_contact_at_loss(&membership, RaftId(1), Some(now), |id| dead.contains(&id.0).then_some(now))
+    }
+
+    #[test]
+    fn voter_knew_every_decision_when_the_others_needed_its_vote() {
+        assert!(knew(&[&[1]], &[]) && knew(&[&[1, 2]], &[]));
+        assert!(!knew(&[&[1, 2, 3]], &[]) && knew(&[&[1, 2, 3]], &[2]));
+        assert!(!knew(&[&[1, 2, 3, 4, 5]], &[2]) && knew(&[&[1, 2, 3, 4, 5]], &[2, 3]));
+    }
+
+    #[test]
+    fn learner_may_miss_decisions_while_a_majority_lives() {
+        assert!(!knew(&[&[2, 3, 4]], &[2]) && knew(&[&[2, 3, 4]], &[2, 3]));
+        assert!(!knew(&[&[2]], &[]) && knew(&[&[2]], &[2]));
+    }
+
+    #[test]
+    fn replaced_voter_may_miss_decisions_of_the_new_voters() {
+        let joint: &[&[u64]] = &[&[1, 2, 3], &[2, 3, 4]];
+        assert!(!knew(joint, &[2]) && knew(joint, &[2, 3]));
     }
 }
