@@ -96,12 +96,15 @@ impl Worker {
             return Deletion::Failed { reason: "the records of the group cannot be read at present".to_owned() };
         }
         let Some(stored) = self.stored_groups(vbucket).remove(name) else { return Deletion::Unknown };
-        if stored.has_members() && self.groups.idle_time(name) < REJOIN_MAX {
+        if stored.has_members() && self.idle_time(name) < REJOIN_MAX {
             let reason = "the members may join again after a change of the coordinator; retry in some seconds";
             return Deletion::Failed { reason: reason.to_owned() };
         }
         match self.store_records(removal_of(name, &stored.names), epoch, ValueLimit::Ignored).await {
-            Ok(()) => Deletion::Deleted,
+            Ok(()) => {
+                self.groups.idle_since.borrow_mut().remove(name);
+                Deletion::Deleted
+            }
             Err(refusal) => Deletion::Failed { reason: refusal.reason },
         }
     }
@@ -115,8 +118,11 @@ impl Worker {
         let idle_ns = i64::try_from(idle_max.as_nanos()).unwrap_or(i64::MAX);
         loop {
             tokio::time::sleep((idle_max / 8).clamp(PERIOD_MIN, PERIOD_MAX)).await;
-            for (name, stored) in self.idle_groups().await {
-                let (seen, unchanged) = (self.groups.idle_time(&name), now_unix_ns().saturating_sub(stored.changed_at));
+            let idle = self.idle_groups().await;
+            // A group may have started or lost its records since the previous round listed it.
+            self.groups.idle_since.borrow_mut().retain(|name, _| idle.contains_key(name));
+            for (name, stored) in idle {
+                let (seen, unchanged) = (self.idle_time(&name), now_unix_ns().saturating_sub(stored.changed_at));
                 // This worker may just have become the coordinator. So give the members `REJOIN_MAX` to join again.
                 let is_over = if stored.has_members() { seen >= idle_max } else { unchanged >= idle_ns };
                 if is_over && seen >= REJOIN_MAX {

@@ -19,6 +19,8 @@ mod relay;
 mod report;
 mod running;
 mod start;
+#[cfg(test)]
+mod tests;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -59,8 +61,9 @@ pub(super) struct Groups {
     slots: RefCell<BTreeMap<GroupName, Slot>>,
     /// Groups whose records are being removed. No member can join them.
     blocked: RefCell<BTreeSet<GroupName>>,
-    /// For each group that is stored but not running, the time when this worker first saw it in this state.
-    idle_since: RefCell<BTreeMap<GroupName, Instant>>,
+    /// For each stored group that does not run, the epoch and the time when this worker first saw it in this state.
+    /// An entry ends with its epoch, because the group may then run at another node.
+    idle_since: RefCell<BTreeMap<GroupName, (Epoch, Instant)>>,
     /// Bytes of the messages that all groups hold.
     held_bytes: Cell<usize>,
 }
@@ -78,11 +81,6 @@ impl Groups {
     /// Keeps members from joining. `None` when the group is blocked already.
     fn block(&self, name: &GroupName) -> Option<Blocked<'_>> {
         self.blocked.borrow_mut().insert(name.clone()).then(|| Blocked(self, name.clone()))
-    }
-
-    /// How long a group has not run, as far as this worker knows.
-    fn idle_time(&self, name: &GroupName) -> Duration {
-        self.idle_since.borrow_mut().entry(name.clone()).or_insert_with(Instant::now).elapsed()
     }
 
     /// Whether a member is starting this group.
@@ -127,6 +125,7 @@ impl Groups {
         let mut slots = self.slots.borrow_mut();
         if slots.get(&group.name).and_then(|slot| slot.get()).is_some_and(|running| Rc::ptr_eq(running, group)) {
             slots.remove(&group.name);
+            self.idle_since.borrow_mut().remove(&group.name);
         }
     }
 }
@@ -189,8 +188,18 @@ impl Worker {
         started
     }
 
+    /// How long a group has not run, as far as this worker knows. Zero when this worker is not the coordinator.
+    fn idle_time(&self, name: &GroupName) -> Duration {
+        let Some(epoch) = self.led_epoch(self.vbucket_of_group(name)) else { return Duration::ZERO };
+        let (_, since) = *self.groups.idle_since.borrow_mut().entry(name.clone()).or_insert((epoch, Instant::now()));
+        since.elapsed()
+    }
+
     /// Ends each group that this worker no longer coordinates: its vbucket has another leader, or another epoch.
+    /// Also forgets the idle times of such groups.
     pub(super) fn end_lost_groups(&self) {
+        let is_current = |name: &GroupName, epoch| self.led_epoch(self.vbucket_of_group(name)) == Some(epoch);
+        self.groups.idle_since.borrow_mut().retain(|name, (epoch, _)| is_current(name, *epoch));
         for group in self.groups.running() {
             if self.led_epoch(group.vbucket) != Some(group.epoch) {
                 let reason = format!("another node coordinates group {}", group.name);
