@@ -81,7 +81,9 @@ impl Group {
     ///   [`REJOIN_MAX`](crate::REJOIN_MAX).
     pub fn handle_timeout(&mut self, now: Timestamp) {
         self.policy.now = now;
-        self.take_over.take_if(|take_over| take_over.until <= now);
+        if self.take_over.take_if(|take_over| take_over.until <= now).is_some() {
+            self.records.is_roster_dirty = true;
+        }
         while let Some(key) = self.schedule.first_outstanding().filter(|key| self.messages[*key].deadline() <= now) {
             let holder = self.messages[key].holder();
             self.fail(key, None);
@@ -183,9 +185,8 @@ impl Group {
             out.progress.push((id, progress));
         }
         if std::mem::take(&mut self.records.is_roster_dirty) {
-            let members = self.members.all.iter().map(|(_, member)| (member.id, member.name.clone()));
-            let awaited = self.take_over.iter().flat_map(|take_over| &take_over.awaited).cloned();
-            out.roster = Some(Roster { options: self.options.clone(), members: members.chain(awaited).collect() });
+            let members = self.roster_members().map(|(id, name)| (id, name.clone())).collect();
+            out.roster = Some(Roster { options: self.options.clone(), members });
         }
         (self.records.is_storing, self.records.next_at) = (true, now.plus(STORE_INTERVAL));
     }

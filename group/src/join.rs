@@ -144,23 +144,30 @@ impl Group {
             return Err(JoinError::Weight(join.weight));
         }
         self.options.check_same(&join.options)?;
-        let present = self.members.all.iter().map(|(_, member)| (member.id, &member.name));
-        let awaited = self.take_over.iter().flat_map(|take_over| &take_over.awaited).map(|(id, name)| (*id, name));
-        let mut others = present.chain(awaited).filter(|(id, _)| *id != join.id);
+        let mut others = self.roster_members().filter(|(id, _)| *id != join.id);
         if self.options.mode == Mode::Exclusive
             && let Some((_, holder)) = others.next()
         {
             return Err(JoinError::InUse { holder: holder.clone() });
         }
-        if self.members.all.len() >= MEMBERS_MAX && self.members.find(join.id).is_none() {
+        if others.count() >= MEMBERS_MAX {
             return Err(JoinError::Full);
         }
         Ok(())
     }
 
+    /// Id and name of the members that the roster lists: the present ones, and the awaited ones.
+    pub(crate) fn roster_members(&self) -> impl Iterator<Item = (MemberId, &String)> {
+        let present = self.members.all.iter().map(|(_, member)| (member.id, &member.name));
+        let awaited = self.take_over.iter().flat_map(|take_over| &take_over.awaited).map(|(id, name)| (*id, name));
+        present.chain(awaited)
+    }
+
     fn no_longer_await(&mut self, id: MemberId) {
         if let Some(take_over) = &mut self.take_over {
+            let before = take_over.awaited.len();
             take_over.awaited.retain(|(awaited, _)| *awaited != id);
+            self.records.is_roster_dirty |= take_over.awaited.len() < before;
         }
         self.take_over.take_if(|take_over| take_over.awaited.is_empty());
     }

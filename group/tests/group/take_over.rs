@@ -1,6 +1,6 @@
 //! A new coordinator continues the group.
 
-use broky_group::{Held, JoinError, MemberId, REJOIN_MAX, STORE_INTERVAL};
+use broky_group::{Held, JoinError, MEMBERS_MAX, MemberId, REJOIN_MAX, Roster, STORE_INTERVAL};
 use broky_proto::id::{Offset, Token};
 
 use crate::coordinator::{A, B, Coordinator, VB};
@@ -92,4 +92,36 @@ fn exclusive_group_waits_for_its_member_after_a_failover() {
     assert_eq!(coordinator.join(MemberId(9), 1, 1), Err(JoinError::InUse { holder: "member-1".to_owned() }));
     coordinator.wait(REJOIN_MAX);
     assert_eq!(coordinator.join(MemberId(9), 1, 1), Ok(()));
+}
+
+#[test]
+fn awaited_members_count_towards_the_limit() {
+    let mut coordinator = Coordinator::new(&[]);
+    (0..MEMBERS_MAX as u64).for_each(|id| coordinator.join(MemberId(id), 1, 1).unwrap());
+    coordinator.wait(STORE_INTERVAL);
+    coordinator.fail_over();
+    assert_eq!(coordinator.join(MemberId(u64::MAX), 1, 1), Err(JoinError::Full));
+    assert_eq!(coordinator.join(A, 1, 1), Ok(()));
+    coordinator.wait(STORE_INTERVAL);
+    assert!(Roster::decode(&coordinator.roster.encode()).is_ok());
+    coordinator.wait(REJOIN_MAX);
+    assert_eq!(coordinator.join(MemberId(u64::MAX), 1, 1), Ok(()));
+}
+
+#[test]
+fn roster_drops_an_awaited_member_that_times_out() {
+    let mut coordinator = failed_over();
+    coordinator.join(A, 1, 100).unwrap();
+    coordinator.wait(STORE_INTERVAL);
+    coordinator.wait(REJOIN_MAX);
+    assert_eq!(coordinator.roster.members, [(A, "member-1".to_owned())]);
+}
+
+#[test]
+fn roster_drops_an_awaited_member_that_leaves() {
+    let mut coordinator = failed_over();
+    coordinator.wait(STORE_INTERVAL);
+    coordinator.group.leave(B);
+    coordinator.wait(STORE_INTERVAL);
+    assert_eq!(coordinator.roster.members, [(A, "member-1".to_owned())]);
 }
