@@ -246,13 +246,30 @@ impl Outbox {
     /// Whether there is nothing to carry out.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        let Self { replies, wake, cut, mirror, mirror_cut, to_followers, to_leaders, close_sessions, .. } = self;
-        let Self { close_inbound, proposals, to_owners, wake_relays, histories, .. } = self;
-        let is_node_quiet = replies.is_empty() && wake.is_empty() && cut.is_empty() && mirror.is_empty();
-        let are_links_quiet = to_followers.is_empty() && to_leaders.is_empty() && close_sessions.is_empty();
-        let is_control_quiet = close_inbound.is_empty() && proposals.is_empty();
+        // The pattern has no `..`, so the compiler reports a field that this function omits.
+        let Self {
+            replies,
+            wake,
+            cut,
+            mirror,
+            mirror_cut,
+            to_followers,
+            has_late_notices,
+            to_leaders,
+            close_sessions,
+            close_inbound,
+            proposals,
+            to_owners,
+            wake_relays,
+            histories,
+        } = self;
+        let are_clients_quiet = replies.is_empty() && wake.is_empty() && cut.is_empty();
+        let are_shards_quiet = mirror.is_empty() && mirror_cut.is_none();
+        let are_followers_quiet = to_followers.is_empty() && !has_late_notices && close_sessions.is_empty();
+        let are_leaders_quiet = to_leaders.is_empty() && close_inbound.is_empty();
         let are_relays_quiet = to_owners.is_empty() && wake_relays.is_empty() && histories.is_empty();
-        is_node_quiet && are_links_quiet && is_control_quiet && are_relays_quiet && mirror_cut.is_none()
+        let are_links_quiet = are_followers_quiet && are_leaders_quiet && are_relays_quiet;
+        are_clients_quiet && are_shards_quiet && are_links_quiet && proposals.is_empty()
     }
 }
 
@@ -272,5 +289,16 @@ impl Proposals {
     fn is_empty(&self) -> bool {
         let Self { isr_changes, resign, extend } = self;
         isr_changes.is_empty() && resign.is_empty() && extend.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn outbox_with_late_notices_is_not_empty() {
+        assert!(Outbox::default().is_empty());
+        assert!(!Outbox { has_late_notices: true, ..Outbox::default() }.is_empty());
     }
 }
