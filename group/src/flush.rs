@@ -10,6 +10,7 @@ use broky_proto::time::Timestamp;
 use crate::group::Group;
 use crate::members::Presence;
 use crate::message::{DeadReason, State};
+use crate::options::Mode;
 use crate::outbox::{Assignment, DeadLetter, Outbox};
 use crate::record::Roster;
 use crate::vbucket::Known;
@@ -70,12 +71,15 @@ impl Group {
         let delay = self.schedule.first_delayed().map(|(until, ..)| *until);
         let take_over = self.take_over.as_ref().map(|take_over| take_over.until);
         let store = self.records.is_due().then_some(self.records.next_at);
-        [deadline, delay, take_over, store, self.members.waits_until, self.gaps.deadline].into_iter().flatten().min()
+        let credit = self.members.first_credit_deadline().map(|(deadline, _)| deadline);
+        let times = [deadline, delay, take_over, store, credit, self.members.waits_until, self.gaps.deadline];
+        times.into_iter().flatten().min()
     }
 
     /// Handles all times that have passed:
     ///
     /// - When a message is past its deadline, the group takes the message back from its member.
+    /// - When a member has had no credit and no message for one deadline, its key_partitions move to other members.
     /// - When the delay of a returned message is over, the group can deliver the message again.
     /// - After a change of the coordinator, the group stops waiting for missing members after
     ///   [`REJOIN_MAX`](crate::REJOIN_MAX).
@@ -90,6 +94,10 @@ impl Group {
             if let Some(holder) = holder.filter(|holder| self.members.set_presence(*holder, Presence::Silent)) {
                 self.partitions.handle_left(holder, &mut self.members);
             }
+        }
+        while let Some((_, member)) = self.members.first_credit_deadline().filter(|(deadline, _)| *deadline <= now) {
+            self.members.set_presence(member, Presence::OutOfCredit);
+            self.partitions.handle_left(member, &mut self.members);
         }
         while let Some(&(until, vbucket, offset)) = self.schedule.first_delayed().filter(|(until, ..)| *until <= now) {
             match self.vbuckets.at(vbucket).find(offset) {
@@ -153,6 +161,9 @@ impl Group {
             });
             self.members.handle_delivered(now, holder);
             self.transition(key, State::Outstanding { holder, deadline });
+        }
+        if self.options.mode == Mode::KeyAffinity {
+            self.members.await_credit(deadline);
         }
     }
 

@@ -133,9 +133,10 @@ impl Group {
 
     /// Allows a member to receive `messages` more messages. Ignores unknown members.
     pub fn grant(&mut self, id: MemberId, messages: u64) {
-        if let Some(key) = self.members.find(id) {
-            let member = &mut self.members.all[key];
-            member.credit = member.credit.saturating_add(messages);
+        if let Some(key) = self.members.find(id)
+            && self.members.grant(key, messages)
+        {
+            self.partitions.handle_joined(key, &mut self.members);
         }
     }
 

@@ -14,6 +14,8 @@
 //!
 //! **Silent members.** A member that lets a deadline pass is *silent* until it settles or extends a message. While
 //! other members are active, a silent member receives nothing. So a member that hangs cannot collect all messages.
+//! With key affinity, a member without credit and messages would stall its partitions. After one deadline it is silent
+//! too, until it grants credit.
 //!
 //! Each choice of a member scans all members. Up to about a hundred members, that is faster than a heap.
 
@@ -56,7 +58,7 @@ pub struct MemberStatus {
     /// The number of messages that the member holds.
     pub outstanding: usize,
     /// Whether the member let a message's deadline pass, and has not settled or extended a message, or joined again,
-    /// since then.
+    /// since then. With key affinity, also whether it has had no credit and no message for one deadline.
     pub is_silent: bool,
 }
 
@@ -64,6 +66,8 @@ pub struct MemberStatus {
 pub(crate) enum Presence {
     Active,
     Silent,
+    /// The member is silent because it grants no credit. Its next grant makes it active.
+    OutOfCredit,
     /// The member is being removed. It gets no messages and no partitions.
     Leaving,
 }
@@ -91,6 +95,8 @@ pub(crate) struct Member {
     busy_since: Option<Timestamp>,
     /// How long members with a lower weight wait for this member while it is busy.
     patience: Duration,
+    /// When the member becomes silent unless it grants credit. Set only with key affinity.
+    credit_deadline: Option<Timestamp>,
 }
 
 /// A delivery adds this value, divided by the member's weight, to the member's pass (place in the order of turns). The
@@ -132,6 +138,7 @@ impl Members {
             served: self.served,
             busy_since: None,
             patience: PATIENCE_MIN,
+            credit_deadline: None,
         });
         self.by_id.insert(id, key);
         self.active += 1;
@@ -159,7 +166,7 @@ impl Members {
         let is_heard = match member.presence {
             Presence::Active => true,
             Presence::Silent => self.active == 0,
-            Presence::Leaving => false,
+            Presence::OutOfCredit | Presence::Leaving => false,
         };
         is_heard && member.credit > 0 && member.outstanding < MEMBER_OUTSTANDING_MAX
     }
@@ -231,6 +238,26 @@ impl Members {
         }
     }
 
+    /// Adds credit. Returns whether that makes the member active again.
+    pub(crate) fn grant(&mut self, key: Key<Member>, messages: u64) -> bool {
+        let member = &mut self.all[key];
+        member.credit = member.credit.saturating_add(messages);
+        messages > 0 && member.presence == Presence::OutOfCredit && self.set_presence(key, Presence::Active)
+    }
+
+    /// Sets this deadline for each member that must grant credit, unless the member already has one.
+    pub(crate) fn await_credit(&mut self, deadline: Timestamp) {
+        for (_, member) in self.all.iter_mut() {
+            member.credit_deadline = member.must_grant().then(|| member.credit_deadline.unwrap_or(deadline));
+        }
+    }
+
+    /// The earliest deadline for a grant of credit, and its member.
+    pub(crate) fn first_credit_deadline(&self) -> Option<(Timestamp, Key<Member>)> {
+        let awaited = self.all.iter().filter(|(_, member)| member.must_grant());
+        awaited.filter_map(|(key, member)| Some((member.credit_deadline?, key))).min_by_key(|(deadline, _)| *deadline)
+    }
+
     /// The member that owns the `key_partition` with this token (hash): the member with the highest rank.
     pub(crate) fn owner_of(&self, token: Token) -> Option<Key<Member>> {
         let present = self.all.iter().filter(|(_, member)| member.presence != Presence::Leaving);
@@ -249,7 +276,7 @@ impl Members {
             weight: member.weight,
             credit: member.credit,
             outstanding: member.outstanding,
-            is_silent: member.presence == Presence::Silent,
+            is_silent: matches!(member.presence, Presence::Silent | Presence::OutOfCredit),
         })
     }
 }
@@ -261,16 +288,21 @@ impl Member {
         credit.saturating_add(self.outstanding).min(MEMBER_OUTSTANDING_MAX)
     }
 
+    /// Whether the member is active, but has no credit and no message whose deadline could pass.
+    fn must_grant(&self) -> bool {
+        self.presence == Presence::Active && self.credit == 0 && self.outstanding == 0
+    }
+
     /// The rank of this member for the `key_partition` with this token (hash). The member with the highest rank owns
     /// the key_partition.
-    fn rank(&self, token: Token) -> (bool, u64, MemberId) {
+    fn rank(&self, token: Token) -> (bool, bool, u64, MemberId) {
         let hash = mix(mix(self.id.0) ^ u64::from(token.0));
         // A number between 0 and 1. Both are excluded, because the division below needs a finite logarithm other than
         // 0.
         let uniform = ((hash >> 11) as f64 + 0.5) / (1_u64 << 53) as f64;
         let score = f64::from(self.weight) / -uniform.ln();
         // The bits of positive floats sort in the same order as the floats. Unlike floats, integers have a total order.
-        (self.presence == Presence::Active, score.to_bits(), self.id)
+        (self.presence == Presence::Active, self.presence == Presence::Silent, score.to_bits(), self.id)
     }
 }
 

@@ -279,3 +279,19 @@ fn member_holds_a_bounded_number_of_messages() {
     coordinator.ack(A, 0);
     assert_eq!(coordinator.flush().assignments.len(), 1);
 }
+
+#[test]
+fn member_without_credit_loses_its_partitions_until_it_grants_credit() {
+    let mut coordinator = Coordinator::new(&[("mode", "key_affinity")]);
+    coordinator.join(A, 10_000, 1).unwrap();
+    coordinator.join(B, 1, 100).unwrap();
+    assert_eq!(coordinator.receiver(7), A);
+    coordinator.ack(A, 0);
+    assert!(coordinator.push(7).assignments.is_empty());
+    assert!(coordinator.wait(Duration::from_secs(29)).assignments.is_empty());
+    assert_eq!(coordinator.group.next_timeout(), Some(coordinator.now.plus(Duration::from_secs(1))));
+    assert_eq!(coordinator.wait(Duration::from_secs(1)).assignments[0].member, B);
+    coordinator.ack(B, 1);
+    coordinator.group.grant(A, 1);
+    assert_eq!(coordinator.receiver(7), A);
+}
