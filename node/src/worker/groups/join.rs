@@ -2,7 +2,7 @@
 
 use broky_delivery::pattern::PatternKind;
 use broky_delivery::{InterestKey, Pattern};
-use broky_group::{GroupName, Held, Join, JoinError, MemberId, NameError, OptionError, Options};
+use broky_group::{GroupName, Held, Join, JoinError, MemberId, NameError, OptionError, Options, WEIGHT_MAX};
 use broky_proto::error::Refusal;
 use broky_proto::id::{Offset, Token, VBucketId};
 use broky_proto::limits::{KEY_PARTITIONS_MAX, NAME_BYTES_MAX, PATTERNS_MAX};
@@ -39,6 +39,10 @@ impl Joining {
         if join.credit == 0 {
             return refuse(ErrorCode::Malformed, "`credit` is 0; a member needs at least 1".to_owned());
         }
+        let weight = join.weight.unwrap_or(1);
+        if !(1..=WEIGHT_MAX).contains(&weight) {
+            return Err(of_join(&group, &JoinError::Weight(weight)));
+        }
         let values = join.options.iter().map(|(name, value)| (name.as_str(), value.as_str()));
         let options = Options::parse(values).map_err(|error| of_options(&group, &error))?;
         let (patterns, key_partitions) = interest(&group, &join.patterns, &join.key_partitions)?;
@@ -47,7 +51,7 @@ impl Joining {
         let join = Join {
             id: MemberId(join.member_id),
             name: join.name.get(..end).unwrap_or_default().to_owned(),
-            weight: join.weight.unwrap_or(1),
+            weight,
             credit: join.credit,
             options: options.reading(patterns, key_partitions),
             held: join.held.iter().filter_map(|held| held_message(held, vbuckets)).collect(),
@@ -127,8 +131,13 @@ fn may_match_records(pattern: &[u8]) -> bool {
     pattern.is_system() && (start.starts_with(records) || has_wildcard && records.starts_with(start))
 }
 
-/// Rejects a dead letter key that the group itself reads: its dead letters would come back for ever.
+/// Rejects a dead letter key that the group itself reads: its dead letters would come back for ever. Also rejects
+/// the keys of records.
 fn check_dead_letter_key(group: &GroupName, key: &str, patterns: &[Bytes]) -> Result<(), Refusal> {
+    if key.starts_with(PREFIX) {
+        let reason = format!("group option `dead_letter_key` cannot begin with {PREFIX:?}: these keys are reserved");
+        return Err(refusal(ErrorCode::Malformed, group, reason));
+    }
     let matches = |pattern: &&Bytes| Pattern::parse(pattern).is_ok_and(|pattern| pattern.matches(key.as_bytes()));
     match patterns.iter().find(matches).filter(|_| !key.is_empty()) {
         None => Ok(()),
@@ -174,6 +183,13 @@ mod tests {
             (refused(|join| join.group = "a/b".into()), ErrorCode::Malformed, "'/'"),
             (refused(|join| join.member_id = 0), ErrorCode::Malformed, "member_id"),
             (refused(|join| join.credit = 0), ErrorCode::Malformed, "credit"),
+            (refused(|join| join.weight = Some(0)), ErrorCode::Malformed, "weight"),
+            (refused(|join| join.weight = Some(WEIGHT_MAX + 1)), ErrorCode::Malformed, "weight"),
+            (
+                refused(|join| join.options.extend([option("dead_letter_key", "!system/group/g/roster")])),
+                ErrorCode::Malformed,
+                "reserved",
+            ),
             (refused(|join| join.patterns.clear()), ErrorCode::BadPattern, "at least one pattern"),
             (refused(|join| join.patterns = vec!["\\".into()]), ErrorCode::BadPattern, "escape"),
             (refused(|join| join.patterns = vec!["x".into(); 4_097]), ErrorCode::LimitExceeded, "4097 patterns"),
