@@ -124,18 +124,35 @@ impl Session<'_> {
     /// Runs until the count is reached, the membership ends, or a signal arrives. Returns the exit code.
     async fn run(&mut self, client: &Client, prepare: impl Fn(&Client) -> GroupBuilder) -> anyhow::Result<u8> {
         let mut signals = Signals::of_command()?;
-        let mut reader_gone = stdout::closed();
-        let mut look = tokio::time::interval(LOOK_EVERY);
-        look.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let args = self.args;
-        let mut notices =
-            Notices::start(client, &self.member, args.quiet, &args.pattern, args.group.as_deref()).await?;
+        let notices = Notices::start(client, &self.member, args.quiet, &args.pattern, args.group.as_deref()).await?;
         let mut then = match &self.args.then {
             // With `--ack manual`, `sub` reads acknowledgements from stdin, so the child must not read it.
             Some(command) if self.args.ack == Ack::Manual => Then::start(command, &self.args.server, Stdio::null())?,
             Some(command) => Then::start(command, &self.args.server, Stdio::inherit())?,
             None => Then::default(),
         };
+        let outcome = self.deliver(client, prepare, notices, &mut then, &mut signals).await;
+        if args.exclusive {
+            // The membership is the command's lock, so the command must end first.
+            let ending = if matches!(outcome, Ok(INTERRUPTED)) { Ending::Interrupt } else { Ending::Terminate };
+            then.stop(ending, &mut signals).await;
+        }
+        outcome
+    }
+
+    /// Writes messages to stdout until `sub` must end. Returns the exit code.
+    async fn deliver(
+        &mut self,
+        client: &Client,
+        prepare: impl Fn(&Client) -> GroupBuilder,
+        mut notices: Notices,
+        then: &mut Then,
+        signals: &mut Signals<Ending>,
+    ) -> anyhow::Result<u8> {
+        let mut reader_gone = stdout::closed();
+        let mut look = tokio::time::interval(LOOK_EVERY);
+        look.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut joining = prepare(client).into_future();
         let code = loop {
             let is_busy = then.is_running() || self.settlements.has_open();

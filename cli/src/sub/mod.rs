@@ -7,6 +7,7 @@ mod hints;
 mod notices;
 mod output;
 mod position;
+mod process_tree;
 mod recent;
 mod session;
 mod settle;

@@ -39,3 +39,20 @@ fn signal_does_not_wait_for_the_command_of_then() {
     reader.wait().with_code(130);
     node.stop();
 }
+
+#[test]
+fn terminated_holder_keeps_the_lock_until_its_command_has_ended() {
+    let node = ServedNode::start();
+    let lock = |command| node.run(&["sub", "none", "--group", "l", "--exclusive", "--count", "0", "--then", command]);
+    // The signal ends the outer shell at once. The inner shell continues until the test closes stdin.
+    let mut holder =
+        lock(r#"sh -c 'trap "echo stopping; cat; exit" TERM; echo started; while :; do sleep .1; done'; true"#);
+    until("the command runs", || holder.stderr().contains("started\n").then_some(()));
+    holder.signal(Signal::TERM);
+    until("the command gets the signal", || holder.stderr().contains("stopping\n").then_some(()));
+    assert!(lock("true").wait().with_code(1).stderr.contains("in use"));
+    holder.close_stdin();
+    holder.wait().with_code(0);
+    lock("true").wait().with_code(0);
+    node.stop();
+}
