@@ -3,6 +3,7 @@
 //! The requests come from a subscription or, with `--group`, from a member of a group. The member acknowledges a
 //! request after the reply. So when this process dies, another member replies.
 
+mod backlog;
 mod command;
 
 use std::ffi::OsString;
@@ -24,6 +25,7 @@ use crate::say::say;
 use crate::signals::{Ending, Signals};
 use crate::sub::{Connected, Gaps, LOOK_EVERY, Notices, bytes};
 use crate::units::parse_seconds;
+use backlog::Backlog;
 use command::Job;
 
 /// How often to extend the deadline of a request while its command runs. The group's deadline is 30 s.
@@ -106,8 +108,19 @@ async fn serve(
     let mut look = tokio::time::interval(LOOK_EVERY);
     look.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut running, mut ending) = (FuturesUnordered::new(), None);
-    while ending.is_none() || !running.is_empty() {
-        let may_read = ending.is_none() && running.len() < usize::from(args.jobs);
+    let (mut backlog, jobs) = (Backlog::default(), usize::from(args.jobs));
+    let mut is_lost = false;
+    while (ending.is_none() && !is_lost) || !running.is_empty() {
+        let is_open = ending.is_none() && !is_lost;
+        while is_open
+            && running.len() < jobs
+            && let Some(request) = backlog.pop()
+        {
+            running.push(reply(args, client, request));
+        }
+        // A group keeps its waiting requests at the coordinator, which skips the expired ones.
+        let has_room = if args.group.is_some() { running.len() < jobs } else { backlog.has_room() };
+        let may_read = is_open && has_room;
         tokio::select! {
             biased;
             signal = signals.next() => {
@@ -120,13 +133,13 @@ async fn serve(
             }
             Some(()) = running.next() => {}
             item = requests.next(), if may_read => match item? {
-                Some(Item::Request(request)) => running.push(reply(args, client, request)),
+                Some(Item::Request(request)) => backlog.push(request),
                 Some(Item::Gap(gap)) => {
                     let mut gaps = Gaps::default();
                     gaps.add(gap);
                     gaps.tell().lines().for_each(|line| say!("{line}"));
                 }
-                None => return Ok(None),
+                None => is_lost = true,
             },
             _ = look.tick() => notices.look(&requests),
         }

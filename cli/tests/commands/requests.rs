@@ -95,3 +95,23 @@ fn requester_learns_why_it_gets_no_reply() {
     let unreachable = crate::process::run(&["request", "k", "--server", "127.0.0.1:1", "--timeout", "0.2"]);
     unreachable.with_code(69);
 }
+
+#[test]
+fn responder_skips_a_request_that_expired_while_it_was_busy() {
+    let node = ServedNode::start();
+    let gate = folder("expired-requests").join("gate");
+    let shell = format!("echo ran $BROKY_KEY >&2; until [ -e {} ]; do sleep .05; done", gate.display());
+    let responder = reply(&node, &[], &shell);
+    let first = node.run(&["request", "k1", "--timeout", "60"]);
+    until("the command runs", || responder.stderr().contains("ran k1").then_some(()));
+    // The second timeout passes only after the responder's own deadline for `k2`.
+    for key in ["k2", "other"] {
+        node.run(&["request", key, "--timeout", "1"]).wait().with_code(75);
+    }
+    std::fs::write(gate, "").unwrap();
+    first.wait().with_code(0);
+    node.run(&["request", "k3"]).wait().with_code(0);
+    responder.signal(Signal::TERM);
+    assert!(!responder.wait().with_code(0).stderr.contains("ran k2"));
+    node.stop();
+}
