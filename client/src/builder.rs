@@ -7,6 +7,7 @@ use broky_tls::ClientTls;
 
 use crate::backoff::Backoff;
 use crate::client::Client;
+use crate::timeout::TIMEOUT_MAX;
 use crate::transport::{ConnectError, InvalidToken, Pool, Settings, Token};
 
 /// Builds a [`Client`].
@@ -66,7 +67,7 @@ impl ClientBuilder {
     /// s. With a higher value, [`ClientBuilder::connect`] waits longer at a dead node before it tries the next address.
     #[must_use]
     pub fn connect_timeout(mut self, timeout: Duration) -> Self {
-        self.connect_timeout = timeout;
+        self.connect_timeout = timeout.min(TIMEOUT_MAX);
         self
     }
 
@@ -81,7 +82,8 @@ impl ClientBuilder {
 
     /// Sets the HTTP/2 flow-control window of one stream: the number of bytes that a node may send before the
     /// subscription reads them. Default 2 MiB, at least 65,535 bytes. With a higher value, slow subscriptions take more
-    /// memory.
+    /// memory. HTTP/2 limits the window of a connection to 2 GiB. So the client uses at most 2 GiB divided by
+    /// [`ClientBuilder::streams_per_connection`].
     #[must_use]
     pub fn stream_window_bytes(mut self, bytes: u32) -> Self {
         self.stream_window_bytes = bytes.max(STREAM_WINDOW_BYTES_MIN);
@@ -101,7 +103,7 @@ impl ClientBuilder {
     /// within `timeout`, the client closes the connection. Default 10 s and 5 s.
     #[must_use]
     pub fn keep_alive(mut self, interval: Duration, timeout: Duration) -> Self {
-        (self.keep_alive_interval, self.keep_alive_timeout) = (interval, timeout);
+        (self.keep_alive_interval, self.keep_alive_timeout) = (interval.min(TIMEOUT_MAX), timeout.min(TIMEOUT_MAX));
         self
     }
 

@@ -33,6 +33,8 @@
 //! # }
 //! ```
 //!
+//! Every timeout of the client accepts `Duration::MAX`. The client shortens it to 30 years, or 49 days for a request.
+//!
 //! A *vbucket* is a partition of the message log, as in Kafka: it has one leader, and it keeps the order of its
 //! messages. The client needs a tokio runtime with I/O and time enabled. The main modules are `producer` (batching and
 //! resending), `subscription` (deliveries and positions), `group` (members and settlements) and `request` (requests and
@@ -52,6 +54,7 @@ mod request;
 mod stream;
 mod subscription;
 mod sync;
+mod timeout;
 mod topology;
 mod transport;
 

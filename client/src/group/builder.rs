@@ -19,6 +19,7 @@ use crate::backoff::random;
 use crate::client::Shared;
 use crate::stream::{LastFailure, Opening};
 use crate::subscription::default_name;
+use crate::timeout::TIMEOUT_MAX;
 use crate::transport::ConnectError;
 
 /// The maximum number of messages that a group lets one member hold.
@@ -154,7 +155,7 @@ impl GroupBuilder {
     /// When neither a message nor a heartbeat arrives for this long, the client opens another stream. Default 3 s.
     /// Nodes send a heartbeat each second.
     pub fn silence_timeout(mut self, timeout: Duration) -> Self {
-        self.silence_timeout = timeout;
+        self.silence_timeout = timeout.min(TIMEOUT_MAX);
         self
     }
 

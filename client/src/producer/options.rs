@@ -5,6 +5,8 @@ use std::time::Duration;
 use broky_proto::limits::{BATCH_BYTES_MAX, MESSAGE_BYTES_HARD_MAX, MESSAGE_BYTES_MAX};
 use broky_proto::v1::Acks;
 
+use crate::timeout::TIMEOUT_MAX;
+
 /// Options of a producer. The defaults suit most applications.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ProducerOptions {
@@ -61,8 +63,8 @@ impl ProducerOptions {
             batch_bytes_max: self.batch_bytes_max.clamp(BATCH_BYTES_MIN, BATCH_BYTES_HARD_MAX),
             in_flight_bytes_max: self.in_flight_bytes_max.max(1),
             unanswered_requests_max: self.unanswered_requests_max.max(1),
-            delivery_timeout: self.delivery_timeout.max(TIMEOUT_MIN),
-            silence_timeout: self.silence_timeout.max(TIMEOUT_MIN),
+            delivery_timeout: self.delivery_timeout.clamp(TIMEOUT_MIN, TIMEOUT_MAX),
+            silence_timeout: self.silence_timeout.clamp(TIMEOUT_MIN, TIMEOUT_MAX),
             message_bytes_max: self.message_bytes_max.min(MESSAGE_BYTES_HARD_MAX),
             ..self
         }

@@ -10,6 +10,7 @@ use tokio::time::Instant;
 use super::progress::Taken;
 use super::{Batch, Left, OnSlow, Start, State, SubscribeError, Subscription, Upstream};
 use crate::stream::{Call, OpenStream, Opened, Opening};
+use crate::timeout::TIMEOUT_MAX;
 use crate::transport::{CallError, Method, RequestBody};
 
 /// The call that opens a subscription's stream.
@@ -47,7 +48,7 @@ impl Subscription {
         let until = self.until.as_ref().map(|until| until.resume().cursors.clone()).unwrap_or_default();
         let open = v1::Open { name: self.name.clone(), until, ..self.options.to_open(start) };
         let call = Subscribe { upstream: Arc::clone(&self.upstream), open };
-        let mut opening = Opening::new(&self.shared, call, self.options.silence_timeout, self.backoff);
+        let mut opening = Opening::new(&self.shared, call, self.options.silence_timeout.min(TIMEOUT_MAX), self.backoff);
         (opening.avoid, opening.deadline, opening.is_retry) = (avoid, deadline, is_retry);
         opening.last_failure = self.last_failure.clone();
         opening
@@ -118,7 +119,8 @@ impl Subscription {
                     }
                 }
                 State::Open(stream) => {
-                    let Poll::Ready(delivery) = stream.poll_next(cx, self.options.silence_timeout) else {
+                    let limit = self.options.silence_timeout.min(TIMEOUT_MAX);
+                    let Poll::Ready(delivery) = stream.poll_next(cx, limit) else {
                         return self.pending_unless_closed(cx);
                     };
                     match delivery {

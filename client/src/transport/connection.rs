@@ -198,11 +198,13 @@ impl Connection {
         };
         let is_encrypted = stream.is_encrypted();
         let streams = u32::try_from(settings.streams_per_connection).unwrap_or(u32::MAX);
-        let window = settings.stream_window_bytes.saturating_mul(streams);
+        // The windows of all streams must fit into the connection's window, or an unread stream blocks the others.
+        let stream_window = settings.stream_window_bytes.min(WINDOW_BYTES_MAX / streams.max(1));
+        let window = stream_window.saturating_mul(streams);
         let window = window.clamp(CONNECTION_WINDOW_BYTES_MIN, WINDOW_BYTES_MAX);
         let (sender, connection) = http2::Builder::new(TokioExecutor::new())
             .timer(TokioTimer::new())
-            .initial_stream_window_size(settings.stream_window_bytes)
+            .initial_stream_window_size(stream_window)
             .initial_connection_window_size(window)
             .max_frame_size(FRAME_BYTES_MAX)
             .keep_alive_interval(settings.keep_alive_interval)
