@@ -78,3 +78,14 @@ async fn repeated_batch_with_numbers_is_stored_once() {
     assert_eq!(duplicates, [true, true, false]);
     assert_eq!(broker.payloads(), ["0", "1", "2"]);
 }
+
+#[tokio::test]
+async fn oversized_batch_reports_the_limit_that_it_exceeds() {
+    let broker = Broker::start().await;
+    let client = in_time(Client::connect([broker.address()])).await.unwrap();
+    let error = in_time(client.push(&vec![Message::new("k", ""); 65_537])).await.unwrap_err();
+    assert!(matches!(error, PushError::MessageTooLarge { .. }), "{error}");
+    assert_eq!(error.to_string(), "the batch has more than 65536 messages");
+    let error = in_time(client.push(&[Message::new("k", vec![0_u8; 4 << 20])])).await.unwrap_err();
+    assert!(error.to_string().ends_with("encoded bytes; the limit is 4194304"), "{error}");
+}

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use broky_proto::limits::BATCH_MESSAGES_MAX;
 use broky_proto::v1::ErrorCode;
 use thiserror::Error;
 
@@ -12,11 +13,13 @@ use thiserror::Error;
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum PushError {
     /// The encoded message, or batch, exceeds the limit. Nothing was sent. Do not retry.
-    #[error("{bytes} encoded bytes; the limit is {bytes_max}")]
+    ///
+    /// When `bytes` does not exceed `bytes_max`, the batch has more than 65,536 messages.
+    #[error("{}", exceeded_limit(*bytes, *bytes_max))]
     MessageTooLarge {
         /// The encoded size of the message or batch, in bytes.
         bytes: usize,
-        /// The limit: for a message `ProducerOptions::message_bytes_max`, for a batch 4 MiB and 65,536 messages.
+        /// The limit: for a message `ProducerOptions::message_bytes_max`, for a batch 4 MiB.
         bytes_max: usize,
     },
     /// Unsettled messages fill `ProducerOptions::in_flight_bytes_max`. Nothing was sent. Retry after some tickets are
@@ -67,5 +70,14 @@ impl PushError {
             Self::WouldBlock | Self::NotSent { .. } | Self::Unknown { .. } => true,
             Self::Rejected { retry, .. } => *retry,
         }
+    }
+}
+
+/// The text of [`PushError::MessageTooLarge`].
+fn exceeded_limit(bytes: usize, bytes_max: usize) -> String {
+    if bytes > bytes_max {
+        format!("{bytes} encoded bytes; the limit is {bytes_max}")
+    } else {
+        format!("the batch has more than {BATCH_MESSAGES_MAX} messages")
     }
 }
