@@ -16,9 +16,11 @@ pub fn parse_seconds(text: &str) -> Result<Duration, String> {
     duration.ok_or_else(|| format!("must be more than 0 and at most {SECONDS_MAX} seconds"))
 }
 
-/// Parses a time above zero: `30s`, `500ms`, `1h30m`. A number without a unit is in seconds.
+/// Parses a time above zero: `30s`, `500ms`, `1h30m`. A number without a unit is in seconds. A time with a unit is
+/// shortened to about 30 years, so that adding it to the current time cannot overflow.
 pub fn parse_time(text: &str) -> Result<Duration, String> {
     let time = parse_seconds(text).or_else(|_| humantime::parse_duration(text)).ok().filter(|time| !time.is_zero());
+    let time = time.map(|time| time.min(Duration::from_secs_f64(SECONDS_MAX)));
     time.ok_or_else(|| "this is no time above 0, such as 30s, 500ms or 1h30m".to_owned())
 }
 
@@ -104,6 +106,12 @@ mod tests {
         let ms = |text| parse_time(text).map(|time| time.as_millis()).ok();
         assert_eq!(["500ms", "30", "0.5", "1m30s"].map(ms), [Some(500), Some(30_000), Some(500), Some(90_000)]);
         assert_eq!(["", "0", "0s", "-1s", "soon"].map(ms), [None; 5]);
+    }
+
+    #[test]
+    fn deadline_works_with_the_largest_time() {
+        let time = parse_time(&format!("{}s", u64::MAX)).unwrap();
+        assert!(std::time::Instant::now().checked_add(time).is_some());
     }
 
     #[test]
