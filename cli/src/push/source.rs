@@ -77,6 +77,10 @@ fn read_block(stdin: &mut Stdin, block_size: usize, bytes_max: usize) -> io::Res
     let mut buffer = vec![0; READ_BYTES.min(block_size)];
     loop {
         let left = u64::try_from(block_size).unwrap_or(u64::MAX) - block.bytes;
+        // Even a read of zero bytes would wait for more input.
+        if left == 0 {
+            return Ok(block.take());
+        }
         let wanted = usize::try_from(left).unwrap_or(usize::MAX).min(buffer.len());
         let count = stdin.read(buffer.get_mut(..wanted).unwrap_or_default())?;
         if count == 0 {

@@ -57,6 +57,18 @@ fn line_typed_is_delivered_before_the_input_ends() {
 }
 
 #[test]
+fn full_raw_block_is_delivered_before_more_input_arrives() {
+    let node = ServedNode::start();
+    let reader = node.subscribe(&["k", "--format", "payload", "--count", "1"]);
+    let mut push = node.run(&["push", "k", "--chunk", "raw", "--block-size", "1KiB"]);
+    push.write(&noise(1024));
+    assert_eq!(reader.wait().with_code(0).stdout, noise(1024));
+    push.close_stdin();
+    push.wait().with_code(0);
+    node.stop();
+}
+
+#[test]
 fn raw_bytes_round_trip() {
     let node = ServedNode::start();
     let input = noise(8 << 20);
