@@ -34,6 +34,7 @@ pub struct Stdin {
     file: File,
     /// The input ends when the other end of this pipe is closed.
     stopped: PipeReader,
+    is_stopped: bool,
 }
 
 impl Stdin {
@@ -48,13 +49,18 @@ impl Stdin {
         // writing only.
         let _ = file.read(&mut [])?;
         let (stopped, running) = io::pipe()?;
-        Ok((Self { file, stopped }, running))
+        Ok((Self { file, stopped, is_stopped: false }, running))
     }
 
     /// The size of stdin, if stdin is a regular file.
     pub fn file_bytes(&self) -> io::Result<Option<u64>> {
         let metadata = self.file.metadata()?;
         Ok(metadata.is_file().then_some(metadata.len()))
+    }
+
+    /// Whether a read has returned no bytes because another thread ended the input early.
+    pub fn is_stopped(&self) -> bool {
+        self.is_stopped
     }
 
     /// Waits for bytes, and returns all available ones up to `bytes_max`. So a typed line is returned at once. Returns
@@ -76,6 +82,7 @@ impl Stdin {
             }
             let [stopped, file] = files.map(|file| !file.revents().is_empty());
             if stopped {
+                self.is_stopped = true;
                 return Ok(0);
             }
             if file {

@@ -34,7 +34,14 @@ const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// When no line is committed for this long, stderr shows the reason.
 const NOTICE_AFTER: Duration = Duration::from_secs(1);
 
-type Chunks = mpsc::Receiver<io::Result<Vec<u8>>>;
+type Chunks = mpsc::Receiver<io::Result<Chunk>>;
+
+/// The result of one read from stdin.
+enum Chunk {
+    Bytes(Vec<u8>),
+    /// A signal has stopped the reading before the end of the input.
+    Stopped,
+}
 
 /// Publishes stdin until it ends.
 pub(crate) fn run(args: &PubmsgArgs) -> anyhow::Result<()> {
@@ -70,7 +77,10 @@ async fn copy_stdin(args: &PubmsgArgs, client: &Client, key: &str, lock: &mut Op
     let producer = client.producer_with(options).or_exit(UNAVAILABLE)?;
     let read_bytes = if args.raw { RAW_BYTES.min(line_bytes_max) } else { READ_BYTES };
     let (mut stdin, reading) = Stdin::open().context("cannot read stdin").or_exit(NO_INPUT)?;
-    let chunks = read_on_thread(READ_AHEAD, move || stdin.read_available(read_bytes));
+    let chunks = read_on_thread(READ_AHEAD, move || match stdin.read_available(read_bytes)? {
+        Some(bytes) => Ok(Some(Chunk::Bytes(bytes))),
+        None => Ok(stdin.is_stopped().then_some(Chunk::Stopped)),
+    });
     let chunks = chunks.context("cannot read stdin").or_exit(NO_INPUT)?;
     let mut reading = Some(reading);
     let mut signals = Signals::of_command()?;
@@ -130,8 +140,14 @@ async fn copy_lines(producer: &Producer, key: &str, mut chunks: Chunks, bytes_ma
     let (mut number, mut too_long) = (0_u64, 0);
     let mut is_open = true;
     while is_open {
-        match chunks.recv().await {
-            Some(chunk) => lines.add(chunk.context("cannot read stdin").or_exit(IO_ERROR)?.into()),
+        match next_chunk(&mut chunks).await? {
+            Some(Chunk::Bytes(bytes)) => lines.add(bytes.into()),
+            Some(Chunk::Stopped) => {
+                if lines.last().is_some() {
+                    say!("broky: stopped while line {} is incomplete: not published", number + 1);
+                }
+                break;
+            }
             None => is_open = false,
         }
         while let Some(line) = if is_open { lines.next() } else { lines.last() } {
@@ -152,10 +168,14 @@ async fn copy_lines(producer: &Producer, key: &str, mut chunks: Chunks, bytes_ma
 
 /// Publishes the bytes of each read as a message.
 async fn copy_blocks(producer: &Producer, key: &str, mut chunks: Chunks) -> anyhow::Result<u64> {
-    while let Some(chunk) = chunks.recv().await {
-        push(producer, key, &chunk.context("cannot read stdin").or_exit(IO_ERROR)?).await?;
+    while let Some(Chunk::Bytes(bytes)) = next_chunk(&mut chunks).await? {
+        push(producer, key, &bytes).await?;
     }
     Ok(0)
+}
+
+async fn next_chunk(chunks: &mut Chunks) -> anyhow::Result<Option<Chunk>> {
+    chunks.recv().await.transpose().context("cannot read stdin").or_exit(IO_ERROR)
 }
 
 async fn push(producer: &Producer, key: &str, payload: &[u8]) -> anyhow::Result<()> {

@@ -375,7 +375,7 @@ fn reader_ends_with_its_pipe_and_on_signals() {
 }
 
 #[test]
-fn stopped_publisher_has_published_every_line_that_it_read() {
+fn stopped_publisher_publishes_only_the_whole_lines_that_it_read() {
     let node = ServedNode::start();
     for (signal, code) in [(Signal::INT, 130), (Signal::TERM, 0)] {
         let mut reader = reader(&node, &["news"]);
@@ -383,8 +383,10 @@ fn stopped_publisher_has_published_every_line_that_it_read() {
         publisher.write(b"one\npart");
         assert_eq!(reader.read_line(), "one\n");
         publisher.signal(signal);
-        publisher.wait().with_code(code);
-        assert_eq!(reader.read_line(), "part\n");
+        let ended = publisher.wait().with_code(code);
+        publish(&node, "news", "next\n");
+        assert_eq!(reader.read_line(), "next\n");
+        assert!(ended.stderr.contains("line 2 is incomplete"), "{}", ended.stderr);
         drop(reader);
     }
     node.stop();
