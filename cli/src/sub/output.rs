@@ -16,6 +16,8 @@ const CHUNK_BYTES: usize = 256 << 10;
 /// written buffer.
 pub(super) struct Output<R> {
     gathered: Vec<u8>,
+    /// Whether a message was added since the last write. An empty payload can add no bytes, but still needs a receipt.
+    has_messages: bool,
     writer: Writer<Chunk<R>>,
     /// An empty buffer for reuse.
     spare: Vec<u8>,
@@ -38,11 +40,12 @@ impl<R: Send + 'static> Output<R> {
     /// # Errors
     /// When stdout is closed, or the thread cannot be started.
     pub(super) fn start() -> io::Result<Self> {
-        Ok(Self { gathered: Vec::new(), writer: Writer::start()?, spare: Vec::new() })
+        Ok(Self { gathered: Vec::new(), has_messages: false, writer: Writer::start()?, spare: Vec::new() })
     }
 
     /// Returns the buffer for the next message. Call [`Output::send`] when no further message is available.
     pub(super) fn buffer(&mut self) -> &mut Vec<u8> {
+        self.has_messages = true;
         &mut self.gathered
     }
 
@@ -58,15 +61,16 @@ impl<R: Send + 'static> Output<R> {
 
     /// Whether all messages were written to stdout.
     pub(super) fn is_drained(&self) -> bool {
-        !self.writer.is_writing() && self.gathered.is_empty()
+        !self.writer.is_writing() && !self.has_messages
     }
 
     /// Passes the collected messages to the thread that writes to stdout, unless it is still writing. `receipt` returns
     /// the receipt for these messages, which [`Output::written`] returns later.
     pub(super) fn send(&mut self, receipt: impl FnOnce() -> R) {
-        if self.writer.is_writing() || self.gathered.is_empty() {
+        if self.writer.is_writing() || !self.has_messages {
             return;
         }
+        self.has_messages = false;
         let bytes = std::mem::replace(&mut self.gathered, std::mem::take(&mut self.spare));
         self.writer.write(Chunk { bytes, receipt: receipt() });
     }

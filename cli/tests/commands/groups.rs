@@ -58,6 +58,17 @@ fn two_members_share_the_lines_of_a_push() {
 }
 
 #[test]
+fn member_acknowledges_a_message_without_output() {
+    let node = ServedNode::start();
+    // With a credit of 1, each message waits for the acknowledgement of the previous one.
+    let member = join(&node, &["--format", "payload", "--credit", "1", "--count", "3"]);
+    node.push_lines("k", b"\none\n\nlast\n");
+    assert_eq!(member.wait().with_code(0).stdout, b"one");
+    assert_eq!(join(&node, &["--count", "1"]).wait().with_code(0).stdout, b"last\n");
+    node.stop();
+}
+
+#[test]
 fn messages_of_a_killed_member_go_to_the_other_one() {
     let node = ServedNode::start();
     // This member holds messages that it cannot write: the pipe is full, and the test does not read it.
