@@ -8,6 +8,9 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::stdio::Stdout;
 
+/// The events of `poll` that show that stdout has no reader. A pipe reports `ERR`, and a socket reports `HUP`.
+pub const CLOSED_EVENTS: PollFlags = PollFlags::ERR.union(PollFlags::HUP).union(PollFlags::NVAL);
+
 /// The thread that writes to stdout. It writes one buffer at a time. `B` is the type of the buffers.
 pub struct Writer<B> {
     is_writing: bool,
@@ -73,7 +76,7 @@ pub fn closed() -> std::pin::Pin<Box<dyn Future<Output = ()>>> {
             let mut watched = [PollFd::new(&stdout, PollFlags::empty())];
             match poll(&mut watched, None) {
                 Err(rustix::io::Errno::INTR) => {}
-                Ok(_) if watched.iter().any(|fd| fd.revents().intersects(PollFlags::ERR | PollFlags::NVAL)) => break,
+                Ok(_) if watched.iter().any(|fd| fd.revents().intersects(CLOSED_EVENTS)) => break,
                 Ok(_) | Err(_) => return,
             }
         }

@@ -177,3 +177,10 @@ fn help_and_version_end_with_0() {
         assert!(!ended.stdout.is_empty() && ended.stderr.is_empty());
     }
 }
+
+#[test]
+fn subscriber_ends_when_stdout_is_a_closed_socket() {
+    let node = ServedNode::start();
+    Process::start_with_closed_socket(&mut node.command(&["sub", "k"])).wait().with_code(141);
+    node.stop();
+}

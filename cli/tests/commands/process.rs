@@ -2,6 +2,8 @@
 //! limit.
 
 use std::io::{BufRead as _, BufReader, Read, Write as _};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
 use std::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command, Stdio};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
@@ -75,6 +77,15 @@ impl Process {
     /// Does the same as [`Process::start`], but with this stdin.
     pub(crate) fn start_reading(command: &mut Command, stdin: Stdio) -> Self {
         let mut child = command.stdin(stdin).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        let pipe = child.stderr.take().unwrap();
+        Self::unread(child).listen(pipe)
+    }
+
+    /// Starts a command with a disconnected socket as its stdout.
+    pub(crate) fn start_with_closed_socket(command: &mut Command) -> Self {
+        let (socket, _) = UnixStream::pair().unwrap();
+        let mut child =
+            command.stdin(Stdio::piped()).stdout(OwnedFd::from(socket)).stderr(Stdio::piped()).spawn().unwrap();
         let pipe = child.stderr.take().unwrap();
         Self::unread(child).listen(pipe)
     }

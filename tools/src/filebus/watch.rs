@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use broky_command::exit::{IO_ERROR, OrExit as _};
+use broky_command::stdout::CLOSED_EVENTS;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::inotify::{self, CreateFlags, Reader, WatchFlags};
 use rustix::io::Errno;
@@ -79,7 +80,7 @@ impl Watch {
                 Ok(_) | Err(Errno::INTR) => {}
                 Err(error) => return Err(error).context("cannot wait for file events").or_exit(IO_ERROR),
             }
-            if watched.iter().any(|fd| fd.revents().intersects(PollFlags::ERR)) {
+            if watched.iter().any(|fd| fd.revents().intersects(CLOSED_EVENTS)) {
                 return Err(io::Error::from(ErrorKind::BrokenPipe)).context("cannot write to stdout").or_exit(IO_ERROR);
             }
             if self.has_changed() {

@@ -177,3 +177,9 @@ fn file_names_can_have_any_bytes() {
         producer.wait().with_code(0);
     }
 }
+
+#[test]
+fn consumer_ends_when_stdout_is_a_closed_socket() {
+    let bus = Bus::new("closed-socket");
+    Process::start_with_closed_socket(&mut bus.command(&["consumer"])).wait().with_code(141);
+}
