@@ -309,5 +309,5 @@ impl StopRequest {
 /// Handles SIGHUP, which asks a service to read its files again. A node reads no file on this signal, and only logs a
 /// line.
 fn reload() {
-    tracing::info!("SIGHUP received: no setting names a file that can be read again");
+    tracing::info!("SIGHUP ignored: a node reloads its access file and certificates when they change");
 }

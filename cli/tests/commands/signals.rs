@@ -22,6 +22,14 @@ fn node_logs_signals_that_are_not_meant_to_stop_it_and_continues() {
     assert!(ended.stderr.contains("node stopping"), "{}", ended.stderr);
 }
 
+#[test]
+fn node_answers_sighup_with_the_files_that_it_reloads() {
+    let process = ServedNode::start().into_process();
+    process.signal(Signal::HUP);
+    until("the node logs the signal", || process.stderr().contains("SIGHUP").then_some(()));
+    assert!(process.stderr().contains("reloads its access file and certificates"));
+}
+
 /// Returns this signal, or SIGTERM if the test process ignores the signal. A child process also ignores the signals
 /// that its parent ignores, so the signal would have no effect on the tested command. Tests under `nohup` ignore
 /// SIGHUP, and tests in a shell's background job ignore SIGQUIT.
