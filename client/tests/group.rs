@@ -251,3 +251,17 @@ async fn new_cluster_ends_the_membership() {
     assert_eq!(in_time(member.next()).await.unwrap().unwrap_err(), GroupError::ClusterLost);
     assert!(in_time(member.next()).await.is_none());
 }
+
+#[tokio::test]
+async fn leaving_costs_an_attempt_only_for_messages_that_the_application_took() {
+    let (_broker, client) = start().await;
+    push(&client, 0..5).await;
+    let join = || client.group("g", ["*"]).start(GroupStart::Earliest);
+    let mut one = join().await.unwrap();
+    let taken = take(&mut one, 1).await;
+    in_time(one.leave()).await;
+    let mut other = join().await.unwrap();
+    for message in take(&mut other, 5).await {
+        assert_eq!(message.attempt(), if message.payload() == taken[0].payload() { 2 } else { 1 });
+    }
+}

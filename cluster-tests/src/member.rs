@@ -121,7 +121,8 @@ impl Member {
             kind: kind.into(),
             delay_ms: 0,
         };
-        let settle = Settle { epoch: self.epoch, settlements: messages.iter().map(settle).collect(), gaps: Vec::new() };
+        let settle =
+            Settle { epoch: self.epoch, settlements: messages.iter().map(settle).collect(), ..Settle::default() };
         self.call.send_message(&ConsumeRequest { request: Some(Request::Settle(settle)) });
     }
 

@@ -131,6 +131,15 @@ impl Group {
         self.records.is_roster_dirty = true;
     }
 
+    /// Removes a member that has not begun to process the messages that it holds. Their deliveries do not count as
+    /// attempts. That includes messages which are still on their way to the member.
+    pub fn leave_unstarted(&mut self, id: MemberId) {
+        for key in self.members.find(id).map(|member| self.held_by(member)).unwrap_or_default() {
+            self.messages[key].attempts -= 1;
+        }
+        self.leave(id);
+    }
+
     /// Allows a member to receive `messages` more messages. Ignores unknown members.
     pub fn grant(&mut self, id: MemberId, messages: u64) {
         if let Some(key) = self.members.find(id)

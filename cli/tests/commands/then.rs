@@ -56,3 +56,15 @@ fn terminated_holder_keeps_the_lock_until_its_command_has_ended() {
     lock("true").wait().with_code(0);
     node.stop();
 }
+
+#[test]
+fn prefetched_messages_of_a_leaving_member_become_no_dead_letters() {
+    let node = ServedNode::start();
+    node.push_lines("k", &lines(0..5));
+    let group = ["sub", "k", "--group", "g", "--from", "earliest", "--max-attempts", "1", "--dead-letter", "dk"];
+    let member = |flags: &[&str]| node.run(&[&group, flags].concat()).wait().with_code(0).stdout;
+    member(&["--count", "0"]);
+    assert_eq!(member(&["--count", "1", "--then", "sleep .3"]), lines(0..1));
+    assert_eq!(member(&["--count", "4"]), lines(1..5));
+    node.stop();
+}

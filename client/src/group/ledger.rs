@@ -127,6 +127,21 @@ impl Ledger {
         }
     }
 
+    /// Forgets a delivery that the application has not taken, without a settlement.
+    pub(super) fn forget(&mut self, delivery: Delivery) {
+        if self.is_current(delivery) {
+            self.held.remove(&delivery.id);
+        }
+    }
+
+    /// Returns all held messages to the group.
+    pub(super) fn nack_all(&mut self) {
+        let mut ids: Vec<_> = self.held.drain().map(|(id, held)| (held.delivery, id)).collect();
+        // The group redelivers messages in the order of their nacks.
+        ids.sort_unstable_by_key(|(delivery, _)| *delivery);
+        self.unsent.extend(ids.into_iter().map(|(_, id)| settlement(id, SettleKind::Nack, Duration::ZERO)));
+    }
+
     /// Requests that the deadline of a message starts anew.
     pub(super) fn extend(&mut self, delivery: Delivery) {
         if self.is_current(delivery) {

@@ -63,6 +63,7 @@ impl GroupMember {
     }
 
     /// Sends the settlements so far, and leaves the group. The group delivers the unsettled messages to other members.
+    /// Messages that the application has not taken lose no attempt.
     /// Waits at most a second until the node has received the settlements.
     pub async fn leave(self) {
         self.session.leave();

@@ -40,6 +40,14 @@ enum Phase {
     Ended,
 }
 
+/// The progress of the member's last request, which has `Settle.leave`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum LastRequest {
+    NotDue,
+    Due,
+    Sent,
+}
+
 struct State {
     ledger: Ledger,
     /// Number of streams so far. Each request body has the number of its stream. When a newer stream begins, the older
@@ -59,6 +67,7 @@ struct State {
     failure: Option<GroupError>,
     /// Whether the membership has ended for the application, so that it gets no more messages.
     is_over: bool,
+    last_request: LastRequest,
     /// Waker of the task that sends the request body. Only set while there is nothing to send.
     body: Option<Waker>,
     /// Waker of the application's task. Only set while the application waits for a message.
@@ -94,6 +103,7 @@ impl Session {
             taken_gaps: BTreeMap::new(),
             failure: None,
             is_over: false,
+            last_request: LastRequest::NotDue,
             body: None,
             reader: None,
         };
@@ -171,6 +181,7 @@ impl Session {
 
     /// Leaves the group. The member first sends the settlements made so far. Later settlements have no effect.
     pub(crate) fn leave(&self) {
+        self.lock().prepare_leave();
         self.end(None);
         self.phase.send_if_modified(|phase| {
             let is_active = *phase == Phase::Active;
@@ -241,7 +252,7 @@ impl State {
         let Some(coordinator) = self.epoch else {
             return Err(invalid("a response before the confirmation"));
         };
-        if self.is_over {
+        if self.is_over || self.last_request != LastRequest::NotDue {
             return Ok(());
         }
         for gap in response.gaps {
@@ -264,13 +275,26 @@ impl State {
         Ok(())
     }
 
+    /// Makes the next request the last one. Only the messages that the application has taken then count as attempts.
+    fn prepare_leave(&mut self) {
+        if !self.is_over && self.last_request == LastRequest::NotDue {
+            self.messages.iter().for_each(|waiting| self.ledger.forget(waiting.delivery));
+            self.last_request = LastRequest::Due;
+        }
+    }
+
     fn next_request(&mut self) -> Option<Request> {
         // The coordinator ignores settlements that do not contain the coordinator's epoch.
         let epoch = self.epoch?;
+        let leave = self.last_request == LastRequest::Due;
+        if leave {
+            self.ledger.nack_all();
+            self.last_request = LastRequest::Sent;
+        }
         let settlements = self.ledger.take_settlements();
-        if !settlements.is_empty() || !self.taken_gaps.is_empty() {
+        if leave || !settlements.is_empty() || !self.taken_gaps.is_empty() {
             let gaps = std::mem::take(&mut self.taken_gaps).into_values().map(confirmation).collect();
-            return Some(Request::Settle(Settle { epoch: epoch.0, settlements, gaps }));
+            return Some(Request::Settle(Settle { epoch: epoch.0, settlements, gaps, leave }));
         }
         let credit = if self.is_over { 0 } else { self.ledger.take_credit() };
         (credit > 0).then_some(Request::Credit(credit))
@@ -296,7 +320,7 @@ pub(super) struct Requests {
 impl Outgoing for Requests {
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
         let mut state = self.session.lock();
-        if state.stream != self.stream {
+        if state.stream != self.stream || state.last_request == LastRequest::Sent {
             return Poll::Ready(None);
         }
         if let Some(join) = state.join.take() {

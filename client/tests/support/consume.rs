@@ -157,6 +157,9 @@ impl Coordinator {
                 for settlement in settle.settlements {
                     self.settle(from, settlement);
                 }
+                if settle.leave {
+                    self.group.leave_unstarted(member);
+                }
             }
         }
     }
@@ -209,7 +212,7 @@ impl State {
         let epoch = coordinator.group.epoch().0;
         let confirmation = joined.map(|()| {
             coordinator.members.insert(id, (self.joins.len(), sender));
-            let joined = v1::Joined { epoch, cluster_id: self.cluster_id.to_vec().into() };
+            let joined = v1::Joined { epoch, cluster_id: self.cluster_id.to_vec().into(), lineage: Some(LINEAGE) };
             (stream, ConsumeResponse { joined: Some(joined), ..ConsumeResponse::default() })
         });
         self.groups.insert(name.to_string(), coordinator);

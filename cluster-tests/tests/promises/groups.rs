@@ -118,7 +118,7 @@ async fn gap_notice_is_resent_until_a_member_confirms_it(workers: u16) {
     let mut b = member(3).await;
     let gaps = b.gaps().await;
     assert!(gaps.contains(&gap), "{gap:?} is not in {gaps:?}");
-    b.send(Request::Settle(Settle { epoch: b.epoch, settlements: Vec::new(), gaps }));
+    b.send(Request::Settle(Settle { epoch: b.epoch, gaps, ..Settle::default() }));
     b.leave().await;
     let mut c = member(4).await;
     assert!(!c.gaps().await.contains(&gap), "the group resends the confirmed {gap:?}");

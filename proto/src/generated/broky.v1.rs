@@ -365,6 +365,10 @@ pub struct Settle {
     /// The gap notices that the member confirms. The node reads only `vbucket`, `from` and `to`.
     #[prost(message, repeated, tag = "3")]
     pub gaps: ::prost::alloc::vec::Vec<Gap>,
+    /// The member leaves after these settlements, and has not begun to process its other messages. Their deliveries do not
+    /// count as attempts. The node ends the call.
+    #[prost(bool, tag = "4")]
+    pub leave: bool,
 }
 /// A settlement of a message that the member does not hold has no effect. The node counts it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -403,6 +407,9 @@ pub struct Joined {
     /// 16 bytes.
     #[prost(bytes = "bytes", tag = "2")]
     pub cluster_id: ::prost::bytes::Bytes,
+    /// The lineage of the group's vbucket. When it changes, the group may have lost its position. Older nodes omit it.
+    #[prost(uint64, optional, tag = "3")]
+    pub lineage: ::core::option::Option<u64>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TopologyRequest {}

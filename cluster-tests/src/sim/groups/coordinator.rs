@@ -341,7 +341,8 @@ impl World {
         let confirms_gaps = join.confirms_gaps;
         let join = broky_group::Join { id: member, name, weight, credit, options, held, confirms_gaps };
         running.group.join(now, join).unwrap();
-        let joined = Some(Joined { epoch: running.group.epoch().0, cluster_id: CLUSTER.0.to_vec().into() });
+        let joined =
+            Some(Joined { epoch: running.group.epoch().0, cluster_id: CLUSTER.0.to_vec().into(), ..Joined::default() });
         let response = frame::encode(&ConsumeResponse { joined, ..ConsumeResponse::default() });
         self.send(id, Side::Dialler, Item::Frame(response));
         if let Some(earlier) = running.members.insert(member, id) {

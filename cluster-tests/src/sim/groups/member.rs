@@ -105,7 +105,7 @@ impl Member {
         let settlements = self.ledger.take_settlements();
         let gaps = std::mem::take(&mut self.taken_gaps);
         if !settlements.is_empty() || !gaps.is_empty() {
-            return Some(Request::Settle(Settle { epoch, settlements, gaps }));
+            return Some(Request::Settle(Settle { epoch, settlements, gaps, leave: false }));
         }
         let credit = self.ledger.take_credit();
         (credit > 0).then_some(Request::Credit(credit))

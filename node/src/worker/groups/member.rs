@@ -1,5 +1,6 @@
 //! Serves the requests of a group's member at the coordinator.
 
+use std::ops::ControlFlow;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -45,26 +46,29 @@ impl Worker {
         let seat = Seat { group, id, call };
         while let Some(request) = requests.recv().await {
             self.spin.note_work();
-            seat.handle(self.peers.now(), request)?;
+            if seat.handle(self.peers.now(), request)?.is_break() {
+                break;
+            }
         }
         Ok(())
     }
 }
 
 impl Seat {
-    fn handle(&self, now: Timestamp, request: Bytes) -> Result<(), Refusal> {
+    /// Applies a request. Returns `Break` when the call ends.
+    fn handle(&self, now: Timestamp, request: Bytes) -> Result<ControlFlow<()>, Refusal> {
         match decode(request)? {
             Some(Request::Settle(settle)) => self.group.change(|group| self.settle(group, now, settle)),
             Some(Request::Credit(credit)) => {
                 self.group.change(|group| group.grant(self.id, credit));
-                Ok(())
+                Ok(ControlFlow::Continue(()))
             }
             Some(Request::Join(_)) => Err(self.violation("the member has joined already")),
             None => Err(self.violation("a request holds nothing")),
         }
     }
 
-    fn settle(&self, group: &mut Group, now: Timestamp, settle: Settle) -> Result<(), Refusal> {
+    fn settle(&self, group: &mut Group, now: Timestamp, settle: Settle) -> Result<ControlFlow<()>, Refusal> {
         let from = Session { member: self.id, epoch: Epoch(settle.epoch) };
         for gap in settle.gaps {
             let Ok(vbucket) = u16::try_from(gap.vbucket) else { continue };
@@ -88,7 +92,11 @@ impl Seat {
                 SettleKind::DeadLetter => nack(Nack::DeadLetter)?,
             }
         }
-        Ok(())
+        if settle.leave {
+            group.leave_unstarted(self.id);
+            return Ok(ControlFlow::Break(()));
+        }
+        Ok(ControlFlow::Continue(()))
     }
 
     fn violation(&self, reason: &str) -> Refusal {
