@@ -77,7 +77,6 @@ async fn reply_until_signal(args: &ReplyArgs) -> anyhow::Result<()> {
         if let Some(ending) = serve(args, &client, requests, &mut signals).await? {
             return ending.outcome();
         }
-        say!("broky: the broker was started anew: requests may be lost");
     }
 }
 
@@ -97,7 +96,7 @@ async fn open(args: &ReplyArgs) -> anyhow::Result<(Client, Requests)> {
 }
 
 /// Replies to requests until a signal arrives, and then waits for the running commands. A second signal ends the wait.
-/// Returns `None` when the cluster was founded anew.
+/// Returns `None` when the responder must subscribe or join again.
 async fn serve(
     args: &ReplyArgs,
     client: &Client,
@@ -133,13 +132,16 @@ async fn serve(
             }
             Some(()) = running.next() => {}
             item = requests.next(), if may_read => match item? {
-                Some(Item::Request(request)) => backlog.push(request),
-                Some(Item::Gap(gap)) => {
+                Item::Request(request) => backlog.push(request),
+                Item::Gap(gap) => {
                     let mut gaps = Gaps::default();
                     gaps.add(gap);
                     gaps.tell().lines().for_each(|line| say!("{line}"));
                 }
-                None => is_lost = true,
+                Item::Lost(cause) => {
+                    say!("broky: {cause}: requests may be lost");
+                    is_lost = true;
+                }
             },
             _ = look.tick() => notices.look(&requests),
         }
@@ -198,6 +200,8 @@ enum Requests {
 enum Item {
     Request(Request),
     Gap(Gap),
+    /// The source has ended for this reason. The responder must open a new one.
+    Lost(&'static str),
 }
 
 enum Request {
@@ -206,23 +210,25 @@ enum Request {
 }
 
 impl Requests {
-    /// The next request or gap. `None` when the cluster was founded anew. Cancelling the call loses nothing.
-    async fn next(&mut self) -> anyhow::Result<Option<Item>> {
+    /// The next request, gap or loss. Cancelling the call loses nothing.
+    async fn next(&mut self) -> anyhow::Result<Item> {
+        const NEW_CLUSTER: &str = "the broker was started anew";
         let item = match self {
             Self::All(subscription) => match subscription.next().await {
                 Some(Ok(Event::Message(message))) => Item::Request(Request::OfAll(message)),
                 Some(Ok(Event::Gap(gap))) => Item::Gap(gap),
-                Some(Err(SubscribeError::ForeignCluster(_))) | None => return Ok(None),
+                Some(Err(SubscribeError::ForeignCluster(_))) | None => Item::Lost(NEW_CLUSTER),
                 Some(Err(error)) => return Err(fail(FAILED, error)),
             },
             Self::Shared(member) => match member.next().await {
                 Some(Ok(GroupEvent::Message(message))) => Item::Request(Request::Shared(message)),
                 Some(Ok(GroupEvent::Gap(gap))) => Item::Gap(gap),
-                Some(Err(GroupError::ClusterLost)) | None => return Ok(None),
+                Some(Err(GroupError::ClusterLost)) | None => Item::Lost(NEW_CLUSTER),
+                Some(Err(GroupError::PositionLost)) => Item::Lost("the position of the group is lost"),
                 Some(Err(error)) => return Err(fail(FAILED, error)),
             },
         };
-        Ok(Some(item))
+        Ok(item)
     }
 }
 

@@ -265,3 +265,14 @@ async fn leaving_costs_an_attempt_only_for_messages_that_the_application_took() 
         assert_eq!(message.attempt(), if message.payload() == taken[0].payload() { 2 } else { 1 });
     }
 }
+
+#[tokio::test]
+async fn new_lineage_ends_the_membership_and_frees_an_exclusive_group() {
+    let (broker, client) = start().await;
+    let join = || client.group("g", ["*"]).mode(GroupMode::Exclusive);
+    let mut member = join().await.unwrap();
+    broker.lock().groups.get_mut("g").unwrap().lineage = Some(1);
+    broker.cut_all();
+    assert_eq!(in_time(member.next()).await.unwrap().unwrap_err(), GroupError::PositionLost);
+    join().await.unwrap();
+}

@@ -69,7 +69,7 @@ pub(super) async fn consume(args: &SubArgs, group: &str) -> anyhow::Result<()> {
         settlements: if args.ack == Ack::Manual { Settlements::read()? } else { Settlements::default() },
         left: args.count,
         is_over: args.count == Some(0),
-        is_cluster_lost: false,
+        must_rejoin: false,
         failure: None,
         gaps: Gaps::default(),
     };
@@ -114,8 +114,8 @@ struct Session<'a> {
     left: Option<u64>,
     /// Whether to read no more messages: `--count` is reached, or the membership has ended.
     is_over: bool,
-    /// Whether the cluster was founded anew. Then the command joins the group of the new cluster.
-    is_cluster_lost: bool,
+    /// Whether the cluster was founded anew, or the group has lost its position. Then the command joins again.
+    must_rejoin: bool,
     failure: Option<anyhow::Error>,
     gaps: Gaps,
 }
@@ -159,7 +159,10 @@ impl Session<'_> {
             if self.is_over && self.output.is_drained() && (self.failure.is_some() || !is_busy) {
                 break 0;
             }
-            let may_read = !self.is_over && !self.is_cluster_lost && !self.output.is_full();
+            // After `--count`, a running command still needs its lock. So read the error of an ended membership.
+            let is_lock_lost =
+                self.args.exclusive && then.is_running() && self.failure.is_none() && self.member.has_ended();
+            let may_read = !self.must_rejoin && (is_lock_lost || !self.is_over && !self.output.is_full());
             tokio::select! {
                 biased;
                 ending = signals.next() => break if ending == Ending::Interrupt { INTERRUPTED } else { 0 },
@@ -178,7 +181,7 @@ impl Session<'_> {
                         self.failure.get_or_insert(error);
                     }
                 }
-                joined = &mut joining, if self.is_cluster_lost => {
+                joined = &mut joining, if self.must_rejoin => {
                     joining = prepare(client).into_future();
                     self.handle_joined(joined);
                 }
@@ -207,10 +210,10 @@ impl Session<'_> {
         self.output.send(|| std::mem::take(&mut self.gathered));
     }
 
-    /// Handles the result of an attempt to join the consumer group in the new cluster.
+    /// Handles the result of an attempt to join the consumer group again.
     fn handle_joined(&mut self, joined: Result<GroupMember, GroupError>) {
         match joined {
-            Ok(member) => (self.member, self.is_cluster_lost) = (member, false),
+            Ok(member) => (self.member, self.must_rejoin) = (member, false),
             Err(error) if error.is_retryable() => {}
             Err(error) => self.fail(&error),
         }
@@ -225,13 +228,17 @@ impl Session<'_> {
                 None => self.is_over = true,
                 Some(Err(GroupError::ClusterLost)) => {
                     say!("broky: the broker was started anew: messages may be lost; the member joins the group again");
-                    self.is_cluster_lost = true;
+                    self.must_rejoin = true;
+                }
+                Some(Err(error @ GroupError::PositionLost)) => {
+                    say!("broky: {error}; the member joins the group again");
+                    self.must_rejoin = true;
                 }
                 Some(Err(error)) => self.fail(&error),
                 Some(Ok(GroupEvent::Gap(gap))) => self.gaps.add(gap),
                 Some(Ok(GroupEvent::Message(message))) => self.write(message),
             }
-            if self.is_over || self.is_cluster_lost || self.output.is_full() {
+            if self.is_over || self.must_rejoin || self.output.is_full() {
                 break;
             }
             next = self.member.next().now_or_never();

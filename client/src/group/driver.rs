@@ -114,9 +114,15 @@ impl Driver {
                 opened = opening.run() => opened?,
                 () = session.left() => return Ok(()),
             };
-            session.handle_response(&opened.first)?;
             self.backoff = opened.backoff;
             stream = OpenStream::new(opened.connection, opened.responses);
+            if let Err(error) = session.handle_response(&opened.first) {
+                if error.is_retryable() {
+                    // Wait until the node has removed this member. Otherwise an exclusive group refuses the next join.
+                    let _ = tokio::time::timeout(LEAVE_WAIT, self.receive(&mut stream)).await;
+                }
+                return Err(error);
+            }
             self.status.last_failure.set(None);
             self.status.connection.send_replace(Connection::Open(Arc::clone(stream.address())));
         }

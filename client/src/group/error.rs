@@ -52,6 +52,10 @@ pub enum GroupError {
     /// A response of the node broke the protocol. The application gets no message of this response.
     #[error("invalid response: {0}")]
     InvalidResponse(String),
+    /// All replicas of the group's position are lost, and the group has started anew. With `GroupStart::Live`, it skips
+    /// the waiting messages. With `GroupStart::Earliest`, it repeats settled ones. To continue, join again.
+    #[error("the position of the group is lost: messages may be skipped or repeated")]
+    PositionLost,
 }
 
 impl GroupError {
@@ -59,7 +63,7 @@ impl GroupError {
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         match self {
-            Self::Connect(ConnectError::Unreachable { .. }) | Self::ClusterLost => true,
+            Self::Connect(ConnectError::Unreachable { .. }) | Self::ClusterLost | Self::PositionLost => true,
             Self::Open(error) => error.is_retryable(),
             Self::Connect(_)
             | Self::Mismatch(_)

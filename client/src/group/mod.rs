@@ -70,6 +70,12 @@ impl GroupMember {
         self.session.finished().await;
     }
 
+    /// Whether the membership has ended. [`GroupMember::next`] then returns the error, if there is one, and no message.
+    #[must_use]
+    pub fn has_ended(&self) -> bool {
+        self.session.is_leaving()
+    }
+
     /// The address of the node that serves the member, `host:port`. `None` during an [`Outage`].
     #[must_use]
     pub fn address(&self) -> Option<String> {

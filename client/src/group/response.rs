@@ -1,6 +1,6 @@
 //! Decodes and checks the responses of a group's coordinator.
 
-use broky_proto::id::{ClusterId, Epoch, Offset, Token, VBucketId};
+use broky_proto::id::{ClusterId, Epoch, Lineage, Offset, Token, VBucketId};
 use broky_proto::v1;
 use broky_proto::wire::scan_delivery;
 use bytes::Bytes;
@@ -17,6 +17,8 @@ pub(super) struct Response {
     /// The coordinator's epoch, and the id of its cluster. They confirm that the member has joined. Only the first
     /// response of a stream contains them.
     pub(super) joined: Option<(Epoch, ClusterId)>,
+    /// The lineage of the vbucket with the group's records. It comes with `joined`, except from older nodes.
+    pub(super) lineage: Option<Lineage>,
 }
 
 /// A message from the coordinator.
@@ -63,11 +65,12 @@ impl Response {
             arrived.attempt = attempt;
         }
         let gaps = rest.gaps.iter().map(|gap| Gap::new(gap).ok_or_else(|| invalid("an impossible gap")));
+        let lineage = rest.joined.as_ref().and_then(|joined| joined.lineage).map(Lineage);
         let joined = rest.joined.map(|joined| match ClusterId::from_bytes(&joined.cluster_id) {
             Some(cluster) => Ok((Epoch(joined.epoch), cluster)),
             None => Err(invalid("a cluster id that has not 16 bytes")),
         });
-        Ok(Self { messages, gaps: gaps.collect::<Result<_, _>>()?, joined: joined.transpose()? })
+        Ok(Self { messages, gaps: gaps.collect::<Result<_, _>>()?, joined: joined.transpose()?, lineage })
     }
 }
 

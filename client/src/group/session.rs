@@ -9,7 +9,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Instant;
 
 use broky_proto::frame::encode;
-use broky_proto::id::{ClusterId, Epoch, VBucketId};
+use broky_proto::id::{ClusterId, Epoch, Lineage, VBucketId};
 use broky_proto::v1::{self, ConsumeRequest, Join, Settle, consume_request::Request};
 use bytes::Bytes;
 use tokio::sync::watch;
@@ -57,6 +57,8 @@ struct State {
     /// The coordinator's epoch. `None` until the coordinator has confirmed the current stream.
     epoch: Option<Epoch>,
     cluster: Option<ClusterId>,
+    /// The lineage of the vbucket with the group's records, once a coordinator has reported it.
+    lineage: Option<Lineage>,
     unstored: Unstored,
     messages: VecDeque<Waiting>,
     /// Gaps that wait until the application takes them: at most one for each vbucket.
@@ -97,6 +99,7 @@ impl Session {
             join: None,
             epoch: None,
             cluster: None,
+            lineage: None,
             unstored: Unstored::default(),
             messages: VecDeque::new(),
             gaps: BTreeMap::new(),
@@ -133,15 +136,14 @@ impl Session {
     /// When the membership cannot continue.
     pub(super) fn handle_response(&self, bytes: &Bytes) -> Result<(), GroupError> {
         let response = Response::decode(bytes)?;
-        let (body, reader) = {
+        let (taken, body, reader) = {
             let mut state = self.lock();
             state.unstored.handle_response(Instant::now(), response.joined.is_some());
-            state.take(response)?;
-            (state.body.take(), state.reader.take())
+            (state.take(response), state.body.take(), state.reader.take())
         };
         wake(body);
         wake(reader);
-        Ok(())
+        taken
     }
 
     /// The next message or gap. `None` when the membership has ended.
@@ -244,10 +246,15 @@ impl Session {
 impl State {
     fn take(&mut self, response: Response) -> Result<(), GroupError> {
         if let Some((epoch, cluster)) = response.joined {
-            if self.cluster.is_some_and(|known| known != cluster) {
-                return Err(GroupError::ClusterLost);
+            self.epoch = Some(epoch);
+            if let Some(loss) = self.loss(cluster, response.lineage) {
+                // The member has joined a new group, to which its settlements do not apply.
+                self.ledger = Ledger::new(0);
+                self.taken_gaps.clear();
+                self.prepare_leave();
+                return Err(loss);
             }
-            (self.cluster, self.epoch) = (Some(cluster), Some(epoch));
+            (self.cluster, self.lineage) = (Some(cluster), response.lineage.or(self.lineage));
         }
         let Some(coordinator) = self.epoch else {
             return Err(invalid("a response before the confirmation"));
@@ -273,6 +280,14 @@ impl State {
             return Err(invalid("more messages than the credit allows"));
         }
         Ok(())
+    }
+
+    /// Compares a confirmation with the earlier ones. Returns an error when the group has lost its position.
+    fn loss(&self, cluster: ClusterId, lineage: Option<Lineage>) -> Option<GroupError> {
+        if self.cluster.is_some_and(|known| known != cluster) {
+            return Some(GroupError::ClusterLost);
+        }
+        (self.lineage? != lineage?).then_some(GroupError::PositionLost)
     }
 
     /// Makes the next request the last one. Only the messages that the application has taken then count as attempts.

@@ -38,6 +38,8 @@ pub(crate) struct Coordinator {
     progress: HashMap<VBucketId, Progress>,
     /// Whether new records are lost. A later coordinator then lacks the last settlements.
     pub(crate) loses_records: bool,
+    /// The value of `Joined.lineage`.
+    pub(crate) lineage: Option<u64>,
     /// Offsets of the messages that were pushed to the dead letter key.
     pub(crate) dead_letters: Vec<u64>,
 }
@@ -63,6 +65,7 @@ impl Coordinator {
             roster: Roster::default(),
             progress: HashMap::new(),
             loses_records: false,
+            lineage: Some(0),
             dead_letters: Vec::new(),
         }
     }
@@ -212,7 +215,8 @@ impl State {
         let epoch = coordinator.group.epoch().0;
         let confirmation = joined.map(|()| {
             coordinator.members.insert(id, (self.joins.len(), sender));
-            let joined = v1::Joined { epoch, cluster_id: self.cluster_id.to_vec().into(), lineage: Some(LINEAGE) };
+            let joined =
+                v1::Joined { epoch, cluster_id: self.cluster_id.to_vec().into(), lineage: coordinator.lineage };
             (stream, ConsumeResponse { joined: Some(joined), ..ConsumeResponse::default() })
         });
         self.groups.insert(name.to_string(), coordinator);

@@ -196,7 +196,10 @@ impl Seat {
         let reason = tokio::select! {
             reason = end(&mut phase, life) => reason,
             error = self.work(name, &mut member) => {
-                self.note_refused(name, &error);
+                // The checker judges lost replicas. The member joins again in its next life.
+                if error != GroupError::PositionLost {
+                    self.note_refused(name, &error);
+                }
                 LeaveReason::Refused
             }
         };

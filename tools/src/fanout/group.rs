@@ -150,7 +150,7 @@ impl Membership {
             if !failure.is_retryable() {
                 return Err(failure);
             }
-            if failure == GroupError::ClusterLost {
+            if matches!(failure, GroupError::ClusterLost | GroupError::PositionLost) {
                 say!("fanout: {instance}: {failure}");
             }
             *self = Self::join_after(PAUSE, group, instance, weight);

@@ -83,6 +83,9 @@ impl Source {
             };
             match interruption {
                 Interruption::Lock(GroupError::Mismatch(_)) => {}
+                Interruption::Lock(GroupError::PositionLost) => {
+                    say!("kafka: {}: the cluster has lost the lock; locking again", self.topic.name);
+                }
                 Interruption::Lock(error) if !error.is_retryable() => return Err(fail(FAILED, error)),
                 error => attempts.handle_failure(&error).await,
             }

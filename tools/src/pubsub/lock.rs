@@ -12,6 +12,7 @@ use std::time::Duration;
 use broky_client::{Client, GroupError, GroupEvent, GroupMember, GroupMode};
 use broky_command::connect::{Reach, Refusal};
 use broky_command::exit::{FAILED, USAGE, fail};
+use broky_command::say::say;
 use tokio::time::Instant;
 
 /// A pattern that matches no message: no program pushes to this key. The lock needs no permission for this key, because
@@ -45,7 +46,11 @@ impl<'a> Lock<'a> {
     /// loses nothing.
     pub(crate) async fn lost(&mut self) -> anyhow::Error {
         loop {
-            match self.member.next().await {
+            let event = self.member.next().await;
+            if matches!(event, Some(Err(GroupError::PositionLost))) {
+                say!("the cluster has lost the lock of the topic; locking again");
+            }
+            match event {
                 Some(Ok(GroupEvent::Message(message))) => message.ack(),
                 Some(Ok(GroupEvent::Gap(_))) => {}
                 Some(Err(error)) if !error.is_retryable() => return in_use(&error.to_string()),

@@ -106,7 +106,8 @@ impl Running {
         let id = joining.join.id;
         state.group.join(worker.peers.now(), joining.join).map_err(|error| of_join(&self.name, &error))?;
         let cluster_id = worker.shard.read().config().cluster.0.to_vec().into();
-        let joined = Some(Joined { epoch: self.epoch.0, cluster_id, lineage: None });
+        let lineage = worker.peers.map().vbucket(self.vbucket).map(|vbucket| vbucket.lineage.0);
+        let joined = Some(Joined { epoch: self.epoch.0, cluster_id, lineage });
         // The first response always fits.
         let _ = responses.try_send(frame::encode(&ConsumeResponse { joined, ..ConsumeResponse::default() }));
         let call = state.next_call;
