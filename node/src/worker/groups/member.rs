@@ -57,6 +57,10 @@ impl Worker {
 impl Seat {
     /// Applies a request. Returns `Break` when the call ends.
     fn handle(&self, now: Timestamp, request: Bytes) -> Result<ControlFlow<()>, Refusal> {
+        // Requests of a replaced call would change the credit and the messages of the new call.
+        if !self.group.is_current(self.id, self.call) {
+            return Ok(ControlFlow::Break(()));
+        }
         match decode(request)? {
             Some(Request::Settle(settle)) => self.group.change(|group| self.settle(group, now, settle)),
             Some(Request::Credit(credit)) => {

@@ -123,12 +123,17 @@ impl Running {
 
     /// Removes a member, unless it has connected again.
     pub(super) fn leave(&self, id: MemberId, call: CallId) {
-        let state = &mut *self.state.borrow_mut();
-        if state.members.get(&id).is_some_and(|member| member.call == call) {
+        if self.is_current(id, call) {
+            let state = &mut *self.state.borrow_mut();
             state.members.remove(&id);
             state.group.leave(id);
             self.changed.notify_one();
         }
+    }
+
+    /// Whether the member is still connected with this call.
+    pub(super) fn is_current(&self, id: MemberId, call: CallId) -> bool {
+        self.state.borrow().members.get(&id).is_some_and(|member| member.call == call)
     }
 
     /// Passes an input of a member to the group.

@@ -1,11 +1,11 @@
-//! Tests of the idle times of groups, on a worker without connections.
+//! Tests of groups, on a worker without connections.
 
 use std::num::NonZeroU16;
 use std::sync::Arc;
 
 use broky_group::{Outbox, Roster};
 use broky_proto::id::{ClusterId, VBucketCount};
-use broky_proto::v1::TopologyResponse;
+use broky_proto::v1::{self, TopologyResponse, consume_request};
 use broky_ring::command::{Command, Outcome};
 use broky_ring::member::{Addresses, BootId, Copies, LogIndex, Zone};
 use broky_ring::placement::Placement;
@@ -92,6 +92,29 @@ async fn idle_time_ends_when_the_lead_moves() {
         register(&mut state, BootId([2; 16]));
         worker.take_map(Arc::new(state.map().clone()));
         assert!(worker.groups.idle_since.borrow().is_empty());
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn requests_of_a_replaced_call_have_no_effect() {
+    with_idle_group(async |_, worker, _| {
+        let encode = |request| prost::Message::encode_to_vec(&v1::ConsumeRequest { request: Some(request) }).into();
+        let join =
+            v1::Join { group: "h".into(), patterns: vec!["k".into()], member_id: 1, credit: 1, ..v1::Join::default() };
+        let connect = async || {
+            let ((call, requests, mut responses), worker) = (MemberCall::new(0), worker.clone());
+            let task = tokio::task::spawn_local(async move { worker.run_member(call.requests, call.responses).await });
+            requests.send(encode(consume_request::Request::Join(join.clone()))).await.unwrap();
+            std::future::poll_fn(|cx| responses.poll_next(cx)).await.unwrap().unwrap();
+            (task, requests, responses)
+        };
+        let ((task, replaced, _), _current) = (connect().await, connect().await);
+        replaced.send(encode(consume_request::Request::Credit(5))).await.unwrap();
+        drop(replaced);
+        task.await.unwrap().unwrap();
+        let group = worker.group_of(&Joining::parse(join.clone(), 16).unwrap()).await.unwrap();
+        assert_eq!(group.look(|group, _| group.members().next().unwrap().credit), 1);
     })
     .await;
 }
