@@ -28,6 +28,8 @@ struct Group {
     redelivered_messages: u64,
     dead_letters: u64,
     lost_messages: u64,
+    #[serde(default)]
+    expired_messages: u64,
     /// Number of acknowledgements and other settlements that the group ignored, by cause.
     ignored_acks: BTreeMap<String, u64>,
 }
@@ -155,6 +157,7 @@ impl Group {
             ("again", self.redelivered_messages.to_string()),
             ("dead", self.dead_letters.to_string()),
             ("lost", self.lost_messages.to_string()),
+            ("expired", self.expired_messages.to_string()),
         ];
         let rows: Vec<_> = self.members.iter().map(Member::row).collect();
         format!(

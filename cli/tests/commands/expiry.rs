@@ -28,6 +28,10 @@ fn group_hands_out_no_expired_message() {
     until("the message has expired", || (messages(&node, "earliest") == "first\nunlimited\n").then_some(()));
     let member = node.run(&["sub", "k*", "--group", "g", "--count", "1"]);
     assert_eq!(member.wait().with_code(0).stdout, b"unlimited\n");
+    until("the group shows the expired message", || {
+        let shown = crate::process::run(&["groups", "show", "g", "--admin", &node.admin]).with_code(0).stdout;
+        String::from_utf8(shown).unwrap().contains("expired=1").then_some(())
+    });
     node.stop();
 }
 
@@ -40,5 +44,14 @@ fn expired_messages_and_values_are_not_delivered() {
     until("the first message has expired", || {
         (messages(&node, "earliest") == "long\nunlimited\n" && messages(&node, "latest") == "long\n").then_some(())
     });
+    node.stop();
+}
+
+#[test]
+fn time_to_live_beyond_the_limit_is_refused() {
+    let node = ServedNode::start();
+    push(&node, &["k", "--ttl", "49d"], "long\n");
+    let refused = node.run(&["push", "k", "--ttl", "100d"]).finish(b"");
+    assert!(refused.code != Some(0) && refused.stderr.contains("49 days"), "{}", refused.stderr);
     node.stop();
 }
