@@ -41,7 +41,9 @@ pub(crate) fn run(args: &PushArgs) -> anyhow::Result<()> {
     if args.keyed.as_ref().is_some_and(|delimiter| delimiter.is_empty()) {
         return Err(fail(USAGE, "--keyed needs a delimiter of at least 1 byte"));
     }
-if args.ttl.is_some_and(|ttl| u32::try_from(ttl.as_millis()).is_err()) { return Err(fail(USAGE, "--ttl must be at most 49 days 17 hours")); }
+    if args.ttl.is_some_and(|ttl| u32::try_from(ttl.as_millis()).is_err()) {
+        return Err(fail(USAGE, "--ttl must be at most 49 days 17 hours"));
+    }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let outcome = runtime.block_on(push(args));
     // Do not wait for the thread that reads stdin, because its read may never return.
