@@ -2,8 +2,8 @@
 
 use std::io;
 use std::net::IpAddr;
-use std::path::Path;
-use std::sync::Arc;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use rustls::client::WebPkiServerVerifier;
 use rustls::pki_types::ServerName;
@@ -12,13 +12,24 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 use crate::error::TlsError;
-use crate::files::{Identity, read_roots};
+use crate::files::{Identity, Versions, read_roots, versions};
 use crate::stream::{Socket, Stream};
 use crate::{HTTP1, HTTP2, provider};
 
 /// The TLS settings of a client: the CA that it trusts, and its own certificate, if it has one. Clones share them.
+///
+/// Before each new connection, the client reloads the files if one has changed. While the new files cannot be read, or
+/// the key does not match the certificate, the client keeps the previous settings.
 #[derive(Clone)]
 pub struct ClientTls {
+    /// The file of the CA, then those of the certificate and the key, if the client has them.
+    files: Arc<[PathBuf]>,
+    loaded: Arc<Mutex<(Versions, Configs)>>,
+}
+
+/// The rustls configurations that were built from the files.
+#[derive(Clone)]
+struct Configs {
     /// The settings for gRPC connections.
     http2: Arc<ClientConfig>,
     /// The settings for connections to the admin port.
@@ -38,7 +49,7 @@ impl ClientTls {
     /// # Errors
     /// When the file cannot be used; see [`TlsError`].
     pub fn new(ca: impl AsRef<Path>) -> Result<Self, TlsError> {
-        Self::load(ca.as_ref(), None)
+        Self::load(ca.as_ref(), &[])
     }
 
     /// Does the same as [`ClientTls::new`], and reads the client's own certificate and key. Nodes identify the client
@@ -51,25 +62,30 @@ impl ClientTls {
         certificate: impl AsRef<Path>,
         key: impl AsRef<Path>,
     ) -> Result<Self, TlsError> {
-        Self::load(ca.as_ref(), Some(Identity::read(certificate.as_ref(), key.as_ref())?))
+        Self::load(ca.as_ref(), &[certificate.as_ref().to_owned(), key.as_ref().to_owned()])
     }
 
-    fn load(ca: &Path, identity: Option<Identity>) -> Result<Self, TlsError> {
-        let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(read_roots(ca)?), provider()).build();
-        let verifier = verifier.map_err(|error| TlsError::content(ca, error.to_string()))?;
-        let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
-        let builder = builder.map_err(TlsError::unusable(ca))?.with_webpki_verifier(verifier);
-        let mut config = match identity {
-            None => builder.with_no_client_auth(),
-            Some(identity) => {
-                let unusable = TlsError::unusable(&identity.path);
-                builder.with_client_auth_cert(identity.chain, identity.key).map_err(unusable)?
-            }
-        };
-        let mut http1 = config.clone();
-        config.alpn_protocols = vec![HTTP2.to_vec()];
-        http1.alpn_protocols = vec![HTTP1.to_vec()];
-        Ok(Self { http2: Arc::new(config), http1: Arc::new(http1) })
+    fn load(ca: &Path, identity: &[PathBuf]) -> Result<Self, TlsError> {
+        // The program may change its working directory before a reload.
+        let absolute = |file: &Path| std::path::absolute(file).unwrap_or_else(|_| file.to_owned());
+        let files: Arc<[_]> = std::iter::once(ca).chain(identity.iter().map(PathBuf::as_path)).map(absolute).collect();
+        let loaded = (versions(&files), Configs::read(ca, identity)?);
+        Ok(Self { files, loaded: Arc::new(Mutex::new(loaded)) })
+    }
+
+    /// The configurations for a new connection, after a reload of changed files.
+    fn fresh(&self) -> Configs {
+        let mut loaded = self.loaded.lock().unwrap_or_else(PoisonError::into_inner);
+        let versions = versions(&self.files);
+        // A pipe has no version, and a second read of a pipe could block.
+        if versions != loaded.0
+            && !versions.contains(&None)
+            && let Some((ca, identity)) = self.files.split_first()
+            && let Ok(configs) = Configs::read(ca, identity)
+        {
+            *loaded = (versions, configs);
+        }
+        loaded.1.clone()
     }
 
     /// Begins TLS for gRPC on a connection to `address`, `host:port`.
@@ -78,7 +94,7 @@ impl ClientTls {
     /// When the node's certificate is wrong, the node rejects the client's certificate, or the connection breaks.
     pub async fn connect(&self, address: &str, socket: TcpStream) -> io::Result<Stream> {
         let name = server_name(address)?;
-        let connector = TlsConnector::from(Arc::clone(&self.http2));
+        let connector = TlsConnector::from(self.fresh().http2);
         let stream = connector.connect(name, Socket::Tcp(socket)).await.map_err(explain)?;
         Ok(Stream::Tls(Box::new(stream.into())))
     }
@@ -92,8 +108,29 @@ impl ClientTls {
         address: &str,
         socket: std::net::TcpStream,
     ) -> io::Result<StreamOwned<ClientConnection, std::net::TcpStream>> {
-        let connection = ClientConnection::new(Arc::clone(&self.http1), server_name(address)?);
+        let connection = ClientConnection::new(self.fresh().http1, server_name(address)?);
         Ok(StreamOwned::new(connection.map_err(io::Error::other)?, socket))
+    }
+}
+
+impl Configs {
+    /// `identity` is empty, or has the files of the certificate and the key.
+    fn read(ca: &Path, identity: &[PathBuf]) -> Result<Self, TlsError> {
+        let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(read_roots(ca)?), provider()).build();
+        let verifier = verifier.map_err(|error| TlsError::content(ca, error.to_string()))?;
+        let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
+        let builder = builder.map_err(TlsError::unusable(ca))?.with_webpki_verifier(verifier);
+        let mut config = match identity {
+            [certificate, key] => {
+                let identity = Identity::read(certificate, key)?;
+                builder.with_client_auth_cert(identity.chain, identity.key).map_err(TlsError::pair(certificate, key))?
+            }
+            _ => builder.with_no_client_auth(),
+        };
+        let mut http1 = config.clone();
+        config.alpn_protocols = vec![HTTP2.to_vec()];
+        http1.alpn_protocols = vec![HTTP1.to_vec()];
+        Ok(Self { http2: Arc::new(config), http1: Arc::new(http1) })
     }
 }
 
@@ -124,8 +161,8 @@ pub(crate) fn explain(error: io::Error) -> io::Error {
     }
 }
 
-/// Adds an explanation to the error when the two sides use different CAs. All CAs that `broky cert` creates have the
-/// same name, so rustls reports a bad signature instead of an unknown issuer.
+/// Adds an explanation to the error when the two sides use different CAs, or this side's certificate has expired.
+/// All CAs of `broky cert` have the same name, so rustls reports a bad signature instead of an unknown issuer.
 #[must_use]
 pub fn explain_certificate(error: io::Error) -> io::Error {
     let cause = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
@@ -134,6 +171,9 @@ pub fn explain_certificate(error: io::Error) -> io::Error {
         }
         Some(rustls::Error::AlertReceived(AlertDescription::DecryptError | AlertDescription::UnknownCA)) => {
             "the other side rejects the certificate, because it trusts another CA"
+        }
+        Some(rustls::Error::AlertReceived(AlertDescription::CertificateExpired)) => {
+            "the certificate of this process has expired, or is not valid yet"
         }
         _ => return error,
     };

@@ -5,6 +5,11 @@ use std::path::{Path, PathBuf};
 
 use thiserror::Error;
 
+/// The length of the shortest private key in base64, and of a token.
+const SECRET_BYTES_MIN: usize = 64;
+/// Replaces a path that may be a secret.
+const HIDDEN: &str = "(hidden: give the name of a file, not its content)";
+
 /// Why a certificate or key cannot be used or made. Nothing changed, except that [`issue`](crate::issue) may have
 /// written some files before the error.
 #[derive(Debug, Error)]
@@ -12,12 +17,12 @@ pub enum TlsError {
     /// A file cannot be read or written.
     #[error("{}: {error}", path.display())]
     File {
-        /// The file.
+        /// The file. A placeholder when the path looks like a key.
         path: PathBuf,
         /// The error of the system.
         error: io::Error,
     },
-    /// The content of a file is wrong.
+    /// The content of a file is wrong, or does not match another file.
     #[error("{}: {reason}", path.display())]
     Content {
         /// The file.
@@ -25,10 +30,10 @@ pub enum TlsError {
         /// Why the content is invalid.
         reason: String,
     },
-    /// The certificate and the key do not belong together, or the certificate has a form that TLS cannot use.
+    /// The certificate or the key has a form that TLS cannot use.
     #[error("{}: {error}", path.display())]
     Unusable {
-        /// The file with the certificate.
+        /// The file.
         path: PathBuf,
         /// The reason.
         error: rustls::Error,
@@ -41,7 +46,18 @@ pub enum TlsError {
 impl TlsError {
     pub(crate) fn file(path: &Path) -> impl FnOnce(io::Error) -> Self + use<> {
         let path = path.to_owned();
-        move |error| Self::File { path, error }
+        move |error| Self::File { path: if may_be_secret(&path) { HIDDEN.into() } else { path }, error }
+    }
+
+    /// Converts the error of rustls about a certificate and its key.
+    pub(crate) fn pair(certificate: &Path, key: &Path) -> impl FnOnce(rustls::Error) -> Self {
+        move |error| match error {
+            rustls::Error::InconsistentKeys(_) => {
+                Self::content(certificate, format!("this certificate does not match the key in {}", key.display()))
+            }
+            rustls::Error::InvalidCertificate(_) => Self::unusable(certificate)(error),
+            _ => Self::unusable(key)(error),
+        }
     }
 
     pub(crate) fn content(path: &Path, reason: impl Into<String>) -> Self {
@@ -52,4 +68,11 @@ impl TlsError {
         let path = path.to_owned();
         move |error| Self::Unusable { path, error }
     }
+}
+
+/// Whether a path looks like the content of a key file, as in `BROKY_TLS_KEY="$(cat ops.key)"`.
+fn may_be_secret(path: &Path) -> bool {
+    let text = path.to_string_lossy();
+    let is_base64 = text.chars().all(|c| c.is_ascii_alphanumeric() || "+/= ".contains(c));
+    (text.contains("-----") || text.contains('\n') || (is_base64 && text.len() >= SECRET_BYTES_MIN)) && !path.exists()
 }

@@ -1,7 +1,8 @@
 //! Makes a certificate authority (CA), and certificates for nodes and clients.
 //!
 //! Signing a certificate needs only the CA's key and its name, which is a constant. So a later call adds nodes and
-//! clients to an existing CA without reading the CA's certificate.
+//! clients to an existing CA. A CA of another tool has another name, so each certificate is verified before it is
+//! written.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -16,6 +17,8 @@ use rcgen::{
 use time::{Duration, OffsetDateTime};
 
 use crate::error::TlsError;
+use crate::files::{read_roots, read_text};
+use crate::verify::is_trusted;
 
 /// How long a certificate of a node or client is valid.
 const VALID: Duration = Duration::days(365);
@@ -120,7 +123,7 @@ fn alternative_name(address: &str) -> Result<SanType, TlsError> {
 ///
 /// # Errors
 /// When a name is wrong, or a file exists or cannot be written; see [`TlsError`]. Nothing is written when a name is
-/// wrong or a file exists.
+/// wrong, a file exists, or another tool has made the CA.
 pub fn issue(folder: &Path, subjects: &[Subject]) -> Result<Vec<Issued>, TlsError> {
     let mut planned = Vec::new();
     for subject in subjects {
@@ -139,11 +142,18 @@ pub fn issue(folder: &Path, subjects: &[Subject]) -> Result<Vec<Issued>, TlsErro
     }
     std::fs::create_dir_all(folder).map_err(TlsError::file(folder))?;
     let issuer = authority(folder)?;
+    let ca = folder.join("ca.pem");
+    let roots = read_roots(&ca)?;
     let mut issued = Vec::new();
     for ([certificate, key], params) in planned {
         let pair = new_key().map_err(|error| TlsError::content(&key, error.to_string()))?;
         let signed = params.signed_by(&pair, &issuer);
         let signed = signed.map_err(|error| TlsError::content(&certificate, error.to_string()))?;
+        if !is_trusted(signed.der(), &roots) {
+            let reason = "`broky cert` did not make this CA, or ca.key is not its key; sign with the tools of your \
+                          CA, or use another folder";
+            return Err(TlsError::content(&ca, reason));
+        }
         write(&key, &pair.serialize_pem(), 0o600)?;
         write(&certificate, &signed.pem(), 0o644)?;
         issued.push(Issued { certificate, key });
@@ -166,7 +176,7 @@ fn authority(folder: &Path) -> Result<Issuer<'static, KeyPair>, TlsError> {
     let failed = |error: rcgen::Error| TlsError::content(&key, error.to_string());
     match (certificate.exists(), key.exists()) {
         (true, true) => {
-            let text = std::fs::read_to_string(&key).map_err(TlsError::file(&key))?;
+            let text = read_text(&key).map_err(TlsError::file(&key))?;
             let pair = KeyPair::from_pem(&text);
             let pair = pair.map_err(|_| TlsError::content(&key, "this file contains no key that `broky cert` made"))?;
             Ok(Issuer::new(params, pair))

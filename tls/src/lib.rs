@@ -32,6 +32,7 @@ use rustls::crypto::CryptoProvider;
 
 pub use client::{ClientTls, explain_certificate, is_without_tls};
 pub use error::TlsError;
+pub use files::read_text;
 #[cfg(feature = "node")]
 pub use issue::{Issued, Subject, issue};
 #[cfg(feature = "node")]

@@ -1,7 +1,6 @@
 //! The TLS settings of a node. The node reads its files again when they change, and existing connections continue.
 
 use std::io;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -16,7 +15,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::client::{explain, server_name};
 use crate::error::TlsError;
-use crate::files::{Identity, read_roots};
+use crate::files::{Identity, Versions, read_roots, versions};
 use crate::stream::{Socket, Stream};
 use crate::verify::NodeVerifier;
 use crate::{HTTP1, HTTP2, provider};
@@ -39,9 +38,6 @@ struct Loaded {
     versions: Versions,
 }
 
-/// The inode, size, mtime and ctime of each file. `None` for a file whose metadata cannot be read.
-type Versions = [Option<[i128; 4]>; 3];
-
 impl std::fmt::Debug for NodeTls {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("NodeTls").field("files", &self.files).finish_non_exhaustive()
@@ -52,7 +48,7 @@ impl NodeTls {
     /// Reads the files of a node: the certificate of the CA, and the node's certificate and key.
     ///
     /// # Errors
-    /// When a file cannot be used; see [`TlsError`].
+    /// When a file cannot be used, or other nodes would reject the certificate; see [`TlsError`].
     pub fn new(ca: PathBuf, certificate: PathBuf, key: PathBuf) -> Result<Self, TlsError> {
         let files = [ca, certificate, key];
         let loaded = RwLock::new(Arc::new(Loaded::read(&files)?));
@@ -143,35 +139,27 @@ fn accept(config: Arc<ServerConfig>, socket: TcpStream) -> impl Future<Output = 
     })
 }
 
-/// Reads the metadata that shows whether a file has changed. The mtime alone is not enough, because some programs
-/// preserve it when they replace a file.
-fn versions(files: &[PathBuf; 3]) -> Versions {
-    files.each_ref().map(|file| {
-        let it = std::fs::metadata(file).ok()?;
-        let change = i128::from(it.ctime()) * 1_000_000_000 + i128::from(it.ctime_nsec());
-        Some([it.ino().into(), it.len().into(), it.mtime().into(), change])
-    })
-}
-
 impl Loaded {
     fn read(files: &[PathBuf; 3]) -> Result<Self, TlsError> {
         // Take the versions first: a file that changes during the read is read again later.
         let versions = versions(files);
         let [ca, certificate, key] = files;
         let (roots, identity) = (Arc::new(read_roots(ca)?), Identity::read(certificate, key)?);
-        let expires = identity.expires()?;
+        let expires =
+            identity.expires().ok_or_else(|| TlsError::content(certificate, "the certificate cannot be read"))?;
         let first = identity.chain.first().map(|first| first.to_vec()).unwrap_or_default();
         let clients = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider());
         let clients = clients.allow_unauthenticated().build();
         let clients = clients.map_err(|error| TlsError::content(ca, error.to_string()))?;
         let nodes = Arc::new(NodeVerifier::new(roots, provider()));
+        nodes.check_own(&identity.chain, ca).map_err(|reason| TlsError::content(certificate, reason))?;
 
         let server = |verifier| {
             let builder = ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
             let builder = builder.with_client_cert_verifier(verifier);
             builder.with_single_cert(identity.chain.clone(), identity.key.clone_key())
         };
-        let mut clients = server(clients).map_err(TlsError::unusable(certificate))?;
+        let mut clients = server(clients).map_err(TlsError::pair(certificate, key))?;
         let mut peers = server(nodes.clone()).map_err(TlsError::unusable(certificate))?;
         let mut admins = clients.clone();
         clients.alpn_protocols = vec![HTTP2.to_vec()];

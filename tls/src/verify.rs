@@ -4,6 +4,7 @@
 //! The comparison would add no security, because every node already accepts connections from any holder of a node
 //! certificate.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -29,6 +30,23 @@ impl NodeVerifier {
         Self { roots, provider }
     }
 
+    /// Checks this node's own certificate as other nodes would. `ca` is the file to name in the reason.
+    pub(crate) fn check_own(&self, chain: &[CertificateDer<'_>], ca: &Path) -> Result<(), String> {
+        let (end, between) = chain.split_first().ok_or("this file contains no certificate")?;
+        self.check(end, between, UnixTime::now()).map_err(|error| {
+            let Error::InvalidCertificate(error) = error else { return error.to_string() };
+            match error {
+                CertificateError::Expired => "this certificate has expired".to_owned(),
+                CertificateError::NotValidYet => "this certificate is not valid yet: check the clock".to_owned(),
+                CertificateError::UnknownIssuer | CertificateError::BadSignature => {
+                    format!("no CA in {} has signed this certificate", ca.display())
+                }
+                CertificateError::Other(error) => error.to_string(),
+                error => error.to_string(),
+            }
+        })
+    }
+
     /// Checks that a certificate comes from the CA, and that it may be used as a server and as a client.
     fn check(&self, end: &CertificateDer<'_>, between: &[CertificateDer<'_>], now: UnixTime) -> Result<(), Error> {
         if !lists_uses(end) {
@@ -43,6 +61,14 @@ impl NodeVerifier {
         }
         Ok(())
     }
+}
+
+/// Whether a node that trusts these CAs accepts this certificate from a client.
+pub(crate) fn is_trusted(certificate: &CertificateDer<'_>, roots: &RootCertStore) -> bool {
+    let algorithms = crate::provider().signature_verification_algorithms.all;
+    let (now, usage) = (UnixTime::now(), KeyUsage::client_auth());
+    EndEntityCert::try_from(certificate)
+        .is_ok_and(|it| it.verify_for_usage(algorithms, &roots.roots, &[], now, usage, None, None).is_ok())
 }
 
 /// Converts a webpki error to a rustls error. The variant selects the TLS alert for the peer, and the text for the

@@ -275,3 +275,89 @@ fn wrong_names_and_files_are_named() {
     let swapped = ClientTls::new(Path::new(&folder.file("n1.key")));
     assert!(swapped.unwrap_err().to_string().contains("no certificate"));
 }
+
+/// Replaces the two files of `name` in a folder.
+fn install(folder: &Folder, name: &str, certificate: &Path, key: &Path) {
+    for (end, from) in [("pem", certificate), ("key", key)] {
+        std::fs::copy(from, folder.file("new")).unwrap();
+        std::fs::rename(folder.file("new"), folder.file(&format!("{name}.{end}"))).unwrap();
+    }
+}
+
+/// Connects, and returns the name under which the node knows the client.
+async fn name_at(node: &NodeTls, client: &ClientTls) -> String {
+    let (near, far, address) = sockets().await;
+    let (near, far) = tokio::join!(client.connect(&address, near), node.accept_client(far));
+    near.unwrap();
+    far.unwrap().peer_name().unwrap()
+}
+
+#[tokio::test]
+async fn wrong_renewal_keeps_the_old_certificate() {
+    let (ours, theirs) = (Folder::new(), Folder::new());
+    write_wrong_certificates(&ours);
+    let node = ours.node("n1");
+    for (folder, certificate, key, cause) in [
+        (&theirs, "n1.pem", "n1.key", "no CA in"),
+        (&ours, "expired.pem", "n2.key", "has expired"),
+        (&ours, "app.pem", "app.key", "certificate of a client"),
+        (&ours, "n2.pem", "app.key", "n1.key"),
+    ] {
+        install(&ours, "n1", &folder.file(certificate), &folder.file(key));
+        let error = node.refresh().unwrap_err().to_string();
+        assert!(error.contains("n1.pem") && error.contains(cause), "{error}");
+        assert_eq!(name_at(&node, &ours.client("app")).await, "app");
+    }
+}
+
+#[tokio::test]
+async fn certificates_move_to_a_new_ca_without_a_restart() {
+    let (old, new) = (Folder::new(), Folder::new());
+    let (node, client) = (old.node("n1"), old.client("app"));
+    let cas = [&old, &new].map(|folder| std::fs::read(folder.file("ca.pem")).unwrap());
+    std::fs::write(old.file("ca.pem"), cas.concat()).unwrap();
+    assert!(node.refresh().unwrap());
+    install(&old, "n1", &new.file("n1.pem"), &new.file("n1.key"));
+    assert!(node.refresh().unwrap());
+    assert_eq!(name_at(&node, &client).await, "app");
+    install(&old, "app", &new.file("app.pem"), &new.file("app.key"));
+    std::fs::write(old.file("ca.pem"), &cas[1]).unwrap();
+    assert!(node.refresh().unwrap());
+    assert_eq!(name_at(&node, &client).await, "app");
+}
+
+#[tokio::test]
+async fn client_reloads_its_certificate_once_the_key_matches() {
+    let folder = Folder::new();
+    let (node, client) = (folder.node("n1"), folder.client("app"));
+    for (key, name) in [("app.key", "app"), ("n2.key", "n2")] {
+        install(&folder, "app", &folder.file("n2.pem"), &folder.file(key));
+        assert_eq!(name_at(&node, &client).await, name);
+    }
+}
+
+#[test]
+fn no_certificate_is_written_for_a_ca_with_another_name_or_key() {
+    let (ours, theirs) = (Folder::new(), Folder::new());
+    write_wrong_certificates(&ours);
+    for ca in [ours.file("own.pem"), theirs.file("ca.pem")] {
+        install(&ours, "ca", &ca, &ours.file("n2.key"));
+        let error = issue(&ours.0, &[node("n3")]).unwrap_err().to_string();
+        assert!(error.contains("did not make this CA"), "{error}");
+        assert!(!ours.file("n3.pem").exists() && !ours.file("n3.key").exists());
+    }
+}
+
+#[test]
+fn certificates_and_keys_may_have_a_byte_order_mark() {
+    let utf16: fn(String) -> Vec<u8> = |text| text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    for encode in [utf16, String::into_bytes] {
+        let folder = Folder::new();
+        for file in ["ca.pem", "ca.key", "n1.pem", "n1.key"].map(|name| folder.file(name)) {
+            let text = std::fs::read_to_string(&file).unwrap();
+            std::fs::write(file, encode(format!("\u{feff}{text}"))).unwrap();
+        }
+        folder.node("n1");
+        issue(&folder.0, &[node("n3")]).unwrap();
+    }
+}
