@@ -54,6 +54,8 @@ pub(crate) struct Notices {
     /// When the current outage began, if `broky sub` has reported it. The command then also reports the end of the
     /// outage.
     lost_since: Option<Instant>,
+    /// Whether a report of the current outage has named a certificate as the cause.
+    has_named_certificate: bool,
 }
 
 impl Notices {
@@ -71,7 +73,7 @@ impl Notices {
             let group = group.map(|group| format!(", as a member of group {group}")).unwrap_or_default();
             say!("broky: subscribed to {} at {node}{group}", show_patterns(patterns));
         }
-        Ok(Self { is_quiet, names, lost_since: None })
+        Ok(Self { is_quiet, names, lost_since: None, has_named_certificate: false })
     }
 
     /// Reports an outage once it has lasted for [`OUTAGE_MIN`], and reports its end. Call this method regularly.
@@ -80,15 +82,21 @@ impl Notices {
             return;
         }
         match (subscription.outage(), self.lost_since) {
-            (Some(outage), None) if outage.since.elapsed() >= OUTAGE_MIN => {
-                say!("broky: {}", show_outage(&outage));
-                self.lost_since = Some(outage.since);
+            (Some(outage), reported) if outage.since.elapsed() >= OUTAGE_MIN => {
+                // A rejected certificate shows only when a node is back. The user must act then, so report again.
+                let text = show_outage(&outage);
+                let names_certificate = text.to_ascii_lowercase().contains("certificate");
+                if reported.is_none() || (names_certificate && !self.has_named_certificate) {
+                    say!("broky: {text}");
+                    self.has_named_certificate = names_certificate;
+                }
+                self.lost_since.get_or_insert(outage.since);
             }
             (Some(_), _) | (None, None) => {}
             (None, Some(since)) => {
                 let Some(address) = subscription.address() else { return };
                 say!("broky: reconnected after {} at {}", show_time(since.elapsed()), self.names.at(&address));
-                self.lost_since = None;
+                (self.lost_since, self.has_named_certificate) = (None, false);
             }
         }
     }

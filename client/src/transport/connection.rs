@@ -13,6 +13,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use thiserror::Error;
 use tokio::net::TcpStream;
 
+use super::alert::Alert;
 use super::body::RequestBody;
 use super::call::{Method, Responses};
 use super::status::{CallError, with_causes};
@@ -142,6 +143,7 @@ pub(crate) struct Connection {
     sender: SendRequest<RequestBody>,
     is_encrypted: bool,
     token: Option<Token>,
+    alert: Alert,
     state: Arc<State>,
 }
 
@@ -202,6 +204,7 @@ impl Connection {
         let stream_window = settings.stream_window_bytes.min(WINDOW_BYTES_MAX / streams.max(1));
         let window = stream_window.saturating_mul(streams);
         let window = window.clamp(CONNECTION_WINDOW_BYTES_MIN, WINDOW_BYTES_MAX);
+        let alert = Alert::default();
         let (sender, connection) = http2::Builder::new(TokioExecutor::new())
             .timer(TokioTimer::new())
             .initial_stream_window_size(stream_window)
@@ -209,9 +212,9 @@ impl Connection {
             .max_frame_size(FRAME_BYTES_MAX)
             .keep_alive_interval(settings.keep_alive_interval)
             .keep_alive_timeout(settings.keep_alive_timeout)
-            .handshake(TokioIo::new(stream))
+            .handshake(TokioIo::new(alert.watch(stream)))
             .await
-            .map_err(|error| with_causes(&error))?;
+            .map_err(|error| alert.explain(&error))?;
         let address = Arc::clone(address);
         let peer = Arc::clone(&address);
         tokio::spawn(async move {
@@ -219,7 +222,7 @@ impl Connection {
                 tracing::debug!(peer = &*peer, error = %with_causes(&error), "connection ended");
             }
         });
-        Ok(Self { address, sender, is_encrypted, token: settings.token.clone(), state: Arc::default() })
+        Ok(Self { address, sender, is_encrypted, token: settings.token.clone(), alert, state: Arc::default() })
     }
 
     pub(crate) fn address(&self) -> &Arc<str> {
@@ -271,7 +274,11 @@ impl Connection {
             request
         });
         let response = request.map(|request| sender.send_request(request));
-        async move { Responses::new(response?.await?, MESSAGE_BYTES_MAX, lease) }
+        let alert = self.alert.clone();
+        async move {
+            let response = response?.await.map_err(|error| CallError::Connection(alert.explain(&error)))?;
+            Responses::new(response, MESSAGE_BYTES_MAX, lease)
+        }
     }
 }
 

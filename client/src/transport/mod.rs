@@ -17,6 +17,7 @@
 //! block the others.
 
 mod addresses;
+mod alert;
 mod body;
 mod call;
 mod connection;
