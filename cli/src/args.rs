@@ -12,9 +12,9 @@ use clap::builder::{OsStringValueParser, TypedValueParser as _};
 use clap::{Parser, Subcommand, ValueEnum};
 
 use crate::bench::BenchArgs;
-use crate::cert::CertArgs;
+use crate::cert::{CertArgs, read_token, token_in};
 use crate::connect::{use_tls, use_token};
-use crate::exit::{CONFIG, NO_INPUT, OrExit as _, USAGE, fail};
+use crate::exit::{CONFIG, OrExit as _, USAGE, fail};
 use crate::reply::ReplyArgs;
 use crate::request::RequestArgs;
 use crate::serve::ServeArgs;
@@ -37,18 +37,24 @@ pub(crate) struct Args {
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "TLS")]
 pub(crate) struct TlsArgs {
+    // By mistake, a value can be a key or a token. So `--help` hides the variables' values. A PEM key begins with
+    // hyphens, and clap would print the key as an unknown flag.
     /// Use TLS, and trust the CA in this PEM file.
     #[arg(long, env = "BROKY_TLS_CA", value_name = "FILE", global = true, hide_short_help = true, value_parser = path())]
+    #[arg(hide_env_values = true, allow_hyphen_values = true)]
     pub(crate) tls_ca: Option<PathBuf>,
     /// This process's certificate, in a PEM file.
     #[arg(long, env = "BROKY_TLS_CERT", value_name = "FILE", global = true, hide_short_help = true, value_parser = path())]
+    #[arg(hide_env_values = true, allow_hyphen_values = true)]
     pub(crate) tls_cert: Option<PathBuf>,
     /// The key of the certificate, in a PEM file.
     #[arg(long, env = "BROKY_TLS_KEY", value_name = "FILE", global = true, hide_short_help = true, value_parser = path())]
+    #[arg(hide_env_values = true, allow_hyphen_values = true)]
     pub(crate) tls_key: Option<PathBuf>,
     /// The file with this client's token. Default: the variable BROKY_TOKEN. A token as an argument would be visible in
     /// the list of processes.
     #[arg(long, env = "BROKY_TOKEN_FILE", value_name = "FILE", global = true, hide_short_help = true, value_parser = path())]
+    #[arg(hide_env_values = true, allow_hyphen_values = true)]
     pub(crate) token_file: Option<PathBuf>,
 }
 
@@ -96,23 +102,19 @@ pub(crate) enum Command {
 impl Args {
     /// Reads the certificates and the token that a client of the command needs. A node reads its own certificates.
     pub(crate) fn prepare_identity(&self) -> anyhow::Result<()> {
-        if matches!(self.command, Command::Serve(_) | Command::Cert(_) | Command::Demo(_) | Command::Manual(_)) {
+        if matches!(
+            self.command,
+            Command::Serve(_) | Command::Cert(_) | Command::Token | Command::Demo(_) | Command::Manual(_)
+        ) {
             return Ok(());
         }
         let TlsArgs { tls_ca, tls_cert, tls_key, token_file } = &self.tls;
         let token = match token_file {
-            Some(file) => {
-                let text = std::fs::read_to_string(file);
-                let text = text.with_context(|| format!("--token-file {}", file.display())).or_exit(NO_INPUT)?;
-                if text.trim().is_empty() {
-                    return Err(fail(CONFIG, format!("--token-file {} is empty", file.display())));
-                }
-                text
-            }
-            None => std::env::var("BROKY_TOKEN").unwrap_or_default(),
+            Some(file) => read_token(file)?,
+            None => token_in(&std::env::var("BROKY_TOKEN").unwrap_or_default()).to_owned(),
         };
-        if !token.trim().is_empty() {
-            use_token(token.trim().to_owned()).context("BROKY_TOKEN or --token-file").or_exit(CONFIG)?;
+        if !token.is_empty() {
+            use_token(token).context("BROKY_TOKEN or --token-file").or_exit(CONFIG)?;
         }
         let tls = match (tls_ca, tls_cert, tls_key) {
             (None, None, None) => return Ok(()),

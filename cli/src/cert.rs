@@ -1,11 +1,11 @@
 //! `broky cert` makes a certificate authority (CA), and certificates for nodes and clients. `broky token` makes a
 //! token.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use broky_tls::{Subject, TlsError, issue, new_token, sha256};
+use broky_tls::{Subject, TlsError, issue, new_token, read_text, sha256};
 
-use crate::exit::{IO_ERROR, USAGE, fail};
+use crate::exit::{CONFIG, IO_ERROR, NO_INPUT, USAGE, fail};
 use crate::stdio::print;
 
 #[derive(Debug, clap::Args)]
@@ -46,4 +46,25 @@ pub(crate) fn print_token() -> anyhow::Result<()> {
     let token = new_token()?;
     let hash: String = sha256(token.as_bytes()).iter().map(|byte| format!("{byte:02x}")).collect();
     Ok(print(&format!("{token}\ntoken = \"sha256:{hash}\"\n"))?)
+}
+
+/// Reads the token in the file of `--token-file`.
+pub(crate) fn read_token(file: &Path) -> anyhow::Result<String> {
+    let text = read_text(file).map_err(|error| match file.exists() {
+        true => fail(NO_INPUT, format!("--token-file {}: {error}", file.display())),
+        false => fail(NO_INPUT, format!("--token-file (the name is hidden, because it may be a token): {error}")),
+    })?;
+    match token_in(&text) {
+        "" => Err(fail(CONFIG, format!("--token-file {} is empty", file.display()))),
+        token => Ok(token.to_owned()),
+    }
+}
+
+/// The token in a text that holds only a token, or both lines of `broky token`.
+pub(crate) fn token_in(text: &str) -> &str {
+    let text = text.trim_start_matches('\u{feff}').trim();
+    match text.rsplit_once('\n') {
+        Some((token, hash)) if hash.starts_with("token = \"sha256:") => token.trim(),
+        _ => text,
+    }
 }
