@@ -30,7 +30,7 @@ pub(crate) fn get(address: &str, path: &str) -> anyhow::Result<String> {
 /// Does the same as [`get`], with another timeout.
 pub(crate) fn get_within(address: &str, path: &str, timeout: Duration) -> anyhow::Result<String> {
     let answer = ask(address, "GET", path, timeout)?;
-    anyhow::ensure!(answer.status == 200, "{}: status {}: {}", no_answer(address), answer.status, answer.body.trim());
+    anyhow::ensure!(answer.status == 200, show_status(address, answer.status, answer.body.trim()));
     Ok(answer.body)
 }
 
@@ -55,12 +55,18 @@ fn ask(address: &str, method: &str, path: &str, timeout: Duration) -> anyhow::Re
         }
         outcome => outcome,
     };
-    answer.with_context(|| no_answer(address))
+    answer.map_err(|error| match error.downcast_ref().map(io::Error::kind) {
+        Some(io::ErrorKind::InvalidData) if tls().is_some() => error.context(format!("cannot connect to {address}")),
+        _ => error.context(format!("no node answers on {address}")),
+    })
 }
 
-/// The beginning of the error text for every failed request.
-pub(crate) fn no_answer(address: &str) -> String {
-    format!("no node answers on {address}")
+/// The error text for an answer with an unexpected status.
+pub(crate) fn show_status(address: &str, status: u16, body: &str) -> String {
+    match status {
+        400 | 401 | 403 => format!("{address} refuses the request: status {status}: {body}"),
+        _ => format!("no node answers on {address}: status {status}: {body}"),
+    }
 }
 
 fn is_local(address: &str) -> bool {
@@ -74,28 +80,45 @@ fn exchange(
     path: &str,
     timeout: Duration,
 ) -> anyhow::Result<Answer> {
-    let socket = connect(address, timeout)?;
+    let mut socket = connect(address, timeout)?;
     socket.set_read_timeout(Some(timeout))?;
     socket.set_write_timeout(Some(timeout))?;
-    let mut stream: Box<dyn Stream> = match tls {
-        Some(tls) => Box::new(tls.connect_blocking(address, socket)?),
-        None => Box::new(socket),
-    };
     let authorization = token().map(|token| format!("authorization: Bearer {token}\r\n")).unwrap_or_default();
-    write!(stream, "{method} {path} HTTP/1.0\r\nhost: {address}\r\n{authorization}content-length: 0\r\n\r\n")?;
-    stream.flush()?;
-    let mut answer = String::new();
-    let failure = if tls.is_some() { "the TLS connection failed" } else { NO_ADMIN };
-    stream.take(ANSWER_BYTES_MAX).read_to_string(&mut answer).map_err(explain_certificate).context(failure)?;
+    let request = format!("{method} {path} HTTP/1.0\r\nhost: {address}\r\n{authorization}content-length: 0\r\n\r\n");
+    let answer = match tls {
+        Some(tls) => send_encrypted(tls, address, socket, &request).context("the TLS connection failed")?,
+        None => send(&mut socket, &request).context(NO_ADMIN)?,
+    };
     let (head, body) = answer.split_once("\r\n\r\n").ok_or_else(|| anyhow!(NO_ADMIN))?;
     let status = head.split(' ').nth(1).and_then(|status| status.parse().ok()).ok_or_else(|| anyhow!(NO_ADMIN))?;
     Ok(Answer { status, body: body.to_owned() })
 }
 
-/// A connection with or without TLS.
-trait Stream: Read + Write {}
+/// Does the same as [`send`], with TLS. When a side rejects a certificate, the error names the cause.
+fn send_encrypted(tls: &ClientTls, address: &str, socket: TcpStream, request: &str) -> io::Result<String> {
+    let mut stream = tls.connect_blocking(address, socket)?;
+    send(&mut stream, request).map_err(|error| {
+        // With TLS 1.3, the node rejects a certificate while the client already writes. The node's alert is then still
+        // unread. `stream.read` would repeat the failed write, so read below it.
+        let is_closed = matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset);
+        if is_closed
+            && stream.conn.read_tls(&mut stream.sock).is_ok()
+            && let Err(alert) = stream.conn.process_new_packets()
+        {
+            return explain_certificate(io::Error::new(io::ErrorKind::InvalidData, alert));
+        }
+        explain_certificate(error)
+    })
+}
 
-impl<T: Read + Write> Stream for T {}
+/// Writes a request, and reads the whole answer.
+fn send(stream: &mut (impl Read + Write), request: &str) -> io::Result<String> {
+    stream.write_all(request.as_bytes())?;
+    stream.flush()?;
+    let mut answer = String::new();
+    stream.take(ANSWER_BYTES_MAX).read_to_string(&mut answer)?;
+    Ok(answer)
+}
 
 /// Connects to the first address of the host that accepts a connection.
 fn connect(address: &str, timeout: Duration) -> io::Result<TcpStream> {

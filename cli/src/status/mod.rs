@@ -15,7 +15,7 @@ use serde_json::{Value, to_value};
 use self::gather::gather;
 pub(crate) use self::model::{Cluster, Node, Raft, Status};
 use self::show::show;
-use crate::admin::{encode, get, no_answer, probe};
+use crate::admin::{encode, get, probe, show_status};
 use crate::args::StatusArgs;
 use crate::exit::{FAILED, IO_ERROR, NO_NODE, OrExit as _, UNAVAILABLE, fail};
 use crate::stdio::{Stdout, print};
@@ -56,7 +56,7 @@ fn ready(args: &StatusArgs) -> anyhow::Result<()> {
     match answer.status {
         200 => print(&format!("{words}\n")).or_exit(IO_ERROR),
         503 => Err(fail(FAILED, format!("not ready: {words}"))),
-        status => Err(fail(UNAVAILABLE, format!("{}: status {status}: {words}", no_answer(&args.admin)))),
+        status => Err(fail(UNAVAILABLE, show_status(&args.admin, status, words))),
     }
 }
 
