@@ -109,9 +109,9 @@ fn code_of_end(end: &End) -> u8 {
 
 /// Reads the node's certificate. `None` without TLS.
 fn node_tls(args: &ServeArgs, given: &TlsArgs, name: &str) -> anyhow::Result<Option<Arc<NodeTls>>> {
-    // `--tls` has precedence, because the `BROKY_TLS_*` variables in the same shell may name the files of a client.
+    // A flag overrides one file of `--tls`. `settings::read` has dropped the variables in this case.
     let file = |given: &Option<PathBuf>, name: &str| {
-        args.tls.as_ref().map(|folder| folder.join(name)).or_else(|| given.clone())
+        given.clone().or_else(|| args.tls.as_ref().map(|folder| folder.join(name)))
     };
     let files = [
         file(&given.tls_ca, "ca.pem"),

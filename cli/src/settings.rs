@@ -16,7 +16,7 @@ use clap::error::ContextKind;
 use clap::parser::ValueSource;
 use clap::{Arg, CommandFactory as _, FromArgMatches as _};
 
-use crate::args::{Args, Command};
+use crate::args::{Args, Command, TlsArgs};
 use crate::units::parse_host_port;
 
 /// Reads the command line and the environment. When they are wrong, or the user asks for help, prints a text and ends
@@ -32,7 +32,20 @@ pub(crate) fn read() -> Args {
     if let Some(addresses) = addresses(&mut args.command) {
         tidy(addresses);
     }
+    if matches!(&args.command, Command::Serve(serve) if serve.tls.is_some()) {
+        drop_tls_variables(&mut args.tls, &matches);
+    }
     args
+}
+
+/// Keeps only the TLS files that flags name. A node with `--tls` ignores the variables, because they may name the files
+/// of a client in the same shell.
+fn drop_tls_variables(tls: &mut TlsArgs, matches: &clap::ArgMatches) {
+    for (id, file) in [("tls_ca", &mut tls.tls_ca), ("tls_cert", &mut tls.tls_cert), ("tls_key", &mut tls.tls_key)] {
+        if matches.value_source(id) == Some(ValueSource::EnvVariable) {
+            *file = None;
+        }
+    }
 }
 
 /// Replaces the usage line of an error with the line that the same arguments produce without environment variables.
