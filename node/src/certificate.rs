@@ -47,14 +47,34 @@ fn warn_of_address(tls: &NodeTls, address: &str) {
     }
 }
 
-/// Logs a warning when the certificate expires soon. `warned` is the time of the last warning.
+/// Logs a warning when the certificate expires soon, and an error after that. `warned` is the time of the last line.
 fn warn_of_expiry(tls: &NodeTls, warned: Option<SystemTime>) -> Option<SystemTime> {
-    let now = SystemTime::now();
-    let left = tls.expires().duration_since(now).unwrap_or_default();
-    let is_due = warned.is_none_or(|warned| now.duration_since(warned).is_ok_and(|time| time >= WARN_EVERY));
-    if left > WARN_BEFORE || !is_due {
+    let (now, expires) = (SystemTime::now(), tls.expires());
+    if !is_warning_due(now, expires, warned) {
         return warned;
     }
-    tracing::warn!(days = left.as_secs() / 86_400, "the certificate of this node expires soon");
+    match expires.duration_since(now) {
+        Ok(left) => tracing::warn!(days = left.as_secs() / 86_400, "the certificate of this node expires soon"),
+        Err(_) => tracing::error!("the certificate of this node has expired: new connections fail, renew it"),
+    }
     Some(now)
+}
+
+fn is_warning_due(now: SystemTime, expires: SystemTime, warned: Option<SystemTime>) -> bool {
+    now + WARN_BEFORE >= expires
+        && warned.is_none_or(|warned| now >= warned + WARN_EVERY || (warned..now).contains(&expires))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn expiry_is_logged_once_despite_a_recent_warning() {
+        let expires = SystemTime::UNIX_EPOCH + 2 * WARN_BEFORE;
+        let (before, after) = (expires - PERIOD, expires + PERIOD);
+        assert!(!is_warning_due(before, expires, Some(before - PERIOD)));
+        assert!(is_warning_due(after, expires, Some(before)));
+        assert!(!is_warning_due(after + PERIOD, expires, Some(after)));
+    }
 }

@@ -2,7 +2,7 @@
 
 use std::io::{Result, Write};
 
-use chrono::DateTime;
+use chrono::{DateTime, Utc};
 
 use super::gather::Facts;
 use super::model::{Cluster, NO_ACCESS, Node, Status};
@@ -17,7 +17,7 @@ pub(super) fn show(out: &mut impl Write, status: &Status, facts: &[Facts]) -> Re
     )?;
     writeln!(out, "cluster        {}", status.cluster_id)?;
     if let Some(expires) = status.certificate_expires.and_then(|seconds| DateTime::from_timestamp(seconds, 0)) {
-        writeln!(out, "certificate    expires {expires}")?;
+        writeln!(out, "certificate    {}", show_expiry(expires, std::time::SystemTime::now().into()))?;
     }
     writeln!(out, "vbuckets led   {}", status.vbuckets_led)?;
     writeln!(
@@ -128,4 +128,24 @@ fn row(node: &Node, facts: &Facts) -> Vec<String> {
 
 fn list(names: &[String]) -> String {
     if names.is_empty() { "none".to_owned() } else { names.join(", ") }
+}
+
+fn show_expiry(expires: DateTime<Utc>, now: DateTime<Utc>) -> String {
+    if expires < now {
+        format!("EXPIRED {expires}: new connections fail, renew it")
+    } else {
+        format!("expires {expires}")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn expired_certificate_is_shown_as_expired() {
+        let [early, late] = [1, 2].map(|seconds| DateTime::from_timestamp(seconds, 0).unwrap());
+        assert!(show_expiry(early, late).starts_with("EXPIRED"));
+        assert!(show_expiry(late, early).starts_with("expires"));
+    }
 }
