@@ -86,7 +86,7 @@ impl Access {
     /// `Bearer`, because the header may be meant for a proxy.
     pub(crate) fn credential(&self, is_encrypted: bool, certificate: Option<&str>, headers: &HeaderMap) -> Credential {
         let authorization = headers.get(header::AUTHORIZATION).filter(|_| self.file.is_some());
-        if let Some(token) = authorization.and_then(|value| value.as_bytes().strip_prefix(b"Bearer ")) {
+        if let Some(token) = authorization.and_then(|value| bearer_token(value.as_bytes())) {
             return Credential::Token(TokenHash::of(token));
         }
         match certificate {
@@ -210,4 +210,26 @@ fn version_of(file: &Path) -> Option<[i128; 4]> {
     let it = std::fs::metadata(file).ok()?;
     let change = i128::from(it.ctime()) * 1_000_000_000 + i128::from(it.ctime_nsec());
     Some([it.ino().into(), it.len().into(), it.mtime().into(), change])
+}
+
+/// The token in the value of an `authorization` header. HTTP ignores the case of the scheme.
+fn bearer_token(value: &[u8]) -> Option<&[u8]> {
+    const SCHEME: &[u8] = b"Bearer ";
+    let (scheme, token) = value.split_at_checked(SCHEME.len())?;
+    scheme.eq_ignore_ascii_case(SCHEME).then(|| token.trim_ascii())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bearer_scheme_ignores_case() {
+        for value in ["Bearer aB", "bearer aB", "BEARER  aB"] {
+            assert_eq!(bearer_token(value.as_bytes()), Some(&b"aB"[..]), "{value}");
+        }
+        for value in ["Basic aB", "BeareraB", ""] {
+            assert_eq!(bearer_token(value.as_bytes()), None, "{value}");
+        }
+    }
 }
