@@ -11,13 +11,14 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustix::process::{Resource, getrlimit};
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, oneshot};
 
+use super::seldom::SeldomPerCause;
 use super::shared::lock;
 
 /// Connections of clients must leave a quarter of all file descriptors free for the rest of the process. This reserve
@@ -78,6 +79,8 @@ pub struct PortStats {
     pub refused: u64,
     /// Connections closed because their first request did not come in time.
     pub timed_out: u64,
+    /// Connections whose TLS handshake failed, or on which only one side used TLS.
+    pub failed_handshakes: u64,
     /// Connections open now.
     pub open: usize,
     /// How many connections may be open at the same time.
@@ -96,6 +99,9 @@ pub struct Port {
     accepted: AtomicU64,
     refused: AtomicU64,
     timed_out: AtomicU64,
+    failed_handshakes: AtomicU64,
+    /// Limits the log lines about failed handshakes.
+    complaints: SeldomPerCause,
 }
 
 #[derive(Debug, Default)]
@@ -135,6 +141,8 @@ impl Port {
             accepted: AtomicU64::new(0),
             refused: AtomicU64::new(0),
             timed_out: AtomicU64::new(0),
+            failed_handshakes: AtomicU64::new(0),
+            complaints: SeldomPerCause::default(),
         })
     }
 
@@ -163,12 +171,19 @@ impl Port {
         (stream, permit)
     }
 
+    /// Counts a failed TLS handshake. Returns whether the caller should log this cause now.
+    pub fn note_failed_handshake(&self, cause: &str) -> bool {
+        self.failed_handshakes.fetch_add(1, Ordering::Relaxed);
+        self.complaints.is_due(Instant::now(), cause)
+    }
+
     /// The counters of the port.
     pub fn stats(&self) -> PortStats {
         PortStats {
             accepted: self.accepted.load(Ordering::Relaxed),
             refused: self.refused.load(Ordering::Relaxed),
             timed_out: self.timed_out.load(Ordering::Relaxed),
+            failed_handshakes: self.failed_handshakes.load(Ordering::Relaxed),
             open: lock(&self.state).open,
             open_max: self.open_max,
         }
@@ -239,6 +254,11 @@ impl Permit {
                 None
             }
         }
+    }
+
+    /// The port that accepted this connection.
+    pub fn port(&self) -> &Arc<Port> {
+        &self.port
     }
 
     /// Counts this connection as one whose first request did not come in time.

@@ -5,6 +5,8 @@ use std::time::{Duration, Instant};
 
 /// The shortest time between two log lines that one [`Seldom`] allows.
 const PERIOD: Duration = Duration::from_secs(60);
+/// How many causes a [`SeldomPerCause`] lets through in one period.
+const CAUSES_MAX: usize = 16;
 
 /// Lets one log line a minute through.
 #[derive(Debug, Default)]
@@ -19,5 +21,37 @@ impl Seldom {
             *last = Some(Instant::now());
         }
         is_due
+    }
+}
+
+/// Lets one log line a minute through for each cause, for at most [`CAUSES_MAX`] causes.
+#[derive(Debug, Default)]
+pub(crate) struct SeldomPerCause(Mutex<Vec<(String, Instant)>>);
+
+impl SeldomPerCause {
+    /// Whether to write the line now. Texts that differ only in numbers, such as times, count as one cause.
+    pub(crate) fn is_due(&self, now: Instant, cause: &str) -> bool {
+        let cause = cause.replace(|c: char| c.is_ascii_digit(), "");
+        let mut logged = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        logged.retain(|(_, at)| now < *at + PERIOD);
+        let is_due = logged.len() < CAUSES_MAX && logged.iter().all(|(known, _)| *known != cause);
+        if is_due {
+            logged.push((cause, now));
+        }
+        is_due
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bounded_number_of_causes_is_logged_once_a_period() {
+        let (seldom, now) = (SeldomPerCause::default(), Instant::now());
+        assert!(seldom.is_due(now, "expired 9 s ago"));
+        assert!(!seldom.is_due(now, "expired 10 s ago"));
+        assert_eq!((0..100).filter(|length| seldom.is_due(now, &"x".repeat(*length))).count(), CAUSES_MAX - 1);
+        assert!(seldom.is_due(now + PERIOD, "expired 69 s ago"));
     }
 }

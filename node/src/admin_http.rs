@@ -11,7 +11,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::http::StatusCode;
 use axum::response::IntoResponse as _;
-use broky_control::{Permit, Port, Seldom};
+use broky_control::{Permit, Port};
 use broky_tls::{NodeTls, Stream, begins_with_tls};
 use http::Request;
 use hyper::body::Incoming;
@@ -48,11 +48,10 @@ const HEAD_BYTES: usize = 4 << 10;
 ///
 /// With `identities`, clients must use TLS. Then only admin users may request the pages that are not in [`OPEN`].
 pub(crate) async fn serve(listener: TcpListener, identities: Option<Identities>, port: Arc<Port>, router: Router) {
-    let complaints = Arc::new(Seldom::default());
     loop {
         // When the port is full, `accept` returns no permit. The connection is then dropped here, which closes it.
         if let (stream, Some(permit)) = port.accept(&listener).await {
-            tokio::spawn(serve_one(stream, identities.clone(), permit, router.clone(), complaints.clone()));
+            tokio::spawn(serve_one(stream, identities.clone(), permit, router.clone()));
         }
     }
 }
@@ -74,9 +73,9 @@ fn refuse(access: &Access, certificate: Option<&str>, request: &Request<Incoming
 
 /// Performs the TLS handshake, if the port uses TLS. `None` when only one side uses TLS, or when the client's
 /// certificate is wrong.
-async fn begin(socket: TcpStream, tls: Option<&NodeTls>, complaints: &Seldom) -> Option<Stream> {
+async fn begin(socket: TcpStream, tls: Option<&NodeTls>, port: &Port) -> Option<Stream> {
     let complain = |error: &str| {
-        if complaints.is_due() {
+        if port.note_failed_handshake(error) {
             tracing::warn!(error, "a client cannot connect to the admin port");
         }
     };
@@ -108,15 +107,10 @@ async fn begin(socket: TcpStream, tls: Option<&NodeTls>, complaints: &Seldom) ->
     None
 }
 
-async fn serve_one(
-    socket: TcpStream,
-    identities: Option<Identities>,
-    mut permit: Permit,
-    router: Router,
-    complaints: Arc<Seldom>,
-) {
+async fn serve_one(socket: TcpStream, identities: Option<Identities>, mut permit: Permit, router: Router) {
+    let port = permit.port().clone();
     let tls = identities.as_ref().map(|(tls, _)| &**tls);
-    let Some(Some(stream)) = permit.first_request(HEAD_TIMEOUT, begin(socket, tls, &complaints)).await else { return };
+    let Some(Some(stream)) = permit.first_request(HEAD_TIMEOUT, begin(socket, tls, &port)).await else { return };
     let certificate = stream.peer_name();
     let asked = Notify::new();
     let service = service_fn(|request: Request<Incoming>| {

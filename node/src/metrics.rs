@@ -146,6 +146,11 @@ const COUNTERS: &[(&str, Unit, &str)] = &[
         Unit::Count,
         "Connections closed because they sent no request in time. Rising: look for port scanners and broken clients.",
     ),
+    (
+        "broky_port_handshakes_failed_total",
+        Unit::Count,
+        "Failed TLS handshakes, and connections on which only one side used TLS. Rising: read the causes in the log.",
+    ),
     ("broky_peer_connections_accepted_total", Unit::Count, "Connections to the peer port. Rising fast: links break."),
     (
         "broky_peer_connections_refused_total",
@@ -320,6 +325,7 @@ fn record(snapshot: &Snapshot) {
     for (port, stats) in snapshot.ports {
         counter!("broky_port_connections_refused_total", "port" => port).absolute(stats.refused);
         counter!("broky_port_connections_timed_out_total", "port" => port).absolute(stats.timed_out);
+        counter!("broky_port_handshakes_failed_total", "port" => port).absolute(stats.failed_handshakes);
         set_by("broky_port_connections_open", ("port", port), stats.open as u64);
         set_by("broky_port_connections_max", ("port", port), stats.open_max as u64);
     }

@@ -23,7 +23,6 @@ use tower_service::Service;
 
 use super::carry::{CARRIED_MAX, carry};
 use crate::port::{Permit, Port};
-use crate::seldom::Seldom;
 
 /// Time that a peer has to send its hello.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
@@ -54,8 +53,6 @@ pub struct PeerStats {
     pub comparisons: AtomicU64,
     /// Comparisons that brought a newer map.
     pub newer_maps: AtomicU64,
-    /// Limits the log lines about connections that fail in TLS.
-    pub(crate) complaints: Seldom,
 }
 
 impl Default for PeerStats {
@@ -69,7 +66,6 @@ impl Default for PeerStats {
             carried: count(),
             comparisons: count(),
             newer_maps: count(),
-            complaints: Seldom::default(),
         }
     }
 }
@@ -162,7 +158,7 @@ async fn greet(
     let spare = socket.as_fd().try_clone_to_owned();
     let greeting = async {
         let has_begun_tls = begins_with_tls(&socket).await?;
-        if has_begun_tls && tls.is_none() && stats.complaints.is_due() {
+        if has_begun_tls && tls.is_none() && stats.port.note_failed_handshake("unexpected TLS") {
             tracing::warn!("a node with TLS tries to connect to this node, which has no --tls");
         }
         let mut stream = match tls.filter(|_| has_begun_tls) {
@@ -185,7 +181,7 @@ async fn greet(
         Some(Ok((stream, Ok(hello), Reply::Ok))) => return Some((stream, hello)),
         Some(Ok((_, Ok(hello), reply))) => {
             stats.refused.fetch_add(1, Ordering::Relaxed);
-            if reply == Reply::Encrypted && stats.complaints.is_due() {
+            if reply == Reply::Encrypted && stats.port.note_failed_handshake("no TLS") {
                 tracing::warn!("a node without --tls tries to connect to this node, which requires TLS");
             }
             tracing::debug!(?hello, ?reply, "a peer was refused");
@@ -196,7 +192,7 @@ async fn greet(
         }
         Some(Err(error)) => {
             stats.bad.fetch_add(1, Ordering::Relaxed);
-            if error.kind() == io::ErrorKind::InvalidData && stats.complaints.is_due() {
+            if error.kind() == io::ErrorKind::InvalidData && stats.port.note_failed_handshake(&error.to_string()) {
                 tracing::warn!(%error, "a connection to the port for other nodes failed in TLS");
             }
         }

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use broky_control::{Permit, Seldom};
+use broky_control::Permit;
 use broky_proto::error::Refusal;
 use broky_proto::v1::{ErrorCode, TopologyResponse};
 use broky_tls::NodeTls;
@@ -104,8 +104,6 @@ pub(crate) struct Clients {
     /// The certificate of this node. `None` without TLS.
     tls: Option<Arc<NodeTls>>,
     handshakes: Handshakes,
-    /// Limits the log lines about clients that cannot connect.
-    complaints: Seldom,
     pub(crate) access: Arc<Access>,
 }
 
@@ -119,7 +117,6 @@ impl Clients {
             incomplete: RequestBytes::new(config.shard.memory_bytes),
             tls: config.tls.clone(),
             handshakes: Handshakes::new(config.shard.shards.into()),
-            complaints: Seldom::default(),
             access: config.access.clone(),
         }
     }
@@ -225,10 +222,10 @@ impl Worker {
                     Box::pin(worker.serve_http2(stream, id, permit)).await;
                 }
                 Some(Sniffed::Other) => tracing::debug!("a connection did not begin as HTTP/2"),
-                Some(Sniffed::Refused(error)) if worker.clients.complaints.is_due() => {
-                    tracing::warn!(client = ?worker.clients.address(id), %error, "a client cannot connect");
-                }
-                Some(Sniffed::Refused(error)) => tracing::debug!(%error, "a client cannot connect"),
+                Some(Sniffed::Refused(error)) => match permit.port().note_failed_handshake(&error.to_string()) {
+                    true => tracing::warn!(client = ?worker.clients.address(id), %error, "a client cannot connect"),
+                    false => tracing::debug!(%error, "a client cannot connect"),
+                },
                 Some(Sniffed::Late) => permit.note_timeout(),
                 Some(Sniffed::Silent) | None => tracing::debug!("a connection sent nothing"),
             }
