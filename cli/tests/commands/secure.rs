@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
+use crate::cluster::{free, http};
 use crate::node::{ServedNode, serve_on_free_ports};
 use crate::process::{Ended, Process, command, run, until};
 
@@ -251,10 +252,101 @@ fn admin_port_for_other_hosts_needs_tls_and_an_admin() {
     };
     until("a probe needs no identity", || (status(&["--ready", "--tls-ca", &ca]).code == Some(0)).then_some(()));
     assert_says(&status(&[]), "this port requires TLS");
-    assert_says(&status(&["--tls-ca", &ca]), "status 401");
-    assert_says(&status_as(&folder, "app"), "app is no admin");
+    assert_says(&status(&["--tls-ca", &ca]), "refuses the request: status 401");
+    assert_says(&status_as(&folder, "app"), "refuses the request: status 403: app is no admin");
     until("the node names the cause", || node.stderr().contains("the client does not use TLS").then_some(()));
-    status_as(&Folder::new(), "ops").with_code(69);
+    let theirs = Folder::new();
+    // The node's alert races with the client's request.
+    for _ in 0..20 {
+        assert_says(&status_as(&theirs, "ops").with_code(69), "trusts another CA");
+    }
+    assert_says(&status(&["--tls-ca", &theirs.file("ca.pem")]), "a certificate of another CA");
+    until("the node names a second cause", || node.stderr().contains("another CA").then_some(()));
     status_as(&folder, "ops").with_code(0);
+    node.stop();
+}
+
+#[test]
+fn tls_flags_override_the_folder_and_variables_do_not() {
+    let folder = Folder::new();
+    let (certificate, key) = (folder.file("app.pem"), folder.file("app.key"));
+    let serve = || command(&serve_on_free_ports(&["--name", "n1", "--tls", folder.path()]));
+    let refused = finish(serve().args(["--tls-cert", &certificate, "--tls-key", &key]), "");
+    assert_says(&refused.with_code(78), "app.pem: this is the certificate of a client");
+    ServedNode::start_as(serve().env("BROKY_TLS_CERT", &certificate).env("BROKY_TLS_KEY", &key)).stop();
+}
+
+#[test]
+fn secret_in_place_of_a_file_name_is_not_shown() {
+    let folder = Folder::new();
+    let node = folder.serve(&[]);
+    let key = std::fs::read_to_string(folder.file("app.key")).unwrap();
+    let secret = key.lines().nth(1).unwrap();
+    let push =
+        || node.command(&["push", "k", "--tls-ca", &folder.file("ca.pem"), "--tls-cert", &folder.file("app.pem")]);
+    for ended in [
+        finish(push().env("BROKY_TLS_KEY", &key), "").with_code(78),
+        finish(push().env("BROKY_TLS_KEY", &key).arg("--help"), "").with_code(0),
+        finish(push().args(["--tls-key", &key]), "").with_code(78),
+        finish(push().args(["--tls-key", secret]), "").with_code(78),
+        finish(push().args(["--token-file", secret]), "").with_code(66),
+    ] {
+        let shown = format!("{}{}", String::from_utf8_lossy(&ended.stdout), ended.stderr);
+        assert!(!shown.contains(secret), "{shown}");
+    }
+    node.stop();
+}
+
+#[test]
+fn token_file_may_have_a_byte_order_mark_and_the_line_with_the_hash() {
+    let folder = Folder::new();
+    let (access, file) = (folder.file("access.toml"), folder.file("token"));
+    let printed = finish(command(&["token"]).env("BROKY_TOKEN_FILE", &file), "").with_code(0).stdout;
+    let printed = String::from_utf8(printed).unwrap();
+    let (token, line) = printed.split_once('\n').unwrap();
+    std::fs::write(&access, format!("[users.feed]\n{line}push = [\"k\"]\n")).unwrap();
+    let node = folder.serve(&["--access", &access]);
+    for text in [&printed, &format!("\u{feff}{token}\r\n")] {
+        std::fs::write(&file, text).unwrap();
+        folder.run_as(None, &node, &["push", "k", "--token-file", &file], "1\n").with_code(0);
+    }
+    node.stop();
+}
+
+#[test]
+fn failed_handshakes_are_counted_for_their_port() {
+    let (ours, theirs) = (Folder::new(), Folder::new());
+    let node = ours.serve(&[]);
+    theirs.run_as(Some("app"), &node, &["push", "k"], "").with_code(69);
+    until("only the client port counts", || {
+        let metrics = http(&node.admin, "GET /metrics HTTP/1.0\r\n\r\n");
+        let is_zero = |port| metrics.contains(&format!("broky_port_handshakes_failed_total{{port=\"{port}\"}} 0"));
+        (["clients", "peers", "admin"].map(is_zero) == [false, true, true]).then_some(())
+    });
+    node.stop();
+}
+
+#[test]
+fn subscriber_names_a_rejected_certificate_and_reloads_a_good_one() {
+    let (ours, theirs) = (Folder::new(), Folder::new());
+    let install = |from: &Folder| {
+        for end in ["pem", "key"] {
+            std::fs::copy(from.file(&format!("ops.{end}")), ours.file(&format!("app.{end}"))).unwrap();
+        }
+    };
+    let address = free(1).remove(0);
+    let node = ours.serve(&["--listen", &address]);
+    let mut command = node.command(&["sub", "k", "--tls-ca", &ours.file("ca.pem")]);
+    command.args(["--tls-cert", &ours.file("app.pem"), "--tls-key", &ours.file("app.key")]);
+    let subscriber = Process::start(&mut command);
+    let says = |words: &str| until(words, || subscriber.stderr().contains(words).then_some(()));
+    says("subscribed to");
+    node.stop();
+    says("retrying");
+    install(&theirs);
+    let node = ours.serve(&["--listen", &address]);
+    says("trusts another CA");
+    install(&ours);
+    says("reconnected");
     node.stop();
 }
