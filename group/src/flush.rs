@@ -10,6 +10,7 @@ use broky_proto::time::Timestamp;
 use crate::group::Group;
 use crate::members::Presence;
 use crate::message::{DeadReason, State};
+use crate::options::Mode;
 use crate::outbox::{Assignment, DeadLetter, Outbox};
 use crate::record::Roster;
 use crate::vbucket::Known;
@@ -70,24 +71,33 @@ impl Group {
         let delay = self.schedule.first_delayed().map(|(until, ..)| *until);
         let take_over = self.take_over.as_ref().map(|take_over| take_over.until);
         let store = self.records.is_due().then_some(self.records.next_at);
-        [deadline, delay, take_over, store, self.members.waits_until, self.gaps.deadline].into_iter().flatten().min()
+        let credit = self.members.first_credit_deadline().map(|(deadline, _)| deadline);
+        let times = [deadline, delay, take_over, store, credit, self.members.waits_until, self.gaps.deadline];
+        times.into_iter().flatten().min()
     }
 
     /// Handles all times that have passed:
     ///
     /// - When a message is past its deadline, the group takes the message back from its member.
+    /// - When a member has had no credit and no message for one deadline, its key_partitions move to other members.
     /// - When the delay of a returned message is over, the group can deliver the message again.
     /// - After a change of the coordinator, the group stops waiting for missing members after
     ///   [`REJOIN_MAX`](crate::REJOIN_MAX).
     pub fn handle_timeout(&mut self, now: Timestamp) {
         self.policy.now = now;
-        self.take_over.take_if(|take_over| take_over.until <= now);
+        if self.take_over.take_if(|take_over| take_over.until <= now).is_some() {
+            self.records.is_roster_dirty = true;
+        }
         while let Some(key) = self.schedule.first_outstanding().filter(|key| self.messages[*key].deadline() <= now) {
             let holder = self.messages[key].holder();
             self.fail(key, None);
             if let Some(holder) = holder.filter(|holder| self.members.set_presence(*holder, Presence::Silent)) {
                 self.partitions.handle_left(holder, &mut self.members);
             }
+        }
+        while let Some((_, member)) = self.members.first_credit_deadline().filter(|(deadline, _)| *deadline <= now) {
+            self.members.set_presence(member, Presence::OutOfCredit);
+            self.partitions.handle_left(member, &mut self.members);
         }
         while let Some(&(until, vbucket, offset)) = self.schedule.first_delayed().filter(|(until, ..)| *until <= now) {
             match self.vbuckets.at(vbucket).find(offset) {
@@ -152,6 +162,9 @@ impl Group {
             self.members.handle_delivered(now, holder);
             self.transition(key, State::Outstanding { holder, deadline });
         }
+        if self.options.mode == Mode::KeyAffinity {
+            self.members.await_credit(deadline);
+        }
     }
 
     fn push_dead_letters(&mut self, out: &mut Outbox) {
@@ -183,9 +196,8 @@ impl Group {
             out.progress.push((id, progress));
         }
         if std::mem::take(&mut self.records.is_roster_dirty) {
-            let members = self.members.all.iter().map(|(_, member)| (member.id, member.name.clone()));
-            let awaited = self.take_over.iter().flat_map(|take_over| &take_over.awaited).cloned();
-            out.roster = Some(Roster { options: self.options.clone(), members: members.chain(awaited).collect() });
+            let members = self.roster_members().map(|(id, name)| (id, name.clone())).collect();
+            out.roster = Some(Roster { options: self.options.clone(), members });
         }
         (self.records.is_storing, self.records.next_at) = (true, now.plus(STORE_INTERVAL));
     }

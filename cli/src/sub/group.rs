@@ -69,7 +69,7 @@ pub(super) async fn consume(args: &SubArgs, group: &str) -> anyhow::Result<()> {
         settlements: if args.ack == Ack::Manual { Settlements::read()? } else { Settlements::default() },
         left: args.count,
         is_over: args.count == Some(0),
-        is_cluster_lost: false,
+        must_rejoin: false,
         failure: None,
         gaps: Gaps::default(),
     };
@@ -114,8 +114,8 @@ struct Session<'a> {
     left: Option<u64>,
     /// Whether to read no more messages: `--count` is reached, or the membership has ended.
     is_over: bool,
-    /// Whether the cluster was founded anew. Then the command joins the group of the new cluster.
-    is_cluster_lost: bool,
+    /// Whether the cluster was founded anew, or the group has lost its position. Then the command joins again.
+    must_rejoin: bool,
     failure: Option<anyhow::Error>,
     gaps: Gaps,
 }
@@ -124,25 +124,45 @@ impl Session<'_> {
     /// Runs until the count is reached, the membership ends, or a signal arrives. Returns the exit code.
     async fn run(&mut self, client: &Client, prepare: impl Fn(&Client) -> GroupBuilder) -> anyhow::Result<u8> {
         let mut signals = Signals::of_command()?;
-        let mut reader_gone = stdout::closed();
-        let mut look = tokio::time::interval(LOOK_EVERY);
-        look.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let args = self.args;
-        let mut notices =
-            Notices::start(client, &self.member, args.quiet, &args.pattern, args.group.as_deref()).await?;
+        let notices = Notices::start(client, &self.member, args.quiet, &args.pattern, args.group.as_deref()).await?;
         let mut then = match &self.args.then {
             // With `--ack manual`, `sub` reads acknowledgements from stdin, so the child must not read it.
             Some(command) if self.args.ack == Ack::Manual => Then::start(command, &self.args.server, Stdio::null())?,
             Some(command) => Then::start(command, &self.args.server, Stdio::inherit())?,
             None => Then::default(),
         };
+        let outcome = self.deliver(client, prepare, notices, &mut then, &mut signals).await;
+        if args.exclusive {
+            // The membership is the command's lock, so the command must end first.
+            let ending = if matches!(outcome, Ok(INTERRUPTED)) { Ending::Interrupt } else { Ending::Terminate };
+            then.stop(ending, &mut signals).await;
+        }
+        outcome
+    }
+
+    /// Writes messages to stdout until `sub` must end. Returns the exit code.
+    async fn deliver(
+        &mut self,
+        client: &Client,
+        prepare: impl Fn(&Client) -> GroupBuilder,
+        mut notices: Notices,
+        then: &mut Then,
+        signals: &mut Signals<Ending>,
+    ) -> anyhow::Result<u8> {
+        let mut reader_gone = stdout::closed();
+        let mut look = tokio::time::interval(LOOK_EVERY);
+        look.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut joining = prepare(client).into_future();
         let code = loop {
             let is_busy = then.is_running() || self.settlements.has_open();
             if self.is_over && self.output.is_drained() && (self.failure.is_some() || !is_busy) {
                 break 0;
             }
-            let may_read = !self.is_over && !self.is_cluster_lost && !self.output.is_full();
+            // After `--count`, a running command still needs its lock. So read the error of an ended membership.
+            let is_lock_lost =
+                self.args.exclusive && then.is_running() && self.failure.is_none() && self.member.has_ended();
+            let may_read = !self.must_rejoin && (is_lock_lost || !self.is_over && !self.output.is_full());
             tokio::select! {
                 biased;
                 ending = signals.next() => break if ending == Ending::Interrupt { INTERRUPTED } else { 0 },
@@ -161,7 +181,7 @@ impl Session<'_> {
                         self.failure.get_or_insert(error);
                     }
                 }
-                joined = &mut joining, if self.is_cluster_lost => {
+                joined = &mut joining, if self.must_rejoin => {
                     joining = prepare(client).into_future();
                     self.handle_joined(joined);
                 }
@@ -190,10 +210,10 @@ impl Session<'_> {
         self.output.send(|| std::mem::take(&mut self.gathered));
     }
 
-    /// Handles the result of an attempt to join the consumer group in the new cluster.
+    /// Handles the result of an attempt to join the consumer group again.
     fn handle_joined(&mut self, joined: Result<GroupMember, GroupError>) {
         match joined {
-            Ok(member) => (self.member, self.is_cluster_lost) = (member, false),
+            Ok(member) => (self.member, self.must_rejoin) = (member, false),
             Err(error) if error.is_retryable() => {}
             Err(error) => self.fail(&error),
         }
@@ -208,13 +228,17 @@ impl Session<'_> {
                 None => self.is_over = true,
                 Some(Err(GroupError::ClusterLost)) => {
                     say!("broky: the broker was started anew: messages may be lost; the member joins the group again");
-                    self.is_cluster_lost = true;
+                    self.must_rejoin = true;
+                }
+                Some(Err(error @ GroupError::PositionLost)) => {
+                    say!("broky: {error}; the member joins the group again");
+                    self.must_rejoin = true;
                 }
                 Some(Err(error)) => self.fail(&error),
                 Some(Ok(GroupEvent::Gap(gap))) => self.gaps.add(gap),
                 Some(Ok(GroupEvent::Message(message))) => self.write(message),
             }
-            if self.is_over || self.is_cluster_lost || self.output.is_full() {
+            if self.is_over || self.must_rejoin || self.output.is_full() {
                 break;
             }
             next = self.member.next().now_or_never();

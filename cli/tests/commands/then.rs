@@ -39,3 +39,32 @@ fn signal_does_not_wait_for_the_command_of_then() {
     reader.wait().with_code(130);
     node.stop();
 }
+
+#[test]
+fn terminated_holder_keeps_the_lock_until_its_command_has_ended() {
+    let node = ServedNode::start();
+    let lock = |command| node.run(&["sub", "none", "--group", "l", "--exclusive", "--count", "0", "--then", command]);
+    // The signal ends the outer shell at once. The inner shell continues until the test closes stdin.
+    let mut holder =
+        lock(r#"sh -c 'trap "echo stopping; cat; exit" TERM; echo started; while :; do sleep .1; done'; true"#);
+    until("the command runs", || holder.stderr().contains("started\n").then_some(()));
+    holder.signal(Signal::TERM);
+    until("the command gets the signal", || holder.stderr().contains("stopping\n").then_some(()));
+    assert!(lock("true").wait().with_code(1).stderr.contains("in use"));
+    holder.close_stdin();
+    holder.wait().with_code(0);
+    lock("true").wait().with_code(0);
+    node.stop();
+}
+
+#[test]
+fn prefetched_messages_of_a_leaving_member_become_no_dead_letters() {
+    let node = ServedNode::start();
+    node.push_lines("k", &lines(0..5));
+    let group = ["sub", "k", "--group", "g", "--from", "earliest", "--max-attempts", "1", "--dead-letter", "dk"];
+    let member = |flags: &[&str]| node.run(&[&group, flags].concat()).wait().with_code(0).stdout;
+    member(&["--count", "0"]);
+    assert_eq!(member(&["--count", "1", "--then", "sleep .3"]), lines(0..1));
+    assert_eq!(member(&["--count", "4"]), lines(1..5));
+    node.stop();
+}

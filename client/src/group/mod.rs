@@ -63,10 +63,17 @@ impl GroupMember {
     }
 
     /// Sends the settlements so far, and leaves the group. The group delivers the unsettled messages to other members.
+    /// Messages that the application has not taken lose no attempt.
     /// Waits at most a second until the node has received the settlements.
     pub async fn leave(self) {
         self.session.leave();
         self.session.finished().await;
+    }
+
+    /// Whether the membership has ended. [`GroupMember::next`] then returns the error, if there is one, and no message.
+    #[must_use]
+    pub fn has_ended(&self) -> bool {
+        self.session.is_leaving()
     }
 
     /// The address of the node that serves the member, `host:port`. `None` during an [`Outage`].

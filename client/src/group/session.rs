@@ -10,7 +10,7 @@ use std::task::{Context, Poll, Waker, ready};
 use std::time::Instant;
 
 use broky_proto::frame::encode;
-use broky_proto::id::{ClusterId, Epoch, VBucketId};
+use broky_proto::id::{ClusterId, Epoch, Lineage, VBucketId};
 use broky_proto::v1::{self, ConsumeRequest, Join, Settle, consume_request::Request};
 use bytes::Bytes;
 use tokio::sync::watch;
@@ -42,6 +42,14 @@ enum Phase {
     Ended,
 }
 
+/// The progress of the member's last request, which has `Settle.leave`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum LastRequest {
+    NotDue,
+    Due,
+    Sent,
+}
+
 struct State {
     ledger: Ledger,
     /// Number of streams so far. Each request body has the number of its stream. When a newer stream begins, the older
@@ -51,6 +59,8 @@ struct State {
     /// The coordinator's epoch. `None` until the coordinator has confirmed the current stream.
     epoch: Option<Epoch>,
     cluster: Option<ClusterId>,
+    /// The lineage of the vbucket with the group's records, once a coordinator has reported it.
+    lineage: Option<Lineage>,
     unstored: Unstored,
     messages: VecDeque<Waiting>,
     /// Gaps that wait until the application takes them: at most one for each vbucket.
@@ -61,6 +71,7 @@ struct State {
     failure: Option<GroupError>,
     /// Whether the membership has ended for the application, so that it gets no more messages.
     is_over: bool,
+    last_request: LastRequest,
     /// Waker of the task that sends the request body. Only set while there is nothing to send.
     body: Option<Waker>,
     /// Whether a settlement has just woken the task that sends the request body.
@@ -92,12 +103,14 @@ impl Session {
             join: None,
             epoch: None,
             cluster: None,
+            lineage: None,
             unstored: Unstored::default(),
             messages: VecDeque::new(),
             gaps: BTreeMap::new(),
             taken_gaps: BTreeMap::new(),
             failure: None,
             is_over: false,
+            last_request: LastRequest::NotDue,
             body: None,
             is_woken_to_settle: false,
             reader: None,
@@ -128,15 +141,14 @@ impl Session {
     /// When the membership cannot continue.
     pub(super) fn handle_response(&self, bytes: &Bytes) -> Result<(), GroupError> {
         let response = Response::decode(bytes)?;
-        let (body, reader) = {
+        let (taken, body, reader) = {
             let mut state = self.lock();
             state.unstored.handle_response(Instant::now(), response.joined.is_some());
-            state.take(response)?;
-            (state.body.take(), state.reader.take())
+            (state.take(response), state.body.take(), state.reader.take())
         };
         wake(body);
         wake(reader);
-        Ok(())
+        taken
     }
 
     /// The next message or gap. `None` when the membership has ended.
@@ -173,6 +185,7 @@ impl Session {
 
     /// Leaves the group. The member first sends the settlements made so far. Later settlements have no effect.
     pub(crate) fn leave(&self) {
+        self.lock().prepare_leave();
         self.end(None);
         self.phase.send_if_modified(|phase| {
             let is_active = *phase == Phase::Active;
@@ -236,15 +249,20 @@ impl Session {
 impl State {
     fn take(&mut self, response: Response) -> Result<(), GroupError> {
         if let Some((epoch, cluster)) = response.joined {
-            if self.cluster.is_some_and(|known| known != cluster) {
-                return Err(GroupError::ClusterLost);
+            self.epoch = Some(epoch);
+            if let Some(loss) = self.loss(cluster, response.lineage) {
+                // The member has joined a new group, to which its settlements do not apply.
+                self.ledger = Ledger::new(0);
+                self.taken_gaps.clear();
+                self.prepare_leave();
+                return Err(loss);
             }
-            (self.cluster, self.epoch) = (Some(cluster), Some(epoch));
+            (self.cluster, self.lineage) = (Some(cluster), response.lineage.or(self.lineage));
         }
         let Some(coordinator) = self.epoch else {
             return Err(invalid("a response before the confirmation"));
         };
-        if self.is_over {
+        if self.is_over || self.last_request != LastRequest::NotDue {
             return Ok(());
         }
         for gap in response.gaps {
@@ -267,13 +285,34 @@ impl State {
         Ok(())
     }
 
+    /// Compares a confirmation with the earlier ones. Returns an error when the group has lost its position.
+    fn loss(&self, cluster: ClusterId, lineage: Option<Lineage>) -> Option<GroupError> {
+        if self.cluster.is_some_and(|known| known != cluster) {
+            return Some(GroupError::ClusterLost);
+        }
+        (self.lineage? != lineage?).then_some(GroupError::PositionLost)
+    }
+
+    /// Makes the next request the last one. Only the messages that the application has taken then count as attempts.
+    fn prepare_leave(&mut self) {
+        if !self.is_over && self.last_request == LastRequest::NotDue {
+            self.messages.iter().for_each(|waiting| self.ledger.forget(waiting.delivery));
+            self.last_request = LastRequest::Due;
+        }
+    }
+
     fn next_request(&mut self) -> Option<Request> {
         // The coordinator ignores settlements that do not contain the coordinator's epoch.
         let epoch = self.epoch?;
+        let leave = self.last_request == LastRequest::Due;
+        if leave {
+            self.ledger.nack_all();
+            self.last_request = LastRequest::Sent;
+        }
         let settlements = self.ledger.take_settlements();
-        if !settlements.is_empty() || !self.taken_gaps.is_empty() {
+        if leave || !settlements.is_empty() || !self.taken_gaps.is_empty() {
             let gaps = std::mem::take(&mut self.taken_gaps).into_values().map(confirmation).collect();
-            return Some(Request::Settle(Settle { epoch: epoch.0, settlements, gaps }));
+            return Some(Request::Settle(Settle { epoch: epoch.0, settlements, gaps, leave }));
         }
         let credit = if self.is_over { 0 } else { self.ledger.take_credit() };
         (credit > 0).then_some(Request::Credit(credit))
@@ -293,7 +332,7 @@ pub(super) struct Requests {
 impl Outgoing for Requests {
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
         let mut state = self.session.lock();
-        if state.stream != self.stream {
+        if state.stream != self.stream || state.last_request == LastRequest::Sent {
             return Poll::Ready(None);
         }
         if let Some(join) = state.join.take() {

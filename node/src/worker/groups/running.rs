@@ -106,7 +106,8 @@ impl Running {
         let id = joining.join.id;
         state.group.join(worker.peers.now(), joining.join).map_err(|error| of_join(&self.name, &error))?;
         let cluster_id = worker.shard.read().config().cluster.0.to_vec().into();
-        let joined = Some(Joined { epoch: self.epoch.0, cluster_id });
+        let lineage = worker.peers.map().vbucket(self.vbucket).map(|vbucket| vbucket.lineage.0);
+        let joined = Some(Joined { epoch: self.epoch.0, cluster_id, lineage });
         // The first response always fits.
         let _ = responses.try_send(frame::encode(&ConsumeResponse { joined, ..ConsumeResponse::default() }));
         let call = state.next_call;
@@ -122,12 +123,17 @@ impl Running {
 
     /// Removes a member, unless it has connected again.
     pub(super) fn leave(&self, id: MemberId, call: CallId) {
-        let state = &mut *self.state.borrow_mut();
-        if state.members.get(&id).is_some_and(|member| member.call == call) {
+        if self.is_current(id, call) {
+            let state = &mut *self.state.borrow_mut();
             state.members.remove(&id);
             state.group.leave(id);
             self.changed.notify_one();
         }
+    }
+
+    /// Whether the member is still connected with this call.
+    pub(super) fn is_current(&self, id: MemberId, call: CallId) -> bool {
+        self.state.borrow().members.get(&id).is_some_and(|member| member.call == call)
     }
 
     /// Passes an input of a member to the group.
