@@ -16,6 +16,7 @@ mod pushes;
 mod start;
 
 /// The client library's record of the messages that a member holds and has settled.
+#[expect(dead_code, reason = "simulated members do not send `Settle.leave`")]
 #[path = "../../../../client/src/group/ledger.rs"]
 mod ledger;
 /// The client library's list of a member's latest settlements. [`ledger`] imports this module.
