@@ -38,8 +38,8 @@ use super::shared::{Shared, lock};
 use super::timing;
 use super::types::{Membership, RaftId, Vote};
 
-/// How many answers of raft leaders this process remembers at most. An answer proves that this process was up to date
-/// only after the leader's map version has arrived here. Until then, an older answer is the latest proof.
+/// How many answers of raft leaders this process remembers at most. The newest answer is not enough: it proves that
+/// this process was up to date only once this process has the map version that the answer names.
 const ANSWERS_MAX: usize = 16;
 
 /// [`Shared::look_around`] probes the other voters once after each of these pauses.
@@ -111,9 +111,9 @@ pub(super) struct Losses {
 }
 
 impl Losses {
-    /// Records that a probe has just found the voter `member` dead. The time of the first such probe stays, unless this
-    /// process has had `contact` with a raft leader since. Then the first probe may have been wrong. For example, a
-    /// process that has just registered rejects probes until it knows its own member id.
+    /// Records that a probe has just found the voter `member` dead. Keeps the time of the first such probe, unless
+    /// `contact`, the latest contact with a raft leader, is later. In that case the first probe may have been wrong.
+    /// For example, a process that has just registered rejects probes until it knows its own member id.
     fn note(&self, member: Member, contact: Option<Instant>, map: &ClusterMap) {
         let mut losses = lock(&self.seen);
         losses.retain(|member, _| map.is_current(*member));
@@ -175,8 +175,8 @@ impl Shared {
     }
 }
 
-/// Whether the process `me` was in contact until the other voters could decide nothing without it. `lost` returns the
-/// time of a voter's death.
+/// Whether the process `me` stayed in contact with a raft leader until the other voters were too few for a majority.
+/// `lost` returns the time of a voter's death.
 fn was_in_contact_at_loss(
     membership: &Membership,
     me: RaftId,

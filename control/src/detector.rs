@@ -58,8 +58,8 @@ pub(super) async fn keep_watch(shared: Arc<Shared>, group: Arc<Group>) {
             if was_paused || !was_leader {
                 heard.restart_all(now);
             }
-            // `lost` is the former raft leader. A majority of the voters found it silent, so its silence counts from
-            // `since`.
+            // `lost` is the former raft leader, which a majority of the voters found silent. Count its silence from
+            // when this process last heard it (`since`), not from the election.
             if let Some((member, since)) = lost.filter(|_| !was_paused) {
                 heard.move_back(member, since);
             }

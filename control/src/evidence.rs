@@ -47,7 +47,7 @@ pub(super) struct Unreachable {
 }
 
 /// A raft leader that a majority of the voters found silent. If this process becomes the new leader, it declares the
-/// old one dead without waiting for four missed heartbeats again.
+/// old one dead without waiting for a second period of `timing::SILENCE`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LostLeader {
     member: Member,

@@ -188,8 +188,8 @@ impl Shared {
         let group = match Group::create(self, cluster, id, raft_id, Some(seed)).await {
             Ok(group) => group,
             Err(error) => {
-                // A process that cannot store raft's state cannot join a cluster, so it ends. But a process that is in
-                // a cluster stays: it may hold the last replica of some messages.
+                // This process cannot store raft's state. If it is in no cluster, it ends, because it could not join
+                // one. If it is in a cluster, it keeps running: it may hold the last replica of some messages.
                 if self.groups.joined().is_none() {
                     self.node.end(super::End::storage(&error));
                 }

@@ -21,8 +21,8 @@ use super::ids::random;
 use super::shared::Shared;
 use super::timing;
 
-/// One in this many comparisons may choose a peer that counts as dead. The peer may live, because this node's map may
-/// be old.
+/// One in this many map comparisons may choose a peer that this node's map lists as dead. The map may be outdated, and
+/// the peer alive.
 const DEAD_EVERY: u32 = 4;
 
 /// The addresses of the peers with which this node may compare its map. Dead peers are included when `is_wide` is set

@@ -150,7 +150,7 @@ impl Group {
         Self::start(shared, self.store.clone(), header, self.seed.clone()).await
     }
 
-    /// A copy of raft's metrics. Do not keep the borrowed original: raft blocks while it is borrowed.
+    /// A copy of raft's metrics. It is a copy because raft blocks while a caller borrows the metrics.
     pub(super) fn metrics(&self) -> Metrics {
         self.raft.metrics().borrow().clone()
     }
@@ -217,8 +217,8 @@ impl Group {
         }
     }
 
-    /// Records that the member `by` followed this process, the leader of `vote`. `asked` is when this process sent the
-    /// request that the member has answered.
+    /// Records that the member `by` has accepted this process as the raft leader in the term of `vote`. `asked` is when
+    /// this process sent the request that `by` has answered.
     pub(super) fn note_followed(&self, vote: Vote, by: RaftId, asked: Instant) {
         let membership = self.raft.metrics().borrow().membership_config.membership().clone();
         lock(&self.followed).note(vote, by, asked, self.raft_id, &membership);

@@ -16,8 +16,8 @@ pub(super) struct Heard(BTreeMap<Member, Life>);
 
 #[derive(Clone, Copy, Debug)]
 struct Life {
-    /// The member's silence counts from this moment. Usually this is the member's last heartbeat. If this process was
-    /// paused or became the leader later, it is that later moment.
+    /// The member's silence counts from this moment. Usually this is the member's last heartbeat. The count also
+    /// restarts when this process resumes after a pause, or becomes the raft leader.
     heard: Instant,
     /// The time of the member's last heartbeat to this process.
     beat: Option<Instant>,
@@ -94,9 +94,9 @@ impl Heard {
         self.0.iter().filter(|(_, life)| is_back(life)).map(|(member, _)| *member).collect()
     }
 
-    /// The time of the next check for silent members. While a member is fenced, the check comes soon, because the
-    /// member may return. Otherwise the check comes when a member can first have been silent for too long. It never
-    /// comes later than a [`timing::HEARTBEAT`] from now.
+    /// The time of the next check for silent members, at most one [`timing::HEARTBEAT`] from now. While a member is
+    /// fenced, the check comes soon, because the member may return. Otherwise it comes when the longest silence would
+    /// reach [`timing::SILENCE`].
     pub(super) fn next_look(&self, me: Member, now: Instant) -> Instant {
         let soon = now + timing::WATCH;
         if self.0.values().any(|life| life.fenced.is_some()) {

@@ -97,8 +97,8 @@ pub use timing::{DEAD_AFTER, FIRST_BEAT, rest};
 
 type Client = ControlClient<Link>;
 
-/// The result of an asynchronous method of [`Control`]. The compiler generates the code of a future in the crate that
-/// polls it. Because these futures are boxed, that is this crate, and the crates that use it compile faster.
+/// The result of an asynchronous method of [`Control`]. The future is boxed, so that its code is compiled in this crate
+/// and not in each crate that polls it. Those crates then compile faster.
 pub type Pending<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// A handle to the control plane of this process. Clones are handles to the same control plane. The control plane ends
@@ -201,8 +201,8 @@ impl Control {
         self.0.node.watch_end()
     }
 
-    /// Waits until this process is no longer a voter of the raft group, but not much longer than a second. If one of
-    /// two voters ended too early, the raft group would lose its majority.
+    /// Waits until this process is no longer a voter of the raft group. Times out after about a second. In a group of
+    /// two voters, a process that exits while it is still a voter leaves the group without a majority.
     pub fn farewell(&self) -> Pending<'_, ()> {
         Box::pin(async move {
             let Some(group) = self.0.groups.joined() else { return };

@@ -67,8 +67,8 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 }
 
 impl Route {
-    /// Sends a request of raft and waits for the answer. `deadline` must be shorter than raft's own timeout. Otherwise
-    /// raft would drop this future before it can look for another path.
+    /// Sends a raft request and waits for the answer. `deadline` must be shorter than raft's own timeout. Otherwise
+    /// raft would cancel this call first, and the search for another path to a silent member would not start.
     async fn send<Q: Serialize, A: DeserializeOwned>(
         &self,
         kind: pb::RaftKind,

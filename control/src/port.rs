@@ -189,8 +189,8 @@ impl Port {
         }
     }
 
-    /// Returns a permit for a new connection. If the port is full, this first closes the oldest connection without a
-    /// request. `None` when all connections are in use, or when that connection does not close in time.
+    /// Returns a permit for a new connection. If the port is full, this first closes the oldest connection that has
+    /// sent no request. `None` when there is no such connection, or when it does not close in time.
     async fn permit(self: &Arc<Self>) -> Option<Permit> {
         if let Some(permit) = self.try_permit() {
             return Some(permit);

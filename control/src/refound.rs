@@ -201,8 +201,8 @@ mod tests {
         let is_newest = |mine: Option<LogId>, me, other: Option<LogId>| {
             is_newest(mine, RaftId(me), [Answer { last: other, raft: RaftId(5), ..answer("b") }].iter())
         };
-        // openraft allows two leaders in one term. It may have committed entries of the leader with the higher id, but
-        // never those of the other.
+        // openraft allows two leaders in one term, here 9 and 3. Only entries of the leader with the higher id can be
+        // committed, so its log is newer although it is shorter.
         assert!(is_newest(last(2, 9, 10), 7, last(2, 3, 12)));
         assert!(!is_newest(last(2, 3, 12), 7, last(2, 9, 10)));
         assert!(is_newest(last(3, 1, 4), 7, last(2, 9, 10)));

@@ -63,8 +63,8 @@ pub(super) async fn keep_seeking(shared: Arc<Shared>) {
 }
 
 impl Shared {
-    /// Whether this process is registered under its current raft id. Also true when the process has no cluster state
-    /// yet that could show the opposite.
+    /// Whether this process is registered under its current raft id. Until the group's initial state arrives, the raft
+    /// id cannot be checked, and having a member id is enough.
     fn is_registered(&self, group: &Group) -> bool {
         let known =
             |me| group.replicated.with(|machine| !machine.is_seeded() || machine.raft_id(me) == Some(group.raft_id));
@@ -220,8 +220,8 @@ impl Shared {
         }
     }
 
-    /// The addresses of `--join`, and of the nodes of the map. Also the addresses of the processes that this process
-    /// has met or that peers have reported recently.
+    /// All peer addresses that this process knows: from `--join`, from the map, from recently met processes, and from
+    /// recent reports of peers.
     fn known_addresses(&self) -> BTreeSet<String> {
         let map = self.node.map();
         let known = map.nodes().map(|(_, node)| node.addresses.peer.clone());

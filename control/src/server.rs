@@ -175,9 +175,9 @@ impl Control for Server {
             Ok(()) => pb::Reach::Ok,
             Err(error) if error.is_gone() => pb::Reach::Refused,
             Err(DialError::Silent(_)) => pb::Reach::Silent,
-            // There may be no route to the process, or its name does not resolve. Then it counts as silent. But the
-            // same error occurs when this node itself cannot open any connection. So if the process is the raft leader,
-            // and this node has heard it a moment ago, it counts as reachable.
+            // An I/O error (no route, or a name that does not resolve) normally counts as silence. But it also occurs
+            // when this node itself cannot open any connection. So a raft leader that this node has just heard counts
+            // as reachable.
             Err(DialError::Io(_)) if self.shared.hears(about) => pb::Reach::Ok,
             Err(DialError::Io(_)) => pb::Reach::Silent,
             // All other errors mean that some process answers at the address. So the process `about` does not count as

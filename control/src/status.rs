@@ -140,8 +140,8 @@ impl Control {
             let behind = map.vbuckets().filter(|(_, vb)| lacks(vb)).count();
             return Some(format!("{behind} vbuckets are under-replicated because of this node"));
         }
-        // A rolling restart stops the next node as soon as this node is ready. If this node were ready without its
-        // replicas, the script would stop the next node too early.
+        // A rolling restart stops the next node as soon as this node is ready. So this node must not report that it is
+        // ready before it holds its replicas.
         match (self.0.node.has_settled(), map.missing_at(me)) {
             (true, _) => None,
             (false, 0) => Some("this node has been given no copies yet".to_owned()),

@@ -96,8 +96,8 @@ impl Steward {
         match self.next_step() {
             Next::Resign(successors) => {
                 self.shared.resign(&self.group, |id| successors.contains(id)).await;
-                // If the handover failed, this node still leads the raft group. Then it has to move the replicas,
-                // including its own.
+                // If the handover failed, this node still leads the raft group. So it must propose the moves of
+                // replicas, including the moves that drain this node.
                 if self.group.is_leader() { self.move_on().await } else { Ok(false) }
             }
             Next::Change(change) => self.change(change).await.map(|()| true),
@@ -181,8 +181,8 @@ impl Steward {
         Ok(true)
     }
 
-    /// The vbuckets with a recent change of leader. They keep the new leader for a while, unless it is draining or not
-    /// a planned node.
+    /// Vbuckets that changed their leader less than [`timing::RETURN`] ago. They keep the new leader, unless its node
+    /// is draining or is not in the vbucket's target placement.
     fn unsettled(&mut self) -> BTreeSet<VBucketId> {
         let epochs: Vec<(VBucketId, Epoch)> = self
             .group

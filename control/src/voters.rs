@@ -121,7 +121,7 @@ impl View<'_> {
         let current: BTreeSet<RaftId> = self.membership.voter_ids().filter(|id| !self.is_gone(*id)).collect();
         let has = |fitness: Fitness| current.iter().any(|id| self.fitness(*id) == fitness);
         let fit = self.wanted.keys().filter(|id| self.fitness(**id) == Fitness::Fit).count();
-        // Founders that have not registered yet will do so soon, so they count as living nodes.
+        // Participants of the founding that have not registered yet will do so soon, so they count as living nodes.
         let pending = current.iter().filter(|id| self.fitness(**id) == Fitness::Pending).count();
         let goal = voter_count(fit + pending, has(Fitness::Dead));
         let ready = |id: &RaftId| self.fitness(*id) == Fitness::Fit && self.caught_up.contains(id);

@@ -47,7 +47,8 @@ fn warn_of_address(tls: &NodeTls, address: &str) {
     }
 }
 
-/// Logs a warning when the certificate expires soon, and an error after that. `warned` is the time of the last line.
+/// Logs a warning when the certificate expires soon, and an error when it has expired. `warned` is when the last such
+/// line was logged. Returns the new value of `warned`.
 fn warn_of_expiry(tls: &NodeTls, warned: Option<SystemTime>) -> Option<SystemTime> {
     let (now, expires) = (SystemTime::now(), tls.expires());
     if !is_warning_due(now, expires, warned) {

@@ -31,7 +31,7 @@ impl Handshakes {
     }
 
     /// Waits until the limit allows another handshake, and runs the one that `begin` returns. Returns `None` when the
-    /// handshake times out at the limit.
+    /// handshake times out, which happens only while the worker is at its limit of open handshakes.
     pub(crate) async fn run<F: Future>(&self, begin: impl FnOnce() -> F) -> Option<F::Output> {
         // This fails only for a closed semaphore, and no code closes it.
         let _permit = self.permits.acquire().await.ok()?;

@@ -48,14 +48,16 @@ impl MemoryLimit {
     }
 }
 
-/// Address space that a node reserves without using it. It counts against `ulimit -v`. On two cores it is 300 MiB.
+/// An allowance for address space that a node reserves without using it, which counts against `ulimit -v`. A node on
+/// two cores reserves 300 MiB.
 const UNUSED_ADDRESS_BYTES: u64 = 350 << 20;
-/// How much memory a busy node uses at most in addition to `--memory`. Measured at 512 MiB with 32 publishers of 1 MiB
-/// messages, one fast subscriber and one that has stopped reading. With one publisher it is 80 MiB.
+/// How much memory a busy node uses at most in addition to `--memory`. Measured with a `--memory` of 512 MiB, 32
+/// publishers of 1 MiB messages, one fast subscriber and one stalled subscriber. With one publisher, the extra memory
+/// is 80 MiB.
 const BUSY_BYTES: u64 = 150 << 20;
-/// A node with a full log uses at least `--memory`, a sixteenth of `--memory`, and this many bytes.
-/// [`MemoryLimit::has_room_for`] compares the sum with the limit. Measured with one publisher and no subscriber. The
-/// pages of the binary are not included, because the kernel can take them back.
+/// A node with a full log uses at least `--memory` + `--memory` / 16 + this many bytes. [`MemoryLimit::has_room_for`]
+/// compares the sum with the limit. Measured with one publisher and no subscriber. The pages of the binary are not
+/// included, because the kernel can take them back.
 const FULL_BYTES: u64 = 16 << 20;
 
 impl MemoryLimit {

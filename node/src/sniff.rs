@@ -23,8 +23,8 @@ const DISMISS_TIMEOUT: Duration = Duration::from_secs(1);
 const EMPTY_SETTINGS: &[u8] = b"\0\0\0\x04\0\0\0\0\0";
 /// The frame that refuses a client without TLS: a GOAWAY with the error INADEQUATE_SECURITY and a text.
 const TLS_REQUIRED: &[u8] = b"\0\0\x1e\x07\0\0\0\0\0\0\0\0\0\0\0\0\x0cthis port requires TLS";
-/// The pause between [`EMPTY_SETTINGS`] and [`TLS_REQUIRED`]. Python's grpcio reports the error text only if it has
-/// sent its call before. Without the pause, grpcio reconnects at once, a thousand times a second.
+/// The pause between [`EMPTY_SETTINGS`] and [`TLS_REQUIRED`]. Python's grpcio reports the error text only if the error
+/// arrives after grpcio has sent its call. Without the pause, grpcio reconnects at once, a thousand times a second.
 const REFUSAL_DELAY: Duration = Duration::from_millis(100);
 
 /// The answer to an HTTP/1.1 client. `words` is the protocol of this port.

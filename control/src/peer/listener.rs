@@ -26,7 +26,7 @@ use crate::port::{Permit, Port};
 
 /// Time that a peer has to send its hello.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
-/// The longest first message of a peer: the first message of TLS.
+/// How many bytes [`turn_away`] reads. Enough for the longest message that a peer sends first: the TLS `ClientHello`.
 const FIRST_BYTES_MAX: usize = 4 << 10;
 /// After this much silence, a ping checks whether the peer still lives.
 const KEEP_ALIVE: Duration = Duration::from_secs(20);
@@ -154,7 +154,8 @@ async fn greet(
     gate: &impl Gate,
     stats: &PeerStats,
 ) -> Option<(Stream, Hello)> {
-    // For an answer when the time is over. The future below owns the socket.
+    // A second handle to the socket, because `greeting` takes the first. With it, this node can still answer the peer
+    // after `greeting` is cancelled.
     let spare = socket.as_fd().try_clone_to_owned();
     let greeting = async {
         let has_begun_tls = begins_with_tls(&socket).await?;

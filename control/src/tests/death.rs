@@ -23,8 +23,8 @@ fn killed_follower_is_fenced_at_once() {
 
 #[test]
 fn killed_raft_leader_is_replaced_and_fenced_before_raft_itself_would_notice() {
-    // This limit is the time of raft's lease and its shortest timeout. Raft alone begins no election before that. The
-    // test shows that the voters notice earlier, because the leader's port refuses connections.
+    // Raft alone begins no election before the leader's lease and the shortest election timeout have both passed. The
+    // voters must be faster than this sum, because they see that the leader's port refuses connections.
     let raft = timing::RAFT_ELECTION_MAX + timing::RAFT_ELECTION_MIN;
     for count in [3, 5] {
         until_in_time("it is replaced and fenced", raft, || {
@@ -93,8 +93,8 @@ fn paused_raft_leader_is_replaced_and_returns_as_a_follower() {
         println!("elected after {elected:?}, fenced after {fenced:?}");
         until("it is back", || paused.map().is_alive(me).then_some(()));
         assert_eq!(paused.ended(), None);
-        // The result is the time from the election to the fence. If the whole test took too long, the result is the
-        // time of the whole test, so that the attempt is repeated.
+        // Return the time from the election to the fence. If the whole attempt took 3 s or more, return that time
+        // instead, so that `until_in_time` retries.
         if fenced < Duration::from_secs(3) { fenced - elected } else { fenced }
     });
 }

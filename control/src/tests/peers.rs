@@ -40,7 +40,7 @@ fn only_who_belongs_is_let_in() {
         (Hello { to: Some(old), ..hello }, Reply::NotMe),
         (Hello { from: Some(old), ..hello }, Reply::Replaced(me.incarnation)),
         (Hello { from: Some(stranger), ..hello }, Reply::Forgotten),
-        // The map does not have this member yet, so it does not show that the member was forgotten.
+        // `newcomer` registered after this map was made, so its absence does not mean that it was forgotten.
         (Hello { from: Some(newcomer), ..hello }, Reply::Ok),
         (data, Reply::Ok),
         (Hello { from: None, ..data }, Reply::OtherCluster),

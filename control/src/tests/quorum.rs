@@ -110,8 +110,8 @@ fn two_survivors_of_five_re_found_once() {
         instances.extend(dead.iter().map(Spec::start));
         assert_eq!(until_formed(&instances), cluster);
         until_settled(&instances);
-        // A vbucket keeps its lineage when a survivor held a replica of it. In the second round hardly any survivor
-        // does, because this test copies no replicas.
+        // A vbucket keeps its lineage when a survivor held a replica of it. In the second round the survivor may hold
+        // none, because this test copies no replicas.
         let now = lineages(&instances[0]);
         let is_kept = now.iter().zip(&before).any(|(now, before)| now == before);
         assert!(is_kept || is_second, "{before:?} {now:?}");

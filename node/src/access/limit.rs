@@ -18,8 +18,8 @@ use std::time::{Duration, Instant};
 use broky_proto::units::parse_bytes;
 use toml::Value;
 
-/// A call waits only when its user's bytes have arrived more than this time too early for the user's rate. Timers are
-/// too coarse to delay each small request.
+/// How far a user may run ahead of its rate limit before the node delays its requests. Timers are too coarse to delay
+/// each small request.
 const AHEAD_MAX: Duration = Duration::from_millis(100);
 /// The longest time that a call waits before it reads its next request. It is below the 3 s after which the Rust client
 /// disconnects from a node that does not answer.
@@ -66,7 +66,8 @@ impl Limit {
 pub(crate) struct Meter {
     pub(super) limit: Limit,
     start: Instant,
-    /// When the user would have sent all bytes so far at its rate, in nanoseconds since `start`.
+    /// The time at which the bytes pushed so far would all have arrived at exactly the allowed rate, in nanoseconds
+    /// since `start`.
     sent_at_ns: AtomicU64,
     connections: AtomicUsize,
 }

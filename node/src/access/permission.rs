@@ -26,7 +26,8 @@ impl Permission {
             _ => Err(format!("{text:?} is neither a key nor a prefix that ends with *")),
         };
         let parsed = entries.iter().map(entry).collect::<Result<_, _>>().map(Self)?;
-        // The broker writes all its own keys below `!system/`. So access files use this pair to allow all keys.
+        // Access files allow all keys with the two entries `*` and `!system/*`, because the keys of all the broker's
+        // own messages begin with `!system/`.
         let is_all = parsed.has_prefix(b"") && parsed.has_prefix(b"!system/");
         Ok(if is_all { Self::all() } else { parsed })
     }

@@ -31,7 +31,7 @@ pub(crate) enum Method {
     Forward,
     /// Deliveries, read from the leader of a vbucket.
     Relay,
-    /// Older messages, read from the leader of a vbucket for one subscription.
+    /// Messages from before a subscription opened, read for that subscription from the leader of a vbucket.
     History,
     /// The call of a member of a group, relayed to the group's coordinator.
     Consume,

@@ -126,7 +126,8 @@ impl PushStream {
     }
 
     /// Whether to read the next request. A stream without requests in flight may read even when the worker is at its
-    /// limit. Only the outcome of one of its own requests wakes a paused stream, so it would never resume.
+    /// limit of waiting bytes. If such a stream paused, it would never resume: only the outcome of one of its own
+    /// requests wakes a paused stream.
     fn has_room(&self) -> bool {
         let is_short = self.in_flight.len() < IN_FLIGHT_MAX && self.in_flight_bytes < IN_FLIGHT_BYTES_MAX;
         is_short && (self.in_flight.is_empty() || self.worker.pushes.bytes.may_read())

@@ -28,7 +28,7 @@ pub(crate) struct Messages {
     deframer: Deframer,
     /// The error code for a message that is too long.
     too_large: ErrorCode,
-    /// The compression that the headers of the call name.
+    /// The call's `grpc-encoding` header, which names its compression.
     encoding: Option<HeaderValue>,
     /// How many bytes of this body's incomplete messages the worker has counted.
     buffered: usize,

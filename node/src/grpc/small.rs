@@ -20,8 +20,9 @@ use bytes::Bytes;
 /// Small frames are padded to this size. h2 treats many small frames as an attack, but hardly counts frames of this
 /// size. More padding would be slower, because h2 writes each longer frame with a separate system call.
 const FILLED_BYTES: usize = 255;
-/// A connection may omit this many bytes of padding in total. After that, each small frame is padded to
-/// [`FILLED_BYTES`]. The value is half of 25,600, the lowest sum at which a client's h2 ends the connection.
+/// A connection sends small frames unpadded until it has saved this many bytes of padding. After that, each small frame
+/// is padded to [`FILLED_BYTES`]. A client's h2 adds up the bytes that its unread frames lack, and may end the
+/// connection at 25,600. This value is half of that.
 const ALLOWANCE_BYTES: usize = 12_800;
 
 /// Pads the small frames of one connection, after the connection has used up [`ALLOWANCE_BYTES`].

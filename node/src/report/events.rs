@@ -140,8 +140,8 @@ pub(crate) fn between(old: &ClusterMap, new: &ClusterMap) -> Vec<Event> {
     for (_, node) in old.nodes().filter(|(id, _)| new.node(*id).is_none()) {
         add(&node.name, node.version.0, Kind::NodeForgotten);
     }
-    // The key says whether a process has gained (true) or lost (false) the lead of vbuckets. The value is the number of
-    // these vbuckets, and their newest epoch.
+    // Maps (whether the process gained or lost the lead, the process) to (number of vbuckets, their newest epoch).
+    // `true` means gained.
     let mut changed: BTreeMap<(bool, Member), (usize, Epoch)> = BTreeMap::new();
     for ((_, before), (_, now)) in old.vbuckets().zip(new.vbuckets()) {
         let change = match (before.leader, now.leader) {
@@ -180,8 +180,8 @@ struct Unpublished {
     events: VecDeque<Event>,
 }
 
-/// How long a node keeps an event that another node should publish. If that node dies first, the cluster notices the
-/// death within this time.
+/// How long a node keeps an event that another node should publish. If the other node dies before it publishes the
+/// event, the cluster notices the death within this time.
 const PUBLISHED_WITHIN_SECONDS: f64 = 10.0;
 /// How many unpublished events a node keeps. When there are more, it drops the oldest.
 const UNPUBLISHED_MAX: usize = 1_000;

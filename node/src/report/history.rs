@@ -1,5 +1,5 @@
-//! The message counts of the last minutes, for the charts of the status page, and events for subscribers that miss
-//! messages.
+//! Records the message counts of the last minutes, for the charts of the status page. Also publishes an event when a
+//! subscriber misses messages.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, PoisonError};
@@ -17,8 +17,7 @@ const EVERY: Duration = Duration::from_secs(2);
 /// The history keeps at most this many points. With one point every two seconds, they cover five minutes.
 const POINTS_MAX: usize = 150;
 
-/// The number of messages that each subscription has missed. The key is the worker's index and the subscription's id
-/// there.
+/// The number of messages that each subscription has missed, by worker index and subscription id.
 type Missed = HashMap<(usize, SubscriptionId), u64>;
 
 /// Message counts of the last minutes, oldest first. Each has the time, and the numbers of messages pushed and

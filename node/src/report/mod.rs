@@ -37,8 +37,8 @@ pub(crate) enum Question {
     Groups,
     /// Delete the group of this name, which the node coordinates.
     DeleteGroup(String),
-    /// The subscribers that get messages with this key and key_partition, and the node's log of the vbucket of these
-    /// messages.
+    /// The subscribers that get messages with this key and key_partition. Also the node's log offsets in the vbucket
+    /// that stores such messages.
     Key { key: Vec<u8>, key_partition: Vec<u8> },
 }
 

@@ -61,8 +61,8 @@ const HEADER_BYTES_MAX: u32 = 16 << 10;
 /// When this many bytes of a stream wait for the socket, the transport does not poll the stream for more.
 const SEND_BUFFER_BYTES: usize = 256 << 10;
 const KEEP_ALIVE: Duration = Duration::from_secs(20);
-/// When a client does not answer a ping for this long, the node closes the connection. A subscriber keeps its
-/// connection during a short stop, by a debugger or a closed laptop lid.
+/// When a client does not answer a ping for this long, the node closes the connection. The time is long enough for a
+/// subscriber that is briefly suspended, for example by a debugger or a closed laptop lid.
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(40);
 const RESETS_PENDING_MAX: usize = 20;
 const RESETS_OF_OURS_MAX: usize = 256;

@@ -272,8 +272,8 @@ impl Worker {
         self.shard.write().handle_inbound_closed(id);
     }
 
-    /// Notifies followers without subscribers of new commits, a short time after the commit. A follower that has
-    /// learned of the commit from a later block by then gets no extra frame.
+    /// Sends commit notices to the followers that have no subscribers, a short time after the commit. A follower gets
+    /// no notice when a later block has already reported the commit.
     pub(super) async fn keep_noticing(self: Rc<Self>) {
         loop {
             self.peers.has_late_notices.notified().await;

@@ -37,7 +37,7 @@ struct Reader {
 /// The progress that a client has reported.
 struct Taken {
     messages: u64,
-    /// When the newest message that the program has taken was stored, in nanoseconds since the Unix epoch.
+    /// The broker's timestamp of the newest message that the client's program has taken, in Unix nanoseconds.
     ts_broker: i64,
     /// When sent messages began to wait for the client's program, in nanoseconds since the Unix epoch. `None` when the
     /// program has taken all sent messages.

@@ -23,9 +23,9 @@ use crate::data::{FrameQueue, Method, Outbound};
 
 /// When this many deliveries of history wait for a subscriber, the worker fetches no more for it.
 const BACKLOG_MAX: usize = 2;
-/// How many history streams a worker has open at the same time. Each fetches older messages from another node, for one
-/// resuming subscription. With a higher limit, many subscriptions that resume at once begin sooner, but use more
-/// memory.
+/// How many history streams a worker has open at the same time. Each fetches from another node the messages that one
+/// resuming subscription has missed. With a higher limit, many subscriptions that resume at once begin sooner, but use
+/// more memory.
 const HISTORIES_MAX: usize = 128;
 /// How many extra history streams may open when all [`HISTORIES_MAX`] are in use. Each fetches only the start of a
 /// history, because a subscription can be confirmed as soon as the node has that start.
@@ -43,7 +43,7 @@ pub(super) struct Relays {
     wakers: RefCell<HashMap<RelayId, Waker>>,
     /// Notified when a subscriber has read a delivery or has closed.
     pub(super) room: Notify,
-    /// A task needs one of these permits to fetch older messages from another node.
+    /// Each open history stream holds one of these permits: see [`HISTORIES_MAX`].
     histories: Semaphore,
     /// Extra permits for when `histories` has none left. Each allows a task to fetch one delivery, which is enough to
     /// confirm a subscription.
@@ -188,7 +188,8 @@ impl Worker {
         self.shard.write().close_relay(id);
     }
 
-    /// Opens a subscription with which another node fetches older messages for one of its own subscribers.
+    /// Opens a subscription with which another node fetches history: messages from before one of its clients
+    /// subscribed.
     pub(crate) fn open_history(&self, request: Bytes) -> Result<broky_delivery::SubscriptionId, Refusal> {
         let history = decode_history(request).map_err(|error| Refusal::new(ErrorCode::Malformed, error.to_string()))?;
         let id = self.shard.write().open_history(&history)?;

@@ -71,7 +71,7 @@ impl Pushes {
         self.requests.borrow().len()
     }
 
-    /// Registers a request. Its bytes count as waiting until [`Pushes::release`] or the outcome.
+    /// Registers a request. It counts in [`Pushes::bytes`] until it has its outcome, or until [`Pushes::release`].
     fn begin(&self, push: &Push, bytes: usize) -> usize {
         let (collector, begun) = (Collector::new(push), self.timer.begin());
         // When the scan has rejected all messages, no outcome will follow.
@@ -179,8 +179,8 @@ impl Worker {
         }
     }
 
-    /// Resends messages when the new leader of their vbucket is known. After their deadline, they are not sent again,
-    /// and the request gets its outcome.
+    /// Resends messages when the new leader of their vbucket is known. When the deadline of a message passes first, the
+    /// router stops resending it, and reports that in the outcome of the request.
     pub(super) async fn keep_rerouting(self: Rc<Self>) {
         loop {
             let next = self.pushes.router.borrow().next_timeout();
@@ -194,8 +194,8 @@ impl Worker {
         }
     }
 
-    /// Passes a scanned request to the shards of this node that own its messages. Returns whether other shards than
-    /// this worker's own one need the request.
+    /// Passes a scanned request to the shards of this node that own its messages. Returns whether the shard of another
+    /// worker needs the request.
     pub(super) fn hand_out(self: &Rc<Self>, request: &Bytes, push: Push, waits: Waits) -> bool {
         let ticket = self.ticket(waits);
         let ShardConfig { vbuckets, shards, .. } = *self.shard.read().config();

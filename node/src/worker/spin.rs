@@ -15,9 +15,9 @@ use tokio::sync::Notify;
 /// at most this long. A follower's pauses are shorter than this when a producer waits for each commit before its next
 /// push.
 const PAUSE_MAX: Duration = Duration::from_micros(100);
-/// The worker stays awake in a pause only while its confidence, a number, is above 0. A short pause adds [`EARNED`],
-/// and staying awake in vain costs [`LOST`]. So in the long run, the worker stays awake in vain in at most one pause in
-/// five.
+/// The worker polls during a pause only while its `confidence` score is above 0. A short pause adds [`EARNED`] to the
+/// score, and polling that finds no work subtracts [`LOST`]. So in the long run, the worker polls in vain in at most
+/// one pause in five.
 const EARNED: i32 = 1;
 const LOST: i32 = 4;
 const CONFIDENCE_MAX: i32 = 16;

@@ -36,7 +36,7 @@ impl Worker {
         Ok(id)
     }
 
-    /// Opens links to the leaders of the vbuckets that clients here subscribe to, but this node does not hold.
+    /// Opens links to the leaders of subscribed vbuckets that this node does not hold.
     pub(super) fn look_after_upstreams(self: &Rc<Self>) {
         // A lone node holds every vbucket.
         if self.peers.map().nodes().count() > 1 {

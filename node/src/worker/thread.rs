@@ -30,7 +30,7 @@ pub(crate) struct WorkerConfig {
     pub(crate) map: Arc<ClusterMap>,
     pub(crate) to_control: mpsc::UnboundedSender<FromWorker>,
     pub(crate) routes: Routes,
-    /// A consumer group ends after this time without members.
+    /// The worker deletes a consumer group after this time without members.
     pub(crate) group_idle: Duration,
     /// The certificate of this node. `None` without TLS.
     pub(crate) tls: Option<Arc<NodeTls>>,

@@ -54,7 +54,7 @@ struct Stored {
 }
 
 impl Stored {
-    /// Whether the last stored state has members. They may have died since then.
+    /// Whether the group's stored roster lists any members. They may have died since it was stored.
     fn has_members(&self) -> bool {
         let roster = self.roster.as_ref().and_then(|roster| Roster::decode(roster).ok());
         roster.is_some_and(|roster| !roster.members.is_empty())
@@ -119,7 +119,7 @@ impl Worker {
         loop {
             tokio::time::sleep((idle_max / 8).clamp(PERIOD_MIN, PERIOD_MAX)).await;
             let idle = self.idle_groups().await;
-            // A group may have started or lost its records since the previous round listed it.
+            // Forget the idle time of each group that has started, or has lost its records, since the previous round.
             self.groups.idle_since.borrow_mut().retain(|name, _| idle.contains_key(name));
             for (name, stored) in idle {
                 let (seen, unchanged) = (self.idle_time(&name), now_unix_ns().saturating_sub(stored.changed_at));
@@ -133,7 +133,7 @@ impl Worker {
         }
     }
 
-    /// The groups that this worker coordinates, also those that do not run because they have no members.
+    /// Reports all groups that this worker coordinates: running groups, and idle ones that exist only as records.
     pub(in crate::worker) async fn report_all_groups(self: Rc<Self>) -> Vec<GroupReport> {
         let idle = self.idle_groups().await;
         let mut groups = self.report_groups();

@@ -131,8 +131,8 @@ fn may_match_records(pattern: &[u8]) -> bool {
     pattern.is_system() && (start.starts_with(records) || has_wildcard && records.starts_with(start))
 }
 
-/// Rejects a dead letter key that the group itself reads: its dead letters would come back for ever. Also rejects
-/// the keys of records.
+/// Rejects a dead letter key that matches the group's own patterns: the group would read its dead letters again for
+/// ever. Also rejects the keys under which groups store their state ([`PREFIX`]).
 fn check_dead_letter_key(group: &GroupName, key: &str, patterns: &[Bytes]) -> Result<(), Refusal> {
     if key.starts_with(PREFIX) {
         let reason = format!("group option `dead_letter_key` cannot begin with {PREFIX:?}: these keys are reserved");

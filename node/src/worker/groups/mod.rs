@@ -61,8 +61,8 @@ pub(super) struct Groups {
     slots: RefCell<BTreeMap<GroupName, Slot>>,
     /// Groups whose records are being removed. No member can join them.
     blocked: RefCell<BTreeSet<GroupName>>,
-    /// For each stored group that does not run, the epoch and the time when this worker first saw it in this state.
-    /// An entry ends with its epoch, because the group may then run at another node.
+    /// For each stored group that is not running: the epoch of its vbucket, and when this worker first saw the group
+    /// idle. The entry is removed when the epoch ends, because the group may then run at another node.
     idle_since: RefCell<BTreeMap<GroupName, (Epoch, Instant)>>,
     /// Bytes of the messages that all groups hold.
     held_bytes: Cell<usize>,
@@ -188,7 +188,8 @@ impl Worker {
         started
     }
 
-    /// How long a group has not run, as far as this worker knows. Zero when this worker is not the coordinator.
+    /// How long a group has been idle (not running), as far as this worker knows. Zero when this worker is not the
+    /// coordinator.
     fn idle_time(&self, name: &GroupName) -> Duration {
         let Some(epoch) = self.led_epoch(self.vbucket_of_group(name)) else { return Duration::ZERO };
         let (_, since) = *self.groups.idle_since.borrow_mut().entry(name.clone()).or_insert((epoch, Instant::now()));

@@ -24,7 +24,8 @@ pub(crate) struct GroupReport {
     key_partitions: usize,
     options: BTreeMap<&'static str, String>,
     pub(super) members: Vec<MemberReport>,
-    /// Messages that wait for a member, in the log or in the group. Unknown when the group does not run.
+    /// Messages that are not assigned to a member yet: unread in the log, or queued in the group. `None` when the group
+    /// is not running.
     pub(super) lag_messages: Option<u64>,
     /// Messages that the members hold.
     pub(super) outstanding_messages: usize,

@@ -25,7 +25,7 @@ use crate::worker::{Worker, now_unix_ns};
 const HEARTBEAT_PERIOD: Duration = Duration::from_millis(900);
 /// The pause before the group opens its subscription again.
 const REOPEN_PERIOD: Duration = Duration::from_millis(100);
-/// A group without members leaves the memory after this time. The next member starts it from its records.
+/// The worker stops a group that has had no members for this long. The next member restarts it from its records.
 const IDLE_MAX: Duration = Duration::from_secs(30);
 
 /// A group that this worker coordinates.
@@ -169,8 +169,8 @@ impl Running {
         self.state.borrow().end.is_some()
     }
 
-    /// Sends, stores and pushes everything that the group can do now. Returns whether the group must open its subscription
-    /// again.
+    /// Sends assigned messages to the members, stores the group's records, and pushes its dead letters. Returns whether
+    /// the group must reopen its subscription.
     fn flush(self: &Rc<Self>, worker: &Rc<Worker>) -> bool {
         let state = &mut *self.state.borrow_mut();
         let now = worker.peers.now();
@@ -203,7 +203,7 @@ impl Running {
         state.group.wants_more() && worker.may_read(state.held_bytes)
     }
 
-    /// Passes the state to a report: the group, and its subscription.
+    /// Calls `look` with the group's state and the id of the subscription with which the group reads.
     pub(super) fn look<T>(&self, look: impl FnOnce(&Group, Option<SubscriptionId>) -> T) -> T {
         let state = self.state.borrow();
         look(&state.group, state.source)
@@ -217,8 +217,8 @@ impl Running {
 }
 
 impl State {
-    /// Settles assigned messages whose time to live has passed, instead of sending them. Returns whether there are any:
-    /// then their members can get other messages.
+    /// Settles assigned messages that are past their time to live, instead of sending them. Returns whether any
+    /// had expired. If so, their members have room for other messages.
     fn drop_expired(&mut self) -> bool {
         if !self.has_ttl || self.out.assignments.is_empty() {
             return false;
@@ -282,7 +282,8 @@ impl Connected {
 }
 
 impl Worker {
-    /// Runs a group until it ends. Without a source, the group continues at its read positions.
+    /// Runs a group until it ends. `source` is the subscription with which the group reads. When it is `None`, the
+    /// group opens one at its read positions.
     pub(super) async fn run_group(self: Rc<Self>, group: Rc<Running>, mut source: Option<Source>) {
         let mut reopen_at = Timestamp::default();
         group.state.borrow_mut().busy_at = self.peers.now();
