@@ -155,8 +155,8 @@ impl Keys {
         Self::of(order.into_iter().map(key))
     }
 
-    /// `count` keys with far more low numbers: two thirds of the draws are in the first eighth, a fifth in the first
-    /// 64th.
+    /// `count` keys, skewed towards low key numbers. Two thirds of the draws fall in the first eighth of the range, and
+    /// a fifth in the first 64th.
     fn skewed(count: u64, key: impl Fn(u64) -> String, random: &mut Random) -> Self {
         Self::of((0..count).map(|_| (0..3).fold(count, |bound, _| random.below(bound) + 1) - 1).map(key))
     }

@@ -46,8 +46,8 @@ pub struct Delivery {
     interests: Interests,
     matcher: Matcher,
     readers: Readers,
-    /// Requests to other nodes for older messages that subscriptions need. [`Delivery::take_fills`] returns them to the
-    /// caller, which sends them.
+    /// Requests to other nodes for history (messages from before a subscription opened). [`Delivery::take_fills`]
+    /// returns them to the caller, which sends them.
     fills: Vec<(SubscriptionId, Vec<(VBucketId, Range)>)>,
     relays: Relays,
     retained: Retained,
@@ -169,8 +169,8 @@ impl Delivery {
         evicted.map(|(kind, block)| on_evicted(kind, &block)).is_some()
     }
 
-    /// Frees memory: ends subscriptions whose transports still hold evicted blocks of a feed. The oldest blocks come
-    /// first, up to block `through`. Returns the ended subscriptions.
+    /// Frees memory: ends subscriptions whose transports still hold evicted blocks of a feed. It starts with the
+    /// holders of the oldest block, and continues up to block `through`. Returns the ended subscriptions.
     pub fn end_holders_of_evicted(&mut self, feed: FeedId, through: BlockSeq) -> Vec<SubscriptionId> {
         let holders = holders_of_evicted(feed, through, &self.feeds, &self.readers);
         for id in &holders {
@@ -266,14 +266,15 @@ impl Delivery {
         std::mem::take(&mut self.fills)
     }
 
-    /// The older messages and the retained values that a subscription must still receive before it reads the feeds.
-    /// `None` if it needs none.
+    /// The history and the retained values that a subscription must still receive before it reads the feeds. History is
+    /// the messages from before the subscription opened. `None` if it needs none.
     #[must_use]
     pub fn filling(&self, id: SubscriptionId) -> Option<&Filling> {
         self.readers.get(id)?.filling.as_deref()
     }
 
-    /// Queues older messages from another node for a subscription. `delivery` is an encoded `Delivery`.
+    /// Queues a part of a subscription's history (messages from before it opened), which another node sent. `delivery`
+    /// is an encoded `Delivery`.
     pub fn handle_fill(&mut self, id: SubscriptionId, delivery: Bytes, wake: &mut Vec<SubscriptionId>) {
         if let Some(filling) = self.readers.get_mut(id).and_then(|subscription| subscription.filling.as_mut()) {
             filling.push(delivery);
@@ -281,8 +282,9 @@ impl Delivery {
         }
     }
 
-    /// Handles the end of a stream with older messages from another node. If `is_whole` is false, the stream broke
-    /// early. Then [`Delivery::take_fills`] returns a new request for the missing messages.
+    /// Handles the end of a stream on which another node sent history (messages from before a subscription opened). If
+    /// `is_whole` is false, the stream broke early. Then [`Delivery::take_fills`] returns a new request for the missing
+    /// messages.
     pub fn handle_fill_end(
         &mut self,
         id: SubscriptionId,
@@ -312,7 +314,7 @@ impl Delivery {
         self.interests.len()
     }
 
-    /// Number of entries in all feeds: blocks, also those that readers do not see, and gap notes.
+    /// Number of blocks and gap notes in all feeds. Blocks that are hidden from readers count too.
     #[must_use]
     pub fn blocks(&self) -> usize {
         self.feeds.blocks()

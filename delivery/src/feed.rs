@@ -114,7 +114,7 @@ impl Block {
     #[must_use]
     pub fn overhead_bytes(&self) -> usize {
         const PER_BLOCK: usize = std::mem::size_of::<Slot>() + 64;
-        // The run itself, and its entry in the vbucket's index.
+        // The run itself, and 24 bytes for its entry (`Extent`) in the vbucket's index.
         const PER_RUN: usize = std::mem::size_of::<Run>() + 24;
         PER_BLOCK + self.runs.len() * PER_RUN
     }
@@ -146,8 +146,8 @@ pub(crate) struct Feed {
     /// Bytes of the messages that the feed has copied for deliveries, and keeps in `matches` for further readers.
     gathered_bytes: usize,
     /// Blocks below this one may belong to an earlier lineage, be hidden from readers, or repeat messages of another
-    /// block. So a subscription that reads older messages must check each message in them. All gap notes are below this
-    /// block, too.
+    /// block. So a subscription that reads messages from before it opened must check each message in these blocks. All
+    /// gap notes are below this block, too.
     stale_until: BlockSeq,
     /// A lower bound for the next block of every reader, and at most [`Feed::tail`]. While the bound is above the
     /// oldest block, no reader needs that block. The feed can then evict it without checking each reader.
@@ -166,7 +166,7 @@ const MATCHED_BLOCKS_MAX: u64 = 256;
 
 impl Feed {
     /// Whether the feed may hold blocks that are not part of the current logs (see `stale_until`). A subscription that
-    /// reads older messages must then check each message.
+    /// reads messages from before it opened must then check each message.
     pub(crate) fn is_stale(&self) -> bool {
         self.oldest < self.stale_until
     }

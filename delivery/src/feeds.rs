@@ -101,7 +101,7 @@ impl Feeds {
         self.count
     }
 
-    /// Number of entries in all feeds: blocks, also those that readers do not see, and gap notes.
+    /// Number of blocks and gap notes in all feeds. Blocks that are hidden from readers count too.
     pub(crate) fn blocks(&self) -> usize {
         self.feeds.values().map(Feed::blocks).sum()
     }
@@ -167,8 +167,8 @@ impl Feeds {
         Some((kind, block))
     }
 
-    /// Makes subscriptions that read older messages check each message in the current blocks of a vbucket's feed. Some
-    /// of these blocks no longer belong to the vbucket's log.
+    /// Records that some blocks in a vbucket's feed no longer belong to the vbucket's log. A subscription that starts
+    /// in the past must then check each message in the present blocks.
     pub(crate) fn note_stale(&mut self, vbucket: VBucketId) {
         self.feeds.at_mut(self.feed_of(vbucket)).note_stale();
     }

@@ -21,7 +21,8 @@ use prost::Message as _;
 use crate::latest::{Latest, TAG_RETAINED};
 use crate::poll::Reader;
 
-/// A range of older messages of one vbucket. The node of the subscriber requests it from the leader.
+/// A range of one vbucket's messages from before a subscription opened. The node of the subscriber requests the range
+/// from the leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Range {
     /// The latest lineage of the vbucket that the reader knows.
@@ -34,15 +35,16 @@ pub struct Range {
     pub is_latest: bool,
 }
 
-/// The older messages and the retained values that a subscription must receive before it reads the feeds. `lacking` has
-/// the ranges that other nodes have not sent completely. `queue` has the deliveries that they sent and that the reader
-/// has not received yet.
+/// The history and the retained values that a subscription must receive before it reads the feeds. History is the
+/// messages from before the subscription opened. `lacking` has the ranges that other nodes have not sent completely.
+/// `queue` has the deliveries that they sent and that the reader has not received yet.
 #[derive(Debug)]
 pub struct Filling {
     lacking: BTreeMap<VBucketId, Range>,
     queue: VecDeque<Queued>,
     /// The start positions of the subscription, ascending by vbucket, with the lineages of that moment. A vbucket can
-    /// get a new lineage while the reader waits. The reader learns that from the feed, after the older messages.
+    /// get a new lineage while the reader waits for history from other nodes. The reader learns of the new lineage from
+    /// the feed, after the history.
     starts: Vec<v1::Cursor>,
     /// Whether the subscription's confirmation waits for leaders to report their start offsets.
     is_unconfirmed: bool,
@@ -55,13 +57,14 @@ pub struct Filling {
 enum Queued {
     /// An encoded `Delivery`.
     Delivery(Bytes),
-    /// The stream with the older messages of these vbuckets has ended. The flag is false if the stream broke early. The
-    /// node then requests the rest again.
+    /// The stream on which another node sent the history of these vbuckets has ended. The flag is false if the stream
+    /// broke early. The node then requests the rest again.
     End(Vec<VBucketId>, bool),
 }
 
 /// The result of [`Reader::poll_fill`]. `Frame` has the frame to send, and the number of its messages. `Waits` means
-/// that nothing can be sent now. `Done` means that the reader has all older messages and retained values.
+/// that nothing can be sent now. `Done` means that the reader has all history from other nodes, and all retained
+/// values.
 pub(crate) enum Filled {
     Frame(Bytes, u32),
     Waits,
@@ -69,8 +72,8 @@ pub(crate) enum Filled {
 }
 
 impl Filling {
-    /// Returns `None` if the subscription needs neither older messages nor retained values. `starts` has the start
-    /// positions of the subscription, as far as this node knows them.
+    /// Returns `None` if the subscription needs neither history from other nodes nor retained values. `starts` has the
+    /// start positions of the subscription, as far as this node knows them.
     pub(crate) fn new(
         lacking: &[(VBucketId, Range)],
         starts: &[v1::Cursor],
@@ -110,7 +113,8 @@ impl Filling {
         self.is_unconfirmed
     }
 
-    /// Queues an encoded `Delivery` with older messages or retained values from another node.
+    /// Queues an encoded `Delivery` from another node. It holds retained values, or messages from before the
+    /// subscription opened.
     pub(crate) fn push(&mut self, delivery: Bytes) {
         self.hear_begin(&delivery);
         self.queue.push_back(Queued::Delivery(delivery));
@@ -165,8 +169,8 @@ impl Filling {
 }
 
 impl Reader<'_> {
-    /// Returns the next delivery of older messages from other nodes. After the last delivery, returns the retained
-    /// values of this node.
+    /// Returns the next delivery of history (messages from before a subscription opened) that other nodes sent. After
+    /// the last delivery, returns the retained values of this node.
     pub(crate) fn poll_fill(&mut self) -> Filled {
         loop {
             let allowance = self.subscription.allowance();
@@ -237,7 +241,8 @@ fn take(filling: &mut Filling, delivery: Bytes, allowance: u64) -> Option<Taken>
             note(&mut filling.lacking, gap.vbucket, Offset(gap.to));
         }
         for cursor in &mut told.cursors {
-            // The leader may know a newer lineage than this node. Then a later cursor from the feed would go back.
+            // Keep the lineage at which the subscription started. The leader may know a newer one than this node, and
+            // the client would then see the lineage go back with the next cursor from the feed.
             cursor.lineage = start_of(&mut filling.starts, cursor.vbucket).map_or(cursor.lineage, |it| it.lineage);
             note(&mut filling.lacking, cursor.vbucket, Offset(cursor.offset));
         }

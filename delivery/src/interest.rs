@@ -22,8 +22,8 @@ use crate::subscription::SubscriptionId;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
 pub(crate) struct InterestId(pub(crate) u32);
 
-/// The patterns and key_partitions of a subscription, sorted and without duplicates. Subscriptions with equal keys
-/// share one interest.
+/// The patterns and key_partitions of a subscription, sorted and without duplicates. Subscriptions with an equal
+/// `InterestKey` share one interest.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct InterestKey {
     pub(crate) patterns: Vec<Pattern>,
@@ -297,7 +297,7 @@ impl Interests {
         }
     }
 
-    /// Counts one subscription of this node's clients less for an interest. When none is left, the node asks other
+    /// Decrements an interest's count of subscriptions by this node's clients. When none is left, the node asks other
     /// nodes to stop relaying the messages that match the interest.
     pub(crate) fn remove_reader(&mut self, id: InterestId) {
         // A later request for the same interest needs a new [`WantId`].
@@ -321,8 +321,8 @@ impl Interests {
         interest.map(|interest| *interest.covered.at_mut(feed) = true).is_some()
     }
 
-    /// Adds one user (a subscription or a relay) to the interest with this key. Creates the interest if necessary.
-    /// `tails` holds the sequence number of the next block of each feed.
+    /// Adds one user (a subscription or a relay) to the interest with these patterns and key_partitions. Creates the
+    /// interest if necessary. `tails` holds the sequence number of the next block of each feed.
     pub(crate) fn acquire(&mut self, key: InterestKey, tails: FeedMap<BlockSeq>) -> InterestId {
         if let Some(id) = self.by_key.get(&key).copied() {
             self.at_mut(id).users += 1;

@@ -69,7 +69,7 @@ pub(crate) struct Reader<'a> {
     pub(crate) feeds: &'a mut Feeds,
     pub(crate) retained: &'a Retained,
     pub(crate) info: &'a NodeInfo,
-    /// Requests for older messages, which the caller has to send to other nodes.
+    /// Requests for history (messages from before a subscription opened). The caller has to send them to other nodes.
     pub(crate) fills: &'a mut Vec<(SubscriptionId, Vec<(VBucketId, Range)>)>,
     pub(crate) stats: &'a mut DeliveryStats,
 }
@@ -288,8 +288,8 @@ impl Reader<'_> {
         let wants = resuming.map(|resuming| resuming.wants_at(feed, seq));
         let is_history = wants.is_some_and(|wants| wants.is_history);
         if let Some(gaps) = &slot.gaps {
-            // A subscription that reads older messages reads the log, which has no holes. So it ignores gap notes. With
-            // a deliberate bug that tests the simulator, every reader ignores them.
+            // For messages from before it opened, a subscription reads the log, which has no holes. So it ignores the
+            // gap notes among them. With a deliberate bug that tests the simulator, every reader ignores all gap notes.
             if is_history || Bug::SkipGap.is_planted() {
                 return None;
             }

@@ -95,7 +95,7 @@ impl Retained {
         let Some(values) = self.vbuckets.at(vbucket) else { return false };
         let known = values.by_identity.get(&Identity::of(message, fields, Bytes::copy_from_slice));
         let Some(old) = known.and_then(|offset| values.by_offset.get(offset)) else { return false };
-        // Of the assigned fields, only the epoch and the vbucket vary in length.
+        // Of the broker-assigned fields, only the epoch and the vbucket vary in length.
         let epoch = Epoch(scan_stored(old).map_or(0, |(_, fields)| fields.epoch));
         stored_len(message.len(), &Stored { crc32: 0, ts_broker: 0, epoch, vbucket, offset: Offset::ZERO }) <= old.len()
     }

@@ -20,7 +20,7 @@ pub(crate) struct Begin {
     pub(crate) gaps: Vec<v1::Gap>,
     /// By vbucket: the first offset that the subscription reads.
     pub(crate) from: VBucketMap<Offset>,
-    /// Older messages that other nodes must send first.
+    /// Messages from before the subscription opened, which other nodes must send first.
     pub(crate) elsewhere: Vec<(VBucketId, Range)>,
 }
 
@@ -76,7 +76,7 @@ impl Begin {
             let (lineage, offset) = (Lineage(cursor.lineage), Offset(cursor.offset));
             let view = feeds.view(vbucket);
             *from.at_mut(vbucket) = if view.is_relayed() && offset < view.seen().end() {
-                // Another node relays this vbucket, so request the older messages from the vbucket's leader.
+                // Another node relays this vbucket, so request the messages since `offset` from its leader.
                 elsewhere
                     .push((vbucket, Range { lineage, from: Some(offset), to: view.seen().end(), is_latest: false }));
                 offset
@@ -127,7 +127,8 @@ fn limits(feeds: &Feeds, from: &VBucketMap<Offset>, until: FeedMap<BlockSeq>) ->
     has_any.then(|| Box::new(Resuming::new(feeds, from.clone(), None, until)))
 }
 
-/// Whether readers can read the vbuckets of this node. The node computes this once for all subscriptions that wait.
+/// Whether readers can read the vbuckets of this node. The node computes this once for all subscriptions that wait to
+/// begin.
 pub(crate) struct Readiness {
     is_complete: bool,
     /// By feed: whether other nodes relay some of its vbuckets. A subscription can read these vbuckets when the other

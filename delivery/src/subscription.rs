@@ -73,7 +73,7 @@ pub(crate) struct WantsAt<'a> {
 }
 
 impl Resuming {
-    /// The limits of a subscription that is opened now. They apply to blocks below `until`.
+    /// The start and end offsets of a subscription that is opened now. They apply to blocks below `until`.
     pub(crate) fn new(
         feeds: &Feeds,
         from: VBucketMap<Offset>,
@@ -88,7 +88,7 @@ impl Resuming {
         *self.until.at(feed) > BlockSeq(0)
     }
 
-    /// Whether the limits apply to no block any more.
+    /// Whether the reader has stopped checking offsets against `from` and `to` in all feeds.
     pub(crate) fn is_over(&self) -> bool {
         self.until.values().all(|until| *until == BlockSeq(0))
     }
@@ -110,8 +110,8 @@ impl Resuming {
         WantsAt { resuming: self, seq, is_history: seq < *self.opened_at.at(feed) }
     }
 
-    /// Ends the limits for a feed when its reader has read all blocks to which they apply. `next` is the reader's next
-    /// block.
+    /// Stops checking offsets against `from` and `to` in a feed, once the reader has passed all blocks that need the
+    /// check. `next` is the reader's next block.
     fn note_read(&mut self, feed: FeedId, next: BlockSeq, feeds: &Feeds) {
         let is_reached = match *self.until.at(feed) {
             AWAITED => next >= feeds.tail(feed) && feeds.has_reached(feed, self.to.as_ref().unwrap_or(&self.from)),

@@ -196,7 +196,8 @@ impl View {
         if kind != Kind::Log {
             self.differs_until = seq.next();
         }
-        // While there are two lines, `evict` compares them block by block. So each run gets its own index entry.
+        // While both `log` and `relayed` exist, `evict` compares them block by block. So each run gets its own index
+        // entry.
         let complete_since = if self.relayed.is_some() { seq.next() } else { self.differs_until };
         if kind != Kind::Relayed {
             self.log.append(run, seq, complete_since);

@@ -20,7 +20,8 @@ use bytes::Bytes;
 const RUN: u64 = 64;
 const VBUCKETS: u16 = 64;
 const RUNS_OUTSTANDING: usize = 16;
-/// The kernel updates the CPU time every few milliseconds, so one line takes the mean of a second.
+/// Rounds per printed result. Together they take about a second, because the kernel updates the CPU time only every few
+/// milliseconds.
 const ROUNDS: u32 = 20;
 
 fn main() {
@@ -83,7 +84,7 @@ fn run_group(mode: &str, members: u64, acks: Acks, runs: u64) {
     assert_eq!(group.stats().deliveries, runs * RUN, "each message is delivered at once");
 }
 
-/// Acknowledges the oldest run. Returns its empty list.
+/// Acknowledges the oldest list of assignments. Returns the emptied list, for reuse.
 fn settle(group: &mut Group, outstanding: &mut VecDeque<Vec<Assignment>>, acks: Acks) -> Vec<Assignment> {
     let mut received = outstanding.pop_front().unwrap_or_default();
     let epoch = group.epoch();

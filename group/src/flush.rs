@@ -76,7 +76,7 @@ impl Group {
         times.into_iter().flatten().min()
     }
 
-    /// Handles all times that have passed:
+    /// Handles all deadlines and delays that have expired:
     ///
     /// - When a message is past its deadline, the group takes the message back from its member.
     /// - When a member has had no credit and no message for one deadline, its key_partitions move to other members.

@@ -192,8 +192,8 @@ impl Group {
     }
 
     /// Whether the coordinator should read more messages from the log. This is false while the group has no members,
-    /// waits for members, or holds too many messages. The coordinator reads whole deliveries, so the group may exceed
-    /// its limits by one delivery.
+    /// waits for members to rejoin after a failover, or holds too many messages. The coordinator reads whole
+    /// deliveries, so the group may exceed its limits by one delivery.
     #[must_use]
     pub fn wants_more(&self) -> bool {
         self.take_over.is_none() && self.members.all.len() > 0 && self.has_room()

@@ -15,8 +15,8 @@ use crate::options::{Mode, OptionError, Options};
 use crate::pool::Key;
 use crate::vbucket::Known;
 
-/// After a change, the new coordinator waits at most this long until the members of the previous one have joined again.
-/// Then it redelivers the messages of the missing members.
+/// A new coordinator waits at most this long until the members of the previous one have joined again. Then it
+/// redelivers the messages of the missing members.
 pub const REJOIN_MAX: Duration = Duration::from_secs(3);
 
 /// The request of a client to become a member, or of a member to connect again.

@@ -66,7 +66,7 @@ pub struct MemberStatus {
 pub(crate) enum Presence {
     Active,
     Silent,
-    /// The member is silent because it grants no credit. Its next grant makes it active.
+    /// The member granted no credit in time, so the group prefers other members. Its next grant makes it active again.
     OutOfCredit,
     /// The member is being removed. It gets no messages and no partitions.
     Leaving,
@@ -95,7 +95,7 @@ pub(crate) struct Member {
     busy_since: Option<Timestamp>,
     /// How long members with a lower weight wait for this member while it is busy.
     patience: Duration,
-    /// When the member becomes silent unless it grants credit. Set only with key affinity.
+    /// Unless the member grants credit by this time, it becomes [`Presence::OutOfCredit`]. Set only with key affinity.
     credit_deadline: Option<Timestamp>,
 }
 
@@ -297,8 +297,8 @@ impl Member {
     /// the key_partition.
     fn rank(&self, token: Token) -> (bool, bool, u64, MemberId) {
         let hash = mix(mix(self.id.0) ^ u64::from(token.0));
-        // A number between 0 and 1. Both are excluded, because the division below needs a finite logarithm other than
-        // 0.
+        // The top 53 bits of the hash (the precision of `f64`), as a number between 0 and 1. Adding 0.5 keeps it above
+        // 0: the division below needs a finite logarithm other than 0.
         let uniform = ((hash >> 11) as f64 + 0.5) / (1_u64 << 53) as f64;
         let score = f64::from(self.weight) / -uniform.ln();
         // The bits of positive floats sort in the same order as the floats. Unlike floats, integers have a total order.

@@ -113,9 +113,8 @@ impl Queue {
         list.push_back(messages, key);
     }
 
-    /// Adds a message to the queue of one key_partition. A message with a failed delivery takes its place by offset
-    /// among the other messages with a failed delivery. A new message goes to the end. All messages of the queue must
-    /// come from one vbucket.
+    /// Adds a message to the queue of one key_partition. Messages to redeliver come first, sorted by offset. A new
+    /// message goes to the end. All messages of the queue must come from one vbucket.
     pub(crate) fn push_in_order(&mut self, messages: &mut Pool<Message>, key: Key<Message>) {
         if !messages[key].is_retry {
             return self.fresh.push_back(messages, key);

@@ -102,7 +102,7 @@ impl Partitions {
         self.by_token.get(&token).map_or(0, |key| self.all[*key].unsettled)
     }
 
-    /// The time since which a failed message blocks the key_partition with this token (hash). `None` when none does.
+    /// When a failed message began to block the key_partition with this token (hash). `None` if it is not blocked.
     pub(crate) fn blocked_since(&self, token: Token) -> Option<Timestamp> {
         let partition = self.by_token.get(&token).map(|key| &self.all[*key]);
         partition.filter(|partition| partition.retries > 0).map(|partition| partition.failed_at)

@@ -74,7 +74,7 @@ pub enum RecordError {
     /// The record is of a vbucket that no cluster has.
     #[error("group record of vbucket {0}")]
     VBucket(u32),
-    /// The record lists too many members, or a different number of names.
+    /// The record lists too many members, or its numbers of member ids and names differ.
     #[error("group record with impossible members")]
     Members,
     /// The options are invalid, or this version does not know them.

@@ -46,7 +46,7 @@ const RUNS_MAX: usize = 8;
 pub enum Verdict {
     /// The message is not stored. Store it.
     New,
-    /// An earlier attempt stored the message, at this offset. The offset is `None` for an old message.
+    /// An earlier attempt stored the message, at this offset. The offset is `None` if the replica has forgotten it.
     Duplicate(Option<Offset>),
     /// The message is certainly not stored. It follows a rejected message, or it has an old producer epoch.
     OutOfSequence,
@@ -251,7 +251,7 @@ impl Dedup {
         is_known
     }
 
-    /// Changes the state of a producer. A new producer counts as used at `log_end`.
+    /// Changes the state of a producer. Adds an unknown producer first, with `log_end` as its last use (`used`).
     #[inline]
     fn update(&mut self, producer: ProducerId, log_end: Offset, change: impl FnOnce(&mut Producer)) {
         match self.producers.get_mut(producer) {

@@ -198,8 +198,8 @@ impl Leader {
     }
 
     /// Proposes the committed ISR with `joins` added and `leaves` removed. The added and the removed members all count
-    /// for the high watermark until [`Leader::handle_isr`] gets a newer version. A rejection alone does not end this,
-    /// because a duplicate of the proposal may still be accepted.
+    /// for the high watermark until [`Leader::handle_isr`] gets a newer version. They count even after the control
+    /// plane rejects the proposal, because a duplicate of it may still be accepted.
     ///
     /// `None` when the ISR would not change, or while another proposal is undecided.
     pub fn propose(&mut self, joins: &[Member], leaves: &[Member]) -> Option<Proposal> {

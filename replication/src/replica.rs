@@ -25,7 +25,7 @@ pub enum Role {
 pub enum Append {
     /// The message is stored at this offset, but not committed.
     Stored(Offset),
-    /// An earlier attempt stored the message, at this offset. The offset is `None` for an old message.
+    /// An earlier attempt stored the message, at this offset. The offset is `None` if the replica has forgotten it.
     Duplicate(Option<Offset>),
     /// The message is not stored. Usually an earlier message of the producer was rejected: retry the earlier message
     /// first. [`Verdict::OutOfSequence`] names the other cause.
@@ -332,7 +332,7 @@ impl Replica {
     #[inline]
     #[must_use]
     pub fn epoch(&self) -> Epoch {
-        // A leader's own field saves the cache miss of reading the history.
+        // A leader reads its epoch from `Leader`, because reading `epochs` would miss the processor's cache.
         self.leader().map(Leader::epoch).or_else(|| self.epochs.latest()).unwrap_or_default()
     }
 

@@ -41,8 +41,8 @@ const IN_FLIGHT_BYTES_MAX: usize = 1 << 20;
 /// Cost of reading, sending and storing a message, in addition to its bytes. The unit is the number of bytes that could
 /// be copied in the same time.
 const MESSAGE_WORK: usize = 512;
-/// Cost of a block that the follower does not need, in the same unit as [`MESSAGE_WORK`]. The leader sees this from the
-/// offsets that the block covers, without a scan.
+/// Cost of a block that the follower does not need, in the same unit as [`MESSAGE_WORK`]. The leader recognises such a
+/// block by the offsets that it covers, without a scan.
 const SKIPPED: usize = 64;
 
 /// When the collected state of producers reaches this size, the leader sends it in a frame: 1 MiB. The maximum size of
@@ -116,8 +116,8 @@ impl Shard {
             };
             let feed = self.feed();
             if pass.at >= self.delivery.feeds().tail(feed) {
-                // Seal the open blocks first. The follower gets their messages of *live* vbuckets (those whose new
-                // blocks it receives) now. `finish` sends the others.
+                // Seal the open blocks first. That sends the follower the new messages of vbuckets in which it has
+                // already caught up. `finish` sends the messages of the other vbuckets.
                 self.flush(out);
                 if pass.at >= self.delivery.feeds().tail(feed) {
                     if let Some(session) = self.leading.sessions.get_mut(&id) {
@@ -151,8 +151,8 @@ impl Shard {
         if !is_current(self) {
             return;
         }
-        // Seal the open blocks first. The follower gets their messages of *live* vbuckets (those whose new blocks it
-        // receives) now. `finish` sends the others.
+        // Seal the open blocks first. That sends the follower the new messages of vbuckets in which it has already
+        // caught up. `finish` sends the messages of the other vbuckets.
         self.flush(out);
         let Some(session) = self.leading.sessions.get(&id) else { return };
         let current: Vec<_> = session.stages().filter(|stage| lacks_nothing(self, stage)).collect();

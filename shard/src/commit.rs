@@ -191,7 +191,7 @@ impl Shard {
     }
 
     /// Tells the node's other shards which interests (patterns and key_partitions of subscriptions) began or ended.
-    /// Also requests the older messages that subscriptions need from other nodes.
+    /// Also asks other nodes for history (messages from before a subscription opened).
     pub(crate) fn settle_subscriptions(&mut self, out: &mut Outbox) {
         let wants = self.delivery.take_wants();
         if !wants.is_empty() {

@@ -68,8 +68,8 @@ impl Shard {
         out.wake_relays.append(&mut self.delivery.relays().take_woken());
     }
 
-    /// Opens a subscription that returns older messages, for a subscription at another node. The caller reads it like
-    /// any other subscription.
+    /// Serves another node's request for history: messages from before one of its clients subscribed. Returns a
+    /// subscription, which the caller reads like any other.
     ///
     /// # Errors
     /// This node cannot serve the history.

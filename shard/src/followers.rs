@@ -14,8 +14,8 @@ use crate::isr::PING_PERIOD;
 pub const LAG_MAX: Duration = Duration::from_secs(1);
 /// Delay before the leader repeats proposals that the control plane has not decided.
 pub(crate) const PROPOSE_AGAIN: Duration = Duration::from_secs(1);
-/// Minimum time between proposals that followers join. Each proposal means a new map for every node, and followers that
-/// catch up a little later can share it.
+/// Minimum time between two proposals that add followers to an ISR. Each proposal means a new map for every node. With
+/// this pause, followers that catch up at nearly the same time share one map.
 const JOIN_PACE: Duration = Duration::from_millis(250);
 /// When a tick is late by this much, the worker itself was stalled. Then the silence of followers means nothing.
 const STALLED: Duration = Duration::from_millis(500);
@@ -39,7 +39,7 @@ pub(crate) struct Round {
     pub(crate) may_join: bool,
 }
 
-/// The state of the followers that stays when their links break.
+/// The leader's state about its followers. It outlives the links to them.
 #[derive(Debug, Default)]
 pub(crate) struct Followers {
     /// Followers without a link that keeps them in sync.
@@ -70,7 +70,7 @@ impl Followers {
         stood_still
     }
 
-    /// Applies the processes and the barred nodes of a new cluster map.
+    /// Applies a new cluster map. `members` has its processes, and `barred` the nodes that may not enter an ISR.
     pub(crate) fn handle_map(&mut self, now: Timestamp, members: &[Member], barred: Vec<NodeId>) {
         if self.barred.iter().any(|node| !barred.contains(node)) {
             self.returned_at = now;

@@ -34,8 +34,8 @@ use crate::outbox::{Outbox, SessionId};
 use crate::sessions::{Session, Stage};
 use crate::shard::Shard;
 
-/// When the leader has sent no frame for this long, it pings the follower. This is shorter than the interval of the HTTP/2
-/// pings between nodes, so a link with these pings needs no others.
+/// When the leader has sent no frame for this long, it pings the follower. This is shorter than the interval of the
+/// HTTP/2 pings between nodes, so the link needs no HTTP/2 pings.
 pub(crate) const PING_PERIOD: Duration = Duration::from_millis(750);
 /// Pause between two calls of [`Shard::handle_tick`] while a link needs attention.
 pub const TICK: Duration = Duration::from_millis(50);
@@ -48,8 +48,8 @@ const PASS_PERIOD: Duration = Duration::from_secs(1);
 /// would be too little. A restarted follower that must copy 512 MiB of small messages would then need more than ten
 /// seconds.
 const CATCH_UP_PER_TICK: usize = 32 << 20;
-/// In each [`TICK`], a link may do this much catch-up work, in bytes, while copies only move to other nodes. Such
-/// copies are not urgent, and more work would delay pushes.
+/// Catch-up work that a link may do in each [`TICK`], in bytes, while its vbuckets have enough in-sync copies. The link
+/// then only moves copies to another node. That is not urgent, and more work would delay pushes.
 const MOVE_PER_TICK: usize = 1 << 20;
 
 /// A leader without a link to any other replica waits at least this long before it offers to resign. The time starts
@@ -223,7 +223,8 @@ impl Shard {
         let leaves: Vec<Member> = isr.members.iter().copied().filter(|member| leaving.contains(member)).collect();
         let left = isr.members.len() + joins.len() - leaves.len();
         if left < isr.min && (!leaves.is_empty() || is_alone) {
-            // Offer to resign further vbuckets after the control plane has decided on these.
+            // Offer to resign at most `BATCH_MAX` vbuckets at a time. The rest follow after the control plane has
+            // decided on this batch.
             if *is_again && out.proposals.resign.len() < BATCH_MAX {
                 out.proposals.resign.push((vbucket, leader.epoch()));
             }

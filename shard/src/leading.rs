@@ -240,8 +240,8 @@ impl Shard {
             match sealed.sent.iter().find(|(sent, _)| sent == id) {
                 Some((_, seq)) => {
                     session.notices.seqs.push(*seq);
-                    // A vbucket may have been attached again after this frame. Then the follower got the messages in a
-                    // later frame, so report their commit by offset.
+                    // The replication of a vbucket on this link may have restarted after this frame. Then the follower
+                    // got the messages in a later frame, so report their commit by offset.
                     let runs = sealed.block.runs.iter().filter(|run| session.stage(run.vbucket).is_newer_than(*seq));
                     let highs: Vec<_> = runs.map(|run| (run.vbucket, run.end())).collect();
                     session.notices.highs.extend(highs);

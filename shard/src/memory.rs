@@ -186,8 +186,8 @@ impl Shard {
         if !evicted {
             return false;
         }
-        // Take the new start of the log from the delivery, not from the evicted block. This node may have dropped its
-        // log of the vbucket and begun a new one. Then another block may still hold the same offsets.
+        // Take the new start of the log from `self.delivery`, not from the evicted block. This node may have dropped
+        // its log of the vbucket and begun a new one. Then another block may still hold the same offsets.
         for run in runs.iter().flat_map(|runs| runs.iter()) {
             let start = self.delivery.feeds().view(run.vbucket).log().start();
             if let Some(replica) = self.replica_mut(run.vbucket) {

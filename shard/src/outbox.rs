@@ -77,7 +77,7 @@ pub struct MirrorBlock {
 pub enum Mirror {
     /// A block was committed.
     Block(MirrorBlock),
-    /// Committed messages with `retain`, each with its vbucket, tag and length.
+    /// Committed messages with `retain`, each with its vbucket. The bytes include the protobuf tag and length.
     Retained(Arc<[(VBucketId, Bytes)]>),
     /// This node no longer holds the retained values of a vbucket.
     DropRetained {
@@ -158,7 +158,7 @@ pub enum Mirror {
         /// The offset at which readers continue.
         next: Offset,
     },
-    /// At the moment, no node relays a vbucket. Its readers wait.
+    /// At the moment, no node relays this vbucket. Its readers wait until a node relays it again.
     PauseRelayed {
         /// The vbucket.
         vbucket: VBucketId,
@@ -238,7 +238,8 @@ pub struct Outbox {
     pub to_owners: Vec<(UpstreamId, Frame)>,
     /// Links to other nodes for which this shard has messages to relay.
     pub wake_relays: Vec<RelayId>,
-    /// Requests to other nodes for older messages: the id, the process to ask, and the framed request.
+    /// Requests to other nodes for history (messages from before a subscription opened). Each has the id, the process
+    /// to ask, and the framed request.
     pub histories: Vec<(HistoryId, Member, Bytes)>,
 }
 

@@ -1,4 +1,4 @@
-//! Replies to pushes that wait. A reply completes when every block with messages of its request is committed.
+//! Replies that wait for a commit. A reply completes when every block with messages of its request is committed.
 
 use broky_proto::v1::ErrorCode;
 use slab::Slab;

@@ -119,7 +119,7 @@ struct Traffic {
     waiting: u32,
 }
 
-/// Messages of one request that the router has sent without an answer so far, or that wait to be sent.
+/// Messages of one request. They wait either to be sent, or for the answer of their target.
 #[derive(Clone, Debug)]
 struct Batch {
     request: usize,
@@ -364,8 +364,8 @@ impl Router {
         with_entries(&batch, entries, Vec::new())
     }
 
-    /// Records the uncommitted messages of a batch that the producer may retry. Until the producer retries them, the
-    /// router rejects later messages of the producer.
+    /// Records the messages of a batch that failed (rejected or `unknown`) with a retryable code. Until the producer
+    /// retries them, the router rejects later messages of the producer.
     fn note_gaps(&mut self, batch: &Batch, exceptions: &[Exception]) {
         let mut entries = batch.push.entries.iter();
         for Exception { index, kind } in exceptions {

@@ -1,7 +1,7 @@
 //! Keeps the order of a producer's messages after one of them was not committed.
 //!
-//! The messages that one producer pushes into one vbucket are a *row*. An uncommitted message breaks its row. Then the
-//! router rejects later messages of the row until the producer retries the uncommitted one ([`Row`]).
+//! The messages that one producer pushes into one vbucket are a *row*. A failed message (rejected or `unknown`) breaks
+//! its row. Then the router rejects later messages of the row until the producer retries the failed one ([`Row`]).
 //!
 //! Some later messages may have arrived before the retry and still wait in the router. If the router sent them now,
 //! they could overtake messages that it has already rejected. So a *fence* rejects them, and the producer retries all
@@ -16,8 +16,8 @@ use rustc_hash::FxHashMap;
 /// the half of the producers whose last rejection is the oldest.
 const ROWS_MAX: usize = 1 << 16;
 
-/// Remembers the *rows* that ever had an uncommitted message, by producer. A row is the messages of one producer in one
-/// vbucket.
+/// Remembers the *rows* in which a message ever failed (rejected or `unknown`), by producer. A row is the messages of
+/// one producer in one vbucket.
 #[derive(Default, Debug)]
 pub(crate) struct Rows {
     producers: FxHashMap<ProducerId, Producer>,
@@ -25,19 +25,20 @@ pub(crate) struct Rows {
     count: usize,
 }
 
-/// The rows of one producer that ever had an uncommitted message. A row is the producer's messages in one vbucket.
+/// One producer's rows in which a message ever failed (rejected or `unknown`). A row is the producer's messages in one
+/// vbucket.
 #[derive(Default, Debug)]
 pub(crate) struct Producer {
     rows: FxHashMap<VBucketId, Held>,
-    /// The latest request with an uncommitted message, by its number in order of arrival.
+    /// The latest request with a failed message (rejected or `unknown`), by its number in order of arrival.
     broken_at: u64,
 }
 
 #[derive(Clone, Default, Debug)]
 struct Held {
     row: Row,
-    /// Epoch, sequence and request number of the retry of the uncommitted message. The fence rejects messages of this
-    /// epoch that have a higher sequence but arrived before the retry.
+    /// The producer's retry of the failed message: its epoch, sequence and request number. The fence rejects messages
+    /// of this epoch that have a higher sequence but arrived before the retry.
     fence: Option<(ProducerEpoch, Sequence, u64)>,
 }
 
@@ -82,13 +83,13 @@ impl Producer {
 
 impl Rows {
     /// The remembered rows of a producer. A row is its messages in one vbucket. `None` when the router has seen no
-    /// uncommitted message of the producer.
+    /// failed message (rejected or `unknown`) of the producer.
     #[inline]
     pub(crate) fn of(&mut self, producer: ProducerId) -> Option<&mut Producer> {
         if self.producers.is_empty() { None } else { self.producers.get_mut(&producer) }
     }
 
-    /// Records an uncommitted message that the producer may retry.
+    /// Records a failed message (rejected or `unknown`) that the producer may retry.
     pub(crate) fn break_at(&mut self, vbucket: VBucketId, message: Numbered, arrival: u64) {
         if self.count >= ROWS_MAX {
             self.forget();

@@ -35,7 +35,7 @@ pub struct ShardStats {
     pub rejected_messages: u64,
     /// Committed blocks, as leader or follower. When a block commits in parts, each part counts.
     pub blocks: u64,
-    /// Bytes of these committed blocks.
+    /// Bytes of the committed blocks that `blocks` counts.
     pub block_bytes: u64,
     /// Messages evicted from memory to stay within the budget.
     pub evicted_messages: u64,
@@ -70,7 +70,7 @@ pub struct Shard {
 pub(crate) struct Leading {
     /// Links to followers.
     pub(crate) sessions: Sessions,
-    /// The state of the followers that stays when their links break.
+    /// The leader's state about its followers. It outlives the links to them.
     pub(crate) followers: Followers,
 }
 

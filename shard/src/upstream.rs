@@ -83,7 +83,7 @@ pub(crate) struct Upstreams {
     next_name: u64,
     /// Number of interests without key partitions. These interests can match messages in every vbucket.
     wide: usize,
-    /// Number of interests with key partitions that can match messages of the vbucket.
+    /// By vbucket: the number of interests that name a key partition of this vbucket.
     narrow: VBucketMap<u32>,
     sources: VBucketMap<Source>,
     /// When readers began to wait for the vbucket, because no node relays it and this node has no in-sync copy. `None`

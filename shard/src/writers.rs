@@ -101,7 +101,7 @@ impl Writers {
         &mut self.writers[usize::from(set.0)].open
     }
 
-    /// Bytes of the open blocks that may hold messages with `retain`.
+    /// Total size in bytes of all open blocks that have `has_retained` set.
     pub(crate) fn retained_bytes(&self) -> usize {
         let open = self.writers.iter().map(|writer| &writer.open);
         open.filter(|open| open.has_retained).map(OpenBlock::len).sum()

@@ -82,7 +82,8 @@ impl Delivery {
         });
     }
 
-    /// Ends the subscriptions that still read older messages from a vbucket's log. Call this before replacing the log.
+    /// Ends the subscriptions that still read history (messages from before they opened) from a vbucket's log. Call
+    /// this before replacing the log.
     fn end_readers_of_history(&mut self, vbucket: VBucketId, wake: &mut Vec<SubscriptionId>) {
         let since = self.feeds.view(vbucket).since;
         let refusal = Refusal::new(ErrorCode::NotReady, format!("vbucket {vbucket} came anew to this node"));
@@ -110,8 +111,8 @@ impl Delivery {
     /// Restarts this node's log of a vbucket at `next`, because the leader no longer has the messages before this
     /// offset.
     pub fn skip_to(&mut self, vbucket: VBucketId, next: Offset, wake: &mut Vec<SubscriptionId>) {
-        // A subscription that reads older messages ignores the gaps that the feed records, and would not notice a hole
-        // in the log. So start an empty log instead of skipping offsets in the present one.
+        // A subscription that reads messages from before it opened ignores the gaps that the feed records, and would
+        // not notice a hole in the log. So start an empty log instead of skipping offsets in the present one.
         let log = self.feeds.view(vbucket).log().anew_at(next);
         self.replace_log(vbucket, log, GapReason::Evicted, wake);
     }

@@ -76,7 +76,7 @@ fn fresh_part(framed: &Bytes, now: i64) -> Option<Fresh> {
             *passed = next;
         }
         let (start, len) = (span.start as usize, span.len as usize);
-        // A message has a tag of one byte, and its length, before it.
+        // Also copy the protobuf tag (one byte) and the length, which precede the message.
         let start = start - prost::length_delimiter_len(len) - 1;
         fresh.extend_from_slice(delivery.get(start..span.start as usize + len).unwrap_or_default());
     });

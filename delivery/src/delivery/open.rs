@@ -23,7 +23,7 @@ impl Delivery {
     ///
     /// # Errors
     /// The node cannot serve the request, and the refusal says why. No subscription was opened. If the subscription has
-    /// to wait first, [`Delivery::poll`] returns the refusal later.
+    /// to wait until its vbuckets are readable, [`Delivery::poll`] returns the refusal later.
     pub fn open(&mut self, open: &v1::Open) -> Result<SubscriptionId, Refusal> {
         let key = validate(open, self.readers.len())?;
         let id = self.insert(key, open, true);
@@ -39,9 +39,9 @@ impl Delivery {
         Ok(id)
     }
 
-    /// Opens a subscription for another node, which requests older messages for one of its clients. The subscription
-    /// ends after the offsets in `ranges`. The first frame carries gaps and start positions. Messages follow, then
-    /// [`crate::Poll::Done`].
+    /// Opens a subscription for another node, which requests messages from before one of its clients subscribed. The
+    /// subscription ends after the offsets in `ranges`. The first frame carries gaps and start positions. Messages
+    /// follow, then [`crate::Poll::Done`].
     ///
     /// # Errors
     /// A vbucket is not in sync here, or a position is ahead of the log.

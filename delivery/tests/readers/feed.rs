@@ -112,7 +112,7 @@ impl Feed {
         wake
     }
 
-    /// Takes all frames that the owner has for its relay.
+    /// Receives all frames that `owner`, the node that holds the vbucket, has for this node.
     pub(crate) fn take_relayed(&mut self, relay: RelayId, owner: &mut Self) -> Vec<SubscriptionId> {
         let mut wake = Vec::new();
         while let Some(next) = owner.delivery.relays().poll(relay) {
@@ -142,7 +142,7 @@ impl Feed {
         wake
     }
 
-    /// Sends the changed interests of this node to the owner.
+    /// Sends the changed interests of this node to `owner`, the node that holds the vbucket.
     pub(crate) fn ask(&mut self, relay: RelayId, owner: &mut Self) {
         for want in self.delivery.take_wants() {
             match want {

@@ -106,7 +106,7 @@ fn reader_goes_on_where_its_node_falls_out_of_sync_and_returns() {
     assert_eq!(again.read_all(reader), [3]);
 }
 
-/// A relay at offset 4 of lineage 2, and a reader that waits for the older messages.
+/// A relay at offset 4 of lineage 2, and a reader that waits for the messages below this offset.
 fn reader_of_the_earliest() -> (Feed, broky_delivery::SubscriptionId) {
     let mut relay = Feed::new(0);
     relay.fall_behind();

@@ -188,7 +188,7 @@ fn stuck_partition_leaves_credit_for_the_others() {
     assert_eq!((held, coordinator.push(2).assignments.len()), (4, 1));
     coordinator.ack(A, 0);
     assert_eq!(coordinator.flush().assignments[0].offset.0, 4);
-    // The next coordinator takes all waiting messages for retries.
+    // The next coordinator treats all waiting messages as retries.
     coordinator.wait(broky_group::STORE_INTERVAL);
     coordinator.fail_over();
     coordinator.join(A, 1, 32).unwrap();

@@ -284,7 +284,8 @@ impl World {
             let places = (0..log.messages.len() as u64).map(|offset| (vbucket, Offset(offset)));
             let open = places.filter(|place| self.token(*place).is_some()).find(|place| !self.done.contains(place));
             assert_eq!(open, None, "a message was neither settled nor lost");
-            // Without new settlements, the group stores few records. So the last one may lack messages that do not match.
+            // Without new settlements, the group stores few records. So the last one may end before the log does, if no
+            // later message matches the group's patterns.
             let floor = usize::try_from(self.group.stored_floor(vbucket).0).unwrap();
             assert!(log.messages[floor..].iter().all(Option::is_none), "the records end at {floor}");
         }
@@ -337,7 +338,7 @@ impl World {
             assert!(is_right, "{member:?} receives {offset} while {holder:?} holds {}", other.1);
             let passes =
                 other.1 < offset && self.failed.contains(&other) && !self.delivered.contains(&(vbucket, offset));
-            // After a change of the coordinator, the group may take a postponed message for one that was delivered before.
+            // After a change of the coordinator, the group may treat a postponed message as already delivered.
             let is_exact = self.waiting_max == usize::MAX || self.group.epoch() == Epoch(1);
             assert!(!passes || !is_exact, "the new message {offset} passes {}, which failed", other.1);
         }

@@ -43,7 +43,7 @@ impl Cluster {
         }
     }
 
-    /// Assigns vbuckets to these nodes, the leader first. The log entry has the number `index` or a higher one.
+    /// Assigns vbuckets to these nodes, the leader first. The command's raft log index is at least `index`.
     pub(crate) fn place(&mut self, index: u64, vbuckets: impl Iterator<Item = VBucketId>, nodes: &[NodeId]) {
         let targets = vbuckets.map(|vbucket| (vbucket, Placement(nodes.to_vec()))).collect();
         let index = LogIndex(index.max(self.state.applied().0 + 1));

@@ -134,7 +134,7 @@ fn memory_full_of_uncommitted_messages_refuses_pushes() {
     assert_eq!(shard.stats().evicted_messages, 0);
 }
 
-/// Many idle producers need more memory than a shard has for remembering producers, while one keeps pushing.
+/// One producer keeps pushing, while many idle ones overflow the shard's memory for remembered producers.
 #[test]
 fn producer_that_goes_on_pushing_is_remembered_while_idle_ones_are_forgotten() {
     const VBUCKETS: u32 = 64;

@@ -1,4 +1,4 @@
-//! Tests of a router: the order of messages when their leader changes, several shards, and no room for a request.
+//! Tests of a router: message order across a leader change, nodes with several shards, and rejection under overload.
 //!
 //! The simulator runs routers with random faults, but at nodes with one shard and with room for every request.
 

@@ -326,8 +326,7 @@ impl World {
 
     /// Disconnects a reader, and drops the frames that its transport holds.
     fn cut_off(&mut self, shard: usize, id: SubscriptionId) {
-        // A shard sees only that its memory is still in use. A transport may hold it, or another shard that lags
-        // behind.
+        // A shard sees only that its memory is still in use. The holder is a transport or a lagging shard.
         let may_pin = !self.held.is_empty() || !self.is_lockstep;
         assert!(may_pin, "a reader is cut off although no frame is held");
         let reader = self.readers.iter().position(|reader| (reader.shard, reader.id) == (shard, Some(id)));
@@ -398,7 +397,7 @@ impl World {
         }
     }
 
-    /// Makes those readers read to the end that have to keep up.
+    /// Makes each reader with `keeps_up` read to the end.
     fn read_on(&mut self) {
         for reader in 0..self.readers.len() {
             if self.readers[reader].keeps_up {
