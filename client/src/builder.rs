@@ -124,11 +124,11 @@ impl ClientBuilder {
         self
     }
 
-    /// Sends this token with each call. Nodes identify the application's user by the token. Without TLS, the token is
-    /// readable on the network.
+    /// Sends this access token with each call. Nodes identify the application's user by the token. Without TLS, the
+    /// token is readable on the network.
     ///
     /// # Errors
-    /// When the token is empty, or contains other characters than visible ASCII.
+    /// When the token is empty, or contains characters other than visible ASCII.
     pub fn token(mut self, token: impl AsRef<str>) -> Result<Self, InvalidToken> {
         self.token = Some(Token::new(token.as_ref())?);
         Ok(self)

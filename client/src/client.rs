@@ -27,8 +27,8 @@ use crate::transport::{Attempt, CallError, ConnectError, Dialing, Pool, ask_topo
 #[derive(Clone)]
 pub struct Client {
     shared: Arc<Shared>,
-    /// The inbox and the producer for request and reply. They are not in `Shared`, which subscriptions keep alive, so
-    /// that they end when the last `Client` is dropped.
+    /// The inbox and the producer for request and reply. They must end when the last `Client` is dropped. So they are
+    /// not in `Shared`, which subscriptions keep alive.
     requests: Arc<Requests>,
 }
 
@@ -119,8 +119,8 @@ impl Client {
     /// stored.
     ///
     /// All messages must have the same `key_partition`. Push the next batch only when each message of the previous one
-    /// is stored. Sequences must ascend, and may leave numbers out between two batches. The broker remembers a producer
-    /// id for a limited time: in each vbucket, the 1,024 ids that were used last.
+    /// is stored. Sequences must ascend, and may leave numbers out between two batches. In each vbucket, the broker
+    /// remembers at most the 1,024 most recently used producer ids.
     ///
     /// ```no_run
     /// # async fn example(client: broky_client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -272,7 +272,8 @@ impl Client {
     }
 
     /// Closes the client. Subscriptions end, and producers take no more messages. Members of groups send their
-    /// settlements and leave. Waits until every pushed message has an outcome, at most the delivery timeout.
+    /// settlements and leave. The call waits until every pushed message has an outcome, at most for the delivery
+    /// timeout.
     pub async fn close(&self) {
         self.shared.is_closed.store(true, Ordering::Relaxed);
         for upstream in registered(&self.shared.upstreams) {

@@ -34,7 +34,8 @@ const TAG_SEQUENCE: u8 = 4 << 3 | VARINT;
 const TAG_WANT_POSITIONS: u8 = 5 << 3 | VARINT;
 const TAG_PRODUCER_EPOCH: u8 = 6 << 3 | FIXED32;
 
-/// Maximum number of bytes that [`append_options`] writes.
+/// Maximum number of bytes that [`append_options`] writes. The terms are acks, producer id, sequence, `want_positions`
+/// and producer epoch, each with its tag.
 pub(crate) const OPTIONS_BYTES_MAX: usize = 2 + 9 + 11 + 2 + 5;
 
 /// A message and its encoded length.
@@ -147,7 +148,7 @@ pub(crate) fn finish_request(mut buffer: Vec<u8>, options: Options) -> Bytes {
     buffer.into()
 }
 
-/// Appends fields 2 to 6 of a `PushRequest`.
+/// Appends the options: fields 2 to 6 of a `PushRequest`.
 fn append_options(out: &mut Vec<u8>, options: Options) {
     let acks = match options.acks {
         Acks::Committed => 0,

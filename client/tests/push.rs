@@ -30,7 +30,7 @@ async fn push_many(producer: &Producer, count: usize) -> Vec<Ticket> {
     for n in 0..count {
         tickets.push(producer.push(Message::new(format!("k{}", n % 7), format!("{n}"))).await.unwrap());
         if n % 10 == 9 {
-            // Let the transport send a request, so that there are several.
+            // Let the transport send a request, so that the messages are spread over several requests.
             tokio::task::yield_now().await;
         }
     }

@@ -34,7 +34,7 @@ pub enum ForwardError {
 const TAG_MESSAGES: u8 = 1 << 3 | 2;
 
 /// Encodes a part of a request, with a gRPC prefix. `part` is a number that the leader repeats in its answer. `push`
-/// holds only the entries of this part; `request` holds the bytes of the original request.
+/// holds only the entries of this part; `request` holds the bytes of the client's whole request.
 #[must_use]
 pub fn encode(part: u64, request: &[u8], push: &Push) -> Bytes {
     let options = PushRequest {
@@ -61,7 +61,7 @@ pub fn encode(part: u64, request: &[u8], push: &Push) -> Bytes {
 }
 
 /// Decodes a received part. Returns the part's number, its request, and the scan of this request. The scan gives each
-/// message its index in the original request.
+/// message its index in the client's request.
 ///
 /// # Errors
 /// See [`ForwardError`].

@@ -70,7 +70,7 @@ number! {
     Sequence(u64)
 }
 number! {
-    /// Epoch of a producer. It rises whenever the producer resends messages without an outcome, or continues via
+    /// Epoch of a producer. It rises whenever the producer resends messages that have no outcome yet, or continues via
     /// another node.
     ProducerEpoch(u32)
 }

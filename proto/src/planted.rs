@@ -41,7 +41,7 @@ pub enum Bug {
     RelayWithoutPosition,
     /// A consumer group stores messages as settled while members still hold them.
     StoreBeforeSettled,
-    /// A key_partition of a consumer group moves to another member while its member still holds messages.
+    /// A key_partition of a consumer group moves to another member while the previous member still holds messages.
     MoveHeldPartition,
 }
 

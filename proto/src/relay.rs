@@ -47,7 +47,7 @@ pub fn decode_to_owner(bytes: Bytes) -> Result<to_owner::Frame, PeerError> {
     decoded.frame.ok_or_else(|| PeerError::Malformed("an empty frame".to_owned()))
 }
 
-/// Decodes a frame that a *relay* (a node that receives messages for its subscribers) received.
+/// Decodes a frame sent to a *relay* (a node that receives messages for its subscribers).
 ///
 /// # Errors
 /// See [`PeerError`].
@@ -56,7 +56,7 @@ pub fn decode_to_relay(bytes: Bytes) -> Result<to_relay::Frame, PeerError> {
     decoded.frame.ok_or_else(|| PeerError::Malformed("an empty frame".to_owned()))
 }
 
-/// Decodes a node's request for older messages (*history*), which one of its subscriptions needs.
+/// Decodes a node's request for *history*: already committed messages that one of the node's subscriptions needs.
 ///
 /// # Errors
 /// See [`PeerError`].

@@ -16,7 +16,7 @@ use crate::state::{
     RegisterRefusal, Registration, ResignRefusal,
 };
 
-/// The most vbuckets that one entry may name. The state rejects a longer list as a whole; split it.
+/// The most vbuckets that one control-log entry may name. The state rejects a longer list as a whole; split it.
 pub const BATCH_MAX: usize = 4096;
 
 /// One entry of the control log.
@@ -80,7 +80,7 @@ pub enum Command {
         /// The node.
         node: NodeId,
     },
-    /// Removes a node that holds no copies or is dead. The copies of a dead node are lost.
+    /// Removes a node. The node must be dead, or hold no copies. The copies of a dead node are lost.
     Forget {
         /// The node.
         node: NodeId,

@@ -179,7 +179,8 @@ fn founded(expect: u16) -> ClusterState {
     state
 }
 
-/// Every leader proposes all live copies that should stay, and the controller proposes moves, until none is left.
+/// Runs until no command is left to propose. Each leader proposes an ISR of all live copies that should stay, and the
+/// controller proposes moves.
 fn converge(state: &mut ClusterState) {
     for _ in 0..300 {
         let mut todo = state.next_moves(MoveLimits::default());
@@ -235,7 +236,7 @@ proptest! {
             }
             prop_assert_eq!(&twin, &state);
             if op.b.is_multiple_of(4) {
-                // Restore the twin from a snapshot instead of the entries.
+                // Restore `twin` from a snapshot. It must still apply later entries exactly as `state` does.
                 let json = serde_json::to_vec(&twin).unwrap();
                 twin = serde_json::from_slice(&json).unwrap();
             }

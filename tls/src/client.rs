@@ -43,8 +43,8 @@ impl std::fmt::Debug for ClientTls {
 }
 
 impl ClientTls {
-    /// Reads the certificate of the CA from a PEM file. The client connects only to nodes with a certificate of this CA
-    /// for their address.
+    /// Reads the certificate of the CA from a PEM file. The client connects to a node only if this CA has signed the
+    /// node's certificate, and the certificate lists the node's address.
     ///
     /// # Errors
     /// When the file cannot be used; see [`TlsError`].
@@ -77,7 +77,8 @@ impl ClientTls {
     fn fresh(&self) -> Configs {
         let mut loaded = self.loaded.lock().unwrap_or_else(PoisonError::into_inner);
         let versions = versions(&self.files);
-        // A pipe has no version, and a second read of a pipe could block.
+        // Do not reload when a file is missing or is a pipe (`None` in `versions`). A second read of a pipe could
+        // block.
         if versions != loaded.0
             && !versions.contains(&None)
             && let Some((ca, identity)) = self.files.split_first()
@@ -153,7 +154,8 @@ pub fn is_without_tls(error: &io::Error) -> bool {
         .is_some_and(|error| matches!(error, rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType)))
 }
 
-/// Explains a handshake error for people: the other side uses no TLS, or another CA. Other errors stay unchanged.
+/// Explains a handshake error for people: the other side does not use TLS, or it uses another CA. Other errors stay
+/// unchanged.
 pub(crate) fn explain(error: io::Error) -> io::Error {
     match is_without_tls(&error) {
         true => io::Error::new(io::ErrorKind::InvalidData, "this port does not use TLS"),

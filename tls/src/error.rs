@@ -5,19 +5,19 @@ use std::path::{Path, PathBuf};
 
 use thiserror::Error;
 
-/// The length of the shortest private key in base64, and of a token.
+/// The length of the shortest private key in base64. An access token has the same length.
 const SECRET_BYTES_MIN: usize = 64;
-/// Replaces a path that may be a secret.
+/// Errors show this text instead of a path that may be a secret.
 const HIDDEN: &str = "(hidden: give the name of a file, not its content)";
 
-/// Why a certificate or key cannot be used or made. Nothing changed, except that [`issue`](crate::issue) may have
-/// written some files before the error.
+/// Why a certificate or private key cannot be used or made. Nothing changed, except that [`issue`](crate::issue) may
+/// have written some files before the error.
 #[derive(Debug, Error)]
 pub enum TlsError {
     /// A file cannot be read or written.
     #[error("{}: {error}", path.display())]
     File {
-        /// The file. A placeholder when the path looks like a key.
+        /// The file. A placeholder when the path looks like the content of a private key.
         path: PathBuf,
         /// The error of the system.
         error: io::Error,

@@ -60,8 +60,8 @@ pub(crate) fn versions(files: &[PathBuf]) -> Versions {
     files.iter().map(version).collect()
 }
 
-/// Reads a file with certificates, a key or a token. Accepts the byte order marks and the UTF-16 that Windows tools
-/// write.
+/// Reads a file with certificates, a private key or an access token. Accepts the byte order marks and the UTF-16 that
+/// Windows tools write.
 ///
 /// # Errors
 /// When the file cannot be read.
@@ -74,7 +74,7 @@ pub fn read_text(path: &Path) -> io::Result<String> {
         }
         None => String::from_utf8_lossy(&bytes).into_owned(),
     };
-    // Concatenated files have marks in the middle too.
+    // Concatenated files have byte order marks in the middle too.
     Ok(text.replace('\u{feff}', ""))
 }
 

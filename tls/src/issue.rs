@@ -50,7 +50,7 @@ pub enum Subject {
 pub struct Issued {
     /// The file with the certificate.
     pub certificate: PathBuf,
-    /// The file with the key. Only its owner can read it.
+    /// The file with the private key. Only its owner can read it.
     pub key: PathBuf,
 }
 
@@ -86,8 +86,8 @@ impl Subject {
             for address in addresses.iter().chain(&local) {
                 params.subject_alt_names.push(alternative_name(address)?);
             }
-            // Add the node's name only if it is a valid host name; `node_1` is not. Otherwise clients must connect to
-            // one of the addresses above.
+            // Add the node's name only if it is a valid host name. With a name such as `node_1`, clients must connect
+            // to one of the addresses above.
             params.subject_alt_names.extend(alternative_name(name));
         }
         Ok(params)

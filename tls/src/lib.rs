@@ -61,7 +61,7 @@ pub fn sha256(bytes: &[u8]) -> [u8; 32] {
     digest.as_ref().try_into().unwrap_or_default()
 }
 
-/// A new random token with 256 bits, as 64 hexadecimal digits.
+/// A new random access token with 256 bits, as 64 hexadecimal digits.
 ///
 /// # Errors
 /// When the system has no random numbers.

@@ -84,7 +84,7 @@ impl NodeTls {
         certificate.is_ok_and(|it| name.is_ok_and(|name| it.verify_is_valid_for_subject_name(&name).is_ok()))
     }
 
-    /// Accepts a client on the port for clients. The client may show a certificate of the CA.
+    /// Accepts a client on the port for clients. A client certificate is optional, and must be signed by the CA.
     ///
     /// # Errors
     /// When the client does not speak TLS, shows a wrong certificate, or breaks the connection.
@@ -92,7 +92,7 @@ impl NodeTls {
         accept(Arc::clone(&self.loaded().clients), socket)
     }
 
-    /// Accepts a client on the admin port. The client may show a certificate of the CA.
+    /// Accepts a client on the admin port. A client certificate is optional, and must be signed by the CA.
     ///
     /// # Errors
     /// See [`NodeTls::accept_client`].
@@ -118,7 +118,7 @@ impl NodeTls {
             Stream::Tls(_) => Socket::Carried(Box::new(stream)),
         };
         let connector = TlsConnector::from(Arc::clone(&self.loaded().dialling));
-        // Nodes do not check names, but TLS requires one.
+        // rustls requires a server name, although nodes do not check it.
         let name = ServerName::try_from("node").map_err(io::Error::other)?;
         let stream = connector.connect(name, socket).await.map_err(explain)?;
         Ok(Stream::Tls(Box::new(stream.into())))
@@ -141,7 +141,7 @@ fn accept(config: Arc<ServerConfig>, socket: TcpStream) -> impl Future<Output = 
 
 impl Loaded {
     fn read(files: &[PathBuf; 3]) -> Result<Self, TlsError> {
-        // Take the versions first: a file that changes during the read is read again later.
+        // Read the metadata before the content, so that `refresh` notices a file that changes in between.
         let versions = versions(files);
         let [ca, certificate, key] = files;
         let (roots, identity) = (Arc::new(read_roots(ca)?), Identity::read(certificate, key)?);

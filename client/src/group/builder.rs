@@ -55,7 +55,7 @@ pub enum GroupStart {
 /// A member of a consumer group that has not joined yet. Await this value to join. `Client::group` creates the value.
 ///
 /// The first member sets the options of the group. Every later member must bring the same patterns, key_partitions and
-/// options. Weight, credit and name belong to the member.
+/// options. Each member sets its own weight, credit and name.
 ///
 /// ```no_run
 /// # async fn example(client: broky_client::Client) -> Result<(), broky_client::GroupError> {
@@ -127,7 +127,7 @@ impl GroupBuilder {
         self.option("max_attempts", attempts.to_string())
     }
 
-    /// Sets the key to which the group pushes messages that no member could process. Default: no key.
+    /// Sets the message key to which the group pushes messages that no member could process. Default: no key.
     pub fn dead_letter_key(self, key: impl Into<String>) -> Self {
         self.option("dead_letter_key", key)
     }

@@ -1,8 +1,8 @@
 //! The background task of a member: receives messages, and joins the group again when the stream breaks.
 //!
 //! A subscription receives messages only while the application polls it. A member needs a background task, because an
-//! application may work on one message for a long time. After a change of the coordinator, the member must report its
-//! messages within a few seconds. Otherwise the group gives them to other members.
+//! application may work on one message for a long time. After a change of the coordinator, the member must report the
+//! messages that it holds within a few seconds. Otherwise the group gives them to other members.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::stream::{Call, LastFailure, OpenStream, Opened, Opening};
 use crate::topology::Topology;
 use crate::transport::{CallError, Method, RequestBody};
 
-/// The key_partition of a group's records: this text, followed by the group's name.
+/// The key_partition of the records that store a group's progress: this text, followed by the group's name.
 const RECORDS: &str = "!system/group/";
 /// When a member leaves, it waits at most this long until the node has received the member's last settlements.
 const LEAVE_WAIT: Duration = Duration::from_secs(1);

@@ -53,7 +53,7 @@ pub enum GroupError {
     #[error("invalid response: {0}")]
     InvalidResponse(String),
     /// All replicas of the group's position are lost, and the group has started anew. With `GroupStart::Live`, it skips
-    /// the waiting messages. With `GroupStart::Earliest`, it repeats settled ones. To continue, join again.
+    /// its backlog. With `GroupStart::Earliest`, it redelivers settled messages. To continue, join again.
     #[error("the position of the group is lost: messages may be skipped or repeated")]
     PositionLost,
 }

@@ -142,7 +142,7 @@ impl Ledger {
         self.unsent.extend(ids.into_iter().map(|(_, id)| settlement(id, SettleKind::Nack, Duration::ZERO)));
     }
 
-    /// Requests that the deadline of a message starts anew.
+    /// Asks the coordinator, in the next request, to restart the ack deadline of a message.
     pub(super) fn extend(&mut self, delivery: Delivery) {
         if self.is_current(delivery) {
             self.extended.insert(delivery.id);
@@ -170,7 +170,7 @@ impl Ledger {
 
     /// Prepares the member for a new stream. Returns the messages to report as held, and the credit to join with.
     ///
-    /// The report includes messages that the application settled at the time `since` or later. After the join, the
+    /// The report also includes messages that the application settled at the time `since` or later. After the join, the
     /// member repeats these settlements, because the coordinator may not know them. The report omits nacked messages,
     /// so the group redelivers them at once.
     pub(super) fn rejoin(&mut self, since: Option<Instant>) -> (Vec<HeldMessage>, u64) {

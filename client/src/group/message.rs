@@ -109,7 +109,7 @@ impl GroupMessage {
         }
     }
 
-    /// Begins the message's deadline anew. Call this regularly while work on the message takes longer than the
+    /// Restarts the message's ack deadline. Call this regularly while work on the message takes longer than the
     /// deadline.
     pub fn extend(&self) {
         self.session.extend(self.delivery);

@@ -63,8 +63,8 @@ impl GroupMember {
     }
 
     /// Sends the settlements so far, and leaves the group. The group delivers the unsettled messages to other members.
-    /// Messages that the application has not taken lose no attempt.
-    /// Waits at most a second until the node has received the settlements.
+    /// For messages that the application has not taken, this delivery does not count towards `max_attempts`. Waits at
+    /// most a second until the node has received the settlements.
     pub async fn leave(self) {
         self.session.leave();
         self.session.finished().await;

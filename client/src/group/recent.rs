@@ -98,7 +98,7 @@ impl Unstored {
         }
     }
 
-    /// Returns the time from which on settlements may be unstored, so that the member must repeat them. `None` means
+    /// Returns the time before which all settlements are stored. The member must repeat the later ones. `None` means
     /// that the member must repeat all settlements.
     pub(super) fn since(&mut self) -> Option<Instant> {
         let stored = self.heard_at.and_then(|heard_at| heard_at.checked_sub(STORED_WITHIN));

@@ -17,7 +17,7 @@ pub(super) struct Response {
     /// The coordinator's epoch, and the id of its cluster. They confirm that the member has joined. Only the first
     /// response of a stream contains them.
     pub(super) joined: Option<(Epoch, ClusterId)>,
-    /// The lineage of the vbucket with the group's records. It comes with `joined`, except from older nodes.
+    /// The lineage of the vbucket with the group's records. It comes with `joined`. Older broky versions omit it.
     pub(super) lineage: Option<Lineage>,
 }
 

@@ -23,8 +23,8 @@ use crate::subscription::{Gap, Received};
 use crate::sync::{lock, store_waker, wake};
 use crate::transport::Outgoing;
 
-/// The maximum number of messages that a member holds. A node that sends more ignores the member's credit. Then the
-/// membership ends.
+/// The maximum number of messages that a member holds. When a node ignores the member's credit and exceeds this number,
+/// the membership ends.
 const HELD_MAX: usize = 65_536;
 
 /// The state of one membership in a consumer group.
@@ -285,7 +285,8 @@ impl State {
         Ok(())
     }
 
-    /// Compares a confirmation with the earlier ones. Returns an error when the group has lost its position.
+    /// Compares the cluster and lineage of this join with those of earlier joins. Returns an error when the group has
+    /// lost its position.
     fn loss(&self, cluster: ClusterId, lineage: Option<Lineage>) -> Option<GroupError> {
         if self.cluster.is_some_and(|known| known != cluster) {
             return Some(GroupError::ClusterLost);
@@ -293,7 +294,8 @@ impl State {
         (self.lineage? != lineage?).then_some(GroupError::PositionLost)
     }
 
-    /// Makes the next request the last one. Only the messages that the application has taken then count as attempts.
+    /// Makes the next request the last one. Forgets the deliveries that the application has not taken, so that they do
+    /// not count towards `max_attempts`.
     fn prepare_leave(&mut self) {
         if !self.is_over && self.last_request == LastRequest::NotDue {
             self.messages.iter().for_each(|waiting| self.ledger.forget(waiting.delivery));

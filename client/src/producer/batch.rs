@@ -66,8 +66,8 @@ pub(crate) struct Batch {
     pub(super) outcomes: Arc<Outcomes>,
     /// Whether an attempt without an answer may have stored messages of the batch.
     pub(super) is_in_doubt: bool,
-    /// The error that the messages report when the producer gives the batch up. It is the latest rejection. If that was
-    /// only an `OUT_OF_SEQUENCE` after an earlier rejection, it is the earlier rejection.
+    /// The error that the messages report when the producer gives the batch up: the latest rejection. For a retryable
+    /// `OUT_OF_SEQUENCE`, this field holds the earlier rejection that caused it.
     pub(super) refusal: Option<PushError>,
 }
 

@@ -12,7 +12,7 @@
 //! oldest unsettled messages: after a stream broke, and when the connected node rejects messages that it should
 //! forward.
 //!
-//! While the stream leads to another node, the driver probes the lane's own node ([`Driver::look_for_target`]), at
+//! While another node serves the stream, the driver probes the lane's own node ([`Driver::look_for_target`]), at
 //! intervals that grow with each failure. Once that node answers and every sent request is answered, the stream moves
 //! there.
 
@@ -36,8 +36,7 @@ const END_WAIT: Duration = Duration::from_secs(1);
 /// not serve pushes. With each broken stream this time doubles, from `RETURN_FIRST` to `RETURN_MAX`.
 const RETURN_FIRST: Duration = Duration::from_millis(500);
 const RETURN_MAX: Duration = Duration::from_secs(30);
-/// When a stream breaks after it has lasted this long, the time to avoid the lane's node starts again at
-/// `RETURN_FIRST`.
+/// When a stream lasts this long before it breaks, the driver resets `return_backoff` to `RETURN_FIRST`.
 const STREAM_OF_USE: Duration = Duration::from_secs(10);
 /// Minimum and maximum of the interval between two timeout checks.
 const TICK_MIN: Duration = Duration::from_millis(1);
@@ -96,7 +95,7 @@ impl From<CallError> for Stop {
 
 impl Driver {
     /// `patience` is the shortest timeout that the driver must notice. The driver (the task that keeps a stream open)
-    /// checks the timeouts eight times in this period.
+    /// checks the timeouts every eighth of this period, clamped to `TICK_MIN..=TICK_MAX`.
     pub(super) fn new(lane: LaneHandle, pool: Arc<Pool>, backoff: Backoff, patience: Duration) -> Self {
         Self {
             lane,

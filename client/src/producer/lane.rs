@@ -65,8 +65,8 @@ impl LaneHandle {
         self.lanes.lock().router.target(self.slot)
     }
 
-    /// The address of a node, other than `avoid`, that leads some of the lane's oldest unsettled messages. When there
-    /// are several leaders, `turn` selects one.
+    /// The address of a node, other than `avoid`, that leads a vbucket of the lane's oldest unsettled messages. When
+    /// there are several leaders, `turn` selects one.
     pub(super) fn way_out(&self, avoid: &str, turn: usize) -> Option<Arc<str>> {
         self.lanes.lock().router.way_out(self.slot, avoid, turn)
     }

@@ -115,8 +115,8 @@ impl Lanes {
         Ok((handle, is_closed))
     }
 
-    /// Wakes the tasks that must react to a push. These can be the sender of the request body, the stream's driver, and
-    /// the keeper, which starts drivers.
+    /// Wakes the tasks that must react to a push. Up to three tasks wake: the sender of the request body, the driver,
+    /// and the keeper (which starts drivers).
     #[inline(never)]
     fn wake_for(&self, slot: Slot, mut state: MutexGuard<'_, State>, is_driver_asleep: bool) {
         let waker = state.unpark(slot);
@@ -188,7 +188,7 @@ impl Lanes {
         self.lock().router.summary()
     }
 
-    /// Why messages wait, as text. `None` while all streams send normally.
+    /// Why the producer cannot send its unsettled messages now, as text. `None` while all streams send normally.
     pub(super) fn obstacle(&self) -> Option<String> {
         let state = self.lock();
         let is_stuck = |slot: &Slot| {
@@ -282,7 +282,7 @@ impl State {
     }
 
     /// Takes the waker of a lane's request body, if the body has a request to send or must end. Returns `None` when the
-    /// body does not wait.
+    /// body is not waiting for a request.
     pub(super) fn unpark(&mut self, slot: Slot) -> Option<Waker> {
         let is_wanted = self.router.window(slot).has_request() || self.router.is_over(slot);
         if is_wanted { self.port(slot).parked.take() } else { None }

@@ -96,7 +96,7 @@ impl Producer {
         }
     }
 
-    /// Pushes a message like [`Producer::push`], but returns no ticket, which costs less. Only the counts in the
+    /// Pushes a message like [`Producer::push`], but saves the cost of a ticket. Only the counts in the
     /// [`FlushSummary`] include the message's outcome.
     ///
     /// # Errors
@@ -139,8 +139,8 @@ impl Producer {
         self.lanes.summary()
     }
 
-    /// Why pushed messages wait now, as text: no node answers, or a node has rejected them temporarily. `None` while
-    /// messages flow, or when no message waits.
+    /// Why the producer cannot send its messages now, as text: no node answers, or a node has rejected them
+    /// temporarily. `None` while messages flow, or when every message has an outcome.
     #[must_use]
     pub fn obstacle(&self) -> Option<String> {
         self.lanes.obstacle()

@@ -14,7 +14,7 @@ pub struct ProducerOptions {
     /// `Leader`, a failover can lose a confirmed message. With `None`, failures are not reported.
     pub acks: Acks,
     /// Size at which a batch is closed, in bytes. Default 128 KiB, from 1 KiB to 4 MiB less 1 KiB. An idle stream sends
-    /// smaller batches at once. A higher value raises the throughput of large messages, and the latency under load.
+    /// smaller batches at once. A higher value raises the throughput of large messages, but adds latency under load.
     pub batch_bytes_max: usize,
     /// Limit for the bytes of unsettled messages, for all nodes together. When a message does not fit, `push` waits.
     /// Default 4 MiB, at least 1. A higher value takes more memory, and more data is resent after a broken stream.

@@ -7,7 +7,7 @@
 //! unsettled batch. So all unanswered batches are resent in order, with the same sequences, before any new one.
 //!
 //! When a node rejects a message with `retry`, the window stops sending, because later messages of the vbucket must not
-//! overtake it. After the outstanding answers and a pause, the window sends only the oldest unsettled batch
+//! overtake it. The window waits for the outstanding answers, and pauses. Then it sends only the oldest unsettled batch
 //! (`Phase::Probing`). Once an answer asks for no retry, the other batches follow. The window always resends a whole
 //! batch. The broker reports the messages that it has already stored as duplicates. A message that has an outcome keeps
 //! it.
@@ -387,7 +387,8 @@ impl Window {
         self.drop_settled();
     }
 
-    /// Tokens (hashes of keys) of the unsettled messages in the oldest batch. They show which vbuckets wait.
+    /// Tokens (hashes of keys) of the unsettled messages in the oldest batch. The router uses them to find the leaders
+    /// of these messages.
     pub(crate) fn oldest_tokens(&self) -> Vec<Token> {
         self.queue.front().map(Batch::unsettled_tokens).unwrap_or_default()
     }

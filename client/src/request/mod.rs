@@ -28,7 +28,7 @@ use crate::producer::{Producer, ProducerOptions, PushError};
 use crate::subscription::{Received, SubscribeError};
 use crate::transport::CallError;
 
-/// The header of a request with the key for the reply.
+/// The request header that names the inbox key to reply to.
 const REPLY_TO: &str = "broky-reply-to";
 /// The header with the number of the request. The reply has the same value.
 const CORRELATION_ID: &str = "broky-correlation-id";
@@ -61,7 +61,7 @@ impl Requests {
         if let Some(producer) = self.producer.get() {
             return Ok(producer);
         }
-        // The nodes check the size of messages. They may allow more than the default of a producer.
+        // Leave the size check to the nodes. Their limit may be above a producer's default limit.
         let options = ProducerOptions { message_bytes_max: usize::MAX, ..ProducerOptions::default() };
         let producer = client.producer_with(options).map_err(|_| PushError::Closed)?;
         // If another task has stored its producer in the meantime, the new producer is dropped unused.

@@ -4,7 +4,7 @@
 //! This module does no I/O. The position in a vbucket is a [`Slot`]: the offset that the application gets next, with
 //! its epoch and lineage. After a resume a node may repeat messages, so a message below that offset is dropped as a
 //! duplicate. Any other message moves the position to the offset after it. Two more items of a delivery move the
-//! position: a gap moves it past lost messages, and a cursor past messages that do not match the subscription.
+//! position: a gap moves it past lost messages, and a cursor moves it past messages that do not match the subscription.
 //!
 //! Offsets never go back, even when a vbucket loses its history: a new lineage begins above all earlier offsets. So the
 //! offset alone shows whether a message is new, and a cursor below the position has no effect.
@@ -140,8 +140,8 @@ impl Cursors {
         self.slots.clear();
     }
 
-    /// Forgets every position, because the cluster no longer exists. Returns a gap without an end for each vbucket that
-    /// the subscription reads, with the position before the gap.
+    /// Forgets every position, because the cluster no longer exists. For each vbucket that the subscription reads,
+    /// returns an open-ended gap and the position before that gap.
     pub(super) fn abandon(&mut self) -> Vec<(Gap, Slot)> {
         let slots = self.slots.iter().zip(self.wanted()).zip(0_u16..).filter(|((_, is_wanted), _)| *is_wanted);
         let gap = |slot: &Slot, vbucket: u16| Gap {

@@ -37,7 +37,7 @@ pub(super) struct Intake {
     pub(super) cursors: Cursors,
     /// Whether the node has confirmed the current stream.
     is_confirmed: bool,
-    /// Whether the node wants progress reports. Older nodes do not.
+    /// Whether the node wants progress reports. Nodes of older broky versions do not.
     pub(super) wants_progress: bool,
     /// Whether the subscription waits for retained values. Until the subscription has all of them, it has no position
     /// to resume at.

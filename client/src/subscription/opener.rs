@@ -51,8 +51,8 @@ impl Opener {
     /// subscription then continues with live messages, and skips or repeats no message in between. This replaces the
     /// start position in the options.
     ///
-    /// `MessageView::is_retained` tells the values from live messages, and `Batch::has_latest` marks the end of the
-    /// values. When the stream breaks before that end, the values begin again.
+    /// `MessageView::is_retained` distinguishes retained values from live messages, and `Batch::has_latest` marks the
+    /// end of the values. When the stream breaks before that end, the subscription delivers all retained values again.
     pub fn latest(mut self) -> Self {
         self.is_latest = true;
         self

@@ -25,7 +25,7 @@ impl ResumeToken {
     /// Restores a token from its stored bytes.
     ///
     /// # Errors
-    /// When the bytes are not a token, or were cut or changed; see [`TokenError`].
+    /// When the bytes are not a token, or were truncated or changed; see [`TokenError`].
     pub fn from_bytes(bytes: impl AsRef<[u8]>) -> Result<Self, TokenError> {
         let bytes = bytes.as_ref();
         Ok(Self { bytes: bytes.to_vec(), resume: decode_token(bytes)? })
@@ -46,8 +46,8 @@ impl ResumeToken {
     }
 
     /// Whether the token's subscription asked for everything that `options` ask for. If not, the position may already
-    /// be after messages that the new subscription wants. The new subscription does not get these messages. Tokens of
-    /// older versions do not contain the patterns; then this returns true.
+    /// be after messages that the new subscription wants. The new subscription does not get these messages. Tokens from
+    /// older broky versions do not contain the patterns; then this returns true.
     #[must_use]
     pub fn covers(&self, options: &SubscribeOptions) -> bool {
         let v1::Resume { patterns, key_partitions, .. } = &self.resume;

@@ -84,8 +84,8 @@ impl Subscription {
         self.options.start = Start::Earliest;
         self.intake.awaits_latest = false;
         let lost = self.intake.abandon();
-        // An end position belongs to the old cluster. All messages before the end position are lost, so the
-        // subscription ends.
+        // If `until` is set, it is a position in the old cluster. All messages before it are lost, so the subscription
+        // ends.
         self.state = match self.until {
             Some(_) => State::Ended,
             None => State::Opening(Box::pin(self.opening(None, None, false).run())),

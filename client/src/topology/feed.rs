@@ -1,9 +1,9 @@
 //! Receives the cluster map, over one stream per client to any node that has the map. When the stream ends, the client
 //! opens another one.
 //!
-//! The hard case is a node that sends nothing for a moment. It may be dead, or it may only wait for a dead node. So the
-//! client asks the other nodes for the map, and meanwhile keeps the stream to the silent node. It drops that stream
-//! only when another node has sent a map.
+//! The hard case is a node that sends nothing for a moment. It may be dead, or it may be alive and waiting for another,
+//! dead node. So the client asks the other nodes for the map, and meanwhile keeps the stream to the silent node. It
+//! drops that stream only when another node has sent a map.
 //!
 //! **Invariant:** map versions never go back. A node may lag behind another. When it sends an older map than the client
 //! has, the client moves to another node. The exception is a map with another cluster id. Then a new cluster has

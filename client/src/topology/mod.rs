@@ -75,7 +75,7 @@ impl Topology {
         let leader = |(index, epoch): (u32, u64)| ((index as usize).checked_sub(1), Epoch(epoch));
         let mut leaders = response.leaders.into_iter().zip(response.epochs).map(leader);
         let leaders = VBucketMap::new(vbuckets, |_| leaders.next().unwrap_or_default());
-        // Older nodes report no groups.
+        // Nodes of older broky versions report no vbucket groups.
         let mut groups = response.groups.into_iter();
         let groups = VBucketMap::new(vbuckets, |_| groups.next().unwrap_or_default());
         let map_version = MapVersion(response.map_version);
@@ -109,7 +109,7 @@ impl Topology {
         self.vbuckets.get()
     }
 
-    /// The limit for an encoded message, in bytes. `None` when the node is too old to report the limit.
+    /// The limit for an encoded message, in bytes. `None` when the node's version is too old to report the limit.
     #[must_use]
     pub fn message_bytes_max(&self) -> Option<usize> {
         self.message_bytes_max

@@ -103,7 +103,7 @@ impl fmt::Display for Attempt {
     }
 }
 
-/// A token of a user is empty, or contains other characters than visible ASCII.
+/// A user's access token is empty, or contains characters other than visible ASCII.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 #[error("this is no token: it is empty, or has characters that no token has")]
 pub struct InvalidToken;

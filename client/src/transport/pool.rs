@@ -118,8 +118,8 @@ impl Pool {
             self.order(wanted, avoid).into_iter().partition(|address| avoid == Some(&**address));
         let mut attempts = Vec::new();
         for addresses in [others, last] {
-            // In the second round, all other addresses have failed. If there is still an open connection to the address
-            // `avoid`, use that connection.
+            // When the loop reaches `last`, all other addresses have failed. If there is still an open connection to
+            // the address `avoid`, use that connection.
             if addresses.iter().any(|address| avoid == Some(&**address))
                 && let Some(found) = self.find(dialing, |address| avoid == Some(address))
             {

@@ -35,9 +35,9 @@ pub enum CallError {
     TimedOut(Duration),
 }
 
-/// gRPC status numbers that mean "retry later, or at another node" when the node sends no broky code: deadline
-/// exceeded, resource exhausted, aborted, unavailable. Also cancelled and unknown, which servers send after broken
-/// connections.
+/// gRPC status numbers that mean "retry later, or at another node" when the node sends no broky code: deadline exceeded
+/// (4), resource exhausted (8), aborted (10), unavailable (14). Also cancelled (1) and unknown (2), which servers send
+/// after broken connections.
 const RETRYABLE_STATUS: [u16; 6] = [1, 2, 4, 8, 10, 14];
 
 impl CallError {
@@ -97,7 +97,7 @@ pub(super) fn from_headers(headers: &HeaderMap) -> Option<Result<(), CallError>>
     let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let code = ErrorCode::from_name(text(CODE_METADATA));
     let mut message = percent_decode(text("grpc-message"));
-    // Nodes put the code before the reason, for clients that show only this text.
+    // Remove the code's name. Nodes put it before the reason, for clients that show only `grpc-message`.
     if let Some(reason) = message.strip_prefix(code.name()).and_then(|rest| rest.strip_prefix(": ")) {
         message = reason.to_owned();
     }

@@ -32,7 +32,7 @@ pub(crate) struct Coordinator {
     patterns: Vec<Bytes>,
     /// Number of messages of the log that the group has read.
     read: usize,
-    /// The number of each member's call, and its stream.
+    /// For each member: the serial number of its current gRPC call, and the sender of its responses.
     members: HashMap<MemberId, (usize, mpsc::UnboundedSender<ConsumeResponse>)>,
     roster: Roster,
     progress: HashMap<VBucketId, Progress>,

@@ -24,7 +24,7 @@ pub(crate) async fn accept(broker: Broker, listener: TcpListener) {
     while let Ok((socket, _)) = listener.accept().await {
         broker.lock().connections += 1;
         broker.touch();
-        // Register before the connection starts, so that a cut always reaches it.
+        // Register for the notification before the task starts, so that `cut_all` always closes this connection.
         let cut = std::sync::Arc::clone(&broker.cut).notified_owned();
         tokio::spawn(connection(broker.clone(), socket, cut));
     }

@@ -6,9 +6,9 @@
 //! has set such a field too, the broker's value overrides it, because decoders use the last value of a field.
 //!
 //! If the scan accepts a message, a standard generated client in any language can decode it. So a faulty publisher
-//! cannot break subscribers. For this reason the scan rejects wrong wire types of known fields, groups, and field
-//! numbers out of range. It also rejects overlong tags and lengths, and header names that are not UTF-8. Unknown fields
-//! are kept unchanged.
+//! cannot break subscribers. For this reason the scan rejects protobuf groups, field numbers out of range, and known
+//! fields with a wrong wire type. It also rejects overlong tags and lengths, and header names that are not UTF-8.
+//! Unknown fields are kept unchanged.
 //!
 //! Source: <https://protobuf.dev/programming-guides/encoding/>.
 

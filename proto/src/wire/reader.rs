@@ -37,7 +37,7 @@ pub enum WireError {
         /// The wire type in the message.
         wire_type: u8,
     },
-    /// A header name is not UTF-8, as protobuf requires for strings.
+    /// A header name is not UTF-8. Protobuf requires UTF-8 for strings.
     #[error("a header name is not UTF-8")]
     HeaderName,
     /// `uid` has neither 0 nor 20 bytes.
@@ -99,8 +99,8 @@ impl<'a> Reader<'a> {
         true
     }
 
-    /// The value of a 32-bit or bool field. The caller truncates it, because encoders write ten bytes for a negative
-    /// int32.
+    /// The value of a 32-bit or bool field. Encoders write a negative int32 with 64 bits (ten bytes), so the caller
+    /// must truncate the result.
     #[inline(always)]
     pub(super) fn varint32(&mut self) -> Result<u64, WireError> {
         let start = self.at;

@@ -14,9 +14,9 @@ const TAG_EPOCH: u8 = 13 << 3;
 const TAG_VBUCKET: u8 = 14 << 3;
 const TAG_OFFSET: u8 = 15 << 3 | 1;
 
-/// The most bytes of the broker-assigned fields.
+/// Maximum size of the broker-assigned fields: crc32, ts_broker, epoch, vbucket and offset, each with its tag.
 const ASSIGNED_MAX: usize = 5 + 9 + 11 + 4 + 9;
-/// The most bytes that [`append_stored`] adds to a message below 4 GiB.
+/// The most bytes that [`append_stored`] adds to a message below 4 GiB: tag, length and broker-assigned fields.
 const OVERHEAD_MAX: usize = 1 + 5 + ASSIGNED_MAX;
 
 /// The number of bytes of a varint.

@@ -49,8 +49,8 @@ fn check_accepted(request: &[u8], message_bytes_max: usize, push: &Push, decoded
     assert_eq!(decoded.messages.len(), push.messages());
     assert_eq!((decoded.producer_id, decoded.sequence), (push.producer.0, push.sequence.0));
     assert_eq!((decoded.want_positions, decoded.producer_epoch), (push.want_positions, push.producer_epoch.0));
-    // The two values of `acks` differ only for a number outside the range of an int32. For such a number, the scan uses
-    // the strongest value.
+    // prost and the scan disagree on `acks` only for a number outside the range of an int32. For such a number, the
+    // scan uses the strongest value.
     assert!(decoded.acks() == push.acks || push.acks == Acks::Committed);
     for entry in &push.entries {
         let message = v1::Message::decode(entry.message.of(request)).unwrap();

@@ -84,8 +84,8 @@ pub struct VBucket {
     /// The version that the next proposed ISR change must name. It is the index of the control-log entry that last
     /// changed the ISR or the learners, or that last rejected a change based on the current version.
     pub isr_version: IsrVersion,
-    /// Processes outside the ISR that still hold all committed messages, by node ascending. Since they left, the ISR
-    /// has had fewer than `min_isr` members, so the high watermark has not moved. One of them can be elected if no
+    /// Processes outside the ISR that still hold all committed messages, by node ascending. The ISR has had fewer than
+    /// `min_isr` members ever since they left, so the high watermark has not moved. One of them can be elected if no
     /// member of the ISR is alive (KIP-966).
     pub eligible: Vec<Member>,
     /// Copies that must be in sync before a message commits.
@@ -201,7 +201,8 @@ impl ClusterMap {
     /// Whether this process is alive and in sync for every vbucket that should have a copy there.
     ///
     /// A new node is not the target of any vbucket until the next placement. Until then the result is false. The
-    /// exception is a cluster with more nodes than copies of all vbuckets together, where some nodes never get a copy.
+    /// exception: when the nodes outnumber the copies of all vbuckets together, some nodes never get a copy. These
+    /// nodes count as settled.
     #[must_use]
     pub fn is_settled(&self, member: Member) -> bool {
         let copies: usize = self.vbuckets.iter().map(|vb| vb.target.0.len()).sum();

@@ -50,7 +50,7 @@ impl Draft<'_> {
         let before = self.load(to);
         let goal = self.field.share(to).floor();
         let mut exhausted: Vec<Seat> = Vec::new();
-        // Each round fills the node, or finds a donor that can give no more copies.
+        // Each round brings `to` up to `goal`, or finds a donor that can give no more copies.
         while self.load(to) < goal {
             let quotas = self.quotas(to, goal - self.load(to), &exhausted);
             if quotas.is_empty() {
@@ -109,8 +109,8 @@ impl Draft<'_> {
         quotas
     }
 
-    /// Moves up to `quota` copies from `donor` to `to`, and returns their number. Some of them are of vbuckets that the
-    /// donor leads, so that `to` also gets a fair share of leaderships.
+    /// Moves up to `quota` copies from `donor` to `to`, and returns their number. Some of the copies belong to vbuckets
+    /// that the donor leads, so that `to` also gets a fair share of leaderships.
     fn take(&mut self, donor: Seat, to: Seat, quota: u64, goal: u64) -> u64 {
         let lead_mean = self.field.lead_share.floor();
         let lead_need = lead_mean.saturating_sub(self.lead_load(to));

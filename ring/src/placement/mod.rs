@@ -7,9 +7,9 @@
 //!
 //! Because of rule 3, placement takes the previous placement as an input. An algorithm that sees only the current nodes
 //! moves more copies. An example is consistent hashing with bounded loads (Mirrokni et al., "Consistent Hashing with
-//! Bounded Loads", 2016). With it, up to three times as many copies move as a joining node gets: a full node passes a
-//! copy on to the next node, where the copy displaces another one. Bounded loads also have no lower limit, which leaves
-//! some nodes a third below the mean.
+//! Bounded Loads", 2016). With that algorithm, a join moves up to three times as many copies as the new node gets. A
+//! full node passes a copy on to the next node, where the copy displaces another one. Bounded loads also have no lower
+//! limit, which leaves some nodes a third below the mean.
 //!
 //! The previous placement is part of the replicated state, so the result stays deterministic. When a node joins, hardly
 //! more copies move than it gets. When a node leaves, hardly more copies move than it held. `docs/placement.md` has the

@@ -161,9 +161,9 @@ impl VBucket {
         self.leader = self.leader.filter(|leader| leader.node != node);
     }
 
-    /// Makes a *holder* (a process with all committed messages) the leader. An eligible process starts as the only ISR
-    /// member, because the other logs must first be compared with its own log. Meanwhile the high watermark does not
-    /// move, so the replaced members stay eligible.
+    /// Makes a *holder* (a process with all committed messages) the leader. A leader from outside the ISR (`eligible`)
+    /// starts as the only ISR member, because the other logs must first be compared with its own log. Meanwhile the
+    /// high watermark does not move, so the replaced members stay eligible.
     pub(super) fn install(&mut self, leader: Member) {
         if !self.isr.contains(&leader) {
             let left = std::mem::replace(&mut self.isr, vec![leader]);

@@ -93,9 +93,9 @@ pub enum Ineligible {
 impl IsrRefusal {
     /// Whether the rejected change uses up the ISR version that it was based on.
     ///
-    /// The leader may send a proposal twice. Without a new version, the state could reject the first copy and later
-    /// accept the duplicate. With it, the map tells the leader when a proposal can no longer take effect: as soon as
-    /// the ISR version has changed.
+    /// The leader may send a proposal twice. Without a new version, the state could reject the proposal and later
+    /// accept its duplicate. With a new version, the map tells the leader when a proposal can no longer take effect: as
+    /// soon as the ISR version has changed.
     fn uses_up_version(&self) -> bool {
         match self {
             Self::UnknownVBucket | Self::NotLeader { .. } | Self::StaleVersion { .. } => false,

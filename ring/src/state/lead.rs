@@ -1,4 +1,4 @@
-//! Requests of leaders other than ISR changes: to resign, and to reserve more offsets.
+//! A leader's requests to resign, and to reserve more offsets. Its ISR changes are in `isr`.
 
 use broky_proto::id::{Epoch, Lineage, VBucketId};
 use serde::{Deserialize, Serialize};

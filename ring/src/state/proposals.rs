@@ -1,4 +1,4 @@
-//! The next commands that the controller, the raft leader, should propose. One function computes them after every
+//! The next commands that the controller (the raft leader) should propose. One function computes them after every
 //! entry.
 //!
 //! The controller computes the next commands, proposes them, waits until they are applied, and repeats this. No plan is
@@ -23,8 +23,8 @@ use crate::placement::{Candidate, Placement, placement};
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct MoveLimits {
     /// Vbuckets that are copied at the same time in the whole cluster. Default 256. A leader scans all its blocks for
-    /// each round of copies. With a higher value there are fewer rounds, so all moves together cost less. But until
-    /// they end, more vbuckets occupy memory for both the old and the new copy.
+    /// each round of copies. With a higher value there are fewer rounds, so all moves together cost less. But until the
+    /// moves end, more vbuckets occupy memory for both the old and the new copy.
     pub learners: usize,
     /// Vbuckets that are copied to one node at the same time. Default 64. A higher value has the same effects as for
     /// `learners`.
@@ -33,7 +33,8 @@ pub struct MoveLimits {
     /// The reason is that only vbuckets on the same nodes share blocks, so a moving vbucket often needs small blocks of
     /// its own.
     pub starts: usize,
-    /// Leaderships that one proposal transfers. Default 4. With a higher value more pushes wait at the same time.
+    /// Leaderships that one proposal transfers. Default 4. With a higher value more pushes wait for a new leader at the
+    /// same time.
     pub transfers: usize,
 }
 
@@ -45,7 +46,7 @@ impl Default for MoveLimits {
 
 impl MoveLimits {
     /// The limits for a cluster with this many vbuckets. With fewer vbuckets, each has a larger share of the pushes and
-    /// of the data. So one proposal moves at most a 256th of them, but at least one.
+    /// of the data. So one proposal moves at most 1/256 of the vbuckets, but at least one.
     #[must_use]
     pub fn for_vbuckets(count: usize) -> Self {
         let (most, share) = (Self::default(), count / 256);

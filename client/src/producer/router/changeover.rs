@@ -46,8 +46,8 @@ impl Changeover {
 }
 
 impl Router {
-    /// Begins a changeover (forced move of busy vbuckets), if messages do not go to their leader's stream, and every
-    /// stream sends normally. The changeover closes the open batches, so there may be a batch to send afterwards.
+    /// Begins a changeover (forced move of busy vbuckets) if two conditions hold: pushes still go to old lanes, and
+    /// every lane sends normally. The changeover closes the open batches, so there may be a batch to send afterwards.
     pub(crate) fn handle_timeout(&mut self, now: Instant) {
         if self.changeover.is_running || self.changeover.due.is_none_or(|due| due > now) {
             return;
@@ -63,9 +63,9 @@ impl Router {
         }
     }
 
-    /// Chooses a lane (stream to a node) for a message of a vbucket whose leader has changed. The vbucket has unsettled
-    /// messages in lane `former`. The new leader has the lane `right`. Returns the new leader's lane if the message may
-    /// go there now, or `None` if it must stay in `former`.
+    /// Chooses a lane (stream to a node) for a message of a vbucket that has a new leader. The vbucket has unsettled
+    /// messages in lane `former`. `right` is the lane to the new leader, if there is one. Returns the new leader's lane
+    /// if the message may go there now, or `None` if it must stay in `former`.
     pub(super) fn change_over(
         &mut self,
         former: Slot,

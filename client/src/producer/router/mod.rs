@@ -69,7 +69,7 @@ struct Lane {
     /// Whether the lane's node has left the cluster. The lane then ends once every message in it has an outcome.
     is_leaving: bool,
     /// The value of [`Window::mark`] when the latest changeover (forced move of busy vbuckets) began. It separates
-    /// older messages from newer ones.
+    /// messages pushed before that moment from those pushed after it.
     split_mark: u64,
     /// For vbuckets that have moved to this lane: the end of their messages in the old lanes. To keep the order, this
     /// lane holds back its newest batches until all messages before these positions have an outcome.
@@ -164,8 +164,8 @@ impl Router {
         }
     }
 
-    /// Prepares lane `to` for a vbucket that moves there from lane `former`: its next request gets a higher producer
-    /// epoch. `former` is `None` if the router has removed that lane.
+    /// Prepares lane `to` for a vbucket that moves there from lane `former`: the next request of `to` gets a higher
+    /// producer epoch than `former` used. `former` is `None` if the router has removed that lane.
     fn go_on_from(&mut self, former: Option<Slot>, to: Slot) {
         let epoch = former.map_or(self.past_epoch, |former| self.lane(former).window.epoch());
         self.lane_mut(to).window.go_on_from(epoch);
@@ -179,8 +179,8 @@ impl Router {
         }
     }
 
-    /// Returns the lane for the next message of a vbucket whose latest message did not go to its leader's lane. `right`
-    /// is the leader's lane, if there is one.
+    /// Returns the lane for a vbucket's next message, when the previous message did not take the current leader's lane.
+    /// `right` is the leader's lane, if there is one.
     fn change_lane(&mut self, pin: Pin, destination: Option<usize>, right: Option<Slot>) -> Slot {
         let pinned = pin.lane.filter(|lane| !self.lane(*lane).window.is_settled(pin.mark));
         let Some(destination) = destination else {
@@ -232,8 +232,8 @@ impl Router {
         self.adopt(slot);
     }
 
-    /// Gives a lane without a target the node that it is connected to, if that node leads a group of vbuckets without a
-    /// lane. So the producer reuses the stream that it opened before it knew the leaders.
+    /// For a lane without a target, makes the connected node its target. That node must lead a group of vbuckets that
+    /// has no lane yet. So the producer reuses the stream that it opened before it knew the leaders.
     fn adopt(&mut self, slot: Slot) {
         let Some(routes) = &mut self.routes else { return };
         let Some(lane) = self.lanes.get_mut(slot.at()).filter(|lane| lane.is_live && lane.target.is_none()) else {
@@ -277,8 +277,8 @@ impl Router {
         self.lane(slot).target.clone().filter(|_| self.routes.is_some())
     }
 
-    /// Another address for a lane (stream to a node) after its stream to `avoid` failed. The address belongs to a
-    /// leader of the lane's oldest unsettled messages, by the newest cluster map. When there are several leaders,
+    /// Another address for a lane (stream to a node) after its stream to `avoid` failed. In the newest cluster map, the
+    /// node at that address leads a vbucket of the lane's oldest unsettled messages. When there are several leaders,
     /// `turn` selects one.
     pub(crate) fn way_out(&self, slot: Slot, avoid: &str, turn: usize) -> Option<Arc<str>> {
         let routes = self.routes.as_ref()?;

@@ -261,7 +261,7 @@ impl World {
         self.version += 1;
         let is_up = self.is_up;
         let node = |node| v1::TopologyNode { address: address(node).to_string(), ..v1::TopologyNode::default() };
-        // Every second map omits the nodes that are down.
+        // Each map with an odd version omits the nodes that are down.
         let listed: Vec<usize> = (0..NODES).filter(|node| is_up[*node] || self.version.is_multiple_of(2)).collect();
         let place = |leader| listed.iter().position(|node| *node == leader && is_up[leader]).map_or(0, |at| at + 1);
         let map = Topology::new(v1::TopologyResponse {
