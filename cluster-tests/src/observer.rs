@@ -55,8 +55,8 @@ pub async fn pull_map(peer: SocketAddr) -> Result<ClusterMap, HarnessError> {
     Connections::default().pull_map(peer).await
 }
 
-/// Open connections to peer ports. A wait keeps them between its polls, because a TLS handshake for each poll would
-/// take a fifth of a core from the cluster.
+/// The open connections to peer ports. Repeated polls of the cluster map reuse them, because a TLS handshake for each
+/// poll would take a fifth of a core from the cluster.
 #[derive(Default)]
 struct Connections(HashMap<SocketAddr, Connection>);
 

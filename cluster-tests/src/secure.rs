@@ -47,7 +47,7 @@ pub(crate) fn node_flags() -> Vec<String> {
     vec![flag("ca", "ca.pem"), flag("cert", "node.pem"), flag("key", "node.key")]
 }
 
-/// The certificate with which the harness connects to the port for other nodes.
+/// The certificate with which the harness connects to a node's peer port.
 pub(crate) fn peer() -> Option<&'static NodeTls> {
     SECURED.get().map(|secured| &secured.peer)
 }

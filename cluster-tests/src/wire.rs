@@ -6,7 +6,7 @@ pub const VARINT: u32 = 0;
 pub const FIXED64: u32 = 1;
 /// Wire type of length-prefixed bytes.
 pub const LEN: u32 = 2;
-/// Wire type that starts a group.
+/// Wire type that starts a protobuf group, the deprecated form of an embedded message.
 pub const GROUP: u32 = 3;
 /// Wire type of 4-byte numbers.
 pub const FIXED32: u32 = 5;

@@ -213,7 +213,7 @@ impl Arena {
     pub async fn until_settled(&mut self, limit: Duration) -> Result<Duration, HarnessError> {
         let (since, audits) = (Instant::now(), self.audits()?);
         // At first, a new node has no copies, and the map looks settled because the cluster has not planned any moves.
-        // So every node must have copies.
+        // So also wait until every node has copies.
         let have_copies = |map: &ClusterMap| map.nodes().all(|(id, _)| map.copies_at(id) > 0);
         let is_there = |map: &ClusterMap| {
             map.nodes().count() == audits.len() && has_all(map, &audits) && have_copies(map) && is_settled(map)
@@ -344,7 +344,7 @@ impl Arena {
         Ok(count)
     }
 
-    /// Counts the ISR changes that the control log refused because a proposed member had restarted or died.
+    /// Counts the ISR changes that the control log refused because a proposed ISR member had restarted or died.
     pub fn came_too_late(&self) -> usize {
         super::audits::came_too_late(self.cluster.lifetimes())
     }
@@ -374,7 +374,7 @@ impl Arena {
         let (folder, lifetimes) = (self.crowd.folder().clone(), self.cluster.lifetimes().to_vec());
         let faults = self.log.installed();
         // Report the connections whose process the proxy could not identify. The proxy treats such a connection as a
-        // client's. So a cut between nodes does not block it, and the fault may have been incomplete.
+        // client's. So a network partition between nodes does not block it, and the fault may have been incomplete.
         let strangers = self.cluster.proxy().map_or(0, Proxy::strangers);
         if strangers > 0 {
             self.verdict.figure("connections of nobody known", strangers);

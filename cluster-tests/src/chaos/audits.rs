@@ -42,7 +42,8 @@ pub(super) fn registered(path: &Path) -> Option<Member> {
     members.last()
 }
 
-/// Counts the ISR changes that the control log refused because a proposed member had restarted or was declared dead.
+/// Counts the ISR changes that the control log refused because a proposed ISR member had restarted or was declared
+/// dead.
 pub(super) fn came_too_late(lifetimes: &[Lifetime]) -> usize {
     let lines = lifetimes.iter().filter_map(|lifetime| Some(BufReader::new(File::open(&lifetime.audit).ok()?).lines()));
     let records = lines.flatten().filter_map(|line| serde_json::from_str::<AuditRecord>(&line.ok()?).ok());

@@ -27,8 +27,8 @@ use crate::journal::{Folder, Journal};
 use crate::secure::connect;
 
 const GROUP: &str = "chaos";
-/// The key_partition of the records in which the group stores its progress. The node that leads the vbucket of this
-/// key_partition coordinates the group.
+/// The key_partition of the records in which the group stores its progress. The group's coordinator is the leader of
+/// this key_partition's vbucket.
 const RECORDS: &str = "!system/group/chaos";
 /// The time that a member has to settle a message.
 const ACK_DEADLINE: Duration = Duration::from_secs(10);
@@ -196,7 +196,8 @@ impl Seat {
         let reason = tokio::select! {
             reason = end(&mut phase, life) => reason,
             error = self.work(name, &mut member) => {
-                // The checker judges lost replicas. The member joins again in its next life.
+                // `PositionLost` means that all replicas of the group's progress are lost. The checker judges such
+                // losses, so do not count the error here. A new member replaces this one.
                 if error != GroupError::PositionLost {
                     self.note_refused(name, &error);
                 }

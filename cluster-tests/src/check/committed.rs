@@ -67,7 +67,7 @@ pub(super) fn judge_isr(entries: &[Entry], acts: &[Act], facts: &Facts, findings
 }
 
 /// For each member: the end of the member's log over time. Before the member's first record, the end is unknown. But if
-/// the first record is an append, the log ended at the first appended offset.
+/// the first record is an append, the end before that record is the first appended offset.
 type Ends = BTreeMap<(ClusterNo, Member), Vec<(Nanos, Offset)>>;
 
 fn log_ends(acts: &[Act]) -> Ends {

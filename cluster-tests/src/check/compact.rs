@@ -73,7 +73,8 @@ pub(crate) enum TraceKind {
 /// The content of a push.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Invocation {
-    /// The number of the message's key. `None` when the checker already tracks the maximum number of other keys.
+    /// The number that the checker assigned to the message's key. `None` when the checker already tracks the maximum
+    /// number of other keys.
     pub(crate) key: Option<KeyNo>,
     pub(crate) partition: PartitionNo,
     pub(crate) len: u32,
@@ -181,7 +182,7 @@ pub(crate) enum Outcome {
     Unknown,
 }
 
-/// A message, its outcome, and one place in a log at which an acknowledgement, a reader or a dump showed the message. A
+/// A message with its outcome and one of its places in a log. Acknowledgements, deliveries and dumps show the places. A
 /// dump lists the messages in one node's copy of the log. A message with several places has one entry for each place. A
 /// message without a known place has one entry, whose `place` is `None`.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]

@@ -21,9 +21,9 @@ use super::lives::Lives;
 use super::names::ClusterNo;
 use crate::history::{Meta, Nanos};
 
-/// Number of entries of the control log that a finding lists from before the violation.
+/// A finding lists at most this many control log entries that precede the violation.
 const TOLD_BEFORE: usize = 3;
-/// Number of entries of the control log that a finding lists from after the violation.
+/// A finding lists at most this many control log entries that follow the violation.
 const TOLD_AFTER: usize = 5;
 
 /// An entry of the control log for one vbucket. It describes the vbucket until the next entry.
@@ -144,11 +144,11 @@ impl ControlLog {
         now.checked_sub(1).and_then(|now| versions.get(now))
     }
 
-    /// The moments from which all holders of a lineage were dead. A holder is a member that has every committed
-    /// message.
+    /// The start of each period in which all holders of a lineage were dead. A holder is a member that has every
+    /// committed message.
     ///
-    /// Normally, there is at most one such moment. A second one requires that a holder lived after all holders had
-    /// died, and a correct control log never allows this.
+    /// Normally, there is at most one such period. For a second one, the lineage must get a new holder after all its
+    /// holders have died. A correct control log never allows this.
     pub(crate) fn voids(&self, cluster: ClusterNo, vbucket: VBucketId, lineage: Lineage, lives: &Lives) -> Vec<Nanos> {
         let versions = self.versions(cluster, vbucket);
         let mut holders: Vec<Member> = Vec::new();

@@ -189,7 +189,7 @@ impl Judge<'_> {
             return Repeat::Returned;
         }
         let settled = settled.map(|settled| settled.at);
-        // Whether the coordinator may still have had no stored settlement of the message at the time `at`.
+        // Whether, at the time `at`, the message was unsettled or its settlement was possibly not stored yet.
         let is_unstored = |at: Nanos| settled.is_none_or(|settled| at <= settled.plus(STORED_WITHIN));
         let ended = self.facts.groups.membership(before.member).and_then(|membership| membership.ended);
         match ended.filter(|(at, _)| *at <= again.at && is_unstored(*at)) {
@@ -235,8 +235,8 @@ impl Judge<'_> {
             .near(near)
     }
 
-    /// Reports the messages that the group did not deliver, and those that no member settled. Messages that were
-    /// acknowledged after the group was drained do not count.
+    /// Reports the messages that the group did not deliver, and those that no member settled. Ignores a message if the
+    /// broker acknowledged its push after the group was drained.
     fn judge_missing(
         &self,
         drained: Nanos,

@@ -1,7 +1,8 @@
 //! Invariant I1: an acknowledged message is not lost while a process that holds the message lives.
 //!
 //! A message is missing if no reader got it, and no dump shows it. A dump lists the messages in one node's copy of the
-//! log. A final reader reads the whole log after the faults. If there is one, only this reader and later dumps count.
+//! log. A final reader reads the whole log after the faults. If the run has a final reader, only this reader and dumps
+//! from after the faults count.
 //!
 //! A missing message is not always lost: perhaps no reader has read up to its offset. The message is *lost* if one of
 //! these signs shows that the message is gone:
@@ -9,9 +10,9 @@
 //! - A final reader read to the end of the log and did not get it.
 //! - The log now begins above the message's offset, or another cluster replaced the message's cluster.
 //!
-//! A loss is *excused* if all *holders* of the message, the members that certainly had it, were dead at one moment
-//! after the push ([`ControlLog::voids`]). Without records of the control log, the checker does not know the holders.
-//! Then it excuses a loss only if all of these are true:
+//! The *holders* of a message are the node processes that certainly had it. A loss is *excused* if all holders were
+//! dead at the same moment after the push ([`ControlLog::voids`]). Without records of the control log, the checker does
+//! not know the holders. Then it excuses a loss only if all of these are true:
 //! - The run's header allows a total loss.
 //! - A later lineage or another cluster follows.
 //! - Every reader that continued in the later lineage or cluster got a gap notice.
@@ -267,8 +268,8 @@ impl<'a> Judge<'a> {
 type Spans = BTreeMap<(Lineage, ProducerId), (Sequence, Sequence)>;
 
 fn sign_of_final(span: &FinalSpan, entry: &Entry, place: &Place) -> Option<Sign> {
-    // The final reader need not get messages that were acknowledged after it subscribed. The broker may have stored
-    // these messages after the reader reached the end of the log.
+    // The final reader need not get messages that were acknowledged after the reader subscribed. The broker may have
+    // stored these messages after the reader reached the end of the log.
     if !span.is_done || entry.settled > Some(span.subscribed) {
         return None;
     }

@@ -116,8 +116,9 @@ pub(super) fn judge_acts(acts: &[Act], facts: &Facts, findings: &mut Findings) {
     judge_begins(acts, &begins, facts, findings);
 }
 
-/// Reports each acknowledgement whose offset is at or above the first offset of a later epoch. A replaced leader sent
-/// it: a leader acknowledges only messages of its own epoch and of earlier epochs.
+/// Reports each acknowledgement whose offset is at or above the first offset of a later epoch. Such an acknowledgement
+/// comes from a replaced leader, because a valid leader acknowledges only messages of its own epoch and of earlier
+/// epochs.
 fn judge_begins(
     acts: &[Act],
     begins: &BTreeMap<ClusterNo, BTreeMap<Epoch, (Offset, Origin)>>,

@@ -28,8 +28,8 @@ pub(crate) struct Group {
     pub(crate) ack_deadline: Duration,
     /// When the first member joined.
     pub(crate) since: Nanos,
-    /// The token of the records in which the group stores its progress. The leader of this token's vbucket coordinates
-    /// the group.
+    /// The token of the records in which the group stores its progress. The token is the hash of their key_partition.
+    /// The group's coordinator is the leader of this token's vbucket.
     pub(crate) records: Token,
     /// For each coordinator, by its epoch: when a member first got a message from this coordinator.
     coordinators: BTreeMap<Epoch, Nanos>,

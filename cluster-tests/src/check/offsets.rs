@@ -98,7 +98,8 @@ fn judge_offset(entries: &[Entry], findings: &mut Findings) {
     });
 }
 
-/// Whether readers got an unacknowledged message only before `by`, the moment when another message took its offset.
+/// Whether the message was never acknowledged, and its last delivery was before `by`. At the time `by`, another message
+/// took its offset.
 fn was_replaced(entry: &Entry, by: Nanos) -> bool {
     entry.outcome != Outcome::Acked && entry.place.and_then(|place| place.seen).is_some_and(|seen| seen.last < by)
 }

@@ -5,8 +5,8 @@
 //! another rule: within a session, the offsets of a vbucket only rise.
 //!
 //! The checker judges each lineage by itself. After a lineage was lost, clients can retry its messages, and the next
-//! lineage then stores them behind later messages. The checker does not judge messages that were pushed without
-//! deduplication, because the broker can store a retry late.
+//! lineage then stores them at higher offsets than newer messages. The checker does not judge messages that were pushed
+//! without deduplication, because the broker can store a retry late.
 
 use super::compact::{Entry, Spot};
 use super::facts::Facts;

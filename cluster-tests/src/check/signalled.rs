@@ -22,7 +22,7 @@ use crate::history::Nanos;
 
 /// Number of messages that `judge_lost` can skip in one step. For each gap notice, `judge_lost` searches for a lost
 /// message that a later session still got. Many notices can cover the same million messages. So the function first
-/// notes, for each block of this size, the start of the newest session that got one of the messages.
+/// notes, for each block of this size, the start time of the newest session that got a message of the block.
 const BLOCK: usize = 256;
 
 /// Reports silent skips and false gap notices in one vbucket. With `has_unknown`, skipped offsets without a known

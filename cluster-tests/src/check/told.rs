@@ -28,8 +28,8 @@ pub(super) struct ToldOf {
     pub(super) passes: Vec<Pass>,
     /// Offset ranges that a reader of all messages skipped without a gap notice, and in which no message is known.
     pub(super) unknown: Vec<Pass>,
-    /// All offsets in the ranges of `passes`, including the ranges that `passes` had no room for. Ranges that only
-    /// dumps skipped do not count. A dump lists the messages in one node's copy of the log.
+    /// All offsets in the ranges of `passes`, including the ranges that `passes` had no room for. A range does not
+    /// count if it is missing only from dumps. A dump lists the messages in one node's copy of the log.
     pub(super) passed: Ranges,
     /// Offset ranges that gap notices report as lost, each with the time and the record of its first notice.
     lost: BTreeMap<(Offset, Offset), (Nanos, Origin)>,

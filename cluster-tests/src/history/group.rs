@@ -1,8 +1,8 @@
 //! Records of the members of consumer groups: their messages, settlements and gap notices.
 //!
-//! A group delivers each message to one member, and again when that member does not settle it. A client that joins a
-//! group begins a *membership*. When the membership has ended and the client joins again, a new membership with a new
-//! name begins. All records of a membership are in one file, in the order of the events.
+//! A group delivers each message to one member. It redelivers the message when that member does not settle it. A client
+//! that joins a group begins a *membership*. When the membership has ended and the client joins again, a new membership
+//! with a new name begins. All records of a membership are in one file, in the order of the events.
 
 use std::borrow::Cow;
 
@@ -96,7 +96,7 @@ pub enum Decision {
     Ack,
     /// The group must deliver the message again.
     Nack,
-    /// The group must push the message to its dead letter key, and not deliver it again.
+    /// The group must push the message under the group's dead letter key, and must not deliver it again.
     DeadLetter,
 }
 

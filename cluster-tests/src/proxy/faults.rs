@@ -35,7 +35,7 @@ pub struct Faults {
     /// behind this chunk. Values above 1 count as 1; values below 0 and NaN count as 0.
     pub stall: f64,
     /// When `true`, no bytes, EOFs or resets pass, but connections stay open. The proxy holds the data, and delivers it
-    /// after the cut.
+    /// when this flag is `false` again.
     pub is_cut: bool,
 }
 

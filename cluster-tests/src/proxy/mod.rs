@@ -122,7 +122,7 @@ impl Proxy {
         }
     }
 
-    /// Removes all faults from all links. Data that a cut has held then arrives, in order.
+    /// Removes all faults from all links. The proxy then delivers, in order, the data that waited on blocked links.
     pub fn heal(&self) {
         self.shared.links().iter().for_each(|link| link.set(|faults| *faults = Faults::default()));
     }

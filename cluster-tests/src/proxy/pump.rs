@@ -6,8 +6,8 @@
 //! wait in the queue.
 //!
 //! The hard case is a sender whose process has ended. The kernel has then closed the connection, so the last bytes and
-//! the end are ready to be read. The pump reads them first. It resets the connection only when no end arrives within a
-//! moment.
+//! the end are ready to be read. The pump reads them first. It resets the connection only when neither an EOF nor a
+//! reset arrives within [`REST_LIMIT`].
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -29,8 +29,8 @@ use super::shared::until_true;
 const CHUNK_BYTES: usize = 16 << 10;
 /// Time limit for reading the last bytes of a process that has ended.
 const REST_LIMIT: Duration = Duration::from_millis(100);
-/// During a cut, the proxy cannot forward a new connection. At this interval, it checks whether the dialler, which
-/// opened the connection, has closed it again.
+/// During a network partition, the proxy cannot forward a new connection. At this interval, the proxy checks whether
+/// the connecting process has given up and closed the connection.
 const PATIENCE_PERIOD: Duration = Duration::from_millis(100);
 
 /// A connection that the proxy has accepted. The *dialler* opened the connection, and the *target* is the node that it
@@ -87,7 +87,7 @@ impl Connection {
 
     /// Connects to the target node. While the link is cut, the target does not see the connection.
     ///
-    /// Returns `None` when the dialler, which opened the connection, closes it during the cut.
+    /// Returns `None` when the dialler, which opened the connection, closes it while the link is cut.
     async fn dial(&self, dialler: &TcpStream) -> Option<std::io::Result<TcpStream>> {
         while timeout(PATIENCE_PERIOD, self.forth.until_open()).await.is_err() {
             if dialler.ready(Interest::READABLE).await.is_ok_and(|ready| ready.is_read_closed()) {
@@ -149,7 +149,7 @@ pub(super) fn reset(stream: &TcpStream) {
 struct Pump<'a> {
     link: &'a Link,
     chance: ChunkDice,
-    /// Notified when the sender is gone: the opposite direction could not write to it.
+    /// Notified when the sender is gone: the pump of the opposite direction could not write to it.
     sender_broken: &'a Notify,
     receiver_broken: &'a Notify,
     sender_gone: watch::Receiver<bool>,

@@ -92,8 +92,8 @@ fn look_up(ends: &[Ends], pids: &[u32]) -> Vec<Source> {
     found.into_iter().map(|found| found.unwrap_or(Source::Unknown)).collect()
 }
 
-/// Whether a process listens at this address. The function reads /proc/net/tcp, because a test connection would reach
-/// the listener.
+/// Whether a process listens at this address. The function reads /proc/net/tcp, because the process would notice a
+/// probing connection.
 pub(super) fn is_listening(address: SocketAddr) -> bool {
     const LISTEN: &str = "0A";
     let local = written(address);

@@ -32,7 +32,7 @@ impl World {
         world
     }
 
-    /// A cluster with one vbucket on three nodes, one producer, and links that take 0.1 ms.
+    /// A cluster of `nodes` nodes. It has one vbucket with three copies, one producer, and links that take 0.1 ms.
     fn small(nodes: u64) -> Self {
         Self::small_with_groups(nodes, 0)
     }
@@ -181,7 +181,8 @@ fn leader_keeps_its_followers_in_the_isr_after_a_pause() {
     let [leader, follower, _] = world.roles();
     world.push();
     world.until(PATIENCE, |world| world.ends(follower).0 == 1);
-    // The pause begins before the acknowledgements arrive. The control plane has no leader, so it fences no node.
+    // The vbucket's leader pauses before its followers' acknowledgements arrive. The control plane has no raft leader,
+    // so it fences no node.
     let (before, end) = (world.vbucket().clone(), world.now().plus(2 * LAG_MAX));
     world.pause_node(leader);
     world.metadata.lose_leader(end);

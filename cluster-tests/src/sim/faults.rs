@@ -245,8 +245,8 @@ impl World {
         node.liveness == Liveness::Evicted && self.nodes.iter().any(|node| node.member() == Some(member))
     }
 
-    /// Ends a process that is no longer a member of the cluster, and schedules the restart of the node, as by an
-    /// operator.
+    /// Ends a process that is no longer a member of the cluster. Then schedules a restart of the node, as an operator
+    /// would.
     pub(super) fn leave(&mut self, at: usize) {
         self.kill_node(at);
         let wait = self.lasting(Duration::from_secs(1));

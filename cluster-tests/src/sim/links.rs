@@ -18,14 +18,14 @@ use super::world::{Event, World};
 
 /// Time limit for a listener to answer a new connection.
 const DIAL_TIMEOUT: Duration = Duration::from_millis(800);
-/// During a cut, the side that opened a connection closes it after this time.
+/// During a network partition, the side that opened a connection closes it after this time.
 const DIALLER_PATIENCE: Duration = Duration::from_secs(3);
-/// During a cut, the side that accepted a connection closes it after this time.
+/// During a network partition, the side that accepted a connection closes it after this time.
 const LISTENER_PATIENCE: Duration = Duration::from_secs(5);
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
-/// A node can fetch old messages from another node for a subscriber. While this many deliveries wait for the
-/// subscriber, the node accepts no more old messages.
+/// A node can fetch past messages from another node's log for a subscriber. The node pauses this fetch while this many
+/// deliveries wait for the subscriber.
 const BACKLOG_MAX: usize = 2;
 /// When the receiver of a connection has no room for the next item, the simulator tries to deliver the item again after
 /// this time.
@@ -51,8 +51,8 @@ impl World {
         self.schedule.at(at, Event::Arrive(id, to));
     }
 
-    /// Handles the next item that arrived at one side of a connection. The item waits while a cut blocks it, and while
-    /// the receiver is paused.
+    /// Handles the next item that arrived at one side of a connection. The item waits while a network partition blocks
+    /// it, and while the receiver is paused.
     pub(super) fn arrive(&mut self, id: StreamId, side: Side) {
         let now = self.now();
         let Some(stream) = self.streams.get(id) else { return };
@@ -87,8 +87,8 @@ impl World {
         node.is_running && node.is_paused && node.life == life
     }
 
-    /// Whether one side of a connection can take the next item now. A node accepts no more old messages while its
-    /// subscriber is behind. A slow reader pauses between two deliveries.
+    /// Whether one side of a connection can take the next item now. A node that fetches past messages for a subscriber
+    /// pauses while this subscriber is behind. A slow reader pauses between two deliveries.
     fn has_room(&self, id: StreamId, side: Side) -> bool {
         let Some(stream) = self.streams.get(id) else { return true };
         match (&stream.kind, side, stream.end(side).place) {
@@ -341,7 +341,7 @@ impl World {
         }
     }
 
-    /// Closes a connection from one side if a cut still blocks the connection.
+    /// Closes a connection from one side if a network partition still blocks the connection.
     pub(super) fn starve(&mut self, id: StreamId, side: Side) {
         let Some(stream) = self.streams.get(id) else { return };
         let ((from, to), end) = (stream.way_to(side), stream.end(side).clone());
@@ -357,7 +357,7 @@ impl World {
         self.close(id, side, true);
     }
 
-    /// Runs after a cut between two parties. Schedules the time-outs of their connections.
+    /// Runs when a network partition between two parties begins. Schedules the time-outs of their connections.
     pub(super) fn watch_starving(&mut self, from: Place, to: Place) {
         for id in self.streams.ids() {
             let Some(stream) = self.streams.get(id) else { continue };
@@ -369,8 +369,8 @@ impl World {
         }
     }
 
-    /// Runs when a cut or a pause ends. Schedules the arrival of the waiting items on all connections that
-    /// `is_concerned` selects.
+    /// Runs when a network partition or a node's pause ends. Schedules the arrival of the waiting items on all
+    /// connections that `is_concerned` selects.
     pub(super) fn catch_up(&mut self, is_concerned: impl Fn(Place, Place) -> bool) {
         for id in self.streams.ids() {
             for side in [Side::Dialler, Side::Listener] {
@@ -384,8 +384,8 @@ impl World {
         }
     }
 
-    /// Ends a history stream that has delivered all its messages. On a history stream, a node fetches old messages from
-    /// another node for a subscriber.
+    /// Ends a history stream that has delivered all its messages. On a history stream, a node fetches past messages
+    /// from another node's log for a subscriber.
     fn finish_history(&mut self, id: StreamId) {
         let stream = self.streams.get_mut(id).unwrap();
         stream.end_mut(Side::Dialler).is_open = false;
@@ -447,7 +447,7 @@ impl World {
         process.links.get_mut(&(purpose, member)).unwrap().stream = Some(id);
     }
 
-    /// Schedules the next attempt for a link that ended.
+    /// Schedules the next attempt to reopen a link that ended.
     fn link_again(&mut self, at: usize, purpose: Purpose, member: Member) {
         let node = &mut self.nodes[at];
         let Some(link) = node.process.as_mut().and_then(|process| process.links.get_mut(&(purpose, member))) else {

@@ -67,7 +67,8 @@ impl MessageId {
         self.producer & (IS_RECORD | IS_DEAD_LETTER) != 0
     }
 
-    /// Whether this message is a record of a consumer group. Subscribers to all keys do not get records.
+    /// Whether this message is a record with the stored state of a consumer group. Even subscribers to all keys do not
+    /// get these records.
     pub(super) fn is_record(self) -> bool {
         self.producer & IS_RECORD != 0
     }
@@ -87,8 +88,8 @@ impl MessageId {
         }
     }
 
-    /// A key that begins with the message's tag and belongs to `vbucket`. Many keys fulfil both conditions, and `which`
-    /// selects one of them.
+    /// A key that begins with the byte [`Self::tag`] and belongs to `vbucket`. Many keys fulfil both conditions, and
+    /// `which` selects one of them.
     pub(super) fn key(self, vbuckets: VBucketCount, vbucket: VBucketId, which: u64) -> Bytes {
         let key = |number: u16| [&[self.tag()], number.to_be_bytes().as_slice()].concat();
         let is_of = |number: &u16| vbuckets.vbucket_of(Token::of(b"", &key(*number))) == vbucket;

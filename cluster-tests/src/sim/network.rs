@@ -1,7 +1,7 @@
-//! The directed links between parties: their delays and their cuts.
+//! The directed links between parties: their delays, and the network partitions (*cuts*) that block them.
 //!
-//! Connections behave like TCP: within one connection, frames are neither lost, duplicated nor reordered. A lost
-//! packet only adds delay. Behind a cut, frames wait until one side closes the connection after a timeout.
+//! Connections behave like TCP: within one connection, frames are neither lost, duplicated nor reordered. A lost packet
+//! only adds delay. On a blocked link, frames wait until one side closes the connection after a timeout.
 //!
 //! Duplicates and reordering come from higher layers. Clients repeat requests on another connection. Messages to and
 //! from the control plane can be lost or arrive twice.

@@ -53,7 +53,8 @@ pub struct Options {
     pub kill_every_ms: u64,
     /// The mean time between two pauses of a node (SIGSTOP), in milliseconds. 0 means never.
     pub pause_every_ms: u64,
-    /// The mean time between two cuts, in milliseconds. 0 means never. A cut blocks one direction between two parties.
+    /// The mean time between two network partitions, in milliseconds. 0 means never. Each partition blocks one
+    /// direction between two parties.
     pub cut_every_ms: u64,
     /// The mean time between two isolations, in milliseconds. 0 means never. An isolation cuts a node off from the
     /// other nodes, from the control plane, or from both.

@@ -4,8 +4,8 @@
 //! resends them, it waits for the answers to all its open requests, and then uses the next producer epoch. The new
 //! requests may divide the messages in another way.
 //!
-//! After a timeout the producer gives up a message, and reports its outcome as far as it is known. The broker must not
-//! store a late request with this message behind later messages.
+//! After a timeout the producer gives up a message, and reports its outcome as far as it is known. If the message
+//! reaches the broker late, the broker must not store it after newer messages of the producer.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -64,7 +64,7 @@ pub(super) struct Producer {
     queue: VecDeque<Message>,
     /// Requests without an answer, in order.
     sent: VecDeque<Sent>,
-    /// Whether the producer must resend old messages before it sends new ones.
+    /// Whether the producer must resend uncommitted messages before it sends new ones.
     is_holding: bool,
     /// The earliest moment for the next resend.
     resumes: Timestamp,
@@ -263,8 +263,8 @@ impl World {
         self.push_on(at);
     }
 
-    /// Schedules another push of a message that is not committed. Without `may_retry`, no retry can succeed, so this is
-    /// the message's last outcome.
+    /// Schedules another push of a message that is not committed. If `may_retry` is false, no retry can succeed, and
+    /// the producer gives up the message instead.
     fn retry_or_end(&mut self, at: usize, message: Message, may_retry: bool) {
         if !may_retry {
             return self.end_message(&message);

@@ -2,7 +2,7 @@
 //! both directions. When one side closes the connection, the opposite side notices this later.
 //!
 //! The kernel of a paused party still accepts connections and bytes. The party handles them when it continues. A dead
-//! party refuses connections. Behind a cut nothing arrives until the cut ends, not even the end of the connection.
+//! party refuses connections. During a network partition nothing arrives, not even the end of the connection.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -46,7 +46,7 @@ pub(super) enum Item {
     Frame(Bytes),
     /// The dialler took a frame, so the listener may send another frame.
     Room,
-    /// The listener has sent all old messages that the dialler requested for a subscriber, and ends the connection.
+    /// The listener has sent all past messages that the dialler requested for a subscriber, and ends the connection.
     Done,
     Closed,
 }

@@ -35,7 +35,7 @@ pub(super) enum Event {
     Arrive(StreamId, Side),
     /// The dialler, which opened the connection, gives up if the listener has not accepted the connection.
     DialTimeout(StreamId),
-    /// A connection times out: this side closes the connection if a cut still blocks the link.
+    /// A connection times out: this side closes the connection if a network partition still blocks the link.
     Starve(StreamId, Side),
     /// The listener of a connection sends the frames that are ready.
     Pump(StreamId),

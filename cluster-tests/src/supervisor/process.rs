@@ -17,7 +17,7 @@ use rustix::process::{Pid, Signal, getppid, kill_process, set_parent_process_dea
 use super::runner::{Life, Order};
 use crate::error::HarnessError;
 
-/// First argument of a copy of the harness that starts a node.
+/// With this first argument, a copy of the harness replaces itself with a node (see [`leash`]).
 const LEASH: &str = "--leash";
 
 /// A running process.

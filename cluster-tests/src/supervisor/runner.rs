@@ -59,7 +59,7 @@ pub(super) trait Life: Debug + Send {
 pub(super) enum Order {
     /// End the process at once (SIGKILL).
     Kill,
-    /// Let the process shut down in order (SIGTERM).
+    /// Let the process shut down gracefully (SIGTERM).
     Terminate,
     /// Pause the process (SIGSTOP).
     Pause,

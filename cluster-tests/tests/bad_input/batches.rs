@@ -31,7 +31,7 @@ async fn most_messages_of_a_batch_are_stored_and_one_more_is_refused(workers: u1
     let most = push_bytes(&mut connection, empty_messages(BATCH_MESSAGES_MAX)).await.unwrap();
     assert_committed(&most, 65_536);
     assert_eq!(most.outcomes.len(), 1, "equal outcomes are one run");
-    // A batch with the same number of broken messages is accepted, and each message is rejected.
+    // The node also accepts a batch of `BATCH_MESSAGES_MAX` broken messages, but rejects each message in it.
     let broken = [10, 1, 0xff].repeat(BATCH_MESSAGES_MAX);
     let response = push_bytes(&mut connection, broken).await.unwrap();
     assert!(response.outcomes.iter().all(|outcome| outcome.kind() == OutcomeKind::Rejected));
@@ -56,7 +56,7 @@ async fn largest_batch_is_stored(workers: u16) {
     let mut connection = victim.connect().await;
     let message = |bytes: usize| Wire::new().bytes(2, "large").bytes(3, vec![1; bytes]);
     let mut batch = (0..4).fold(Wire::new(), |batch, _| batch.bytes(1, message(1_000_000)));
-    // An unknown field fills the batch up to the limit.
+    // An unknown field fills the batch up to the limit. Its tag takes 2 bytes, and its length 3.
     const FIELD_OVERHEAD: usize = 5;
     let left = BATCH_BYTES_MAX - batch.0.len();
     let filled = batch.clone().bytes(99, vec![0; left - FIELD_OVERHEAD]);

@@ -1,5 +1,5 @@
-//! Requests with bytes that no encoder produces. The node rejects a broken message alone, and a broken request as a
-//! whole.
+//! Requests with bytes that no encoder produces. When a message is broken, the node rejects only this message. When the
+//! request itself is broken, the node rejects the whole request.
 
 use broky_cluster_tests::node::TestNode;
 use broky_cluster_tests::wire::{FIXED32, FIXED64, GROUP, LEN, VARINT, Wire};

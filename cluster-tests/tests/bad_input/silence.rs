@@ -95,7 +95,7 @@ async fn stream_without_a_request_times_out(workers: u16) {
     let mut connection = victim.connect().await;
     let started = Instant::now();
     let mut silent = connection.call("Subscribe").await;
-    // A partial request does not count as a request.
+    // The time limit for the first request also applies when a part of the request has arrived.
     let mut begun = connection.call("Subscribe").await;
     begun.send([claimed(0, 100), vec![0; 50]].concat());
     // A push stream has no time limit for its first request.

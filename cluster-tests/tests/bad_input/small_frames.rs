@@ -30,7 +30,7 @@ async fn subscribe(call: &mut Call, start: Option<start::Start>) {
     assert!(call.next::<Delivery>().await.unwrap().confirmed.is_some());
 }
 
-/// Pushes the messages one by one, so that the node does not join them when it stores them.
+/// Pushes the messages one by one, so that the node does not store them together in one block.
 async fn push_one_by_one(victim: &Victim) {
     let client = broky_cluster_tests::node::client_of(victim.address()).await;
     for number in 0..MESSAGES {

@@ -64,8 +64,8 @@ impl Victim {
         ledger
     }
 
-    /// Asserts that the first client and a new client still get correct service. Then checks that the node has released
-    /// all client state.
+    /// Asserts that the correct client from the start of the test and a new client still get correct service. Then
+    /// checks that the node has released all client state.
     pub(crate) async fn assert_unharmed(mut self) {
         let new = self.node.client().await;
         for client in [&self.client, &new] {

@@ -135,7 +135,7 @@ fn repeat(history: &mut History, index: &Index) -> Option<()> {
     Some(())
 }
 
-/// Swaps the positions of two acknowledgements.
+/// Swaps the log positions that two acknowledgements of one vbucket report.
 fn swap_acks(history: &mut History, index: &Index) -> Option<()> {
     let place = |history: &History, at: usize| match parse(&history.records[at].1).event {
         Event::PushOk(ok) => ok.position.map(|it| (it.vbucket, it.lineage, it.epoch, it.offset)),

@@ -95,8 +95,8 @@ async fn user_pushes_no_faster_than_its_rate_and_loses_nothing() {
         }
         assert_eq!(call.end().await.status, Some(0));
     }
-    // The user pushed 2 MiB at 1 MiB/s. The node allows a burst of 0.1 s, and does not wait after the last request of
-    // each connection (0.25 s in total). So the pushes take at least 1.6 s.
+    // At 1 MiB/s, the user's 2 MiB take 2 s. Subtract 0.1 s for the allowed burst. Subtract 0.25 s, because the node
+    // does not pause after the last 128 KiB of each of the two connections. So the pushes take at least 1.6 s.
     assert!(started.elapsed() >= Duration::from_millis(1_600), "{:?}", started.elapsed());
     guarded.stop().await;
 }

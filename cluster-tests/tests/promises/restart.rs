@@ -23,7 +23,7 @@ async fn producer_goes_on_with_the_new_node(workers: u16) {
     }
     let replacement = TestNode::start(workers);
     relay.lead_to(replacement.address());
-    // These messages are pushed while the old node stops. The client sends the remaining ones to the new node.
+    // These messages are pushed while the old node stops. The client sends the unacknowledged ones to the new node.
     let (_, tickets) = tokio::join!(node.stop(), async {
         let mut tickets = Vec::new();
         for number in 100..200 {

@@ -84,7 +84,7 @@ async fn kept_token_continues_exactly_where_its_subscription_stopped(workers: u1
     let (first, token) = read(&client, all().start(Start::Earliest), 300).await;
     push(&client, 300..500).await;
     let kept = ResumeToken::from_bytes(token.as_bytes()).unwrap();
-    // Use another client, so that only the token connects the two subscriptions.
+    // Use another client, so that only the resume token connects the two subscriptions.
     let other = node.client().await;
     let (second, _) = read(&other, all().start(Start::Resume(kept)), 200).await;
     assert_eq!((first.missed, second.missed), (0, 0));
@@ -156,8 +156,8 @@ async fn position_ahead_of_the_cluster_is_refused(workers: u16) {
         assert!(matches!(refused, Some(SubscribeError::PositionAhead(_))), "{cursor:?}: {refused:?}");
     }
     if workers == 1 {
-        // This position is ahead by one message. A node with several workers may wait for that message, because one
-        // worker can be behind another. A node with one worker must refuse.
+        // This position is one message beyond the end of the log. A node with several workers may wait for that
+        // message, because one worker can be behind another. A node with one worker must refuse.
         let resume = Resume {
             cluster_id: resume.cluster_id,
             cursors: vec![Cursor { offset: 2, ..behind_all }],

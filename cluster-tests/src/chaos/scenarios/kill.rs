@@ -31,7 +31,7 @@ pub(super) const OF_FIVE: Scenario = Scenario {
         setup.judge = |report, verdict| {
             judge(report, verdict);
             // Some vbuckets have no copy on the killed node, so its death must not interrupt pushes to them. Pushes
-            // also pause briefly without any fault. So the limit is twice the length of such a normal pause.
+            // also pause briefly without any fault. So the limit is twice the 99th percentile of these pauses.
             let noise = percentile(report.interruptions.after("no fault"), 99);
             let others = report.interruptions.after("kill of another node");
             verdict.bound("interruption, no copy on the killed node", others, 99, noise * 2);
@@ -65,8 +65,8 @@ fn judge(report: &Report, verdict: &mut Verdict) {
     let followed = report.interruptions.after("kill of a follower");
     verdict.bound("interruption, led by the killed node", led, 50, Duration::from_millis(300));
     verdict.bound("interruption, led by the killed node", led, 99, Duration::from_millis(1_500));
-    // Where the killed node was a follower, the leader lives, and only has to remove the follower from the ISR. So the
-    // median interruption must not be longer than after the death of a leader.
+    // When a vbucket loses a follower, its leader only has to remove the follower from the ISR. So the median
+    // interruption must not be longer than after the death of a leader.
     verdict.bound("interruption, followed by the killed node", followed, 50, percentile(led, 50));
     verdict.bound("interruption, followed by the killed node", followed, 99, Duration::from_millis(1_500));
 }

@@ -27,9 +27,9 @@ async fn run(arena: &mut Arena) -> Result<(), HarnessError> {
         arena.kill(follower)?;
         arena.pass_some(Duration::from_millis(200), Duration::from_millis(1_500)).await;
         arena.start(follower)?;
-        // The follower catches up, and its leader proposes to add it to the ISR. Cut the link to the raft leader, so
-        // that the proposal waits until the network is repaired. After an earlier cut, the leader would have time to
-        // reach the raft leader through the third node.
+        // The follower catches up, and its leader proposes to add it to the ISR. Block the link from this leader to the
+        // raft leader, so that the proposal waits until the network is repaired. Do not block it earlier: the leader
+        // would have time to reach the raft leader through the third node.
         until_all_alive(arena).await?;
         arena.cut(leader, raft);
         arena.pass_some(Duration::from_millis(200), Duration::from_millis(500)).await;

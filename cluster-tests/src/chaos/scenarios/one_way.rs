@@ -1,5 +1,5 @@
-//! Between a leader and two other nodes, data passes in one direction only. The link between this leader and the raft
-//! leader has no fault.
+//! Between a vbucket's leader and two other nodes, data passes in one direction only. The link between this leader and
+//! the raft leader has no fault.
 
 use std::time::Duration;
 

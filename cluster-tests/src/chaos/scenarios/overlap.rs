@@ -8,7 +8,7 @@ use crate::error::HarnessError;
 /// Time limit until every vbucket accepts pushes again.
 const PROGRESS_LIMIT: Duration = Duration::from_secs(10);
 
-/// Time limit for the newest cluster map to reach all nodes, also those without a direct link to the raft leader.
+/// Time limit for the newest cluster map to reach all nodes, including nodes without a direct link to the raft leader.
 const NEWS_LIMIT: Duration = Duration::from_secs(3);
 
 pub(super) const SCENARIO: Scenario = Scenario {

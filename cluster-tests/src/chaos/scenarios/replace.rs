@@ -1,4 +1,5 @@
-//! Every node is replaced by a node with a new name, one at a time, as soon as the cluster allows the next stop.
+//! Every node is replaced by a node with a new name, one at a time, as soon as the cluster reports that the old node
+//! may stop.
 //!
 //! Operators replace nodes in this way when machine images or container names change. The cluster must survive one more
 //! death at any moment. So in every second round, another node is killed.

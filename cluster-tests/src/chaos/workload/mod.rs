@@ -34,10 +34,10 @@ const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
 const SETTLE_LIMIT: Duration = Duration::from_secs(35);
 /// Interval at which producers push the messages that are due.
 const TICK: Duration = Duration::from_millis(2);
-/// Maximum number of missed messages that a producer pushes in one burst.
+/// Maximum number of overdue messages that a producer pushes in one burst.
 ///
 /// While the client's window is full, the producer must wait, and falls behind its rate. Afterwards it pushes at most
-/// this many of the missed messages, and skips the older ones.
+/// this many of the overdue messages, and skips the rest.
 const CATCH_UP_MAX: u64 = 1_000;
 
 /// Running producers.

@@ -48,8 +48,8 @@ pub(in crate::chaos) fn checksum(key_partition: &[u8], key: &[u8], payload: &[u8
     crc.finalize()
 }
 
-/// A hash of a payload, by another function than the checksum. So a change that the checksum misses still changes this
-/// hash.
+/// A hash of a payload. Its algorithm differs from the checksum's CRC-32. So a change that the checksum misses still
+/// changes this hash.
 pub(in crate::chaos) fn hash64(payload: &[u8]) -> Hash64 {
     let mut hasher = FxHasher::default();
     hasher.write(payload);

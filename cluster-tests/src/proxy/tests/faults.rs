@@ -47,7 +47,7 @@ async fn connection_dialled_into_a_cut_is_heard_of_after_it() {
     stand.proxy.cut(LINK.0, LINK.1);
     let mut client = TcpStream::connect(stand.address()).await.unwrap();
     write(&mut client, b"hello").await;
-    // This client closes its connection during the cut, so the node never sees it.
+    // This client closes its connection while the link is blocked, so the node never sees the connection.
     drop(TcpStream::connect(stand.address()).await.unwrap());
     stand.until("one is given up", LINK, |counts| (counts.connections, counts.connections_open) == (2, 1)).await;
     let listener = stand.listener.as_ref().unwrap();

@@ -25,7 +25,7 @@ pub struct Coverage {
     pub faults: u64,
     /// Number of frames that nodes relayed to each other for subscribers.
     pub relayed: u64,
-    /// Number of times that a node fetched old messages from another node for a subscriber.
+    /// Number of times that a node fetched past messages from another node's log for a subscriber.
     pub histories: u64,
     /// Number of gap notices that readers got.
     pub gaps: u64,

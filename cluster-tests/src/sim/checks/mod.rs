@@ -149,7 +149,8 @@ impl Checks {
         Err(("no phantom", format!("a member gets {shown:?} at {offset} of vbucket {vbucket}, where {stored:?} is")))
     }
 
-    /// Whether every offset from `from` to `to` has a record of a consumer group. Subscribers to all keys skip records.
+    /// Whether every offset from `from` to `to` holds a record with the stored state of a consumer group. Even
+    /// subscribers to all keys do not get these records.
     pub(super) fn are_records(&self, vbucket: VBucketId, from: u64, to: u64) -> bool {
         self.offsets.are_records(vbucket, from, to)
     }

@@ -56,8 +56,8 @@ pub(in crate::sim) struct Coordinators {
 pub(super) struct Coordinator {
     pub(super) epoch: Epoch,
     begun_at: Timestamp,
-    /// The end of the log with the group's records, when the coordinator started. The coordinator loads the records
-    /// only when all messages below this offset are visible to readers.
+    /// The log end offset that the vbucket with the group's records had when the coordinator started. The coordinator
+    /// loads the records only when all messages below this offset are visible to readers.
     pub(super) log_end: Offset,
     /// Requests to join that wait until the group runs.
     joining: Vec<(StreamId, v1::Join)>,

@@ -39,7 +39,8 @@ pub(super) struct Member {
     epoch: Option<u64>,
     /// When the latest response arrived, or when the current connection began.
     heard: Timestamp,
-    /// Decides which settlements the member resends when it joins again, because no coordinator may have stored them.
+    /// Decides which settlements the member resends when it joins again: the settlements that are possibly not stored
+    /// yet.
     unstored: Unstored,
     /// The messages that the program is processing, each with the time at which the processing ends.
     work: Vec<(Delivery, Timestamp)>,

@@ -1,8 +1,8 @@
 //! Consumer groups: the coordinators at the nodes, and the members.
 //!
-//! The coordinators run the real [`broky_group::Group`], and read through ordinary subscriptions of their node
-//! ([`coordinator`]). As in a real node, a coordinator stores the group's *records* (progress, options and members) as
-//! retained values. The shard accepts these records only in the coordinator's epoch.
+//! The coordinators run the real [`broky_group::Group`], and get their messages from ordinary subscriptions of their
+//! node ([`coordinator`]). As in a real node, a coordinator stores the group's *records* (progress, options and
+//! members) as retained values. The shard accepts these records only in the coordinator's epoch.
 //!
 //! Members track their messages with the client library's own code ([`member`]). At random, they ack or nack messages,
 //! extend or miss deadlines, hang, leave, die and join again.

@@ -145,7 +145,7 @@ pub fn judge(history: &[Record<'_>]) -> Option<Failure> {
         return None;
     }
     let kinds = report.kinds();
-    // Report the most severe kind. It is never a warning, because a run with only warnings has passed above. Among
+    // Report the most severe kind. It is never a warning, because a run with only warnings counts as passed. Among
     // equally severe kinds, take the first one, whose invariant has the lowest number.
     let kind = kinds.iter().min_by_key(|kind| Reverse(kind.weight()))?;
     let first = report.found(*kind).and_then(|found| found.kept.first());

@@ -5,9 +5,9 @@ use broky_group::Assignment;
 use super::Broken;
 use super::view::Position;
 
-/// Checks a message that the group delivers to a member, against the other messages of its key_partition. No other
-/// member may hold one of them. The earlier ones must be settled, or held by the same member. A first delivery must
-/// also wait while an earlier message is unsettled after a failed delivery.
+/// Checks a delivery to a member against the other messages of the same key_partition. No other member may hold one of
+/// them. The earlier ones must be settled, or held by the same member. After a failed delivery of a message, no later
+/// message may get its first delivery until the failed one is settled.
 pub(super) fn check(position: &Position, assigned: &Assignment) -> Result<(), Broken> {
     let Assignment { member, vbucket, offset, .. } = assigned;
     let Some(token) = position.open.get(&offset.0).and_then(|message| message.token) else { return Ok(()) };

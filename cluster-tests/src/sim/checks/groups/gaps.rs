@@ -6,8 +6,8 @@ use broky_proto::id::VBucketId;
 use super::Broken;
 use super::view::Position;
 
-/// Checks a gap that the group reports to a member. Does not check the count if the gap may contain postponed messages.
-/// The group has dropped these messages from its memory, to read them again later.
+/// Checks a gap that the group reports to a member. Does not check the number of lost messages if the gap may contain
+/// postponed messages. The group drops postponed messages from its memory, to read them again later.
 pub(super) fn check(position: &mut Position, vbucket: VBucketId, gap: Gap) -> Result<(), Broken> {
     match position.unconfirmed.replace(gap) {
         Some(sent) if sent == gap => return Ok(()),

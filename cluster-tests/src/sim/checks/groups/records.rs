@@ -37,7 +37,7 @@ fn check(facts: &mut Facts, offsets: &Offsets, vbucket: VBucketId, progress: &Pr
     Ok(())
 }
 
-/// Whether the record `progress` may declare the message at `offset` as unsettled.
+/// Whether the record `progress` possibly lists the message at `offset` as unsettled.
 ///
 /// A record lists unsettled offsets, and also postponed key_partitions, whose messages are unsettled from some offset
 /// on. This function ignores the message's key_partition. So from a postponed offset on, it also returns true for

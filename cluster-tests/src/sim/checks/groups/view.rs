@@ -20,7 +20,8 @@ use super::{Broken, affinity, gaps, one_holder};
 /// An unsettled message.
 #[derive(Default)]
 pub(super) struct Message {
-    /// The hash of the key_partition. `None` until the coordinator has read the message, or a member has reported it.
+    /// The hash of the key_partition. `None` until the coordinator has read the message, or a joining member has
+    /// reported that it holds the message.
     pub(super) token: Option<Token>,
     pub(super) holder: Option<Holder>,
     /// Whether this coordinator has read the message from the log.
@@ -72,8 +73,8 @@ pub(in crate::sim) struct View {
     ack_deadline: Duration,
     has_affinity: bool,
     positions: BTreeMap<VBucketId, Position>,
-    /// The members of the previous coordinator that have not joined again, and the end of the wait for them. During this
-    /// wait, members keep the messages that they report.
+    /// The members of the previous coordinator that have not joined again, and the deadline for them to join. Until the
+    /// deadline, a joining member keeps the messages that it reports as held.
     awaited: Option<(Vec<MemberId>, Timestamp)>,
     /// A lower bound for the ack deadlines of all held messages. Before this time, no message can time out.
     first_deadline: Timestamp,
@@ -253,8 +254,8 @@ impl View {
         self.awaited.take_if(|(awaited, _)| awaited.is_empty());
     }
 
-    /// Lets a member keep a message of the previous coordinator, unless the message is settled or another member holds
-    /// it. With `key_affinity`, no other member may hold a message of the same key_partition.
+    /// Lets a member keep a message that it got from the previous coordinator, unless the message is settled or another
+    /// member holds it. With `key_affinity`, no other member may hold a message of the same key_partition.
     fn claim(&mut self, now: Timestamp, member: MemberId, held: Held) {
         let Held { vbucket, offset, token, .. } = held;
         let position = self.positions.entry(vbucket).or_default();
