@@ -99,7 +99,7 @@ fn send_encrypted(tls: &ClientTls, address: &str, socket: TcpStream, request: &s
     let mut stream = tls.connect_blocking(address, socket)?;
     send(&mut stream, request).map_err(|error| {
         // With TLS 1.3, the node rejects a certificate while the client already writes. The node's alert is then still
-        // unread. `stream.read` would repeat the failed write, so read below it.
+        // unread. `stream.read` would repeat the failed write, so read the alert with `read_tls`.
         let is_closed = matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset);
         if is_closed
             && stream.conn.read_tls(&mut stream.sock).is_ok()

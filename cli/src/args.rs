@@ -37,8 +37,8 @@ pub(crate) struct Args {
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "TLS")]
 pub(crate) struct TlsArgs {
-    // By mistake, a value can be a key or a token. So `--help` hides the variables' values. A PEM key begins with
-    // hyphens, and clap would print the key as an unknown flag.
+    // A user may pass a private key or a token instead of its file name, and clap must not print it. So `--help` hides
+    // the variables' values. Without `allow_hyphen_values`, clap would print a PEM key as an unknown flag.
     /// Use TLS, and trust the CA in this PEM file.
     #[arg(long, env = "BROKY_TLS_CA", value_name = "FILE", global = true, hide_short_help = true, value_parser = path())]
     #[arg(hide_env_values = true, allow_hyphen_values = true)]

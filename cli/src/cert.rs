@@ -41,7 +41,7 @@ pub(crate) fn run(args: &CertArgs) -> anyhow::Result<()> {
     Ok(print(&lines.collect::<String>())?)
 }
 
-/// Prints a new token, and the line with its hash for the file with the permissions.
+/// Prints a new token, and a line with its hash to paste into the access file (`--access`).
 pub(crate) fn print_token() -> anyhow::Result<()> {
     let token = new_token()?;
     let hash: String = sha256(token.as_bytes()).iter().map(|byte| format!("{byte:02x}")).collect();
@@ -60,7 +60,7 @@ pub(crate) fn read_token(file: &Path) -> anyhow::Result<String> {
     }
 }
 
-/// The token in a text that holds only a token, or both lines of `broky token`.
+/// Extracts the token. `text` is either the token alone, or the output of `broky token`: the token and its hash line.
 pub(crate) fn token_in(text: &str) -> &str {
     let text = text.trim_start_matches('\u{feff}').trim();
     match text.rsplit_once('\n') {

@@ -24,7 +24,7 @@ use crate::say::{LogWriter, say};
 const DEFAULT: &str = "info,openraft=error,openraft::replication=off";
 /// The beginning of the log targets of openraft, the raft library.
 const LIBRARY: &str = "openraft";
-/// Each line of openraft is logged at most once in this time.
+/// Each log statement in openraft's code writes at most one line in this time.
 const REPEATED_EVERY: Duration = Duration::from_secs(60);
 
 /// Starts the log. Uses the default filter if `filter` is `None` or invalid.
@@ -58,7 +58,7 @@ fn parse(filter: &str) -> Result<EnvFilter, tracing_subscriber::filter::ParseErr
 /// Drops lines of openraft that were logged within the last minute.
 struct Repeats {
     is_on: bool,
-    /// When each line of openraft was last logged. The key is the line's place in openraft's code.
+    /// When each log statement in openraft's code last wrote a line.
     seen: Mutex<HashMap<callsite::Identifier, Instant>>,
 }
 

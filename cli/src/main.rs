@@ -40,7 +40,7 @@ fn main() -> std::process::ExitCode {
 
 fn run(args: Args) -> anyhow::Result<()> {
     args.prepare_identity()?;
-    // `broky reply` keeps huge pages enabled, because the programs that it starts would inherit the setting.
+    // `broky reply` does not disable huge pages, because the programs that it starts would inherit that setting.
     if !matches!(args.command, Command::Reply(_)) {
         disable_huge_pages();
     }

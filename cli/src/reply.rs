@@ -117,7 +117,7 @@ async fn serve(
         {
             running.push(reply(args, client, request));
         }
-        // A group keeps its waiting requests at the coordinator, which skips the expired ones.
+        // A group member reads no requests ahead. They stay at the coordinator, which skips the expired ones.
         let has_room = if args.group.is_some() { running.len() < jobs } else { backlog.has_room() };
         let may_read = is_open && has_room;
         tokio::select! {
@@ -210,7 +210,7 @@ enum Request {
 }
 
 impl Requests {
-    /// The next request, gap or loss. Cancelling the call loses nothing.
+    /// The next request or gap, or [`Item::Lost`] when the source has ended. Cancelling the call loses nothing.
     async fn next(&mut self) -> anyhow::Result<Item> {
         const NEW_CLUSTER: &str = "the broker was started anew";
         let item = match self {

@@ -109,7 +109,8 @@ fn code_of_end(end: &End) -> u8 {
 
 /// Reads the node's certificate. `None` without TLS.
 fn node_tls(args: &ServeArgs, given: &TlsArgs, name: &str) -> anyhow::Result<Option<Arc<NodeTls>>> {
-    // A flag overrides one file of `--tls`. `settings::read` has dropped the variables in this case.
+    // `--tls-ca`, `--tls-cert` and `--tls-key` each override one file in the `--tls` folder. Their environment
+    // variables do not: with `--tls`, `settings::read` drops them.
     let file = |given: &Option<PathBuf>, name: &str| {
         given.clone().or_else(|| args.tls.as_ref().map(|folder| folder.join(name)))
     };
@@ -258,8 +259,8 @@ fn warn_of_limits(memory: usize) {
 }
 
 /// Stops the node when stdin ends. A pipe ends when the process at its other end has ended, even after `kill -9`. The
-/// kernel can also send a signal to a process when its parent dies. But a program needs unsafe code to request this
-/// signal for a child that it starts. If the node requested the signal itself, the parent could already be dead.
+/// alternative is the kernel's parent-death signal, but a parent needs unsafe code to request it for a child. If the
+/// node requested the signal itself, the parent could already be dead.
 fn stop_with_stdin(ended: Arc<Notify>) -> io::Result<()> {
     let watch = move || {
         // Treat a read error like the end of stdin.

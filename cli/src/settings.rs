@@ -38,8 +38,8 @@ pub(crate) fn read() -> Args {
     args
 }
 
-/// Keeps only the TLS files that flags name. A node with `--tls` ignores the variables, because they may name the files
-/// of a client in the same shell.
+/// Drops the TLS file names that come from environment variables. A node with `--tls` ignores these variables, because
+/// they may name the files of a client in the same shell.
 fn drop_tls_variables(tls: &mut TlsArgs, matches: &clap::ArgMatches) {
     for (id, file) in [("tls_ca", &mut tls.tls_ca), ("tls_cert", &mut tls.tls_cert), ("tls_key", &mut tls.tls_key)] {
         if matches.value_source(id) == Some(ValueSource::EnvVariable) {

@@ -23,8 +23,7 @@ pub(crate) struct Subscriber {
     lag_seconds: f64,
     delivered_messages: u64,
     missed_messages: u64,
-    /// The next offset for the subscriber, in the vbucket of the requested key. Only nodes' answers to `broky explain`
-    /// contain it.
+    /// The next offset for the subscriber, in the vbucket of the requested key. Set only in answers to `broky explain`.
     pub(crate) offset: Option<u64>,
 }
 

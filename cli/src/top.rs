@@ -19,8 +19,7 @@ use crate::subscribers::Subscriber;
 use crate::table::{Align, table};
 use crate::units::{show_bytes, show_count};
 
-/// Timeout of a request. The timeout must exceed two seconds, because the requested node waits that long for the other
-/// nodes.
+/// Timeout of a request. It must exceed the two seconds that the node at `--admin` waits for the other nodes' reports.
 const TIMEOUT: Duration = Duration::from_secs(4);
 const EVERY: Duration = Duration::from_secs(1);
 /// Columns and lines to assume when the size of the terminal is unknown.

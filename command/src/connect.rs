@@ -97,7 +97,7 @@ impl From<ConnectError> for Refusal {
             ConnectError::Unreachable { .. } => {
                 Self::Final(fail(UNAVAILABLE, format!("{error}; check --tls-ca, --tls-cert and --tls-key")))
             }
-            // A wrong address is a wrong flag. With the exit code `UNAVAILABLE`, scripts would retry the command.
+            // An invalid address is a usage error. With the exit code `UNAVAILABLE`, scripts would retry the command.
             ConnectError::NoAddress | ConnectError::BadAddress(_) => Self::Final(fail(USAGE, error)),
             ConnectError::Closed => Self::Final(fail(UNAVAILABLE, error)),
         }

@@ -32,7 +32,7 @@ static DROP_COUNTER: OnceLock<fn(u64)> = OnceLock::new();
 /// Sets the function that gets the number of dropped lines, each time that lines are dropped. Only the first call has
 /// an effect.
 pub fn set_drop_counter(counter: fn(u64)) {
-    // An error means that there is a counter.
+    // An error means that an earlier call has set the function.
     let _ = DROP_COUNTER.set(counter);
 }
 

@@ -17,7 +17,7 @@ pub fn parse_seconds(text: &str) -> Result<Duration, String> {
 }
 
 /// Parses a time above zero: `30s`, `500ms`, `1h30m`. A number without a unit is in seconds. A time with a unit is
-/// shortened to about 30 years, so that adding it to the current time cannot overflow.
+/// capped at about 30 years, so that adding it to the current time cannot overflow.
 pub fn parse_time(text: &str) -> Result<Duration, String> {
     let time = parse_seconds(text).or_else(|_| humantime::parse_duration(text)).ok().filter(|time| !time.is_zero());
     let time = time.map(|time| time.min(Duration::from_secs_f64(SECONDS_MAX)));

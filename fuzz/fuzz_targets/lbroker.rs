@@ -24,7 +24,7 @@ fuzz_target!(|data: &[u8]| {
     let (whole, is_whole_valid) = read(input, &[]);
     let (cut, is_cut_valid) = read(input, lens);
     assert_eq!(cut, whole);
-    // A fault in an incomplete command may be found later.
+    // With segments, the decoder may miss a fault in the last, incomplete command. It must never reject valid input.
     assert!(is_cut_valid || !is_whole_valid);
 });
 

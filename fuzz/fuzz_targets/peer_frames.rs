@@ -1,6 +1,6 @@
 //! Frames between nodes: when a decoded frame is encoded and decoded again, the result is the same.
 //!
-//! The lists inside a decoded block may be invalid, and reading them must not panic.
+//! A decoded block's lists of runs and origins may be invalid, and reading them must not panic.
 
 #![no_main]
 
@@ -36,7 +36,7 @@ fn message(framed: &[u8]) -> Bytes {
     Bytes::copy_from_slice(&framed[PREFIX_LEN..])
 }
 
-/// Encodes the block again from its lists, in the same way as a leader. The result must decode to the same block.
+/// Encodes the block again from its runs and origins, as a leader does. The result must decode to the same block.
 fn check_block(block: &Replicated) {
     let (runs, origins) = (block.runs(VBucketCount::DEFAULT), block.origins());
     let announced = crc32fast::hash(&block.messages);

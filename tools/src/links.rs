@@ -1,5 +1,5 @@
-//! `broky tools link DIR`: links to this program under the names of the originals. A program that is started through
-//! such a link runs the tool with this name.
+//! `broky tools link DIR`: creates links to this program, named after the tools that broky replaces. A program that is
+//! started through such a link runs the tool with this name.
 
 use std::ffi::{OsStr, OsString};
 use std::fs;
@@ -11,7 +11,7 @@ use anyhow::Context as _;
 use broky_command::exit::{IO_ERROR, OrExit as _};
 use broky_command::stdio::print;
 
-/// The names of the originals, and the command for each.
+/// The names of the programs that broky replaces, each with its `broky` subcommand.
 const NAMES: [(&str, &str); 6] = [
     ("pubmsg", "pubmsg"),
     ("submsg", "submsg"),

@@ -1,7 +1,8 @@
 //! Measures broky, through the Rust client as any program would use it.
 //!
-//! The client sends messages to their leader by itself. `--read-from` decides which node subscribers read from. Keys
-//! and pattern are the same texts as the subjects for NATS. So with several keys, both brokers must match a wildcard.
+//! The client sends messages to their leader by itself. `--read-from` decides which node subscribers read from. The
+//! benchmark uses the same message keys and pattern as for NATS. So with several keys, both brokers must match a
+//! wildcard.
 
 mod members;
 

@@ -11,8 +11,8 @@ use super::units::{narrow, wide};
 
 /// Length in bytes of an encoded [`Stamp`], which contains the number and the send time of a message.
 pub(crate) const STAMP_BYTES: usize = 16;
-/// Number of ranges of skipped messages that a subscriber remembers, to distinguish late messages from repeated ones. A
-/// late message from a range beyond this limit counts as repeated.
+/// A subscriber remembers at most this many ranges of skipped messages, to tell late messages from repeated ones. A
+/// late message whose range is not remembered counts as repeated.
 const HOLES_MAX: usize = 1024;
 
 /// The stamp of a benchmark message: the first bytes of its payload, in little endian. They are: u16 publisher, u16

@@ -18,7 +18,7 @@ const NANOS_PER_SECOND: u128 = 1_000_000_000;
 #[derive(Clone, Debug)]
 pub(crate) struct Schedule {
     start_ns: u64,
-    /// Messages per second of all publishers together. Of each `publishers` messages, this publisher sends one.
+    /// Messages per second of all publishers together. This publisher's own rate is `rate / publishers`.
     rate: u128,
     publishers: u128,
     publisher: u128,

@@ -24,8 +24,8 @@ pub(crate) struct Window {
     reserved: AtomicU64,
     /// Number of messages that every subscriber has received or skipped. A multiple of `segment`.
     settled: AtomicU64,
-    /// For each segment in progress (a fixed number of messages), the number of subscribers that have received all its
-    /// messages.
+    /// For each segment in progress, the number of subscribers that have passed its end. A segment is a fixed number of
+    /// consecutive messages.
     passed: Box<[AtomicU64]>,
     room: Notify,
     closed: AtomicBool,

@@ -33,9 +33,9 @@ struct Share {
 }
 
 impl Share {
-    /// Chooses the publishers and connections of one worker thread. Publishers are distributed from the first thread
-    /// on, and subscribers from the last thread on. So with two threads, one publisher and one subscriber do not share
-    /// a thread.
+    /// Chooses the publishers and connections of one worker thread. Publishers are assigned from the first thread
+    /// upward, and subscribers from the last thread downward. So a single publisher and a single subscriber get
+    /// separate threads, if there are two.
     fn of(worker: usize, plan: &Plan) -> Self {
         let per_connection = plan.subscribers_per_connection;
         let publishers = (0..plan.publishers).filter(|index| index % plan.threads == worker);

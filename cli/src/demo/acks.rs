@@ -34,8 +34,8 @@ impl AckClock {
         }
     }
 
-    /// Starts a new measurement for these key_partitions, and returns the result of the previous measurement. If a
-    /// key_partition already waits for an ack, the time since its latest ack counts too.
+    /// Starts a new measurement for these key_partitions, and returns the result of the previous measurement. The time
+    /// without an ack counts from a key_partition's latest ack, even if that ack came before this call.
     pub(super) fn watch(&mut self, is_watched: Vec<bool>) -> Interruption {
         let watched = self.last.iter().zip(&is_watched).filter(|(_, is_watched)| **is_watched);
         if let Some(last) = watched.map(|(last, _)| *last).max() {

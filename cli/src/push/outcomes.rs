@@ -171,13 +171,14 @@ impl<'a> Outcomes<'a> {
         inner.unanswered.clone().filter(|_| is_silent)
     }
 
-    /// Returns the final counts, and reports how many failures were not shown. When `push` has not waited for every
-    /// outcome, `pushed` is the number of all messages. Messages without an outcome then count as unknown.
+    /// Returns the final counts, and reports how many failures were not shown. `pushed` is the total number of
+    /// messages, and is `Some` only if `push` stopped waiting for outcomes. Messages without an outcome then count as
+    /// unknown.
     pub(super) fn report(&self, settled: &FlushSummary, pushed: Option<u64>) -> Counts {
         let mut inner = self.inner.borrow_mut();
         while let Some(waiting) = inner.waiting.pop_front() {
             if let Some(waiting) = inner.take_outcome(waiting) {
-                // `push` no longer waits for the outcome of this message, so add the message to the file.
+                // `push` no longer waits for the outcome of this message, so add it to the `--failed` file.
                 inner.keep(waiting.content.as_ref());
             }
         }
@@ -227,8 +228,8 @@ impl Inner {
         self.looked = Instant::now();
     }
 
-    /// Checks the outcome of a message. Reports a failed message and adds it to the file. Returns the message if it has
-    /// no outcome yet.
+    /// Checks the outcome of a message. Reports a failed message and adds it to the `--failed` file. Returns the
+    /// message if it has no outcome yet.
     fn take_outcome(&mut self, waiting: Waiting) -> Option<Waiting> {
         match &waiting.state {
             State::Pushed(ticket) => match ticket.outcome() {

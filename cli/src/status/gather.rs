@@ -31,7 +31,7 @@ pub(super) struct Facts {
     pub(super) memory_used_bytes: Option<u64>,
     pub(super) memory_max_bytes: Option<u64>,
     pub(super) access_hash: Option<String>,
-    /// Whether the node has another access file than most nodes, or none.
+    /// Whether this node's `access_hash` differs from that of the majority, or no hash has a majority.
     pub(super) access_differs: bool,
 }
 
@@ -98,8 +98,8 @@ impl Facts {
     }
 }
 
-/// Marks each node with another access file than most nodes. When no file is on more than half of the nodes, all
-/// of them are marked. Nodes that report no hash do not count.
+/// Marks each node whose access file differs from that of the majority. Without a majority for one file, marks all
+/// nodes. Nodes that report no hash do not count.
 fn mark_access(facts: &mut [Facts]) {
     let hashes: Vec<_> = facts.iter().filter_map(|facts| facts.access_hash.clone()).collect();
     for node in facts {

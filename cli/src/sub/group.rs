@@ -134,7 +134,7 @@ impl Session<'_> {
         };
         let outcome = self.deliver(client, prepare, notices, &mut then, &mut signals).await;
         if args.exclusive {
-            // The membership is the command's lock, so the command must end first.
+            // The membership is the lock for the `--then` command, so stop that command before leaving the group.
             let ending = if matches!(outcome, Ok(INTERRUPTED)) { Ending::Interrupt } else { Ending::Terminate };
             then.stop(ending, &mut signals).await;
         }
@@ -159,7 +159,8 @@ impl Session<'_> {
             if self.is_over && self.output.is_drained() && (self.failure.is_some() || !is_busy) {
                 break 0;
             }
-            // After `--count`, a running command still needs its lock. So read the error of an ended membership.
+            // The exclusive membership is the lock for the `--then` command. When the membership ends while that
+            // command runs, read the member's error, even after `--count` is reached.
             let is_lock_lost =
                 self.args.exclusive && then.is_running() && self.failure.is_none() && self.member.has_ended();
             let may_read = !self.must_rejoin && (is_lock_lost || !self.is_over && !self.output.is_full());

@@ -83,7 +83,8 @@ impl Notices {
         }
         match (subscription.outage(), self.lost_since) {
             (Some(outage), reported) if outage.since.elapsed() >= OUTAGE_MIN => {
-                // A rejected certificate shows only when a node is back. The user must act then, so report again.
+                // A certificate error can appear late in an outage, once a node answers again. The user must fix it, so
+                // report the outage a second time.
                 let text = show_outage(&outage);
                 let names_certificate = text.to_ascii_lowercase().contains("certificate");
                 if reported.is_none() || (names_certificate && !self.has_named_certificate) {

@@ -16,7 +16,8 @@ const CHUNK_BYTES: usize = 256 << 10;
 /// written buffer.
 pub(super) struct Output<R> {
     gathered: Vec<u8>,
-    /// Whether a message was added since the last write. An empty payload can add no bytes, but still needs a receipt.
+    /// Whether a message was added since the last write. An empty payload may leave `gathered` empty, but the caller
+    /// still needs the receipt from [`Output::written`].
     has_messages: bool,
     writer: Writer<Chunk<R>>,
     /// An empty buffer for reuse.

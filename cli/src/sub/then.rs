@@ -54,7 +54,7 @@ impl Then {
 
     /// Sends a signal to all processes of the command, and waits until they have ended. Also forwards later signals.
     pub(super) async fn stop(&mut self, ending: Ending, signals: &mut Signals<Ending>) {
-        // After the shell has ended, another process can have its id.
+        // Send no signal after the shell has ended: another process may have its process id by then.
         let is_alive = self.ended.as_ref().is_some_and(oneshot::Receiver::is_empty);
         let Some(shell) = self.shell.filter(|_| is_alive) else { return };
         let signal = |ending| match ending {

@@ -8,8 +8,8 @@ use crate::node::ServedNode;
 use crate::position::{folder, lines};
 use crate::process::{Process, Signal, until};
 
-/// A pipe is full with at least this many unread bytes. It has twice as much memory, but small writes leave a part of
-/// each page unused.
+/// A full pipe holds at least this many unread bytes. Its capacity is 64 KiB, but small writes leave a part of each
+/// page unused.
 const PIPE_BYTES_MIN: u64 = 32 << 10;
 /// When the number of unread bytes does not change for this long, the writer is blocked.
 const STILL: Duration = Duration::from_millis(300);

@@ -94,7 +94,7 @@ async fn group_survives_the_death_of_its_coordinator() {
     let end = a.end().await;
     assert!(end.code.is_retryable(), "{end:?}");
     drop(b);
-    // One member returns with its messages. The messages of the other one are delivered again.
+    // Member `a` rejoins and keeps its unsettled messages. The group redelivers those of `b`.
     let held = of_a[6..].iter().map(held).collect();
     let mut a = join_again(near, Join { held, ..join("workers", "job.*", 1) }).await;
     let again = a.receive(10).await;

@@ -12,7 +12,7 @@ const BROKY: &str = env!("CARGO_BIN_EXE_broky");
 /// Starts a member, and waits until it has joined.
 fn join(node: &ServedNode, args: &[&str]) -> Process {
     let member = node.run(&[&["sub", "k*", "--group", "g"], args].concat());
-    // With waiting messages and `--count`, the member may have ended by now.
+    // Check stderr, not the list of members: with `--count`, the member may already have its messages and be gone.
     until("the member joins", || member.stderr().contains("subscribed to").then_some(()));
     member
 }

@@ -13,11 +13,11 @@ use crate::cluster::{free, until_nodes};
 use crate::node::ServedNode;
 use crate::process::{Process, Signal, command, command_after, run, until};
 
-/// Time limit for an answer. Even a slow machine keeps it, unless the node waits for its log.
+/// Time limit for an answer. Even a slow machine meets it, unless the node blocks on a write to its log.
 const SOON: Duration = Duration::from_secs(10);
 const DROPPED: &str = "broky_log_lines_dropped_total ";
 
-/// A full file system of 64 KiB. `None` stands for `/dev/full`, where this process may not mount a file system.
+/// A full file system of 64 KiB. `None` when this process may not mount one: the test then uses `/dev/full`.
 struct FullDisk(Option<PathBuf>);
 
 impl FullDisk {
@@ -174,7 +174,7 @@ fn push_and_sub_whose_stderr_is_full_do_their_work() {
     let server = ["--server", &node.address];
     let push = [&["push", "k", "--timeout", "5"], &server[..]].concat();
     let mut push = Process::start(&mut command_after("exec 2>/dev/full", &push));
-    // The second line is too large. stderr rejects the message about that, but the other lines must still be pushed.
+    // The second line is too large. Reporting that on stderr fails, but the other lines must still be pushed.
     push.write(format!("one\n{}\ntwo\n", "x".repeat(2048)).as_bytes());
     push.close_stdin();
     push.wait().with_code(1);

@@ -104,7 +104,7 @@ fn responder_skips_a_request_that_expired_while_it_was_busy() {
     let responder = reply(&node, &[], &shell);
     let first = node.run(&["request", "k1", "--timeout", "60"]);
     until("the command runs", || responder.stderr().contains("ran k1").then_some(()));
-    // The second timeout passes only after the responder's own deadline for `k2`.
+    // The request for `other` only adds a second, so that `k2` has also expired by the responder's clock.
     for key in ["k2", "other"] {
         node.run(&["request", key, "--timeout", "1"]).wait().with_code(75);
     }

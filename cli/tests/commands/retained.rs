@@ -44,7 +44,7 @@ fn value_of_each_key_outlives_its_eviction_until_it_is_removed() {
 #[test]
 fn expired_values_make_room_for_new_ones() {
     let node = ServedNode::start_with(&["--memory", "16MiB"]);
-    // Each round fills three quarters of the memory for values.
+    // Each round fills three quarters of the memory for retained values.
     for round in 0..2 {
         let lines: String = (0..30).map(|key| format!("{round}.{key}={}\n", "x".repeat(100_000))).collect();
         push(&node.address, &["--keyed==", "--retain", "--ttl", "500ms"], &lines).wait().with_code(0);

@@ -9,7 +9,7 @@ use crate::node::ServedNode;
 use crate::process::{Ended, Process, Signal, command, run, until};
 use crate::secure::Folder;
 
-/// Length of the pieces of a key that the test looks for. Every 24 characters of a key contain a whole piece.
+/// The test searches for each private key in pieces of this length. Any leak of twice this length has a whole piece.
 const PIECE: usize = 12;
 
 /// The pages of the admin port.
@@ -26,7 +26,7 @@ const PAGES: [&str; 10] = [
     "/nodes/n1/can-stop",
 ];
 
-/// A new token, and the line with its hash for the file with the permissions.
+/// A new token, and the access file's line with its hash.
 struct Token {
     token: String,
     line: String,
@@ -184,7 +184,7 @@ fn change_files(shown: &mut Shown, folder: &Folder, nodes: &[ServedNode; 2], new
     let refused = shown.run(&mut command(&["serve", "--listen", "127.0.0.1:0", "--access", &access]), "");
     assert!(refused.with_code(78).stderr.contains("access.toml"));
 
-    // The key is in the wrong file, and has lost its line breaks.
+    // The private key is in the wrong file, and has lost its line breaks.
     for node in ["n1", "n2"] {
         let key = fs::read_to_string(folder.file(&format!("{node}.key"))).unwrap();
         fs::write(folder.file(&format!("{node}.pem")), key.replace('\n', " ")).unwrap();

@@ -217,7 +217,7 @@ fn commands_name_the_connection_limit_while_they_retry() {
     let node = ServedNode::start_with(&["--access", &file]);
     let first = node.subscribe(&["k"]);
     let [sub, request] = ["sub", "request"].map(|name| {
-        // On a busy machine, the notice can come before the node's first answer.
+        // On a busy machine, the client can print "retrying" before the node has answered. Then start another client.
         until("the notice names the limit", || {
             let process = node.run(&[name, "k", "--timeout", "600"]);
             until("it retries", || process.stderr().contains("retrying").then_some(()));
@@ -256,7 +256,7 @@ fn admin_port_for_other_hosts_needs_tls_and_an_admin() {
     assert_says(&status_as(&folder, "app"), "refuses the request: status 403: app is no admin");
     until("the node names the cause", || node.stderr().contains("the client does not use TLS").then_some(()));
     let theirs = Folder::new();
-    // The node's alert races with the client's request.
+    // Repeat the check, because the node's TLS alert races with the client's request.
     for _ in 0..20 {
         assert_says(&status_as(&theirs, "ops").with_code(69), "trusts another CA");
     }

@@ -59,7 +59,7 @@ fn subscriber_whose_terminal_closes_keeps_its_position() {
     let file = folder("hang-up").join("position");
     let from = ["--from", file.to_str().unwrap()];
     let mut first = node.subscribe(&from);
-    // The signal follows within a second, before `sub` would store the position anyway.
+    // `sub` also stores its position once a second. Send the signal sooner, so that only the signal can store it.
     node.push_lines("k", b"one\ntwo\n");
     assert_eq!((first.read_line(), first.read_line()), ("one\n".to_owned(), "two\n".to_owned()));
     first.signal(unless_ignored(Signal::HUP));

@@ -70,7 +70,7 @@ fn position_counts_more_than_the_time_to_begin_at() {
     };
     assert_eq!(sub(), b"");
     node.push_lines("k", b"between\n");
-    // Wait until the message is older than the second in `--from 1s`. The stored position must count, not the time.
+    // Wait until `--from 1s` alone would skip the message. The stored position must take precedence.
     std::thread::sleep(Duration::from_millis(1_100));
     assert_eq!(sub(), b"between\n");
     node.stop();

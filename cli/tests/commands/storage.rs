@@ -151,7 +151,7 @@ fn replaced_node_that_is_started_again_ends_with_77_and_its_replacement_lives() 
     until("it is ready", || http(&admins[1], "GET /readyz HTTP/1.0\r\n\r\n").contains(" 200 ").then_some(()));
     let mut replacement = start("b", 2, &[]);
     replaced.wait().with_code(77);
-    // Restart the replaced node twice, as Docker does with any exit code.
+    // Restart the replaced node twice, because Docker restarts a container whatever its exit code.
     for _ in 0..2 {
         let ended = old().wait().with_code(77);
         assert!(ended.stderr.contains(&format!("remove {data} or choose another --name")), "{}", ended.stderr);

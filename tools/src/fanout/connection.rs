@@ -225,7 +225,7 @@ impl<'a> Connection<'a> {
         match self.instance.handle_timeout(Instant::now()) {
             None => {}
             Some(Action::Close) => return Err(End::Silent),
-            // Skip the ack request: the instance does not read, so the buffer would grow without limit.
+            // Skip the probe: the instance does not read, so the buffer would grow without limit.
             Some(Action::Ask) if self.unsent.len() >= UNSENT_BYTES_MAX => {}
             Some(Action::Ask) => drop(Record::ack_request().append(&mut self.unsent)),
             Some(Action::Suspend) => {

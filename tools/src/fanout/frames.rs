@@ -26,11 +26,11 @@ pub(crate) struct RecordId {
 }
 
 impl RecordId {
-    /// The id of an ack request, which asks whether the instance still answers.
+    /// The id of an ack request: a probe that the instance must acknowledge.
     pub(crate) const ACK_REQUEST: Self = Self { partition: -1, offset: -1 };
 }
 
-/// A message to an instance: a record, or an ack request.
+/// A message to an instance: a record, or a probe that the instance must acknowledge (an *ack request*).
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct Record {
     #[prost(int32, tag = "1")]
@@ -133,7 +133,7 @@ mod tests {
         out.to_vec()
     }
 
-    /// CF-01.
+    /// Requirement CF-01 of fanout.
     #[test]
     fn records_have_the_bytes_of_the_original() {
         let abc = Bytes::from_static(b"abc");
@@ -145,7 +145,7 @@ mod tests {
         assert_eq!(frame(&Record::ack_request()), request);
     }
 
-    /// CF-01.
+    /// Requirement CF-01 of fanout.
     #[test]
     fn acks_of_the_original_are_understood_however_they_are_cut() {
         let minus_one = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1];

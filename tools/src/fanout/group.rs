@@ -40,8 +40,8 @@ pub(crate) struct Group {
 impl Group {
     pub(crate) fn new(client: Client, id: &str, topic: &str, limits: Limits) -> Self {
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
-        // The replacement can give two topics the same group name. The group then rejects the daemon of the second
-        // topic, because its pattern differs.
+        // Replacing characters with `_` can give two topics the same group name. The group then rejects the daemon of
+        // the second topic, because its pattern differs.
         let name = format!("fanout.{id}.{topic}").replace(|c| !is_allowed(c), "_");
         Self { client, name, topic: topic.to_owned(), limits }
     }
@@ -94,7 +94,7 @@ type Joining = Pin<Box<dyn Future<Output = Result<GroupMember, GroupError>> + Se
 
 /// An instance's membership in the group.
 pub(crate) enum Membership {
-    /// The instance is not in the group, because it has missed an acknowledgement.
+    /// The instance is not in the group, because it did not acknowledge a record or a probe in time.
     Out,
     Joining(Joining),
     In(GroupMember),

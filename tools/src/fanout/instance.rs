@@ -1,10 +1,10 @@
 //! The state of one connected instance: the records that it has not acknowledged, and whether it gets more.
 //!
-//! An instance gets records as long as it acknowledges each one in time. An idle instance gets an *ack request*: a ping
-//! with the same deadline as a record. An instance that misses a deadline is *suspended*: it leaves the group, and
-//! other instances get its records. After a pause, the suspended instance gets another ack request, and rejoins the
-//! group if it answers. The pause doubles with each suspension, so an instance that answers only ack requests delays
-//! few records.
+//! An instance gets records as long as it acknowledges each one in time. An idle instance gets a *probe* (`ack_request`
+//! in the code), and must acknowledge it like a record. An instance that misses a deadline is *suspended*: it leaves
+//! the group, and other instances get its records. After a pause, the suspended instance gets another probe, and
+//! rejoins the group if it answers. The pause doubles with each suspension, so an instance that answers only probes
+//! delays few records.
 //!
 //! The time to acknowledge begins when the record is ready to be sent. So a record also times out when the instance
 //! does not read from its connection.
@@ -16,23 +16,23 @@ use std::time::{Duration, Instant};
 
 use super::frames::RecordId;
 
-/// The longest pause before a suspended instance gets an ack request.
+/// The longest pause before a suspended instance gets a probe.
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// The connection is closed when the instance has sent nothing for this long. The time exceeds [`PAUSE_MAX`], so that
-/// the instance gets a last ack request.
+/// the instance gets a last probe.
 const SILENCE_MAX: Duration = Duration::from_secs(90);
 
 /// The limits that apply to each instance.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Limits {
-    /// The time to acknowledge a record or an ack request.
+    /// The time to acknowledge a record or a probe.
     pub(crate) ack: Duration,
     /// Number of records that an instance may hold without acknowledging them.
     pub(crate) in_flight: usize,
 }
 
 impl Limits {
-    /// An instance that is idle for this long gets an ack request: 75 ms with the default `--ack-timeout` of 50 ms.
+    /// An instance that is idle for this long gets a probe: 75 ms with the default `--ack-timeout` of 50 ms.
     fn idle(&self) -> Duration {
         self.ack.mul_f64(1.5)
     }
@@ -41,7 +41,7 @@ impl Limits {
 /// The next step of the connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Action {
-    /// Send an ack request.
+    /// Send a probe that the instance must acknowledge.
     Ask,
     /// Leave the group, and return all records to it.
     Suspend,
@@ -56,7 +56,7 @@ pub(crate) enum Acked<R> {
     Record(R),
     /// A suspended instance answers again: join the group.
     Resumed,
-    /// The acknowledgement changes nothing. It is late, repeated or unknown, or it answers an ack request.
+    /// The acknowledgement changes nothing. It is late, repeated or unknown, or it answers a probe.
     Nothing,
 }
 
@@ -64,7 +64,7 @@ pub(crate) enum Acked<R> {
 enum Phase {
     /// The instance gets records.
     Active,
-    /// The instance gets no records. The value is the time of its next ack request.
+    /// The instance gets no records. The value is the time of its next probe.
     Suspended(Instant),
 }
 
@@ -76,7 +76,7 @@ pub(crate) struct Instance<R> {
     held: BTreeMap<RecordId, (Instant, R)>,
     /// The same deadlines, in order.
     deadlines: BTreeSet<(Instant, RecordId)>,
-    /// Deadline of the ack request without an answer.
+    /// Deadline of the unanswered probe.
     asked: Option<Instant>,
     /// When the instance last got a record or sent an acknowledgement.
     active_at: Instant,
@@ -105,7 +105,7 @@ impl<R> Instance<R> {
         self.phase == Phase::Active && self.held.len() < self.limits.in_flight
     }
 
-    /// Records that the instance gets a record. Returns the record when the instance holds another one with this id:
+    /// Assigns a record to the instance. Returns the record as `Err` when the instance holds another one with this id:
     /// an acknowledgement could not tell them apart.
     pub(crate) fn handle_record(&mut self, now: Instant, id: RecordId, record: R) -> Result<(), R> {
         if self.held.contains_key(&id) || id == RecordId::ACK_REQUEST {
@@ -142,7 +142,7 @@ impl<R> Instance<R> {
             (None, Phase::Suspended(until)) => until,
             (None, Phase::Active) => self.active_at + self.limits.idle(),
         };
-        // While the instance holds records, it needs no ack request.
+        // While the instance holds records, it needs no probe.
         let oldest = self.deadlines.first().map(|(deadline, _)| *deadline);
         oldest.map_or(next, |oldest| if self.asked.is_some() { oldest.min(next) } else { oldest })
     }

@@ -12,7 +12,7 @@ fn start() -> (Instance<&'static str>, Instant) {
     (Instance::new(now, Limits { ack: ACK, in_flight: 2 }), now)
 }
 
-/// CF-05, CF-06.
+/// Requirements CF-05, CF-06 of fanout.
 #[test]
 fn record_without_ack_leaves_the_instance_at_its_deadline() {
     let (mut instance, now) = start();
@@ -26,7 +26,7 @@ fn record_without_ack_leaves_the_instance_at_its_deadline() {
     assert!(!instance.has_room(), "it left the rotation");
 }
 
-/// CF-08.
+/// Requirement CF-08 of fanout.
 #[test]
 fn idle_instance_is_asked_after_75_ms_and_suspended_after_125() {
     let (mut instance, now) = start();
@@ -36,7 +36,7 @@ fn idle_instance_is_asked_after_75_ms_and_suspended_after_125() {
     assert_eq!(instance.handle_timeout(now + 125 * MS), Some(Action::Suspend));
 }
 
-/// CF-08.
+/// Requirement CF-08 of fanout.
 #[test]
 fn instance_that_answers_stays_and_is_asked_again() {
     let (mut instance, now) = start();
@@ -46,7 +46,7 @@ fn instance_that_answers_stays_and_is_asked_again() {
     assert_eq!(instance.next_timeout(), now + 155 * MS);
 }
 
-/// CF-10.
+/// Requirement CF-10 of fanout.
 #[test]
 fn late_repeated_and_unknown_acks_change_nothing() {
     let (mut instance, now) = start();
@@ -61,7 +61,7 @@ fn late_repeated_and_unknown_acks_change_nothing() {
     assert_eq!(instance.handle_ack(now + ACK, id(2)), Acked::Nothing);
 }
 
-/// CF-06.
+/// Requirement CF-06 of fanout.
 #[test]
 fn suspended_instance_returns_when_it_answers_and_pauses_grow() {
     let (mut instance, mut now) = start();
@@ -88,7 +88,7 @@ fn suspended_instance_returns_when_it_answers_and_pauses_grow() {
     assert_eq!(instance.next_timeout(), now + 3 * ACK, "an acknowledged record resets the pause");
 }
 
-/// CF-08.
+/// Requirement CF-08 of fanout.
 #[test]
 fn vanished_instance_is_closed_in_the_end() {
     let (mut instance, start) = start();

@@ -22,7 +22,7 @@ pub(crate) fn brokers(variables: impl Iterator<Item = (OsString, OsString)>) -> 
 mod tests {
     use super::*;
 
-    /// CF-20.
+    /// Requirement CF-20 of fanout.
     #[test]
     fn linked_containers_name_the_brokers() {
         let variables = [

@@ -13,7 +13,7 @@ pub(crate) struct Slots(Arc<Mutex<Inner>>);
 struct Inner {
     /// Number of connections so far. Each connection has its own number.
     connections: u64,
-    /// The number of each instance's connection. Dropping the sender ends the connection.
+    /// For each instance id, the serial number of its connection. Dropping the sender ends the connection.
     by_id: HashMap<String, (u64, oneshot::Sender<()>)>,
 }
 
@@ -69,7 +69,7 @@ mod tests {
 
     use super::*;
 
-    /// CF-11.
+    /// Requirement CF-11 of fanout.
     #[test]
     fn newest_connection_of_an_id_ends_the_older_one() {
         let slots = Slots::default();

@@ -45,7 +45,7 @@ impl Weights {
 mod tests {
     use super::*;
 
-    /// CF-19.
+    /// Requirement CF-19 of fanout.
     #[test]
     fn first_matching_pattern_sets_the_weight() {
         let weights = Weights("one=7,canary-*=5,*=95".split(',').map(|text| text.parse().unwrap()).collect());

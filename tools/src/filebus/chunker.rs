@@ -26,7 +26,7 @@ impl Chunker {
         Self { unit, block_size, waiting: Vec::new() }
     }
 
-    /// Adds input. Call [`Chunker::next_full`] until it returns `None` before the next call.
+    /// Adds input. Before adding more, call [`Chunker::next_full`] until it returns `None`.
     pub(crate) fn add(&mut self, input: &[u8]) {
         self.waiting.extend_from_slice(input);
     }
@@ -105,7 +105,7 @@ mod tests {
         chunks
     }
 
-    /// FB-13.
+    /// Requirement FB-13 of filebus.
     #[test]
     fn chunk_is_never_larger_than_the_block_size() {
         let input: Vec<u8> = (0..1000_u32).map(|n| n.to_le_bytes()[0]).collect();
@@ -117,7 +117,7 @@ mod tests {
         }
     }
 
-    /// FB-16.
+    /// Requirement FB-16 of filebus.
     #[test]
     fn lines_stay_whole() {
         let chunks = |block_size, piece| chunks(Unit::Line, block_size, piece, b"one\ntwo\n\nthirteen\nend");

@@ -62,8 +62,8 @@ impl Stream {
         Ok(self.file.metadata().or_fail("read", &self.path)?.len() == 0)
     }
 
-    /// Whether new processes join the same stream. This is false after the end, and after another program has removed
-    /// the file.
+    /// Whether a process that starts now would join this stream. False once the stream has ended, or another program
+    /// has removed `FILE.__stream__`.
     pub(crate) fn is_current(&self) -> anyhow::Result<bool> {
         let is_current = || Ok(is_at(&self.file, &self.path)? && self.file.metadata()?.len() == LIVE_BYTES);
         is_current().or_fail("read", &self.path)

@@ -58,7 +58,7 @@ impl Partition {
                 Err(start) => {
                     fetched = start;
                     self.position.send_replace(start);
-                    // Store the position before the next record, so that a restart uses the same producer id.
+                    // Store the new position before pushing more records, so that a restart uses the same producer id.
                     pusher.save_until_stored(start).await;
                 }
             }

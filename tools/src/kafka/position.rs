@@ -17,8 +17,8 @@ use broky_client::{Client, Message, PushError, SubscribeError, SubscribeOptions}
 
 /// The positions of all sources have keys with this prefix. Patterns such as `*` do not match them.
 const PREFIX: &str = "!system/kafka";
-/// The last part of a marker's key. The first copy of a topic stores the marker once all existing partitions have a
-/// position.
+/// The last part of the message key that marks a topic as started. The first copy of the topic stores this marker once
+/// all existing partitions have a position.
 const STARTED: &str = "started";
 
 /// A topic of a Kafka cluster.

@@ -230,7 +230,7 @@ impl Reader {
         u64::try_from(partition.offset).map_err(KafkaError::malformed)
     }
 
-    /// Fetches data from this offset on. Waits a moment when there are none.
+    /// Fetches records from this offset on. If there are none, the broker waits up to [`FETCH_WAIT_MS`] for new ones.
     pub(crate) async fn fetch(&mut self, next: u64) -> Result<PartitionData, KafkaError> {
         let partition = FetchPartition::default()
             .with_partition(self.partition)

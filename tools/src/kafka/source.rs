@@ -112,7 +112,7 @@ impl Source {
         self.broky.group(name, [NO_KEY]).mode(GroupMode::Exclusive).credit(1).await
     }
 
-    /// Copies while this process is the member of the group.
+    /// Copies while this process holds the lock: the membership in the exclusive group.
     async fn copy_with(&mut self, mut lock: GroupMember, attempts: &mut Attempts) -> Interruption {
         let lost = async {
             loop {
@@ -178,7 +178,7 @@ impl Source {
         }
     }
 
-    /// Finds the position of a partition, and stores it if it is new.
+    /// Finds the position of a partition, and stores it in broky if broky has none.
     async fn open(
         &mut self,
         kafka: &Kafka,

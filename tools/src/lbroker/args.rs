@@ -1,4 +1,4 @@
-//! The command line: the flags of both versions of the original, and the flags of the gateway.
+//! The command line: the flags of both versions of the original lbroker, and the flags of the gateway.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
@@ -145,7 +145,7 @@ mod tests {
         Program::try_parse_from(words).map(|program| program.args).map_err(|error| error.to_string())
     }
 
-    /// LB-18 and LB-28.
+    /// Requirements LB-18 and LB-28 of lbroker.
     #[test]
     fn command_lines_of_both_versions_are_accepted() {
         for line in [

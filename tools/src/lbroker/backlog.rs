@@ -18,11 +18,11 @@ use std::time::Duration;
 use broky_client::{Offset, Receipt, Ticket};
 use tokio::sync::{Notify, mpsc};
 
-/// Publishers wait when this many bytes are not delivered yet.
+/// Publishers pause while this many published bytes have not come back from the cluster to the gateway.
 const BYTES_MAX: usize = 8 << 20;
-/// A message is marked after this number of bytes.
+/// Published bytes between two *marked* messages. The gateway tracks when the cluster delivers a marked message.
 const MARK_BYTES: usize = 1 << 20;
-/// How long to wait for a stored message. It never comes back when the cluster has lost it.
+/// How long to wait for the cluster to deliver a committed message. A message that the cluster has lost never arrives.
 const LOST_AFTER: Duration = Duration::from_secs(1);
 
 /// Identifies the last message that a client has published, for [`Backlog::wait_for`].
@@ -32,13 +32,13 @@ pub(super) enum Published {
     Mark(u64),
 }
 
-/// A marked message, and the bytes that were published up to it since the mark before.
+/// A marked message, and the number of bytes published since the previous marked message.
 pub(super) struct Mark {
     ticket: Ticket,
     bytes: usize,
 }
 
-/// The published messages that have not come back.
+/// The published messages that the gateway has not yet received back from the cluster.
 pub(super) struct Backlog {
     bytes: Cell<usize>,
     unmarked_bytes: Cell<usize>,
@@ -97,7 +97,7 @@ impl Backlog {
         Published::Mark(self.marked.get())
     }
 
-    /// Waits until this message has come back, or is lost.
+    /// Waits until the gateway has received this message back from the cluster, or the message is lost.
     pub(super) async fn wait_for(&self, published: Published) {
         match published {
             Published::Message(ticket) => self.wait_for_message(ticket).await,
@@ -115,7 +115,8 @@ impl Backlog {
         self.progress.notify_waiters();
     }
 
-    /// Waits for each marked message in turn, and then subtracts its bytes from the backlog and wakes the publishers.
+    /// Waits for the delivery of each marked message. Then subtracts its bytes from the backlog and wakes the
+    /// publishers.
     pub(super) async fn settle(&self, mut marks: mpsc::UnboundedReceiver<Mark>) -> Infallible {
         loop {
             let Some(Mark { ticket, bytes }) = marks.recv().await else { return std::future::pending().await };

@@ -173,7 +173,7 @@ mod tests {
 
     use super::*;
 
-    /// LB-24.
+    /// Requirement LB-24 of lbroker.
     #[tokio::test]
     async fn client_sends_receives_and_reconnects() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

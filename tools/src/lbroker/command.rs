@@ -131,8 +131,8 @@ impl<'a> Command<'a> {
     }
 }
 
-/// Reads arguments: an array of this length, or a map with these names. Returns the position of each argument. The
-/// original ignores other names in a map.
+/// Reads arguments: an array of this length, or a map with these names. Returns the position of each argument. Ignores
+/// other names in a map, as the original lbroker does.
 fn fields<'a, const COUNT: usize>(
     cursor: &mut Cursor<'a>,
     names: [&str; COUNT],
@@ -203,7 +203,7 @@ mod tests {
         Command::Publish { topic: "t", value: Cow::Borrowed(b"\xc3") }
     }
 
-    /// LB-01.
+    /// Requirement LB-01 of lbroker.
     #[test]
     fn commands_have_the_bytes_of_the_original() {
         let cases: [(&[u8], Command<'_>); 3] = [
@@ -216,7 +216,7 @@ mod tests {
         }
     }
 
-    /// LB-02.
+    /// Requirement LB-02 of lbroker.
     #[test]
     fn other_forms_of_a_command_are_accepted() {
         let message = || Value::Array(vec!["t".into(), true.into()]);
@@ -247,7 +247,7 @@ mod tests {
         assert_eq!(read(long_lengths), Ok(Some((publish_true(), long_lengths.len()))));
     }
 
-    /// LB-05.
+    /// Requirement LB-05 of lbroker.
     #[test]
     fn malformed_input_has_a_named_fault() {
         let array = |values: Vec<Value>| Value::Array(values);
@@ -278,7 +278,7 @@ mod tests {
         assert_eq!(read(b"GET / HTTP/1.1\r\n"), Err(Fault::NotCommand));
     }
 
-    /// LB-03.
+    /// Requirement LB-03 of lbroker.
     #[test]
     fn commands_may_be_cut_at_every_byte() {
         let publish = map("Publish", Value::Array(vec![Value::Array(vec!["t".into(), map("k", Value::Nil)])]));
@@ -294,7 +294,7 @@ mod tests {
         }
     }
 
-    /// LB-23. Reading the array again with each segment would take minutes.
+    /// Requirement LB-23 of lbroker. Reading the array again with each segment would take minutes.
     #[test]
     fn long_command_in_small_segments_is_read_once() {
         let value = Value::Array(vec![Value::Nil; COMMAND_BYTES_MAX - 100]);
@@ -306,7 +306,7 @@ mod tests {
         assert!(decoder.next(&bytes).unwrap().is_some());
     }
 
-    /// LB-23.
+    /// Requirement LB-23 of lbroker.
     #[test]
     fn command_beyond_the_limit_fails_at_its_length() {
         let too_long = Err(Fault::CommandTooLong { bytes_max: COMMAND_BYTES_MAX });

@@ -27,7 +27,7 @@ use super::hub::Hub;
 
 /// The `key_partition` of all messages.
 const KEY_PARTITION: &[u8] = b"lbroker";
-/// The patterns of broky for all keys.
+/// Together, these broky patterns match every message key. `*` alone skips `!system` keys.
 const ALL_KEYS: [&str; 2] = ["*", "!system*"];
 /// Memory that a message takes in a node besides its topic and its value, in bytes.
 const MESSAGE_OVERHEAD_BYTES: usize = 64;

@@ -305,7 +305,7 @@ mod tests {
         }
     }
 
-    /// LB-01.
+    /// Requirement LB-01 of lbroker.
     #[test]
     fn subscriber_gets_the_bytes_of_the_original() {
         let mut hub = Hub::new(BUFFER, None);
@@ -315,7 +315,7 @@ mod tests {
         assert_eq!(received(&mut hub, connection), (b"\x92\xa1t\xc3".to_vec(), 1));
     }
 
-    /// LB-10.
+    /// Requirement LB-10 of lbroker.
     #[test]
     fn subscription_takes_effect_for_a_known_topic() {
         let mut hub = Hub::new(BUFFER, None);
@@ -332,7 +332,7 @@ mod tests {
         assert_eq!(received(&mut hub, late).0, b"\x92\xa1a\x02\x92\xa1a\x03");
     }
 
-    /// LB-22.
+    /// Requirement LB-22 of lbroker.
     #[test]
     fn new_subscriber_gets_retained_messages_once_and_then_live_ones() {
         let mut hub = Hub::new(BUFFER, Some(BUFFER));
@@ -346,7 +346,7 @@ mod tests {
         assert_eq!(received(&mut hub, connection), (b"\x92\xa1a\x03\x92\xa1b\x02\x92\xa1a\x04".to_vec(), 3));
     }
 
-    /// LB-19.
+    /// Requirement LB-19 of lbroker.
     #[test]
     fn slow_connection_misses_the_oldest_messages_and_others_none() {
         let mut hub = Hub::new(4 * CHUNK_BYTES, None);
@@ -373,7 +373,7 @@ mod tests {
         assert_eq!(report.slowest.map(|(_, missed)| missed), Some(report.counters.missed));
     }
 
-    /// LB-19. Connections with the same interest share the memory.
+    /// Requirement LB-19 of lbroker. Connections with the same interest share the memory.
     #[test]
     fn burst_for_many_connections_costs_no_message() {
         let mut hub = Hub::new(BUFFER, None);
@@ -399,7 +399,7 @@ mod tests {
         assert_eq!(received(&mut hub, connection).0, b"\x92\xa1a\x01");
     }
 
-    /// LB-15.
+    /// Requirement LB-15 of lbroker.
     #[test]
     fn metrics_reach_their_subscribers_and_start_again() {
         let mut hub = Hub::new(BUFFER, None);

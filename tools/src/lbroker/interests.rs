@@ -213,7 +213,7 @@ mod tests {
         patterns.is_empty() && interests.is_empty() && by_patterns.is_empty() && subscribers.is_empty()
     }
 
-    /// LB-08.
+    /// Requirement LB-08 of lbroker.
     #[test]
     fn message_reaches_each_connection_once() {
         let mut interests = Interests::default();
@@ -226,7 +226,7 @@ mod tests {
         assert_eq!(receivers(&interests, "!system/x"), [1]);
     }
 
-    /// LB-09.
+    /// Requirement LB-09 of lbroker.
     #[test]
     fn two_subscriptions_need_two_unsubscriptions() {
         let mut interests = Interests::default();
@@ -248,7 +248,7 @@ mod tests {
         assert!(is_empty(&interests));
     }
 
-    /// LB-21.
+    /// Requirement LB-21 of lbroker.
     #[test]
     fn connections_leave_nothing_behind() {
         let mut interests = Interests::default();

@@ -22,7 +22,7 @@ use super::metrics::METRICS_PREFIX;
 use super::msgpack::{Cursor, Stop};
 
 const TOPICS: [u8; 7] = *b"abcdefg";
-/// Number of times that one write publishes to all topics, without `--interval`.
+/// Without `--interval`, one write contains this many messages for each topic.
 const ROUNDS: usize = 500;
 /// Time between two reports.
 const REPORT_EVERY: Duration = Duration::from_secs(5);

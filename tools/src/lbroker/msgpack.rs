@@ -62,7 +62,7 @@ impl Token<'_> {
     }
 
     /// Appends the shortest encoding. `raw` is the encoding in the input. A text that is not UTF-8 becomes binary data,
-    /// as in the original, because the libraries of many subscribers reject such a text.
+    /// as in the original lbroker, because the libraries of many subscribers reject such a text.
     fn write(self, raw: &[u8], out: &mut Vec<u8>) {
         let start = out.len();
         // The length of a token comes from a field of 32 bits.
@@ -313,7 +313,7 @@ pub(super) struct Partial {
 
 impl Partial {
     /// Continues at the position of the last call. `bytes` starts with the first byte of the value. Returns `None` when
-    /// the value is complete, or the least number of missing bytes.
+    /// the value is complete. Otherwise returns how many bytes are missing at least.
     pub(super) fn advance(&mut self, bytes: &[u8]) -> Result<Option<usize>, Fault> {
         let mut cursor = Cursor::new(bytes.get(self.read..).unwrap_or_default());
         loop {

@@ -35,7 +35,7 @@ fn values() -> impl Strategy<Value = Value> {
 }
 
 proptest! {
-    /// LB-04. The library writes the shortest encoding, so it stays as it is.
+    /// Requirement LB-04 of lbroker. `rmpv` writes the shortest encoding, so the bytes must not change.
     #[test]
     fn values_of_every_type_keep_their_bytes(value in values()) {
         let mut bytes = Vec::new();
@@ -54,7 +54,7 @@ proptest! {
         let expected = rmpv::decode::read_value(&mut rest).ok();
         let mut cursor = Cursor::new(&bytes);
         let value = cursor.value();
-        // The library reads the reserved byte as nil.
+        // `rmpv` reads the reserved byte 0xc1 as nil.
         prop_assume!(value != Err(Fault::ReservedByte.into()));
         let value = value.ok();
         prop_assert_eq!(value.is_some(), expected.is_some());
@@ -69,7 +69,8 @@ proptest! {
     }
 }
 
-/// LB-04. The original sends integers in the shortest form, and keeps the size of floats.
+/// Requirement LB-04 of lbroker. The original lbroker sends integers in the shortest form, and keeps the size of
+/// floats.
 #[test]
 fn encodings_become_the_shortest_and_floats_keep_their_size() {
     let cases: [(&[u8], &[u8]); 14] = [
@@ -93,7 +94,7 @@ fn encodings_become_the_shortest_and_floats_keep_their_size() {
     }
 }
 
-/// LB-05.
+/// Requirement LB-05 of lbroker.
 #[test]
 fn deep_values_and_long_lengths_cost_nothing() {
     let nested = |depth: usize| [vec![0x91; depth], vec![0xc0]].concat();

@@ -1,7 +1,7 @@
 //! Patterns for topics, and a set of patterns that finds those that match a topic.
 //!
 //! `?` matches one character, and `*` matches one or more. Every other character matches itself, and `/` is not
-//! special. The patterns of broky differ: there, `*` also matches nothing, and `?` matches one byte.
+//! special. The patterns of broky differ: there, `*` also matches the empty text, and `?` matches one byte.
 //!
 //! A topic that begins with `!system` only matches patterns that begin with the same text.
 
@@ -24,14 +24,14 @@ pub(super) fn matches(pattern: &str, topic: &str) -> bool {
 /// The time is at most proportional to the product of the lengths. Only the position after the last `*` is ever tried
 /// again: an earlier `*` that took more characters could not match more.
 fn matches_text(mut pattern: &str, mut topic: &str) -> bool {
-    // The pattern after the last `*`, and the topic after the characters of this `*`.
+    // Where to backtrack: the pattern after the latest `*`, and the topic after the characters that this `*` matched.
     let mut last_star: Option<(&str, &str)> = None;
     loop {
         let mut wanted = pattern.chars();
         let mut given = topic.chars();
         match (wanted.next(), given.next()) {
             (None, None) => return true,
-            // More characters for a `*` would only leave fewer for the rest of the pattern.
+            // The topic is used up. Backtracking cannot help: a longer match for `*` leaves even fewer characters.
             (Some(_), None) => return false,
             (Some('*'), Some(_)) => {
                 (pattern, topic) = (wanted.as_str(), given.as_str());
@@ -59,8 +59,8 @@ pub(super) struct PatternId(pub(super) usize);
 
 /// Patterns, each with its number.
 ///
-/// A topic is compared only with the patterns that begin like the topic, up to their first wildcard. A pattern without
-/// a wildcard costs nothing for other topics.
+/// A topic is compared only with the patterns whose text before the first wildcard is a prefix of the topic. A pattern
+/// without a wildcard costs nothing for other topics.
 #[derive(Default, Debug)]
 pub(super) struct PatternSet {
     exact: HashMap<Box<str>, PatternId>,
@@ -147,7 +147,7 @@ mod tests {
         is_found
     }
 
-    /// LB-07 and LB-30.
+    /// Requirements LB-07 and LB-30 of lbroker.
     #[test]
     fn patterns_match_as_in_the_original() {
         let cases = [
@@ -191,7 +191,7 @@ mod tests {
         }
     }
 
-    /// LB-14.
+    /// Requirement LB-14 of lbroker.
     #[test]
     fn system_topics_match_only_system_patterns() {
         let topic = "!system/metrics/commands";
@@ -205,7 +205,7 @@ mod tests {
         assert!(is_match("!*", "!syste") && is_match("*", "system"));
     }
 
-    /// LB-09.
+    /// Requirement LB-09 of lbroker.
     #[test]
     fn patterns_with_a_common_prefix_are_independent() {
         let mut set = PatternSet::default();

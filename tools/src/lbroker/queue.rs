@@ -2,7 +2,7 @@
 //!
 //! A slow client must not slow down others, and must not fill the memory. So the hub limits the memory of all queues
 //! together, and then trims the longest ones. A trimmed queue drops its oldest messages and counts them. The client
-//! gets the rest in order, from the oldest retained message on.
+//! gets the remaining messages in order.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -114,7 +114,7 @@ mod tests {
         out.iter().map(|chunk| chunk.bytes[0]).collect()
     }
 
-    /// LB-19.
+    /// Requirement LB-19 of lbroker.
     #[test]
     fn trimmed_queue_drops_and_counts_the_oldest_messages() {
         let memory = Memory::default();

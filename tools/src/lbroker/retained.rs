@@ -65,7 +65,7 @@ mod tests {
         retained.matching(pattern).flat_map(|(_, frame)| frame.to_vec()).collect()
     }
 
-    /// LB-22.
+    /// Requirement LB-22 of lbroker.
     #[test]
     fn last_message_of_each_topic_is_found() {
         let mut retained = Retained::new(1_000);

@@ -113,7 +113,7 @@ mod tests {
         backlog.add(line, b"\n");
     }
 
-    /// BAF-07, BAF-08.
+    /// Requirements BAF-07, BAF-08 of pubmsg/submsg.
     #[test]
     fn reader_exactly_the_buffer_size_behind_loses_nothing_and_one_byte_more_is_an_overrun() {
         let mut backlog = Backlog::new(Some(12));

@@ -71,7 +71,7 @@ impl Lines {
 mod tests {
     use super::*;
 
-    /// BAF-13.
+    /// Requirement BAF-13 of pubmsg/submsg.
     #[test]
     fn any_split_of_the_input_gives_the_same_lines() {
         let text = b"one\n\ntwo words\r\n\xff\n123456789012345\nlast";

@@ -42,8 +42,8 @@ impl<'a> Lock<'a> {
         Ok(Self { reach, client: client.clone(), group, member })
     }
 
-    /// Waits until another publisher has the lock, or the cluster refuses it. Returns the reason. Cancelling the call
-    /// loses nothing.
+    /// Waits until this publisher loses the lock: another publisher has taken it, or the cluster refuses to grant it
+    /// again. Returns the reason. Cancelling the call loses nothing.
     pub(crate) async fn lost(&mut self) -> anyhow::Error {
         loop {
             let event = self.member.next().await;

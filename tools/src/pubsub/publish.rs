@@ -190,7 +190,8 @@ async fn lost(lock: &mut Option<Lock<'_>>) -> anyhow::Error {
     }
 }
 
-/// Waits until a message has failed, after all retries. Returns the reason. Reports on stderr when messages wait.
+/// Waits until a message has failed, after all retries. Returns the reason. Reports on stderr why messages are not
+/// committed, once that has lasted for [`NOTICE_AFTER`].
 async fn failed(producer: &Producer, timeout: Duration) -> anyhow::Error {
     let mut flowing = Instant::now();
     let mut obstacle = None;

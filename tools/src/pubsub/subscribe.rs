@@ -151,7 +151,8 @@ impl Session {
         is_excluded || self.is_new_cluster && message.ts_broker() < self.active_since
     }
 
-    /// Waits until the line fits into the buffer of `--buffer-size`. When stdout accepts nothing, causes an overrun.
+    /// Waits until the line fits into the buffer of `--buffer-size`. If that takes longer than [`STUCK_AFTER`], drops
+    /// the buffered lines (an overrun).
     async fn make_room(&mut self, line_bytes: usize) -> anyhow::Result<()> {
         let deadline = Instant::now() + STUCK_AFTER;
         while self.backlog.would_overrun(line_bytes) {

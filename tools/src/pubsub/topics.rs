@@ -116,7 +116,7 @@ mod tests {
         texts.iter().map(|text| (*text).to_owned()).collect()
     }
 
-    /// BAF-10, BAF-12.
+    /// Requirements BAF-10, BAF-12 of pubmsg/submsg.
     #[test]
     fn lists_have_commas_or_blanks_and_empty_names_are_skipped() {
         let topics = Topics::new("baf.", None);
@@ -129,7 +129,7 @@ mod tests {
         assert_eq!(select(&topics, &["a*"], false), Some((owned(&["baf.a\\*"]), Vec::new())));
     }
 
-    /// BAF-11, BAF-12, BAF-14.
+    /// Requirements BAF-11, BAF-12, BAF-14 of pubmsg/submsg.
     #[test]
     fn static_list_limits_the_topics_and_has_a_test_topic() {
         let topics = Topics::new("baf.", Some("# ours\n\n news \nweather\n"));

@@ -1,4 +1,4 @@
-//! Tests of `broky fanout`. The ids in the comments name the rows of the checklist that the tests prove.
+//! Tests of `broky fanout`. Ids such as CF-01 name the requirements for replacing the original fanout.
 
 mod failures;
 mod service;
@@ -21,7 +21,8 @@ fn numbers(count: usize) -> Vec<String> {
     (1..=count).map(|number| number.to_string()).collect()
 }
 
-/// CF-01, CF-03, CF-13, CF-23: one instance gets every record, with the partition and the offset of broky.
+/// Requirements CF-01, CF-03, CF-13, CF-23 of fanout: one instance gets every record, with the partition and the offset
+/// of broky.
 #[test]
 fn one_instance_gets_every_record() {
     let node = ServedNode::start();
@@ -39,7 +40,7 @@ fn one_instance_gets_every_record() {
     node.stop();
 }
 
-/// CF-13: an instance sees the partition and the offset of a record that came from Kafka.
+/// Requirement CF-13 of fanout: an instance sees the partition and the offset of a record that came from Kafka.
 #[test]
 fn record_from_kafka_keeps_its_partition_and_offset() {
     let node = ServedNode::start();
@@ -54,7 +55,7 @@ fn record_from_kafka_keeps_its_partition_and_offset() {
     assert_eq!((record.partition, record.offset, &record.value[..]), (7, 123_456_789_012, &b"\0\xff"[..]));
 }
 
-/// CF-02.
+/// Requirement CF-02 of fanout.
 #[test]
 fn ping_gets_a_pong_and_the_end() {
     let node = ServedNode::start();
@@ -67,7 +68,7 @@ fn ping_gets_a_pong_and_the_end() {
     assert_eq!(answer, "+PONG\n");
 }
 
-/// CF-04, CF-23.
+/// Requirements CF-04, CF-23 of fanout.
 #[test]
 fn instances_take_turns() {
     let node = ServedNode::start();
@@ -81,7 +82,7 @@ fn instances_take_turns() {
     assert_eq!(counts, [100, 100, 101]);
 }
 
-/// CF-19.
+/// Requirement CF-19 of fanout.
 #[test]
 fn canary_gets_its_share() {
     let node = ServedNode::start();
@@ -93,7 +94,8 @@ fn canary_gets_its_share() {
     assert!((95..=105).contains(&values[1].len()), "{}", values[1].len());
 }
 
-/// CF-07, CF-14: the daemon keeps the records that arrive before the first instance, in order. It starts with new ones.
+/// Requirements CF-07, CF-14 of fanout: the daemon keeps the records that arrive before the first instance, in order.
+/// It skips records from before its own start.
 #[test]
 fn records_wait_for_the_first_instance() {
     let node = ServedNode::start();
@@ -104,7 +106,8 @@ fn records_wait_for_the_first_instance() {
     assert_eq!((0..500).map(|_| service.next().text()).collect::<Vec<_>>(), numbers(500));
 }
 
-/// CF-05, CF-06, CF-23: the records of an instance that acknowledges nothing reach another one soon after the timeout.
+/// Requirements CF-05, CF-06, CF-23 of fanout: the records of an instance that acknowledges nothing reach another one
+/// soon after the timeout.
 #[test]
 fn instance_without_acks_loses_its_records_and_its_turn() {
     let node = ServedNode::start();
@@ -119,11 +122,11 @@ fn instance_without_acks_loses_its_records_and_its_turn() {
     assert!(sent.elapsed() >= Duration::from_secs(2), "{:?}", sent.elapsed());
     assert_soon(sent);
     daemon.until_said("INSTANCE_0: suspended: no acknowledgement within 2s");
-    // CF-10: the late acknowledgement changes nothing.
+    // Requirement CF-10 of fanout: the late acknowledgement changes nothing.
     dead.ack(&record);
     node.push_lines("t", &lines(20));
     assert_eq!((0..20).map(|_| service.next().text()).collect::<Vec<_>>(), numbers(20));
-    // Reconnecting brings it back.
+    // After a reconnect, the instance gets records again.
     drop(dead);
     let back = Service::start(&daemon.address, "INSTANCE_0");
     node.until_members(2);
@@ -131,7 +134,7 @@ fn instance_without_acks_loses_its_records_and_its_turn() {
     assert!(!collect(&[&service, &back], 20)[1].is_empty());
 }
 
-/// CF-10: an acknowledgement does not settle the record of another instance.
+/// Requirement CF-10 of fanout: an acknowledgement does not settle the record of another instance.
 #[test]
 fn foreign_ack_changes_nothing() {
     let node = ServedNode::start();
@@ -145,7 +148,8 @@ fn foreign_ack_changes_nothing() {
     assert_eq!(b.next_record(), Some(of_a), "the instance a did not acknowledge it");
 }
 
-/// CF-16: an instance at its limit gets no further record, and the others wait in broky.
+/// Requirement CF-16 of fanout: an instance at its limit gets no further record, and the remaining records stay in
+/// broky.
 #[test]
 fn instance_holds_no_more_than_its_limit() {
     let node = ServedNode::start();
@@ -161,7 +165,8 @@ fn instance_holds_no_more_than_its_limit() {
     assert_eq!(instance.next_record().unwrap().text(), "3");
 }
 
-/// CF-08: ack requests have the bytes of the original, and an instance that does not answer leaves the rotation.
+/// Requirement CF-08 of fanout: probes (ack requests) have the same bytes as in the original fanout, and an instance
+/// that does not answer leaves the rotation.
 #[test]
 fn idle_instance_is_asked_for_an_ack() {
     let node = ServedNode::start();
@@ -177,7 +182,7 @@ fn idle_instance_is_asked_for_an_ack() {
     node.until_members(0);
 }
 
-/// CF-11.
+/// Requirement CF-11 of fanout.
 #[test]
 fn newest_connection_of_an_id_wins() {
     let node = ServedNode::start();
@@ -188,12 +193,12 @@ fn newest_connection_of_an_id_wins() {
     assert_eq!(old.next_record(), None, "the older connection ends");
     daemon.until_said("a: disconnected: a newer connection has its id");
     node.push_lines("t", &lines(10));
-    // The group can still send records to the older member. They arrive later, so the order is not fixed.
+    // The group can still send records to the older member. It redelivers them later, so ignore the order.
     assert_eq!(collect(&[&new], 10)[0].len(), 10);
     node.until_members(1);
 }
 
-/// CF-21, and the first try: one command starts everything.
+/// Requirement CF-21 of fanout: a new user needs only one command to start the daemon and a node.
 #[test]
 fn daemon_without_a_server_starts_a_node() {
     let missing = run(&["fanout", "--topic", "t"]).with_code(2);
@@ -218,7 +223,7 @@ fn daemon_without_a_server_starts_a_node() {
     daemon.process.wait().with_code(130);
 }
 
-/// CF-21. A script takes the place of `perf`, which needs special permissions.
+/// Requirement CF-21 of fanout. A script takes the place of `perf`, which needs special permissions.
 #[test]
 fn profile_switch_runs_perf_on_the_daemon() {
     let node = ServedNode::start();
@@ -234,7 +239,8 @@ fn profile_switch_runs_perf_on_the_daemon() {
     daemon.until_said(&format!("--pid {} --output cpu.data", daemon.process.id()));
 }
 
-/// CF-22: a service with the client library acknowledges before or after its work, or never. It passes dead addresses.
+/// Requirement CF-22 of fanout: a service with the client library acknowledges before or after its work, or never. The
+/// client skips addresses that refuse connections.
 #[test]
 fn client_library_has_the_modes_of_the_original() {
     use broky_client::{Client, Event, GroupEvent, SubscribeOptions};

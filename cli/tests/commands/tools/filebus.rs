@@ -43,12 +43,12 @@ impl Bus {
         Process::start(&mut self.command(args))
     }
 
-    /// Starts a producer or consumer, and waits until it takes part.
+    /// Starts a producer or consumer, and waits until it has joined the bus.
     fn join(&self, args: &[&str]) -> Process {
         self.joined(self.start(&[&["-v"], args].concat()))
     }
 
-    /// Waits until a process with `-v` takes part.
+    /// Waits until a process with `-v` reports that it has joined the bus.
     fn joined(&self, mut process: Process) -> Process {
         until("it takes part", || {
             assert!(process.is_running(), "{}", process.stderr());
@@ -57,7 +57,7 @@ impl Bus {
         process
     }
 
-    /// Starts a producer that reads this input from a file. The file has no name when the producer starts.
+    /// Starts a producer that reads this input from a file. The file is unlinked before the producer starts.
     fn produce(&self, args: &[&str], input: &[u8]) -> Process {
         let file = self.folder.join("input");
         fs::write(&file, input).unwrap();
@@ -80,7 +80,7 @@ impl Bus {
     }
 }
 
-/// Waits for a line of the process. The process must not write another one before.
+/// Waits for a line on the process's stdout. The process must not write a second line until this call returns.
 fn read_line(process: &mut Process) -> String {
     until("the process writes a line", || (process.unread_bytes() > 0).then_some(()));
     process.read_line()
@@ -113,7 +113,7 @@ fn records(letter: char, count: usize) -> Vec<u8> {
     (0..count).flat_map(|number| format!("{letter}{number:06}\n").into_bytes()).collect()
 }
 
-/// The lines of all outputs, in order.
+/// The lines of all outputs, sorted.
 fn sorted_lines(outputs: &[Ended]) -> Vec<Vec<u8>> {
     let mut lines: Vec<_> = outputs
         .iter()

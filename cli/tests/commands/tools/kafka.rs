@@ -13,7 +13,8 @@ fn start(node: &ServedNode, address: &str) -> Process {
     node.run(&["kafka", "--topic", "t", "--from", "earliest", "--kafka", address])
 }
 
-/// CF-14, CF-15: each record is copied once, across holes in the offsets and a restart after `kill -9`.
+/// Requirements CF-14, CF-15 of fanout: each record is copied once, across holes in the offsets and a restart after
+/// `kill -9`.
 #[test]
 fn offsets_without_records_are_no_obstacle() {
     let node = ServedNode::start();
@@ -28,7 +29,7 @@ fn offsets_without_records_are_no_obstacle() {
     kafka.append(&[Record("e"), Marker]);
     let _source = start(&node, &kafka.address);
     assert_eq!(reader.read_line(), "e\n");
-    // At the marker, the source waits for new records, and does not ask all the time.
+    // When the log ends with a transaction marker, `broky kafka` waits for new records, without a busy loop of fetches.
     let (before, since) = (kafka.fetches(), Instant::now());
     until("it fetches three times", || (kafka.fetches() >= before + 3).then_some(()));
     assert!(since.elapsed() > Duration::from_millis(100), "three fetches in {:?}", since.elapsed());

@@ -67,7 +67,7 @@ impl Client {
         assert!(bytes == expected, "{} instead of {}", bytes.escape_ascii(), expected.escape_ascii());
     }
 
-    /// Reads a message with a number as its value: one of [`number`].
+    /// Reads a message whose value comes from [`number`], and returns the number.
     fn read_number(&mut self, topic: &str) -> u32 {
         let head = message(topic, b"\xce");
         self.expect(&head);
@@ -114,7 +114,7 @@ fn message(topic: &str, value: &[u8]) -> Vec<u8> {
     [b"\x92", &text(topic)[..], value].concat()
 }
 
-/// LB-01, LB-03, LB-06, LB-10 and LB-11: the bytes of the specification, cut at every byte.
+/// Requirements LB-01, LB-03, LB-06, LB-10 and LB-11 of lbroker: the bytes of the specification, cut at every byte.
 #[test]
 fn publisher_with_a_subscription_gets_its_own_first_message_once() {
     let gateway = Gateway::start(&[]);
@@ -131,7 +131,7 @@ fn publisher_with_a_subscription_gets_its_own_first_message_once() {
     client.expect(&message("v", b"\x01"));
 }
 
-/// LB-08, LB-09 and LB-14.
+/// Requirements LB-08, LB-09 and LB-14 of lbroker.
 #[test]
 fn overlapping_patterns_give_one_copy_and_are_counted() {
     let gateway = Gateway::start(&[]);
@@ -145,7 +145,7 @@ fn overlapping_patterns_give_one_copy_and_are_counted() {
     client.expect(&message("!system/x", b"\x06"));
 }
 
-/// LB-05 and LB-23.
+/// Requirements LB-05 and LB-23 of lbroker.
 #[test]
 fn malformed_input_ends_only_its_connection_and_is_logged() {
     let gateway = Gateway::start(&[]);
@@ -175,7 +175,7 @@ fn malformed_input_ends_only_its_connection_and_is_logged() {
     good.expect(&message("a", &long));
 }
 
-/// LB-18.
+/// Requirement LB-18 of lbroker.
 #[test]
 fn used_port_and_dead_cluster_are_reported() {
     let gateway = Gateway::start(&[]);
@@ -186,7 +186,7 @@ fn used_port_and_dead_cluster_are_reported() {
     assert!(cut_off.stderr.contains("127.0.0.1:1"), "{}", cut_off.stderr);
 }
 
-/// LB-15, LB-16 and LB-17, under the load with which LB-29 measures the rate.
+/// Requirements LB-15, LB-16 and LB-17 of lbroker, under the load with which LB-29 measures the rate.
 #[test]
 fn metrics_count_the_commands_and_deliveries_of_the_test_client() {
     let gateway = Gateway::start(&["--metrics-interval", "0.5"]);
@@ -209,12 +209,12 @@ fn metrics_count_the_commands_and_deliveries_of_the_test_client() {
         let count = read("commands");
         assert_eq!(read("commands-per-second") > 0.0, count > 0.0);
         commands += count;
-        // One of the deliveries is a metric, and there are six metrics.
+        // Subtract the six metrics that each report delivers to `log`.
         sent += read("messages-sent") - 6.0;
         read("messages-sent-per-second");
         assert_eq!(read("messages-missed"), 0.0);
-        // Each client publishes to seven topics, and 30 of them get the messages of one topic. Deliveries can count in
-        // a later interval than their commands, so the sums need time to agree.
+        // Each client publishes to seven topics in turn, and all 30 clients subscribe to one of these topics.
+        // Deliveries can count in a later interval than their commands, so the sums need time to agree.
         (sent > 10_000.0 && (sent / commands / (30.0 / 7.0) - 1.0).abs() < 0.1).then_some(())
     });
     test.signal(Signal::TERM);
@@ -223,7 +223,7 @@ fn metrics_count_the_commands_and_deliveries_of_the_test_client() {
     until("its clients are gone", || (read("connections") == 1.0).then_some(()));
 }
 
-/// LB-19.
+/// Requirement LB-19 of lbroker.
 #[test]
 fn client_that_never_reads_misses_counted_messages_and_slows_nobody() {
     const MESSAGES: u32 = 600;
@@ -255,7 +255,7 @@ fn client_that_never_reads_misses_counted_messages_and_slows_nobody() {
     until("every message is received or counted", || (missed() + received == MESSAGES).then_some(()));
 }
 
-/// LB-20 and LB-21.
+/// Requirements LB-20 and LB-21 of lbroker.
 #[test]
 fn disconnected_clients_leave_neither_messages_nor_load() {
     let gateway = Gateway::start(&["--metrics-interval", "0.1"]);
@@ -284,7 +284,7 @@ fn disconnected_clients_leave_neither_messages_nor_load() {
     });
 }
 
-/// LB-12, LB-13 and LB-26.
+/// Requirements LB-12, LB-13 and LB-26 of lbroker.
 #[test]
 fn gateways_of_one_cluster_share_all_messages_in_one_order() {
     const MESSAGES: u32 = 5_000;
@@ -323,7 +323,7 @@ fn gateways_of_one_cluster_share_all_messages_in_one_order() {
     }
 }
 
-/// LB-12.
+/// Requirement LB-12 of lbroker.
 #[test]
 fn failure_of_the_leader_repeats_and_loses_no_message() {
     const MESSAGES: u32 = 20_000;

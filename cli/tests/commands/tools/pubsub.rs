@@ -1,4 +1,4 @@
-//! Tests of `pubmsg` and `submsg`. Each test names the rows of the checklist that it covers.
+//! Tests of `pubmsg` and `submsg`. Ids such as BAF-01 name the requirements for replacing the `/dev/baf` devices.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::Write as _;
@@ -57,7 +57,7 @@ fn end(process: Process) -> Ended {
     process.wait().with_code(0)
 }
 
-/// BAF-01, BAF-05, BAF-13.
+/// Requirements BAF-01, BAF-05, BAF-13 of pubmsg/submsg.
 #[test]
 fn lines_of_stdin_reach_attached_readers_only() {
     let node = ServedNode::start();
@@ -69,7 +69,7 @@ fn lines_of_stdin_reach_attached_readers_only() {
     node.stop();
 }
 
-/// BAF-04, BAF-22.
+/// Requirements BAF-04, BAF-22 of pubmsg/submsg.
 #[test]
 fn each_of_three_readers_gets_every_line_in_order() {
     let node = ServedNode::start();
@@ -88,7 +88,7 @@ fn each_of_three_readers_gets_every_line_in_order() {
     node.stop();
 }
 
-/// BAF-03.
+/// Requirement BAF-03 of pubmsg/submsg.
 #[test]
 fn topic_has_one_publisher_until_it_is_killed() {
     let node = ServedNode::start();
@@ -105,7 +105,7 @@ fn topic_has_one_publisher_until_it_is_killed() {
     node.stop();
 }
 
-/// BAF-03.
+/// Requirement BAF-03 of pubmsg/submsg.
 #[test]
 fn lock_holds_on_every_node_and_ends_with_its_holder_and_node() {
     let names = ["a", "b", "c"];
@@ -132,7 +132,7 @@ fn lock_holds_on_every_node_and_ends_with_its_holder_and_node() {
     drop(next);
 }
 
-/// BAF-02, BAF-11, BAF-14.
+/// Requirements BAF-02, BAF-11, BAF-14 of pubmsg/submsg.
 #[test]
 fn static_list_decides_which_topics_exist() {
     let node = ServedNode::start();
@@ -162,7 +162,7 @@ fn static_list_decides_which_topics_exist() {
     node.stop();
 }
 
-/// BAF-10, BAF-12, BAF-21.
+/// Requirements BAF-10, BAF-12, BAF-21 of pubmsg/submsg.
 #[test]
 fn reader_selects_topics_with_a_list_or_exceptions() {
     let node = ServedNode::start();
@@ -181,7 +181,7 @@ fn reader_selects_topics_with_a_list_or_exceptions() {
     node.stop();
 }
 
-/// BAF-13.
+/// Requirement BAF-13 of pubmsg/submsg.
 #[test]
 fn lines_of_several_topics_stay_whole_and_in_order() {
     let node = ServedNode::start();
@@ -208,7 +208,7 @@ fn lines_of_several_topics_stay_whole_and_in_order() {
     node.stop();
 }
 
-/// BAF-06, BAF-07, BAF-08, BAF-09, BAF-20.
+/// Requirements BAF-06, BAF-07, BAF-08, BAF-09, BAF-20 of pubmsg/submsg.
 #[test]
 fn frozen_reader_affects_no_other_and_continues_after_a_notice() {
     let node = ServedNode::start_with(&["--memory", "16MiB", "--workers", "1"]);
@@ -218,7 +218,7 @@ fn frozen_reader_affects_no_other_and_continues_after_a_notice() {
     let mut publisher = publisher(&node, &["news"]);
     let text = "x".repeat(1_000);
     let round = |n: usize| (0..1_000).map(|line| format!("{} {text}\n", n * 1_000 + line)).collect::<String>();
-    // The frozen reader falls behind by more than all buffers on its way, and the memory of the node.
+    // Publish more than the node's memory and all buffers up to the frozen reader can hold together.
     for n in 0..60 {
         let lines = round(n);
         publisher.write(lines.as_bytes());
@@ -234,7 +234,7 @@ fn frozen_reader_affects_no_other_and_continues_after_a_notice() {
         assert!(last.is_none_or(|last| last < number), "out of order");
         (read, last) = (read + 1, Some(number));
     }
-    // The nodes also count the few messages of other keys that they evicted.
+    // The reported loss can be a little too high, because it includes evicted messages with other keys.
     until("the loss is reported", || {
         let lost = lost_lines(&frozen.stderr());
         (60_000..60_100).contains(&(read + lost)).then_some(())
@@ -251,7 +251,7 @@ fn lost_lines(stderr: &str) -> u64 {
     notices.map(|line| line.split(' ').find_map(|word| word.parse::<u64>().ok()).unwrap()).sum()
 }
 
-/// BAF-07, BAF-08, BAF-09.
+/// Requirements BAF-07, BAF-08, BAF-09 of pubmsg/submsg.
 #[test]
 fn buffer_size_limits_how_far_a_reader_is_behind() {
     let node = ServedNode::start();
@@ -290,7 +290,7 @@ fn buffer_size_limits_how_far_a_reader_is_behind() {
     node.stop();
 }
 
-/// BAF-15, BAF-16.
+/// Requirements BAF-15, BAF-16 of pubmsg/submsg.
 #[test]
 fn raw_publishers_share_a_topic_and_their_writes_stay_whole() {
     let node = ServedNode::start();
@@ -318,7 +318,7 @@ fn raw_publishers_share_a_topic_and_their_writes_stay_whole() {
     node.stop();
 }
 
-/// BAF-17, BAF-23.
+/// Requirements BAF-17, BAF-23 of pubmsg/submsg.
 #[test]
 fn named_pipe_takes_lines_from_plain_shells() {
     let node = ServedNode::start();
@@ -453,7 +453,7 @@ fn first_example_of_the_manual_prints_three_lines() {
     node.stop();
 }
 
-/// BAF-17, BAF-23.
+/// Requirements BAF-17, BAF-23 of pubmsg/submsg.
 #[test]
 fn named_pipe_of_the_manual_takes_the_output_of_echo() {
     let node = ServedNode::start();
@@ -462,7 +462,7 @@ fn named_pipe_of_the_manual_takes_the_output_of_echo() {
     node.stop();
 }
 
-/// BAF-18.
+/// Requirement BAF-18 of pubmsg/submsg.
 #[test]
 fn permissions_limit_who_publishes_and_reads_a_topic() {
     let folder = folder("permissions");

@@ -136,7 +136,7 @@ impl Pull {
         Self { request, batch: batch.into(), open: batch.into() }
     }
 
-    /// Counts messages that have arrived. Requests the next batch when at most half a batch is open.
+    /// Counts messages that have arrived. Requests the next batch when at most half a batch is still to arrive.
     fn handle_messages(&mut self, messages: u64, outgoing: &mut Vec<u8>) {
         self.open = self.open.saturating_sub(messages);
         if self.open <= self.batch / 2 {

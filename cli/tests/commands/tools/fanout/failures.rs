@@ -9,7 +9,7 @@ use super::{lines, numbers};
 use crate::node::ServedNode;
 use crate::process::{DEADLINE, Signal, until};
 
-/// CF-18: an instance that never reads holds no record for longer than the timeout.
+/// Requirement CF-18 of fanout: an instance that never reads holds no record for longer than the timeout.
 #[test]
 fn full_socket_delays_no_other_instance() {
     let node = ServedNode::start();
@@ -28,7 +28,7 @@ fn full_socket_delays_no_other_instance() {
     daemon.until_said("stuck: suspended");
 }
 
-/// CF-09, CF-12: instances come and go, and each record is acknowledged by one of them.
+/// Requirements CF-09, CF-12 of fanout: instances come and go, and each record is acknowledged by one of them.
 #[test]
 fn killed_instances_lose_nothing() {
     const COUNT: usize = 3000;
@@ -38,12 +38,12 @@ fn killed_instances_lose_nothing() {
     let mut push = node.run(&["push", "t", "--quiet"]);
     let mut values: Vec<String> = Vec::new();
     for (at, chunk) in numbers(COUNT).chunks(COUNT / 30).enumerate() {
-        // It takes some records, acknowledges half of them, and closes the connection.
+        // This instance takes some records, acknowledges half of them, and closes the connection.
         let mut killed = Instance::connect(&daemon.address, &format!("killed-{at}"));
         push.write((chunk.join("\n") + "\n").as_bytes());
         for number in 0..10 {
             let Some(record) = killed.read() else { break };
-            // It has been idle, because the other instance got the records.
+            // A probe shows that `killed` is idle, because the other instance got the records.
             if record.is_ack_request {
                 break;
             }
@@ -62,7 +62,8 @@ fn killed_instances_lose_nothing() {
     });
 }
 
-/// CF-15, CF-17: two daemons with one id share the records. One of them is killed, and nothing is lost.
+/// Requirements CF-15, CF-17 of fanout: two daemons with one id share the records. One of them is killed, and nothing
+/// is lost.
 #[test]
 fn killed_daemon_loses_nothing() {
     let node = ServedNode::start();

@@ -138,7 +138,7 @@ impl Instance {
         let _ = self.0.write_all(&record.ack());
     }
 
-    /// Reads the next record, and answers the ack requests before it. Does not acknowledge the record.
+    /// Reads the next record, and answers the daemon's probes before it. Does not acknowledge the record.
     pub(super) fn next_record(&mut self) -> Option<Record> {
         loop {
             let record = self.read()?;
@@ -207,8 +207,8 @@ pub(super) fn collect(services: &[&Service], count: usize) -> Vec<Vec<String>> {
     values
 }
 
-/// Fails unless `since` is less than ten seconds ago. These tests share the cores with others, so
-/// `scripts/kafka-check` checks the two seconds of the original's own tests.
+/// Fails unless `since` is less than ten seconds ago. The original fanout's tests allow two seconds, which is too
+/// strict for tests that share the cores. `scripts/kafka-check` checks that limit.
 #[track_caller]
 pub(super) fn assert_soon(since: Instant) {
     assert!(since.elapsed() < Duration::from_secs(10), "{:?}", since.elapsed());

@@ -5,12 +5,12 @@ use std::fs;
 use super::{Bus, RESIDUE, read_line, records, sorted_lines, wait_for_all};
 use crate::process::{Signal, until};
 
-/// FB-05.
+/// Requirement FB-05 of filebus.
 #[test]
 fn all_consumers_end_with_the_stream() {
     let bus = Bus::new("all-end");
     let consumers = [(), (), (), ()].map(|()| bus.join(&["--lossless", "consumer"]));
-    // It reads the marker after the others have ended.
+    // Suspend one consumer, so that it reads the end marker after the others have ended.
     consumers[2].stop();
     bus.produce(&["--lossless"], b"one chunk").wait().with_code(0);
     consumers[2].signal(Signal::CONT);
@@ -20,7 +20,7 @@ fn all_consumers_end_with_the_stream() {
     assert_eq!(bus.names(), RESIDUE);
 }
 
-/// FB-07.
+/// Requirement FB-07 of filebus.
 #[test]
 fn stream_ends_with_its_last_producer() {
     let bus = Bus::new("last-producer");
@@ -37,7 +37,7 @@ fn stream_ends_with_its_last_producer() {
     assert_eq!(bus.names(), RESIDUE);
 }
 
-/// FB-07. The rule of the original.
+/// Requirement FB-07 of filebus. With `--end-at-first`, one producer ends the stream, as in the original filebus.
 #[test]
 fn producer_can_end_the_stream_of_the_others() {
     let bus = Bus::new("end-at-first");

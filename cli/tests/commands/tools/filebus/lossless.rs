@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::{Bus, RESIDUE, noise, read_line, records, sorted_lines, wait_for_all};
 use crate::process::{Process, until};
 
-/// FB-01, FB-04.
+/// Requirements FB-01, FB-04 of filebus.
 #[test]
 fn every_byte_arrives_and_only_the_lock_file_remains() {
     let bus = Bus::new("bytes");
@@ -23,7 +23,7 @@ fn every_byte_arrives_and_only_the_lock_file_remains() {
     }
 }
 
-/// The scenario of the original's own tests.
+/// The scenario from the tests of the original filebus.
 #[test]
 fn twelve_bytes_arrive_with_both_kinds_of_reading() {
     let bus = Bus::new("twelve");
@@ -34,7 +34,7 @@ fn twelve_bytes_arrive_with_both_kinds_of_reading() {
     }
 }
 
-/// FB-02, FB-13.
+/// Requirements FB-02, FB-13 of filebus.
 #[test]
 fn producer_waits_until_its_chunk_is_taken() {
     let bus = Bus::new("waits");
@@ -42,7 +42,7 @@ fn producer_waits_until_its_chunk_is_taken() {
     for chunk in [b"one", b"two", b"end"] {
         bus.until_holds(chunk);
         // A correct producer does nothing now, so there is no event to wait for. A faulty one would replace FILE within
-        // these ten intervals. A slow machine cannot make this check fail.
+        // this sleep, which is ten times `--sleep-interval`. A slow machine cannot make this check fail.
         thread::sleep(Duration::from_millis(100));
         assert_eq!(fs::read(bus.file()).unwrap(), chunk);
         assert!(producer.is_running());
@@ -52,7 +52,7 @@ fn producer_waits_until_its_chunk_is_taken() {
     bus.until_holds(b"");
 }
 
-/// FB-03.
+/// Requirement FB-03 of filebus.
 #[test]
 fn each_chunk_goes_to_one_of_the_consumers() {
     let bus = Bus::new("share");
@@ -63,7 +63,7 @@ fn each_chunk_goes_to_one_of_the_consumers() {
     assert_eq!(sorted_lines(&outputs).concat(), input);
 }
 
-/// FB-06. A chunk has two lines, so the lines of a whole chunk are neighbours in the output.
+/// Requirement FB-06 of filebus. A chunk has two lines, so the lines of a whole chunk are neighbours in the output.
 #[test]
 fn chunks_of_several_producers_stay_whole() {
     let bus = Bus::new("producers");
@@ -85,7 +85,7 @@ fn chunks_of_several_producers_stay_whole() {
     }
 }
 
-/// FB-14. The input does not end, and is shorter than a block.
+/// Requirement FB-14 of filebus. The input does not end, and is shorter than a block.
 #[test]
 fn small_chunk_is_published_when_the_input_pauses() {
     let bus = Bus::new("pause");
@@ -99,20 +99,20 @@ fn small_chunk_is_published_when_the_input_pauses() {
     consumer.wait().with_code(0);
 }
 
-/// FB-15. Without events, each step would take 1000 seconds.
+/// Requirement FB-15 of filebus. Without inotify, each step would take the `--sleep-interval` of 1000 seconds.
 #[test]
 fn processes_notice_changes_without_polling() {
     let bus = Bus::new("events");
     let flags = ["--lossless", "--sleep-interval", "1000"];
     let consumers = [(), ()].map(|()| bus.join(&[&flags[..], &["consumer"]].concat()));
-    // One consumer can get all of it, so it must fit in a pipe.
+    // One consumer can get the whole input, so the input must fit in a pipe.
     let input = noise(50_000);
     bus.produce(&flags, &input).wait().with_code(0);
     let outputs = wait_for_all(consumers);
     assert_eq!(outputs.iter().map(|ended| ended.stdout.len()).sum::<usize>(), input.len());
 }
 
-/// FB-15.
+/// Requirement FB-15 of filebus.
 #[test]
 fn polling_works_without_events() {
     let bus = Bus::new("polling");
@@ -129,7 +129,7 @@ fn polling_works_without_events() {
     assert!(consumer.wait().with_code(0).stdout == input, "the copy differs");
 }
 
-/// FB-16.
+/// Requirement FB-16 of filebus.
 #[test]
 fn chunks_of_the_bash_mode_are_whole_lines() {
     let bus = Bus::new("lines");
@@ -142,7 +142,7 @@ fn chunks_of_the_bash_mode_are_whole_lines() {
     producer.wait().with_code(0);
 }
 
-/// FB-20. Other tests read stdin from files and pipes.
+/// Requirement FB-20 of filebus. Other tests read stdin from files and pipes.
 #[test]
 fn stdin_can_be_a_socket_or_a_terminal() {
     let bus = Bus::new("stdin");

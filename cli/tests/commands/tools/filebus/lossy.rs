@@ -7,7 +7,8 @@ use std::time::Duration;
 use super::{Bus, noise, read, read_line};
 use crate::process::{Process, Signal, command_after, until};
 
-/// FB-08, FB-11, FB-06. Each chunk has one letter, so a divided chunk shows in the length of its run.
+/// Requirements FB-08, FB-11, FB-06 of filebus. Each chunk repeats one letter 1000 times. So after a partial chunk, the
+/// letter in the output changes at a position that is no multiple of 1000.
 #[test]
 fn consumer_gets_only_whole_chunks_and_the_newest_one() {
     let bus = Bus::new("flood");
@@ -30,7 +31,7 @@ fn consumer_gets_only_whole_chunks_and_the_newest_one() {
     assert!(consumer.is_running());
 }
 
-/// FB-09.
+/// Requirement FB-09 of filebus.
 #[test]
 fn every_consumer_gets_every_chunk_of_a_slow_stream() {
     let bus = Bus::new("slow");
@@ -44,7 +45,7 @@ fn every_consumer_gets_every_chunk_of_a_slow_stream() {
     }
 }
 
-/// FB-10, FB-11.
+/// Requirements FB-10, FB-11 of filebus.
 #[test]
 fn late_consumer_gets_the_current_chunk_and_stays() {
     let bus = Bus::new("late");
@@ -57,7 +58,7 @@ fn late_consumer_gets_the_current_chunk_and_stays() {
     assert!(consumer.is_running());
 }
 
-/// FB-08. The newest FILE often gets the inode number of the one that the consumer has read.
+/// Requirement FB-08 of filebus. The newest FILE often gets the inode number of the one that the consumer has read.
 #[test]
 fn suspended_consumer_gets_the_newest_chunk() {
     let bus = Bus::new("suspended");
@@ -74,7 +75,7 @@ fn suspended_consumer_gets_the_newest_chunk() {
     }
 }
 
-/// FB-12.
+/// Requirement FB-12 of filebus.
 #[test]
 fn lossy_consumer_takes_nothing_from_a_lossless_stream() {
     let bus = Bus::new("eavesdropper");
@@ -85,7 +86,7 @@ fn lossy_consumer_takes_nothing_from_a_lossless_stream() {
         assert_eq!(read(eavesdropper, 1000), input[..1000]);
     }
     let consumer = bus.start(&["--lossless", "consumer"]);
-    // An eavesdropper that does not run must not stop the stream.
+    // A suspended lossy consumer must not stop the lossless stream.
     eavesdroppers[0].stop();
     assert!(consumer.wait().with_code(0).stdout == input, "the copy differs");
     producer.wait().with_code(0);
@@ -93,7 +94,7 @@ fn lossy_consumer_takes_nothing_from_a_lossless_stream() {
     assert!(eavesdroppers.iter_mut().all(|eavesdropper| eavesdropper.is_running()));
 }
 
-/// FB-15.
+/// Requirement FB-15 of filebus.
 #[test]
 fn lossy_consumer_notices_changes_without_polling() {
     let bus = Bus::new("lossy-events");
@@ -104,7 +105,7 @@ fn lossy_consumer_notices_changes_without_polling() {
     }
 }
 
-/// FB-23. A consumer without write permission could make no files.
+/// Requirement FB-23 of filebus. A lossy consumer must work without write permission.
 #[test]
 fn lossy_consumer_changes_no_files() {
     let bus = Bus::new("read-only");

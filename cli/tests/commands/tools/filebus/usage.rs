@@ -10,7 +10,8 @@ use crate::process::{Process, run};
 
 const BROKY: &str = env!("CARGO_BIN_EXE_broky");
 
-/// FB-21. The flags of the original, before the subcommand and under its other name.
+/// Requirement FB-21 of filebus. The flags of the original filebus work before the subcommand, and when the program is
+/// started as `pipebus`.
 #[test]
 fn flags_of_the_original_are_accepted() {
     let bus = Bus::new("flags");
@@ -40,7 +41,7 @@ fn flags_of_the_original_are_accepted() {
     assert_eq!(said.matches("published 5 bytes").count(), 2, "{said}");
 }
 
-/// FB-21.
+/// Requirement FB-21 of filebus.
 #[test]
 fn help_exists_at_both_levels() {
     for args in [&["filebus", "-h"][..], &["filebus", "producer", "-h"], &["filebus", "consumer", "--help"]] {
@@ -49,7 +50,7 @@ fn help_exists_at_both_levels() {
     }
 }
 
-/// FB-24.
+/// Requirement FB-24 of filebus.
 #[test]
 fn missing_arguments_give_the_usage() {
     for args in [&["filebus"][..], &["filebus", "--filename", "x"], &["filebus", "producer"], &["filebus", "consumer"]]

@@ -96,7 +96,7 @@ fn answer(mut stream: &TcpStream, port: u16, log: &Mutex<Log>) -> Option<()> {
     stream.write_all(&[&len[..], &body].concat()).ok()
 }
 
-/// Waits for data at this offset or later, at most half a second. Returns all of them, and the end of the partition.
+/// Waits up to half a second for batches at this offset or later. Returns the batches and the partition's end offset.
 fn fetch(log: &Mutex<Log>, offset: usize) -> (Vec<u8>, i64) {
     let started = Instant::now();
     log.lock().unwrap().fetches += 1;
