@@ -16,6 +16,7 @@ use broky_client::{
 };
 use bytes::Bytes;
 use futures_util::StreamExt as _;
+use futures_util::future::LocalBoxFuture;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::MissedTickBehavior;
 
@@ -69,13 +70,55 @@ pub(crate) fn run(args: &ReplyArgs) -> anyhow::Result<()> {
 
 async fn reply_until_signal(args: &ReplyArgs) -> anyhow::Result<()> {
     let mut signals = Signals::of_command()?;
-    loop {
-        let (client, requests) = tokio::select! {
-            opened = open(args) => opened?,
-            ending = signals.next() => return ending.outcome(),
+    let mut work = Work::default();
+    let outcome = loop {
+        let (client, mut requests) = tokio::select! {
+            opened = work.during(open(args)) => match opened {
+                Ok(opened) => opened,
+                Err(error) => break Err(error),
+            },
+            ending = signals.next() => break ending.outcome(),
         };
-        if let Some(ending) = serve(args, &client, requests, &mut signals).await? {
-            return ending.outcome();
+        let Some(ending) = serve(args, &client, &mut requests, &mut work, &mut signals).await? else { continue };
+        if let Some(second) = work.finish(args, &mut signals).await {
+            return second.outcome();
+        }
+        if let Requests::Shared(member) = requests {
+            member.leave().await;
+        }
+        client.close().await;
+        return ending.outcome();
+    };
+    work.finish(args, &mut signals).await.map_or(outcome, Ending::outcome)
+}
+
+/// The requests that have no reply yet. The responder keeps them when it subscribes or joins again.
+#[derive(Default)]
+struct Work<'a> {
+    running: FuturesUnordered<LocalBoxFuture<'a, ()>>,
+    backlog: Backlog,
+}
+
+impl Work<'_> {
+    /// Waits for `task`, and meanwhile sends the replies of the running commands.
+    async fn during<T>(&mut self, task: impl Future<Output = T>) -> T {
+        let mut task = pin!(task);
+        loop {
+            tokio::select! {
+                output = &mut task => return output,
+                Some(()) = self.running.next() => {}
+            }
+        }
+    }
+
+    /// Waits for the running commands. When a signal ends the wait, returns that signal.
+    async fn finish(&mut self, args: &ReplyArgs, signals: &mut Signals<Ending>) -> Option<Ending> {
+        if !self.running.is_empty() && !args.quiet {
+            say!("broky: waiting for {} running commands; interrupt once more to end at once", self.running.len());
+        }
+        tokio::select! {
+            ending = signals.next() => Some(ending),
+            _ = self.running.by_ref().count() => None,
         }
     }
 }
@@ -95,41 +138,33 @@ async fn open(args: &ReplyArgs) -> anyhow::Result<(Client, Requests)> {
         .await
 }
 
-/// Replies to requests until a signal arrives, and then waits for the running commands. A second signal ends the wait.
-/// Returns `None` when the responder must subscribe or join again.
-async fn serve(
-    args: &ReplyArgs,
+/// Replies to requests until a signal arrives. Returns `None` when the responder must subscribe or join again.
+async fn serve<'a>(
+    args: &'a ReplyArgs,
     client: &Client,
-    mut requests: Requests,
+    requests: &mut Requests,
+    work: &mut Work<'a>,
     signals: &mut Signals<Ending>,
 ) -> anyhow::Result<Option<Ending>> {
-    let mut notices = Notices::start(client, &requests, args.quiet, &args.pattern, args.group.as_deref()).await?;
+    let mut notices = Notices::start(client, requests, args.quiet, &args.pattern, args.group.as_deref()).await?;
     let mut look = tokio::time::interval(LOOK_EVERY);
     look.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut running, mut ending) = (FuturesUnordered::new(), None);
-    let (mut backlog, jobs) = (Backlog::default(), usize::from(args.jobs));
-    let mut is_lost = false;
-    while (ending.is_none() && !is_lost) || !running.is_empty() {
-        let is_open = ending.is_none() && !is_lost;
-        while is_open
-            && running.len() < jobs
+    let Work { running, backlog } = work;
+    let jobs = usize::from(args.jobs);
+    loop {
+        while running.len() < jobs
             && let Some(request) = backlog.pop()
         {
-            running.push(reply(args, client, request));
+            running.push(Box::pin(reply(args, client.clone(), request)));
         }
-        // A group member reads no requests ahead. They stay at the coordinator, which skips the expired ones.
-        let has_room = if args.group.is_some() { running.len() < jobs } else { backlog.has_room() };
-        let may_read = is_open && has_room;
+        let may_read = match requests {
+            Requests::All(_) => backlog.has_room(),
+            // A group member reads no requests ahead. They stay at the coordinator, which skips the expired ones.
+            Requests::Shared(member) => running.len() < jobs || member.has_ended(),
+        };
         tokio::select! {
             biased;
-            signal = signals.next() => {
-                if ending.replace(signal).is_some() {
-                    return Ok(ending);
-                }
-                if !running.is_empty() && !args.quiet {
-                    say!("broky: waiting for {} running commands; interrupt once more to end at once", running.len());
-                }
-            }
+            ending = signals.next() => return Ok(Some(ending)),
             Some(()) = running.next() => {}
             item = requests.next(), if may_read => match item? {
                 Item::Request(request) => backlog.push(request),
@@ -140,21 +175,16 @@ async fn serve(
                 }
                 Item::Lost(cause) => {
                     say!("broky: {cause}: requests may be lost");
-                    is_lost = true;
+                    return Ok(None);
                 }
             },
-            _ = look.tick() => notices.look(&requests),
+            _ = look.tick() => notices.look(requests),
         }
     }
-    if let Requests::Shared(member) = requests {
-        member.leave().await;
-    }
-    client.close().await;
-    Ok(ending)
 }
 
 /// Runs the command for one request, and sends the reply.
-async fn reply(args: &ReplyArgs, client: &Client, request: Request) {
+async fn reply(args: &ReplyArgs, client: Client, request: Request) {
     let view = request.view();
     let key = view.key().escape_ascii();
     if view.reply_to().is_none() {

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
+use crate::cluster::free;
 use crate::node::ServedNode;
 use crate::position::folder;
 use crate::process::{Process, Signal, command, until};
@@ -114,4 +115,27 @@ fn responder_skips_a_request_that_expired_while_it_was_busy() {
     responder.signal(Signal::TERM);
     assert!(!responder.wait().with_code(0).stderr.contains("ran k2"));
     node.stop();
+}
+
+#[test]
+fn busy_responder_subscribes_again_at_once_after_a_restart() {
+    for flags in [&[][..], &["--group", "g"]] {
+        let listen = ["--listen", &free(1).remove(0)];
+        let node = ServedNode::start_with(&listen);
+        let gate = folder(&format!("busy-responder-{}", flags.len())).join("gate");
+        let shell =
+            format!("echo ran >&2; while [ ! -e {} ] && kill -0 $PPID; do sleep .05; done; cat", gate.display());
+        let responder = reply(&node, flags, &shell);
+        let first = node.run(&["request", "k1", "--timeout", "60"]);
+        until("the command runs", || responder.stderr().contains("ran\n").then_some(()));
+        drop((first, node));
+        let node = ServedNode::start_with(&listen);
+        until("it subscribes again", || (responder.stderr().matches("subscribed to").count() == 2).then_some(()));
+        let second = node.run(&["request", "k2", "tea", "--timeout", "20"]);
+        std::fs::write(gate, "").unwrap();
+        assert_eq!(second.wait().with_code(0).stdout, b"tea");
+        responder.signal(Signal::TERM);
+        responder.wait().with_code(0);
+        node.stop();
+    }
 }
