@@ -4,8 +4,8 @@
 //! stdout decides ([`Settlements`]). When the command ends earlier, or stdout fails, the group delivers the message to
 //! another member.
 
-use std::future::IntoFuture as _;
 use std::process::Stdio;
+use std::time::Duration;
 
 use broky_client::{Client, GroupBuilder, GroupError, GroupEvent, GroupMember, GroupMessage, GroupMode, GroupStart};
 use futures_util::FutureExt as _;
@@ -29,6 +29,8 @@ use crate::stdout;
 /// The default for the maximum number of messages that this member holds. With a higher number, messages would wait for
 /// a slow stdout while other members are idle.
 const CREDIT: u64 = 256;
+/// The pause after a failed attempt to join again.
+const JOIN_PAUSE: Duration = Duration::from_millis(100);
 
 /// The next message, gap or error from the group. `None` when the membership has ended.
 type Next = Option<Result<GroupEvent, GroupError>>;
@@ -101,6 +103,11 @@ fn prepare(args: &SubArgs, group: &str, start: GroupStart, client: &Client) -> G
     }
 }
 
+async fn join_after(pause: Duration, member: GroupBuilder) -> Result<GroupMember, GroupError> {
+    tokio::time::sleep(pause).await;
+    member.await
+}
+
 /// A running `broky sub --group`.
 struct Session<'a> {
     args: &'a SubArgs,
@@ -126,10 +133,11 @@ impl Session<'_> {
         let mut signals = Signals::of_command()?;
         let args = self.args;
         let notices = Notices::start(client, &self.member, args.quiet, &args.pattern, args.group.as_deref()).await?;
-        let mut then = match &self.args.then {
-            // With `--ack manual`, `sub` reads acknowledgements from stdin, so the child must not read it.
-            Some(command) if self.args.ack == Ack::Manual => Then::start(command, &self.args.server, Stdio::null())?,
-            Some(command) => Then::start(command, &self.args.server, Stdio::inherit())?,
+        // With `--ack manual`, `sub` reads acknowledgements from stdin, so the child must not read it.
+        let stdin = if args.ack == Ack::Manual { Stdio::null() } else { Stdio::inherit() };
+        let mut then = match &args.then {
+            Some(command) if args.exclusive => Then::start_locked(command, &args.server, stdin)?,
+            Some(command) => Then::start(command, &args.server, stdin)?,
             None => Then::default(),
         };
         let outcome = self.deliver(client, prepare, notices, &mut then, &mut signals).await;
@@ -153,7 +161,7 @@ impl Session<'_> {
         let mut reader_gone = stdout::closed();
         let mut look = tokio::time::interval(LOOK_EVERY);
         look.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut joining = prepare(client).into_future();
+        let mut joining = Box::pin(join_after(Duration::ZERO, prepare(client)));
         let code = loop {
             let is_busy = then.is_running() || self.settlements.has_open();
             if self.is_over && self.output.is_drained() && (self.failure.is_some() || !is_busy) {
@@ -161,8 +169,12 @@ impl Session<'_> {
             }
             // The exclusive membership is the lock for the `--then` command. When the membership ends while that
             // command runs, read the member's error, even after `--count` is reached.
-            let is_lock_lost =
-                self.args.exclusive && then.is_running() && self.failure.is_none() && self.member.has_ended();
+            let needs_lock = self.args.exclusive && then.is_running();
+            if needs_lock && self.failure.is_some() {
+                // The command must stop, even when stdout blocks.
+                break 0;
+            }
+            let is_lock_lost = needs_lock && self.member.has_ended();
             let may_read = !self.must_rejoin && (is_lock_lost || !self.is_over && !self.output.is_full());
             tokio::select! {
                 biased;
@@ -183,7 +195,8 @@ impl Session<'_> {
                     }
                 }
                 joined = &mut joining, if self.must_rejoin => {
-                    joining = prepare(client).into_future();
+                    let pause = if joined.is_ok() { Duration::ZERO } else { JOIN_PAUSE };
+                    joining.set(join_after(pause, prepare(client)));
                     self.handle_joined(joined);
                 }
                 event = self.member.next(), if may_read => self.take_all(event),
@@ -264,6 +277,7 @@ impl Session<'_> {
 
     fn fail(&mut self, error: &GroupError) {
         self.is_over = true;
+        self.must_rejoin = false;
         self.failure = Some(fail(FAILED, error));
     }
 }

@@ -1,24 +1,31 @@
-//! A process and its descendants.
+//! The processes of a command that this process starts.
 //!
 //! A shell does not forward signals to its commands. A separate process group would receive them, but could not read
 //! from the terminal. So this module finds the descendants in `/proc`.
 
-use std::fs;
+use std::{fs, io};
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, getpid, kill_process, set_child_subreaper};
 
-/// The known processes of a tree, parents first. A process stays in the tree when its parent ends.
-pub(super) struct ProcessTree(Vec<Pid>);
+/// The descendants of this process, except those that are older than the tree.
+pub(super) struct ProcessTree {
+    /// The known processes, parents first.
+    known: Vec<Pid>,
+    /// Descendants that do not belong to the command, for example `tee` in `broky sub > >(tee log)`.
+    inherited: Vec<Pid>,
+}
 
 impl ProcessTree {
-    pub(super) fn new(root: Pid) -> Self {
-        let mut tree = Self(vec![root]);
-        tree.add_descendants(&living());
-        tree
+    /// Call this before the command starts. This process then adopts the command's orphans, so they stay in the tree.
+    pub(super) fn new() -> io::Result<Self> {
+        set_child_subreaper(Some(getpid()))?;
+        let mut before = Self { known: Vec::new(), inherited: Vec::new() };
+        before.refresh();
+        Ok(Self { known: Vec::new(), inherited: before.known })
     }
 
     pub(super) fn signal(&self, signal: Signal) {
-        for process in &self.0 {
+        for process in &self.known {
             // The call fails when the process has just ended, or belongs to another user.
             let _ = kill_process(*process, signal);
         }
@@ -27,20 +34,20 @@ impl ProcessTree {
     /// Removes the processes that have ended, and adds new descendants.
     pub(super) fn refresh(&mut self) {
         let living = living();
-        self.0.retain(|known| living.iter().any(|(process, _)| process == known));
-        self.add_descendants(&living);
+        for list in [&mut self.known, &mut self.inherited] {
+            list.retain(|listed| living.iter().any(|(process, _)| process == listed));
+        }
+        let this = getpid();
+        while let Some((child, _)) = living.iter().find(|(child, parent)| {
+            let is_descendant = *parent == this || self.known.contains(parent);
+            is_descendant && !self.known.contains(child) && !self.inherited.contains(child)
+        }) {
+            self.known.push(*child);
+        }
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
-    fn add_descendants(&mut self, living: &[(Pid, Pid)]) {
-        while let Some((child, _)) =
-            living.iter().find(|(child, parent)| self.0.contains(parent) && !self.0.contains(child))
-        {
-            self.0.push(*child);
-        }
+        self.known.is_empty()
     }
 }
 

@@ -5,15 +5,18 @@
 
 use std::io;
 use std::os::fd::AsFd as _;
+use std::os::unix::process::ExitStatusExt as _;
 use std::process::{Command, ExitStatus, Stdio};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use rustix::process::{Pid, Signal};
+use rustix::io::retry_on_intr;
+use rustix::process::{Pid, Signal, WaitOptions, wait};
 use tokio::sync::oneshot;
 
 use super::process_tree::ProcessTree;
 use crate::exit::{FAILED, OrExit as _, fail};
+use crate::say::say;
 use crate::signals::{Ending, Signals};
 
 /// How often [`Then::stop`] checks whether the command's processes have ended.
@@ -24,7 +27,8 @@ const CHECK_EVERY: Duration = Duration::from_millis(50);
 pub(super) struct Then {
     /// The result of the command, once it has ended. `None` when there is no running command.
     ended: Option<oneshot::Receiver<io::Result<ExitStatus>>>,
-    shell: Option<Pid>,
+    /// The processes that [`Then::stop`] ends. `None` without a lock, and after the command has succeeded.
+    processes: Option<ProcessTree>,
 }
 
 impl Then {
@@ -35,42 +39,62 @@ impl Then {
             let stdout = io::stderr().as_fd().try_clone_to_owned()?;
             let mut shell = Command::new("sh");
             shell.args(["-c", command]).env("BROKY_SERVER", servers.join(",")).stdin(stdin).stdout(stdout);
-            let mut child = shell.spawn()?;
-            let shell = Some(Pid::from_child(&child));
+            let shell = Pid::from_child(&shell.spawn()?);
             let (tell, ended) = oneshot::channel();
             let wait = move || {
                 // An error means that `sub` has already ended.
-                let _ = tell.send(child.wait());
+                let _ = tell.send(reap_until(shell));
+                // Adopted orphans can outlive the shell.
+                while retry_on_intr(|| wait(WaitOptions::empty())).is_ok() {}
             };
             std::thread::Builder::new().name("broky-then".to_owned()).spawn(wait)?;
-            Ok::<_, io::Error>(Self { ended: Some(ended), shell })
+            Ok::<_, io::Error>(Self { ended: Some(ended), processes: None })
         };
         start().context("cannot start the command of --then").or_exit(FAILED)
+    }
+
+    /// Does the same as [`Then::start`], and tracks the command's processes for [`Then::stop`].
+    pub(super) fn start_locked(command: &str, servers: &[String], stdin: Stdio) -> anyhow::Result<Self> {
+        let processes = ProcessTree::new().context("cannot track the processes of --then").or_exit(FAILED)?;
+        Ok(Self { processes: Some(processes), ..Self::start(command, servers, stdin)? })
     }
 
     pub(super) fn is_running(&self) -> bool {
         self.ended.is_some()
     }
 
-    /// Sends a signal to all processes of the command, and waits until they have ended. Also forwards later signals.
+    /// Sends a signal to all processes of the command, and waits until they have ended. On further signals, sends
+    /// SIGTERM and then SIGKILL.
     pub(super) async fn stop(&mut self, ending: Ending, signals: &mut Signals<Ending>) {
-        // Send no signal after the shell has ended: another process may have its process id by then.
-        let is_alive = self.ended.as_ref().is_some_and(oneshot::Receiver::is_empty);
-        let Some(shell) = self.shell.filter(|_| is_alive) else { return };
-        let signal = |ending| match ending {
+        let Some(mut processes) = self.processes.take() else { return };
+        let first = match ending {
             Ending::Interrupt => Signal::INT,
             Ending::Terminate => Signal::TERM,
         };
-        let mut processes = ProcessTree::new(shell);
-        processes.signal(signal(ending));
-        while self.is_running() || !processes.is_empty() {
-            tokio::select! {
-                ending = signals.next() => processes.signal(signal(ending)),
-                _ = self.ended(), if self.is_running() => {}
-                () = tokio::time::sleep(CHECK_EVERY) => {}
+        // The second step is SIGTERM even after SIGTERM, because programs such as `timeout` send their signal twice.
+        for (signal, next) in [(first, "SIGTERM"), (Signal::TERM, "SIGKILL")] {
+            if self.is_gone(&mut processes) {
+                return;
             }
-            processes.refresh();
+            processes.signal(signal);
+            say!("broky: waiting for the command of --then to end; another signal sends {next} to the command");
+            while tokio::time::timeout(CHECK_EVERY, signals.next()).await.is_err() {
+                if self.is_gone(&mut processes) {
+                    return;
+                }
+            }
         }
+        // A process can start a child just before the signal, so repeat the signal.
+        while !self.is_gone(&mut processes) {
+            processes.signal(Signal::KILL);
+            tokio::time::sleep(CHECK_EVERY).await;
+        }
+    }
+
+    /// Refreshes `processes`, and returns whether the shell and all of them have ended.
+    fn is_gone(&self, processes: &mut ProcessTree) -> bool {
+        processes.refresh();
+        processes.is_empty() && !self.ended.as_ref().is_some_and(oneshot::Receiver::is_empty)
     }
 
     /// Waits until the command has ended. Cancelling this call does not lose the result.
@@ -82,6 +106,21 @@ impl Then {
         let status = ended.await;
         self.ended = None;
         let status = status.map_err(io::Error::other).flatten().context("cannot wait for --then").or_exit(FAILED)?;
-        if status.success() { Ok(()) } else { Err(fail(FAILED, format!("the command of --then failed: {status}"))) }
+        if !status.success() {
+            return Err(fail(FAILED, format!("the command of --then failed: {status}")));
+        }
+        self.processes = None;
+        Ok(())
+    }
+}
+
+/// Waits until the shell has ended. Also reaps other children, because adopted orphans would remain as zombies.
+fn reap_until(shell: Pid) -> io::Result<ExitStatus> {
+    loop {
+        if let Some((child, status)) = retry_on_intr(|| wait(WaitOptions::empty()))?
+            && child == shell
+        {
+            return Ok(ExitStatus::from_raw(status.as_raw()));
+        }
     }
 }

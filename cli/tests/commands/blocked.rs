@@ -4,6 +4,7 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
+use crate::cluster::free;
 use crate::node::ServedNode;
 use crate::position::{folder, lines};
 use crate::process::{Process, Signal, until};
@@ -122,5 +123,25 @@ fn killed_reader_goes_on_near_where_it_stopped() {
     assert_eq!(second.read(rest.len()), rest);
     second.signal(Signal::TERM);
     second.wait().with_code(0);
+    node.stop();
+}
+
+#[test]
+fn blocked_holder_stops_its_command_when_the_lock_is_lost() {
+    let listen = ["--listen", &free(1).remove(0)];
+    let node = ServedNode::start_with(&listen);
+    let lock = ["sub", "k", "--group", "l", "--exclusive", "--then", "echo started; cat"];
+    let mut holder = node.run(&lock);
+    until("the command runs", || holder.stderr().contains("started\n").then_some(()));
+    node.push_lines("k", ("x".repeat(1_000) + "\n").repeat(500).as_bytes());
+    wait_until_blocked(&holder);
+    holder.stop();
+    drop(node);
+    let node = ServedNode::start_with(&listen);
+    let _next = node.run(&lock);
+    node.until_members(1);
+    holder.signal(Signal::CONT);
+    until("the holder ends", || (!holder.is_running()).then_some(()));
+    assert!(holder.wait().with_code(1).stderr.contains("in use"));
     node.stop();
 }

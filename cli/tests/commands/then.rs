@@ -1,10 +1,16 @@
 //! Tests of `sub --then COMMAND`.
 
+use std::os::unix::process::CommandExt as _;
+
+use rustix::process::{Pid, kill_process_group};
+
 use crate::node::ServedNode;
 use crate::position::lines;
-use crate::process::{Signal, until};
+use crate::process::{Process, Signal, command_after, until};
 
 const BROKY: &str = env!("CARGO_BIN_EXE_broky");
+/// The arguments that run a command under a lock. The command follows them.
+const LOCK: [&str; 8] = ["sub", "none", "--group", "l", "--exclusive", "--count", "0", "--then"];
 
 #[test]
 fn command_of_then_misses_none_of_its_own_messages() {
@@ -66,5 +72,47 @@ fn prefetched_messages_of_a_leaving_member_become_no_dead_letters() {
     member(&["--count", "0"]);
     assert_eq!(member(&["--count", "1", "--then", "sleep .3"]), lines(0..1));
     assert_eq!(member(&["--count", "4"]), lines(1..5));
+    node.stop();
+}
+
+#[test]
+fn holder_keeps_the_lock_for_the_orphans_of_its_command() {
+    let node = ServedNode::start();
+    let shell = r#"sh -c 'trap "" TERM; echo started; cat'; true"#;
+    let mut holder = Process::start(node.command(&[&LOCK[..], &[shell]].concat()).process_group(0));
+    until("the command runs", || holder.stderr().contains("started\n").then_some(()));
+    // Suspend the holder, so that the outer shell ends first.
+    holder.stop();
+    kill_process_group(Pid::from_raw(holder.id().try_into().unwrap()).unwrap(), Signal::TERM).unwrap();
+    let try_lock = || node.run(&[&LOCK[..], &["true"]].concat()).wait();
+    try_lock().with_code(1);
+    holder.signal(Signal::CONT);
+    until("it waits or ends", || (holder.stderr().contains("waiting for") || !holder.is_running()).then_some(()));
+    try_lock().with_code(1);
+    holder.close_stdin();
+    holder.wait();
+    try_lock().with_code(0);
+    node.stop();
+}
+
+#[test]
+fn holder_escalates_on_further_signals() {
+    let node = ServedNode::start();
+    let holder = node.run(&[&LOCK[..], &["trap '' INT TERM; echo started; cat"]].concat());
+    for line in ["started\n", "sends SIGTERM", "sends SIGKILL"] {
+        until(line, || holder.stderr().contains(line).then_some(()));
+        holder.signal(Signal::INT);
+    }
+    holder.wait().with_code(130);
+    node.stop();
+}
+
+#[test]
+fn holder_does_not_stop_children_that_it_inherited() {
+    let node = ServedNode::start();
+    let args = [&LOCK[..], &["exit 3", "--server", &node.address]].concat();
+    let mut holder = Process::start(&mut command_after("exec 3<&0; { cat <&3 & }", &args));
+    until("the holder ends", || (!holder.is_running()).then_some(()));
+    assert_eq!(holder.finish(b"alive").with_code(1).stdout, b"alive");
     node.stop();
 }
