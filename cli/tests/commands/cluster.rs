@@ -64,11 +64,16 @@ impl Cluster {
     /// Starts nodes with these names, which must be in alphabetical order. Waits until each node reports all of them as
     /// alive.
     pub(crate) fn start(names: &[&str]) -> Self {
+        Self::start_with(names, &[])
+    }
+
+    /// Does the same as [`Cluster::start`], with additional flags.
+    pub(crate) fn start_with(names: &[&str], more: &[&str]) -> Self {
         let (peers, admins) = (free(names.len()), free(names.len()));
         let (join, expect) = (peers.join(","), names.len().to_string());
         let start = |((name, peer), admin): ((&&str, &String), &String)| {
             let flags = ["--peer-listen", peer, "--admin-listen", admin, "--join", &join, "--expect", &expect];
-            serve(name, &flags)
+            serve(name, &[&flags, more].concat())
         };
         let processes = names.iter().zip(&peers).zip(&admins).map(start).collect();
         let alive: Vec<_> = names.iter().map(|name| (*name, "alive")).collect();

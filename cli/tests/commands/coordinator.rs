@@ -106,3 +106,23 @@ async fn group_survives_the_death_of_its_coordinator() {
     assert_eq!(payloads(&a.receive(1).await), [20]);
     a.leave().await;
 }
+
+#[test]
+fn member_reports_a_lost_position_and_joins_again() {
+    let (names, flags) = (["a", "b", "c"], ["--replicas", "1", "--min-isr", "1"]);
+    let mut cluster = Cluster::start_with(&names, &flags);
+    let leader = coordinator(&cluster);
+    let other = (leader + 1) % 3;
+    let near = address(&cluster, other);
+    let args = ["sub", KEY, "--group", "workers", "--count", "1", "--server", &near.to_string()];
+    let member = Process::start(&mut command(&args));
+    until("the member joins", || member.stderr().contains("subscribed to").then_some(()));
+    until_stored(&cluster.admins[other], 0);
+
+    drop(cluster.processes.remove(leader));
+    cluster.join_with(names[leader], &flags);
+    until("the loss is reported", || member.stderr().contains("the position of the group is lost").then_some(()));
+    until_stored(&cluster.admins[other], 0);
+    push(near, 7..8);
+    assert_eq!(member.wait().with_code(0).stdout, b"7\n");
+}
