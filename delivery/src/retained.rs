@@ -47,7 +47,7 @@ pub struct Retained {
 }
 
 impl Identity {
-    /// The identity of a message. `keep` slices or copies its two parts.
+    /// The identity of a message. `keep` slices or copies the key and the key_partition.
     fn of(message: &[u8], fields: &Fields, keep: impl Fn(&[u8]) -> Bytes) -> Self {
         Self { key_partition: keep(effective_partition(message, fields)), key: keep(fields.key.of(message)) }
     }

@@ -97,7 +97,7 @@ struct ProgressRecord {
     /// The start and end of the gap, and the number of lost messages. Empty when there is no gap.
     #[prost(uint64, repeated, tag = "5")]
     gap: Vec<u64>,
-    /// The token and offset of each postponed `key_partition`.
+    /// The pairs of [`Progress::postponed`]: token, offset, token, offset, and so on.
     #[prost(uint64, repeated, tag = "7")]
     postponed: Vec<u64>,
     /// The distance of each settled offset from the previous one.

@@ -15,7 +15,8 @@ fn two_messages() -> Coordinator {
     coordinator
 }
 
-/// The late, duplicate, foreign and unknown settlements. None of them may have settled a message.
+/// Asserts that no message is settled. Returns the numbers of ignored settlements: late ones, duplicates, those of
+/// another member's messages, and those of unknown messages.
 fn stray(coordinator: &Coordinator) -> [u64; 4] {
     let stats = coordinator.group.stats();
     assert_eq!((stats.acks, stats.messages_held), (0, 2));

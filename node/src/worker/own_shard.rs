@@ -1,4 +1,4 @@
-//! The shard of a worker, with the actions that it has requested and the flush of its open blocks.
+//! Holds the shard of a worker, collects the actions that the shard requests, and schedules flushes.
 
 use std::cell::{Cell, Ref, RefCell, RefMut};
 

@@ -23,9 +23,9 @@ pub const NODES_MAX: usize = 4096;
 /// The greatest length of a name, zone or address, in bytes.
 pub const NAME_BYTES_MAX: usize = 255;
 
-/// The number of boot ids that are remembered per node, the current one included. A late registration with an older
-/// boot id counts as a new process. Then the node's living process is replaced, and the node has to copy its data
-/// again.
+/// How many of a node's latest processes are remembered, each by its random boot id. When the registration of an even
+/// earlier process arrives late, it counts as new. Then the node's living process is replaced, and the node has to copy
+/// its data again.
 const BOOTS_MAX: usize = 8;
 
 /// The identity that a registered process keeps until it ends.

@@ -40,7 +40,8 @@ impl Gateway {
     /// Connects a client, and waits until its subscriptions have an effect.
     fn subscribe(&self, patterns: &[&str]) -> Client {
         let mut client = self.connect();
-        // Patterns of other clients do not match system topics.
+        // The client sends itself a marker, to learn that its subscriptions are active. The marker has a system topic,
+        // so that other clients do not receive it.
         let ready = format!("!system/ready/{}", client.0.local_addr().unwrap().port());
         for pattern in patterns.iter().chain([&&*ready]) {
             client.send(&subscribe(pattern));
