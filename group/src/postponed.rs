@@ -75,6 +75,11 @@ impl Postponed {
         blocked.messages += messages;
     }
 
+    /// Whether the coordinator is reading postponed messages again.
+    pub(crate) fn has_returning(&self) -> bool {
+        !self.returning.is_empty()
+    }
+
     /// Whether this message was postponed, and the coordinator has now read it again.
     pub(crate) fn is_returning(&self, token: Token, offset: Offset) -> bool {
         self.returning.get(&token).is_some_and(|from| *from <= offset)

@@ -106,6 +106,12 @@ impl Group {
                 self.lose(key);
             }
         }
-        self.vbuckets.at(id).move_to(end);
+        let vbucket = self.vbuckets.at(id);
+        let was_returning = vbucket.postponed.has_returning();
+        vbucket.move_to(end);
+        // All postponed messages are read again. Store that now, because a further settlement may never arrive.
+        if was_returning && !vbucket.postponed.has_returning() {
+            self.mark_dirty(id);
+        }
     }
 }

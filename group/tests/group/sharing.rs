@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use broky_group::{MEMBER_OUTSTANDING_MAX, MESSAGES_HELD_MAX, MemberId, Nack};
+use broky_proto::id::{Lineage, Offset, Token};
 
 use crate::coordinator::{A, B, Coordinator, VB};
 
@@ -294,4 +295,25 @@ fn member_without_credit_loses_its_partitions_until_it_grants_credit() {
     coordinator.ack(B, 1);
     coordinator.group.grant(A, 1);
     assert_eq!(coordinator.receiver(7), A);
+}
+
+#[test]
+fn record_lists_no_postponed_partition_once_its_messages_are_read_again() {
+    let mut coordinator = Coordinator::new(&[("mode", "key_affinity")]);
+    coordinator.group.set_postponement(1, Duration::ZERO);
+    coordinator.join(A, 1, 100).unwrap();
+    coordinator.push(7);
+    coordinator.nack(A, 0, Nack::Now).unwrap();
+    coordinator.push(7);
+    // The log continues with messages that the group does not want.
+    coordinator.group.handle_cursor(VB, Lineage(1), Offset(10));
+    coordinator.ack(A, 0);
+    assert!(coordinator.flush().must_reopen);
+    coordinator.push(7);
+    coordinator.ack(A, 1);
+    coordinator.wait(Duration::from_secs(1));
+    assert_eq!(coordinator.progress[&VB].postponed, [(Token(7), Offset(2))]);
+    coordinator.group.handle_cursor(VB, Lineage(1), Offset(10));
+    coordinator.wait(Duration::from_secs(1));
+    assert_eq!(coordinator.progress[&VB].postponed, []);
 }
