@@ -18,7 +18,7 @@ struct Arena {
     id: ArenaId,
     sentinel: Bytes,
     capacity: usize,
-    /// Blocks of this buffer that are still in memory.
+    /// Number of blocks in this buffer that the shard has not evicted or dropped.
     blocks: usize,
     /// Whether the shard still writes blocks to this buffer.
     is_open: bool,
@@ -140,8 +140,8 @@ impl Arenas {
         self.retire(id);
     }
 
-    /// When a closed buffer has no blocks left in memory, moves the buffer to `pinned`. Then reclaims all pinned
-    /// buffers that no transport holds.
+    /// When the shard has finished writing to a buffer and has evicted all its blocks, moves the buffer to `pinned`.
+    /// The buffer waits there until no transport holds a slice of it.
     fn retire(&mut self, id: ArenaId) {
         let Ok(at) = self.in_use.binary_search_by_key(&id, |arena| arena.id) else { return };
         if self.in_use.get(at).is_some_and(|arena| arena.blocks == 0 && !arena.is_open)
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn buffer_is_used_again_once_nobody_holds_it() {
+    fn buffer_is_reused_when_no_reader_holds_it() {
         let mut arenas = Arenas::new(1024);
         let (id, mut first) = arenas.open(10);
         let block = cut(&mut first, 100);
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn buffers_go_in_the_order_in_which_their_blocks_do() {
+    fn empty_buffer_is_reused_while_an_older_one_is_open() {
         let mut arenas = Arenas::new(1024);
         let ids: Vec<ArenaId> = (0..3).map(|_| arenas.open(10).0).collect();
         for id in &ids {

@@ -41,12 +41,11 @@ const IN_FLIGHT_BYTES_MAX: usize = 1 << 20;
 /// Cost of reading, sending and storing a message, in addition to its bytes. The unit is the number of bytes that could
 /// be copied in the same time.
 const MESSAGE_WORK: usize = 512;
-/// Cost of a block that the follower does not need, in the same unit as [`MESSAGE_WORK`]. The leader recognises such a
-/// block by the offsets that it covers, without a scan.
+/// Cost of skipping a block that the follower does not need, as the bytes that could be copied in the same time. The
+/// cost is low, because the leader checks only the block's offset ranges.
 const SKIPPED: usize = 64;
 
-/// When the collected state of producers reaches this size, the leader sends it in a frame: 1 MiB. The maximum size of
-/// a frame is far higher.
+/// The leader sends the deduplication state of its vbuckets in frames of about this size: 1 MiB.
 const SYNCED_BYTES: usize = 1 << 20;
 
 /// Maximum number of steps in one call of [`Shard::catch_up`]. The next acknowledgement or tick continues the work.
@@ -61,7 +60,7 @@ struct Chunk {
     origins: Vec<Origin>,
 }
 
-/// The state of the producers of some vbuckets, collected for one frame.
+/// The deduplication state of some vbuckets (the last sequences of their producers), collected for one frame.
 #[derive(Default)]
 struct SyncedChunk {
     vbuckets: Vec<SyncedVBucket>,
@@ -74,8 +73,8 @@ impl SyncedChunk {
         self.vbuckets.push(vbucket);
     }
 
-    /// Sends the collected state, if there is any. The caller has already stored the number of this frame in the
-    /// [`Stage`] of each vbucket. So the caller must not send another frame first.
+    /// Sends the collected deduplication state, if there is any. Send no other frame first: the caller has already
+    /// recorded, in [`Stage::Live`], that the link's next frame carries this state.
     fn send(&mut self, session: &mut Session, id: SessionId, now: Timestamp, out: &mut Outbox) {
         let Self { vbuckets, bytes } = std::mem::take(self);
         if !vbuckets.is_empty() {
@@ -99,7 +98,7 @@ impl Chunk {
 
 impl Shard {
     /// Sends a follower more of its missing messages. Stops when too many bytes are unacknowledged, or when the link
-    /// has used up its allowance for this tick.
+    /// reaches its rate limit for catch-up (`Session::allowance`).
     pub(crate) fn catch_up(&mut self, id: SessionId, out: &mut Outbox) {
         self.send_values(id, out);
         self.finish_current(id, out);
@@ -116,8 +115,8 @@ impl Shard {
             };
             let feed = self.feed();
             if pass.at >= self.delivery.feeds().tail(feed) {
-                // Seal the open blocks first. That sends the follower the new messages of vbuckets in which it has
-                // already caught up. `finish` sends the messages of the other vbuckets.
+                // `finish` sends only sealed blocks, so seal the open ones. That can commit more blocks, so check again
+                // whether the leader has read all committed blocks.
                 self.flush(out);
                 if pass.at >= self.delivery.feeds().tail(feed) {
                     if let Some(session) = self.leading.sessions.get_mut(&id) {
@@ -151,8 +150,8 @@ impl Shard {
         if !is_current(self) {
             return;
         }
-        // Seal the open blocks first. That sends the follower the new messages of vbuckets in which it has already
-        // caught up. `finish` sends the messages of the other vbuckets.
+        // `finish` sends only sealed blocks, so seal the open ones. That can commit more messages, so check again in
+        // which vbuckets the follower lacks none.
         self.flush(out);
         let Some(session) = self.leading.sessions.get(&id) else { return };
         let current: Vec<_> = session.stages().filter(|stage| lacks_nothing(self, stage)).collect();
@@ -206,8 +205,8 @@ impl Shard {
         let feed = self.feed();
         let oldest = self.delivery.feeds().oldest(feed);
         if pass.at < oldest {
-            // The shard evicted blocks before the pass read them. End this pass. The next pass finds out which logs
-            // have to restart.
+            // The shard has evicted the next block to send, so start the catch-up again. If the follower lacks evicted
+            // messages, `start_pass` restarts its log at the leader's log start.
             if let Some(session) = self.leading.sessions.get_mut(&id) {
                 session.pass = None;
             }
@@ -231,8 +230,8 @@ impl Shard {
         send(session, id, self.now, chunk, out);
     }
 
-    /// Sends the uncommitted messages of the vbuckets whose [`Turn`] is `turn`. Then makes these vbuckets *live*: the
-    /// follower gets each new block.
+    /// Ends the catch-up of the vbuckets that are marked with `turn`: sends their uncommitted messages and their
+    /// deduplication state. From then on, the follower gets each new block of these vbuckets.
     fn finish(&mut self, id: SessionId, turn: Turn, out: &mut Outbox) {
         let now = self.now;
         let Some(session) = self.leading.sessions.get_mut(&id) else { return };
@@ -250,7 +249,7 @@ impl Shard {
             }
             let Some(replica) = self.replicas.at(vbucket) else { continue };
             if next != replica.log().end() {
-                // Some messages were evicted during the pass, so the follower still lacks them. Wait for the next pass.
+                // The shard evicted some messages before it could send them. Repeat the catch-up of this vbucket.
                 session.set_stage(vbucket, Stage::Behind { begun, next, turn: Turn::Waits });
                 continue;
             }
@@ -271,17 +270,17 @@ impl Shard {
     }
 }
 
-/// Cost of scanning a block and sending its messages, in the same unit as [`MESSAGE_WORK`].
+/// Cost of scanning a block and sending its messages, as the bytes that could be copied in the same time.
 fn work_of(block: &Block) -> usize {
     block.framed.len() + block.messages as usize * MESSAGE_WORK
 }
 
-/// Adds the messages of `block` that the follower lacks to `chunk`, for the vbuckets whose [`Turn`] is `turn`. Returns
-/// whether it had to scan the block for them.
+/// Adds the messages of `block` that the follower lacks to `chunk`, but only of vbuckets that are marked with `turn`.
+/// Returns whether the block had to be scanned.
 ///
-/// `origins` tells which producer sent each message. An in-sync follower needs this to recognise retries of all
-/// messages that it acknowledges. For committed blocks `origins` is empty, because an in-sync follower lacks none of
-/// their messages. Other followers receive the state of the producers before they can be in sync.
+/// `origins` names the producer of each message, so that the follower recognises retries if it becomes the leader.
+/// Committed blocks need no `origins`: a follower that lacks them is outside the ISR, and gets the whole deduplication
+/// state before it joins.
 fn collect(
     session: &mut Session,
     turn: Turn,

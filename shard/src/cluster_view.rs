@@ -63,7 +63,7 @@ pub(crate) struct ClusterView {
     pub(crate) version: MapVersion,
     /// Current processes of all nodes, ascending.
     pub(crate) members: Vec<Member>,
-    /// Processes to which this shard needs a link, ascending.
+    /// The followers of the vbuckets that this shard leads, ascending. The shard needs a link to each.
     pub(crate) wanted_sessions: Vec<Member>,
     /// The leader, ISR and replicas of each vbucket. Only the entries of vbuckets that this shard owns are up to date.
     assignments: VBucketMap<Assignment>,
@@ -91,7 +91,7 @@ impl ClusterView {
         }
     }
 
-    /// The new assignment of a vbucket, if it differs from the known one.
+    /// The state of a vbucket in `map`, if it differs from the state that this shard knows.
     pub(crate) fn change(
         &self,
         id: VBucketId,
@@ -132,14 +132,14 @@ impl ClusterView {
         self.assignments.iter().filter(|(_, assignment)| assignment.leader == Some(self.me) && assignment.is_held)
     }
 
-    /// The vbuckets that this shard leads, if the node of `member` is a replica or learner of them.
+    /// The vbuckets that this shard leads and replicates to the node of `member`.
     pub(crate) fn led_with_copy_at(&self, member: Member) -> impl Iterator<Item = VBucketId> {
         let has_copy = move |assignment: &Assignment| assignment.others.contains(&member.node);
         let led = self.assignments.iter().filter(|(_, assignment)| assignment.leader == Some(self.me));
         led.filter(move |(_, assignment)| has_copy(assignment)).map(|(vbucket, _)| vbucket)
     }
 
-    /// Finds the processes to which this shard needs a link.
+    /// Recomputes the followers to which this shard needs a replication link.
     pub(crate) fn update_wanted_sessions(&mut self) {
         let mut nodes: Vec<NodeId> = self.led().flat_map(|(_, assignment)| assignment.others.iter().copied()).collect();
         nodes.sort_unstable();

@@ -123,7 +123,7 @@ impl Shard {
         }
     }
 
-    /// Applies a change that another shard of this node has sent. It concerns the readers of this shard.
+    /// Applies a change from another shard of this node, so that the readers of both shards see the same messages.
     pub fn handle_mirror(&mut self, feed: FeedId, mirror: Mirror, out: &mut Outbox) {
         match mirror {
             Mirror::Block(MirrorBlock { kind, block, entries }) => {

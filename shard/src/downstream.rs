@@ -58,8 +58,7 @@ impl Shard {
         Ok(())
     }
 
-    /// The next frame for the node at the other end of a link. After `None`, [`Outbox::wake_relays`] names the link
-    /// when it has more to send.
+    /// The next frame to relay to another node. After `None`, poll again when [`Outbox::wake_relays`] lists `id`.
     pub fn poll_relay(&mut self, id: RelayId) -> Option<Frame> {
         Some(frame_of(self.delivery.relays().poll(id)?))
     }

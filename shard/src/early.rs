@@ -11,13 +11,14 @@ use std::collections::BTreeMap;
 
 use broky_proto::id::{Epoch, Numbered, ProducerId, VBucketId};
 
-/// Maximum number of remembered entries: one for each vbucket, leader epoch and producer. When it is reached, the shard
-/// reports further rejections to the producers. Then it may store later messages of a producer before the rejected one.
+/// Maximum number of remembered rejections: one per vbucket, leader epoch and producer. Beyond it, the shard cannot
+/// keep a producer's order during a resend. So the forwarding node does not resend, and reports the rejection to the
+/// producer.
 const ROWS_MAX: usize = 1 << 18;
 
-/// The first and the last rejected message of a producer, in its latest producer epoch. When the shard begins to lead,
-/// it rejects the producer's later messages until `first` is resent. It waits even if a former leader has stored
-/// `first`.
+/// The first and the last message of a producer that the shard rejected before it knew that it leads. Both have the
+/// producer's latest epoch. As leader, the shard rejects later messages until `first` is resent, even if a former
+/// leader has stored `first`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Refused {
     first: Numbered,
@@ -107,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_remembered_is_told_and_what_comes_again_takes_no_place() {
+    fn full_table_accepts_only_known_producers() {
         let mut early = EarlyRejections::default();
         let max = ROWS_MAX as u64;
         (1..=max).for_each(|producer| assert!(early.note(VBUCKET, Epoch(5), message(producer, 1, 1))));

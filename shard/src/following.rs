@@ -47,7 +47,7 @@ pub enum InboundError {
     Attach {
         /// The vbucket whose log cannot continue.
         vbucket: VBucketId,
-        /// Why the replica cannot attach the log.
+        /// Why the replica rejected the leader's offset.
         source: broky_replication::AttachError,
     },
     /// The frame's header does not match its messages.
@@ -95,7 +95,8 @@ impl Shard {
         }
     }
 
-    /// Notifies the leaders when this node gets its first subscriber or loses its last one.
+    /// Notifies the leaders when this node gets its first subscriber or loses its last one. Leaders delay commit
+    /// notices to followers without subscribers.
     pub(crate) fn note_readers(&mut self, were_here: bool, out: &mut Outbox) {
         let is_read = self.upstreams.is_read();
         if is_read != were_here {
@@ -333,8 +334,8 @@ impl Shard {
         Ok(())
     }
 
-    /// Forgets the oldest blocks of a link if they are below the high watermarks. The leader has reported their commit
-    /// by offset, and will not report it again by frame number.
+    /// Stops waiting for the commit notices of a link's oldest blocks, if they are below the high watermarks. The
+    /// leader reports a commit either by high watermark or by frame number, so no further notice arrives.
     fn forget_committed(&mut self, id: InboundId) {
         let Some(link) = self.from_leaders.links.get_mut(&id) else { return };
         let replicas = &self.replicas;

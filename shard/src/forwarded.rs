@@ -37,8 +37,7 @@ impl PartOutcome {
         }
     }
 
-    /// Converts an outcome that another node sent for a forwarded part. An outcome of a kind that this node does not
-    /// know becomes `unknown`.
+    /// Converts a leader's answer to messages that this node forwarded. An unrecognised outcome becomes `unknown`.
     #[must_use]
     pub fn of_forwarded(told: Forwarded) -> (PartId, Self) {
         let exception = |it: ForwardException| {

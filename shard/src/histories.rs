@@ -16,7 +16,8 @@ use crate::shard::Shard;
 
 type Ranges = Vec<(VBucketId, Range)>;
 
-/// Requests for history that other nodes are answering, or that wait until their vbucket has a leader.
+/// Requests to other nodes for *history*: messages from before a subscription opened. `open` has the sent requests, and
+/// `waiting` has those for vbuckets without a leader.
 #[derive(Debug, Default)]
 pub(crate) struct Histories {
     next: u64,
@@ -25,13 +26,13 @@ pub(crate) struct Histories {
 }
 
 impl Shard {
-    /// Whether a subscription at this node waits for history from another node.
+    /// Whether a subscription at this node waits for older messages from another node.
     #[must_use]
     pub fn has_histories(&self) -> bool {
         !self.upstreams.histories.open.is_empty() || !self.upstreams.histories.waiting.is_empty()
     }
 
-    /// Requests the history that subscriptions need, from the leaders of the vbuckets.
+    /// Requests older messages from the leaders of the vbuckets, for subscriptions that start in the past.
     pub(crate) fn ask_for_histories(&mut self, out: &mut Outbox) {
         let mut wanted = std::mem::take(&mut self.upstreams.histories.waiting);
         wanted.append(&mut self.delivery.take_fills());
@@ -76,30 +77,30 @@ impl Shard {
         }
     }
 
-    /// Hands messages of a requested history to the subscription that needs them.
+    /// Queues older messages from another node for the subscription that requested them.
     pub fn handle_history(&mut self, name: HistoryId, delivery: Bytes, out: &mut Outbox) {
         if let Some((id, _)) = self.upstreams.histories.open.get(&name) {
             self.delivery.handle_fill(*id, delivery, &mut out.wake);
         }
     }
 
-    /// Handles the end of a requested history. `is_whole` is false when the stream broke before the end.
+    /// Handles the end of a stream of older messages from another node. `is_whole` is false when the stream broke.
     pub fn handle_history_end(&mut self, name: HistoryId, is_whole: bool, out: &mut Outbox) {
         if let Some((id, vbuckets)) = self.upstreams.histories.open.remove(&name) {
             self.delivery.handle_fill_end(id, vbuckets, is_whole, &mut out.wake);
         }
     }
 
-    /// Whether the other node has yet to report the offset at which a requested history starts. The subscription's
-    /// confirmation contains this offset, so the confirmation has to wait.
+    /// Whether a request for older messages still waits for the leader to report their first offset. Until then, this
+    /// node cannot confirm the subscription, because the confirmation contains that offset.
     #[must_use]
     pub fn is_history_unheard(&self, name: HistoryId) -> bool {
         let open = self.upstreams.histories.open.get(&name);
         open.is_some_and(|(id, vbuckets)| self.delivery.filling(*id).is_some_and(|it| it.is_unheard(vbuckets)))
     }
 
-    /// Number of received deliveries of a history that wait for the subscriber's transport. 0 until the other node has
-    /// reported the first offset. `None` when no subscription needs the history any more.
+    /// For a request for older messages: the number of deliveries that wait for the subscriber's transport. 0 until the
+    /// leader has reported the first offset. `None` when the subscription no longer needs the messages.
     #[must_use]
     pub fn history_backlog(&self, name: HistoryId) -> Option<usize> {
         let (id, vbuckets) = self.upstreams.histories.open.get(&name)?;

@@ -56,7 +56,7 @@ impl Shard {
         self.leading.followers.note_absent(self.now, member, is_refused);
     }
 
-    /// Asks a follower where its logs end, for every vbucket whose stage is [`Stage::Asked`].
+    /// Asks a follower where its logs end, for each vbucket whose replication on this link has yet to start.
     pub(crate) fn ask(&mut self, id: SessionId, out: &mut Outbox) {
         let Some(session) = self.leading.sessions.get(&id).filter(|session| !session.is_settled()) else { return };
         let asked = session.stages().filter(|(_, stage)| *stage == Stage::Asked);
@@ -179,7 +179,7 @@ impl Shard {
         let vbuckets = begins.iter().filter_map(entry).collect();
         let now = self.now;
         let Some(session) = self.leading.sessions.get_mut(&id) else { return };
-        // Send the waiting commit notices first, because they refer to the logs before this change.
+        // Send the waiting commit notices first: they refer to the follower's logs before it truncates them.
         send_notice(id, session, out);
         let offsets = begins.iter().map(|(vbucket, attachment)| (*vbucket, attachment.next())).collect();
         let seq = session.send(now, FRAME_OVERHEAD, false, Ends::Offsets(offsets));
@@ -203,8 +203,7 @@ impl Shard {
         }
     }
 
-    /// Sends a sealed block to its followers. Each follower gets the messages of the vbuckets that are live on its link
-    /// ([`Stage::Live`]).
+    /// Sends a sealed block to its followers. Omits the messages of vbuckets in which a follower is still catching up.
     pub(crate) fn send_block(&mut self, set: SetId, sealed: &mut Sealed, out: &mut Outbox) {
         if self.leading.sessions.is_empty() || self.writers.nodes(set).is_empty() {
             return;
@@ -240,8 +239,8 @@ impl Shard {
             match sealed.sent.iter().find(|(sent, _)| sent == id) {
                 Some((_, seq)) => {
                     session.notices.seqs.push(*seq);
-                    // The replication of a vbucket on this link may have restarted after this frame. Then the follower
-                    // got the messages in a later frame, so report their commit by offset.
+                    // The leader may have restarted a vbucket's replication after frame `seq`, and resent the messages
+                    // in another frame. The number `seq` does not cover that frame, so report the high watermark too.
                     let runs = sealed.block.runs.iter().filter(|run| session.stage(run.vbucket).is_newer_than(*seq));
                     let highs: Vec<_> = runs.map(|run| (run.vbucket, run.end())).collect();
                     session.notices.highs.extend(highs);

@@ -64,7 +64,7 @@ pub(crate) fn cost(block: &Block) -> usize {
 }
 
 impl Shard {
-    /// Bytes in use that count towards the budget.
+    /// Bytes that count towards the memory budget.
     #[must_use]
     pub fn memory_used(&self) -> usize {
         self.memory.used() + self.delivery.retained().bytes()
@@ -92,8 +92,8 @@ impl Shard {
         if !self.free(Some(need), out) && !self.pending.is_empty() {
             return Err("the memory budget is used up by messages that wait for their replicas".into());
         }
-        // If stalled readers hold the remaining memory, the shard is already disconnecting them. Until they are gone, a
-        // push may exceed the budget instead of waiting.
+        // The budget may still be exceeded, because stalled readers hold evicted blocks. The shard is already
+        // disconnecting these readers, so accept the push instead of waiting.
         let (arena, buffer) = self.memory.arenas.open(need);
         self.writers.open(set).set_buffer(arena, buffer);
         Ok(())
@@ -129,7 +129,7 @@ impl Shard {
         }
     }
 
-    /// Forgets producers until the remembered ones fit their share of the budget.
+    /// Drops the deduplication state of producers until the rest fits its share of the memory budget.
     pub(crate) fn forget_producers(&mut self) {
         while let Some(vbucket) = self.memory.producers.next_to_forget() {
             if !self.replica_mut(vbucket).is_some_and(Replica::forget_producer) {
@@ -143,9 +143,9 @@ impl Shard {
     /// Frees spare arenas, then evicts blocks, until the memory in use fits the budget. If `need` is given, an arena
     /// for `need` more bytes has to fit as well.
     ///
-    /// The node's other shards hold evicted blocks until they process the eviction. So on a node with several shards,
-    /// the arenas that this call evicts count as free at once. Otherwise each call would evict everything and free
-    /// nothing. If such an arena is still in use at the next call, that call counts it.
+    /// An eviction frees memory only after the node's other shards have dropped the block too. So with several shards,
+    /// this call counts the arenas that it evicts as free. Otherwise it would see no progress, and evict all blocks.
+    /// The next call counts the arenas that are still in use.
     ///
     /// Returns whether the memory in use fits the budget. If it does not, nothing is left to evict.
     fn free(&mut self, need: Option<usize>, out: &mut Outbox) -> bool {
@@ -163,7 +163,8 @@ impl Shard {
             if self.memory.arenas.release_spare(need) {
                 continue;
             }
-            // Keep the blocks of the open arenas: evicting them frees nothing, and readers at the tail need them next.
+            // An arena that the shard still writes to cannot be freed. If only such arenas are left, keep their blocks:
+            // readers need them next.
             if !self.memory.arenas.has_closed() || !self.evict_oldest(out) {
                 return false;
             }
@@ -186,8 +187,8 @@ impl Shard {
         if !evicted {
             return false;
         }
-        // Take the new start of the log from `self.delivery`, not from the evicted block. This node may have dropped
-        // its log of the vbucket and begun a new one. Then another block may still hold the same offsets.
+        // The evicted block may belong to a log that this node has since replaced. The new log can hold the same
+        // offsets in another block. So take the log start from `self.delivery`, not from the block.
         for run in runs.iter().flat_map(|runs| runs.iter()) {
             let start = self.delivery.feeds().view(run.vbucket).log().start();
             if let Some(replica) = self.replica_mut(run.vbucket) {

@@ -59,7 +59,8 @@ pub(crate) struct Waiter {
 #[derive(Debug)]
 pub(crate) struct Sealed {
     pub(crate) block: Block,
-    /// Empty for blocks from another node: the shard scans these blocks when a reader needs the entries.
+    /// Position, key and token of each message. Empty for a block from another node: the shard scans such a block only
+    /// to match it with subscriptions.
     pub(crate) entries: Vec<Entry>,
     pub(crate) origins: Vec<Origin>,
     /// Replies that wait until the block is committed.
@@ -74,7 +75,7 @@ pub(crate) struct OpenBlock {
     buffer: BytesMut,
     entries: Vec<Entry>,
     runs: Vec<Run>,
-    /// The index of the vbucket's run in `runs` plus one, or 0 when the block has no message of the vbucket.
+    /// By vbucket: 1 plus the index of its offset range in `runs`, or 0 when the block has no message of the vbucket.
     run_of: VBucketMap<u32>,
     has_system: bool,
     /// Whether a message in the block may set or remove a retained value.
@@ -89,7 +90,7 @@ pub(crate) struct OpenBlock {
 }
 
 impl OpenBlock {
-    /// Creates an empty block. It records an [`Origin`] for its messages only if `has_followers`.
+    /// Creates an empty block. Only with `has_followers` does it record the producer and the request of each message.
     pub(crate) fn new(vbuckets: VBucketCount, has_followers: bool) -> Self {
         Self {
             arena: ArenaId::default(),

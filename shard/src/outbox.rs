@@ -281,8 +281,8 @@ pub struct Proposals {
     pub isr_changes: Vec<IsrChange>,
     /// Vbuckets that this process offers to stop leading, each with its leader epoch.
     pub resign: Vec<(VBucketId, Epoch)>,
-    /// Requests to the control plane to reserve more offsets for a vbucket. Offsets are reserved in ranges, one per
-    /// lineage number. Each request has the vbucket, its leader epoch, and the new end of the reserved numbers.
+    /// Requests to reserve more offsets, because a leader assigns only reserved ones ([`broky_ring::lineage`]). Each
+    /// has the vbucket, its leader epoch, and the lineage at whose first offset the reservation ends.
     pub extend: Vec<(VBucketId, Epoch, Lineage)>,
 }
 

@@ -38,7 +38,7 @@ pub struct Exception {
     pub kind: ExceptionKind,
 }
 
-/// The result of one shard's part of a request. All messages without an exception are committed.
+/// The result of one shard's part of a request. All messages that `exceptions` does not list are committed.
 #[derive(Clone, PartialEq, Default, Debug)]
 pub struct PartOutcome {
     /// Number of messages in the part.
@@ -49,7 +49,7 @@ pub struct PartOutcome {
     pub positions: Vec<v1::Position>,
 }
 
-/// Converts the result of appending a message to an exception. Returns `None` for a stored message.
+/// The outcome of a message that the replica did not append, such as a duplicate. `None` for an appended message.
 pub(crate) fn exception(index: u32, append: Append) -> Option<Exception> {
     let rejected = |code, reason: &str| ExceptionKind::Rejected { code, reason: reason.to_owned() };
     let kind = match append {
@@ -139,8 +139,8 @@ impl Collector {
     }
 }
 
-/// Keeps the positions of committed messages only. After a leader change, an uncommitted message may be gone from its
-/// position.
+/// Keeps the positions (vbucket and offset) of committed messages only. A new leader may give the offset of an
+/// uncommitted message to another message.
 fn committed_positions(outcomes: &[v1::Outcome], positions: &[v1::Position]) -> Vec<v1::Position> {
     let mut kept = Vec::new();
     for outcome in outcomes.iter().filter(|outcome| outcome.kind() == OutcomeKind::Committed) {
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_committed_has_a_position() {
+    fn only_committed_messages_have_a_position() {
         let kind = ExceptionKind::Unknown { code: ErrorCode::NotLeader, reason: String::new() };
         let exceptions = vec![Exception { index: 2, kind }];
         let positions = vec![v1::Position { first: 0, count: 5, offset: 10, ..v1::Position::default() }];

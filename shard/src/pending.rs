@@ -28,8 +28,7 @@ enum Status {
 pub(crate) struct Pending {
     blocks: VecDeque<Sealed>,
     is_uneven: bool,
-    /// Arenas of blocks that were split. The parts have buffers of their own, so the caller has to release the original
-    /// blocks.
+    /// The arenas of blocks that were split into copies. The caller has to release each original block in its arena.
     gone: Vec<ArenaId>,
 }
 
@@ -83,8 +82,8 @@ impl Pending {
                     return sealed;
                 }
                 Status::Part if !self.is_uneven => {
-                    // The search checked only the first run of earlier blocks, and skipped them. They may hold
-                    // committed parts too. So search again from the front, and check every run.
+                    // The vbuckets of this block commit at different times. Earlier blocks may be partly committed too,
+                    // but the search checked only their first vbucket. So search again, and check all vbuckets.
                     self.is_uneven = true;
                     at = 0;
                 }
@@ -154,8 +153,8 @@ fn split(sealed: Sealed, takes: impl Fn(VBucketId, Offset) -> bool) -> (Option<S
         origins: origins_of(&origins, &part.numbers),
         block: part.block,
         waiting,
-        // A commit notice names a frame by its number, and the followers got the whole block in one frame. So the
-        // leader reports the commit of a part by its high watermarks instead.
+        // Followers got the whole block in one frame, so a commit notice with that frame's number would commit both
+        // parts. Without frame numbers, the leader reports high watermarks instead.
         sent: Vec::new(),
     };
     match rest {

@@ -4,12 +4,13 @@
 use broky_proto::id::{VBucketCount, VBucketId};
 use broky_proto::vbucket_map::VBucketMap;
 
-/// Approximate memory per remembered producer of a vbucket, in bytes.
+/// Approximate size of one producer's deduplication state in one vbucket, in bytes.
 const PRODUCER_BYTES: usize = 256;
-/// Number of vbuckets that are compared to choose the one that forgets a producer.
+/// To free memory, the shard compares this many vbuckets. The one with the most producers drops the deduplication state
+/// of one producer.
 const FORGET_AMONG: usize = 8;
 
-/// The number of producers that each vbucket remembers, and their limit.
+/// The number of producers in the deduplication state of each vbucket, and the limit for their sum.
 #[derive(Debug)]
 pub(crate) struct ProducerCounts {
     /// Number of remembered producers of each vbucket. The shard updates it with each block that has messages of the
@@ -39,7 +40,7 @@ impl ProducerCounts {
         self.sum * PRODUCER_BYTES
     }
 
-    /// The vbucket that has to forget a producer; `None` while all fit their memory.
+    /// The vbucket that has to drop a producer's deduplication state. `None` while the memory limit is not exceeded.
     ///
     /// Compares the next [`FORGET_AMONG`] vbuckets that remember producers, and returns the one with the most. This
     /// spares a vbucket with a single producer, which may still be pushing.

@@ -49,7 +49,7 @@ struct Storing<'a> {
 pub enum ValueLimit {
     /// The shard rejects values that do not fit.
     Enforced,
-    /// The shard stores all values. For records that the node itself replaces, and that it must be able to store.
+    /// The shard stores retained values even beyond the limit. For the node's own records, which must not be rejected.
     Ignored,
 }
 
@@ -145,8 +145,8 @@ impl Shard {
         }
     }
 
-    /// Remembers a rejected message if it is for a newer leader epoch than this shard knows. Returns false when there
-    /// is no room to remember it. Then the shard may store later messages of the producer before its retry.
+    /// Records a rejected message for a leader epoch that this shard does not know yet. If the shard leads in that
+    /// epoch, it rejects the producer's later messages until this one is resent. Returns false when the table is full.
     fn note_early(&mut self, push: &Push, entry: &wire::Entry, epoch: Epoch, vbucket: VBucketId) -> bool {
         let is_ahead = self.cluster.assignment(vbucket).epoch < epoch;
         let message = push.message_of(entry.index).filter(|_| is_ahead);
@@ -305,9 +305,9 @@ impl Storing<'_> {
     }
 }
 
-/// Rejects a message for a future epoch that [`crate::early`] has no room to remember. `Overloaded` makes the
-/// forwarding node report the rejection to the producer. After `NotLeader`, that node would resend the message itself,
-/// and the shard could store later messages first.
+/// Rejects a message for a future leader epoch when the table of such rejections ([`crate::early`]) is full. After
+/// `NotLeader`, the forwarding node would resend the message, and later messages could overtake it. So the code is
+/// `Overloaded`, which that node reports to the producer.
 fn forgotten(entry: &wire::Entry) -> Exception {
     let reason = "the node does not lead yet, and has rejected too many messages to remember them".to_owned();
     Exception { index: entry.index, kind: ExceptionKind::Rejected { code: ErrorCode::Overloaded, reason } }

@@ -6,7 +6,6 @@ use slab::Slab;
 use crate::outbox::{Reply, Ticket};
 use crate::outcome::{Exception, ExceptionKind, PartOutcome};
 
-/// Identifies a waiting reply.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct ReplyKey(usize);
 

@@ -21,7 +21,7 @@ use crate::outcome::{Exception, ExceptionKind};
 use crate::sessions::{Ends, Lacking};
 use crate::shard::Shard;
 
-/// The leader sends values in frames of about this size: 256 KiB.
+/// The leader sends retained values to a follower in frames of about this size: 256 KiB.
 const FRAME_BYTES: usize = 256 << 10;
 /// While a follower has this many bytes of unacknowledged catch-up data (1 MiB), the leader sends it no more values.
 const IN_FLIGHT_BYTES_MAX: usize = 1 << 20;
@@ -58,7 +58,7 @@ impl Shard {
         self.delivery.retained().bytes() + pending + open + bytes <= self.retained_bytes_max()
     }
 
-    /// Rejects a message whose value does not fit the limit. Returns `None` for messages that set no value.
+    /// Rejects a message that would exceed the memory limit for retained values. Returns `None` for all other messages.
     pub(crate) fn refuse_value(&mut self, request: &[u8], push: &wire::Push, entry: &wire::Entry) -> Option<Exception> {
         let (message, vbucket) = (entry.message.of(request), self.config.vbuckets.vbucket_of(entry.token));
         let fields = Fields::scan(message).ok().filter(|fields| fields.retain && fields.payload.len > 0)?;
@@ -75,7 +75,7 @@ impl Shard {
         Some(Exception { index: entry.index, kind: ExceptionKind::Rejected { code: ErrorCode::RetainedFull, reason } })
     }
 
-    /// Sends a follower the next values that it lacks, in one frame.
+    /// Sends a follower the next retained values that it lacks, in one frame.
     pub(crate) fn send_values(&mut self, id: SessionId, out: &mut Outbox) {
         let now = self.now;
         let Some(session) = self.leading.sessions.get_mut(&id) else { return };
@@ -137,7 +137,7 @@ impl Shard {
         Ok(())
     }
 
-    /// Forgets the values of a vbucket that this node no longer holds.
+    /// Drops the retained values of a vbucket, because this node has dropped or replaced its log.
     pub(crate) fn drop_values(&mut self, vbucket: VBucketId, out: &mut Outbox) {
         self.from_leaders.lacks_values.remove(&vbucket);
         self.delivery.drop_retained(vbucket, &mut out.wake);

@@ -148,8 +148,8 @@ impl Shard {
         self.count_producers(id);
     }
 
-    /// Ends the wait of replies for all uncommitted blocks with messages of a vbucket. Every message of these blocks
-    /// gets the outcome `unknown`, also a message of another vbucket.
+    /// Reports `unknown` to the pushes that wait for uncommitted blocks with messages of a vbucket. This includes the
+    /// messages of other vbuckets in these blocks.
     pub(crate) fn lose_waiters(&mut self, id: VBucketId) {
         let replies = &mut self.replies;
         let mut done = Vec::new();

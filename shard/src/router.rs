@@ -61,12 +61,11 @@ pub enum Target {
     Node(Member),
 }
 
-/// Identifies a part of a request that the router handed to a target.
+/// Identifies the messages of a request that the router sent to one shard or node.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct PartId(pub u64);
 
-/// A request that goes undivided to the shards of this node. The shards report its outcomes to the request, and not to
-/// the router.
+/// A request that goes undivided to the shards of a lone node. Its outcomes bypass the router.
 #[derive(Debug)]
 pub struct Whole {
     /// The number of the request, as passed to [`Router::push`].
@@ -77,12 +76,12 @@ pub struct Whole {
     pub push: Push,
 }
 
-/// Messages of one request for one target.
+/// The messages of one request that go to one shard or node.
 #[derive(Clone, Debug)]
 pub struct Part {
     /// Identifies the part when its outcome is reported.
     pub id: PartId,
-    /// The target that has to store the part.
+    /// The shard or node that has to store the messages.
     pub to: Target,
     /// The request's bytes.
     pub request: Bytes,
@@ -112,14 +111,15 @@ pub struct Routed {
 
 #[derive(Clone, Copy, Default, Debug)]
 struct Traffic {
-    /// While messages are unanswered: their target, and the leader epoch in which the target has to store them.
+    /// The leader, and its epoch, that has unanswered messages of this vbucket. Later messages go to the same leader,
+    /// so that they stay in order.
     pinned: Option<(Target, Epoch)>,
     unanswered: u32,
     /// Messages that wait to be sent or resent.
     waiting: u32,
 }
 
-/// Messages of one request. They wait either to be sent, or for the answer of their target.
+/// Messages of one request. They wait to be sent, or for their leader's answer.
 #[derive(Clone, Debug)]
 struct Batch {
     request: usize,
@@ -230,15 +230,14 @@ impl Router {
         out.outcomes.push(RequestOutcome { request, outcome });
     }
 
-    /// Handles the outcome of a part. When the target rejected messages because it does not lead their vbucket, resends
-    /// them to the leader.
+    /// Handles the answer of a shard or node. Resends the messages that it rejected because it is not their leader.
     pub fn handle_outcome(&mut self, now: Timestamp, id: PartId, outcome: PartOutcome, out: &mut Routed) {
         let Some((_, batch)) = self.unanswered.remove(&id) else { return };
         self.answered(&batch);
         let (misdirected, mut rest): (Vec<Exception>, Vec<Exception>) =
             outcome.exceptions.into_iter().partition(|exception| is_misdirected(&exception.kind));
         if batch.is_in_doubt {
-            // An earlier attempt may have stored messages that this one rejects.
+            // An earlier attempt may have stored the rejected messages, so their outcome is `unknown`.
             rest.iter_mut().for_each(doubt);
         }
         let mut entries = Vec::new();
@@ -280,14 +279,14 @@ impl Router {
         self.handle_timeout(now, out);
     }
 
-    /// Sends waiting messages to their leaders, and ends those that reached their deadline.
+    /// Sends waiting messages to their leaders, and fails those that reached their deadline.
     pub fn handle_timeout(&mut self, now: Timestamp, out: &mut Routed) {
         if self.waiting.is_empty() {
             return;
         }
         let may_send = now >= self.resend_at;
-        // `held` marks vbuckets with messages that still wait: later messages wait too. `begun` marks vbuckets with
-        // messages that this call sends: later messages may follow to the same leader.
+        // To keep each vbucket's order: when a message has to wait (`held`), all later ones wait too. When this call
+        // has sent a message (`begun`), later ones may follow without waiting for its answer.
         let mut held = VBucketMap::new(self.vbuckets, |_| false);
         let mut begun = VBucketMap::new(self.vbuckets, |_| false);
         for batch in std::mem::take(&mut self.waiting) {
@@ -302,8 +301,7 @@ impl Router {
             // ones too.
             let batch = self.refuse_behind_gaps(batch, out);
             self.dispatch(batch, out, |router, vbucket| {
-                // Wait for unanswered messages: if the target rejects them, the router has to resend them before later
-                // ones.
+                // Wait until earlier messages of the vbucket are answered: the router may have to resend them first.
                 let is_free = router.traffic.at(vbucket).unanswered == 0 || *begun.at(vbucket);
                 let target = router.leaders.at(vbucket).filter(|_| may_send && is_free && !held.at(vbucket));
                 let marks = if target.is_some() { &mut begun } else { &mut held };
@@ -380,8 +378,8 @@ impl Router {
         }
     }
 
-    /// Records the committed messages of a batch. If an earlier attempt of a message failed, the router has rejected
-    /// its producer's later messages since then. The commit ends these rejections.
+    /// Records the committed messages of a batch. After a message has failed, the router rejects later messages of its
+    /// producer. A commit of the failed message ends these rejections.
     fn note_committed(&mut self, batch: &Batch, misdirected: &[Exception], rest: &[Exception]) {
         let Some(rows) = self.rows.of(batch.push.producer) else { return };
         let is_told = |exception: &&Exception| !matches!(exception.kind, ExceptionKind::Duplicate);
@@ -455,7 +453,7 @@ impl Router {
 
     fn wait(&mut self, batch: Batch) {
         self.update_traffic(&batch, |traffic| traffic.waiting += 1);
-        // Keep the batches in order of arrival: a batch that a target rejected returns after later ones.
+        // Insert by order of arrival: a rejected batch must be resent before later batches that already wait.
         let at = self.waiting.partition_point(|other| other.arrival <= batch.arrival);
         self.waiting.insert(at, batch);
     }

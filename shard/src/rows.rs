@@ -37,8 +37,8 @@ pub(crate) struct Producer {
 #[derive(Clone, Default, Debug)]
 struct Held {
     row: Row,
-    /// The producer's retry of the failed message: its epoch, sequence and request number. The fence rejects messages
-    /// of this epoch that have a higher sequence but arrived before the retry.
+    /// The producer epoch, sequence and request number of the failed message's retry. The router rejects higher
+    /// sequences of this epoch that arrived before the retry, because they could overtake rejected messages.
     fence: Option<(ProducerEpoch, Sequence, u64)>,
 }
 
@@ -67,8 +67,8 @@ impl Held {
 }
 
 impl Producer {
-    /// Whether the router may send a message. `arrival` is the number of its request, in order of arrival. Call this
-    /// only for a message that the router sends next, because the call updates the row.
+    /// Whether the router may send a message without breaking its producer's order. `arrival` is the number of its
+    /// request, in order of arrival. The call records the message as sent.
     pub(crate) fn admit(&mut self, vbucket: VBucketId, message: Numbered, arrival: u64) -> bool {
         self.rows.get_mut(&vbucket).is_none_or(|held| held.admits(message, arrival))
     }
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn what_had_come_in_between_waits_for_what_was_refused() {
+    fn later_message_that_arrived_before_the_retry_is_rejected() {
         let mut rows = Rows::default();
         rows.break_at(VBUCKET, message(3), 0);
         assert!(!admits(&mut rows, message(4), 1));
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_of_a_lower_epoch_is_refused_whenever_it_comes() {
+    fn late_message_of_a_lower_producer_epoch_is_rejected() {
         let mut rows = Rows::default();
         rows.break_at(VBUCKET, message(3), 1);
         let again = |sequence| Numbered { epoch: ProducerEpoch(6), ..message(sequence) };
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_committed_after_all_is_not_waited_for() {
+    fn late_commit_of_a_failed_message_admits_its_successors() {
         let mut rows = Rows::default();
         rows.break_at(VBUCKET, message(3), 1);
         rows.of(ProducerId(1)).unwrap().pass(VBUCKET, message(3), 1);
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn producers_that_were_well_for_longest_are_forgotten() {
+    fn producers_with_the_oldest_failures_are_evicted() {
         let mut rows = Rows::default();
         let of = |producer| Numbered { producer: ProducerId(producer), ..message(1) };
         let max = ROWS_MAX as u64;

@@ -49,11 +49,11 @@ pub(crate) enum Stage {
 /// When the leader sends the missing messages of a vbucket.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Turn {
-    /// The leader sends the missing messages in its next pass through the committed blocks ([`crate::catch_up`]).
+    /// In the leader's next scan of the committed blocks ([`crate::catch_up`]).
     Waits,
-    /// The leader sends the missing messages in the current pass through the committed blocks.
+    /// In the leader's current scan of the committed blocks.
     InPass,
-    /// The leader sends the missing messages at once, because the follower lacks no committed message.
+    /// At once, because the follower lacks no committed message.
     Now,
 }
 
@@ -65,7 +65,7 @@ impl Stage {
         }
     }
 
-    /// Whether the vbucket is live, and its replication on this link began after the frame with the number `seq`.
+    /// Whether the follower has caught up in this vbucket, in a replication that began after frame number `seq`.
     pub(crate) fn is_newer_than(self, seq: u64) -> bool {
         matches!(self, Self::Live { begun, .. } if begun > seq)
     }
@@ -143,7 +143,7 @@ pub(crate) struct Lacking {
 #[derive(Clone, Copy, Debug)]
 enum OlderValues {
     Lacking(Lacking),
-    /// The frame with this number holds the last values.
+    /// All retained values are sent. The frame with this number carried the last ones.
     Sent(u64),
 }
 
@@ -186,7 +186,7 @@ impl Notices {
 pub(crate) struct Session {
     pub(crate) member: Member,
     stages: Vec<Stage>,
-    /// Number of vbuckets whose stage is `Asked` or `Behind`.
+    /// Number of vbuckets that the follower replicates on this link, but has not caught up with.
     unsettled: usize,
     next_seq: u64,
     acknowledged: u64,
@@ -198,7 +198,7 @@ pub(crate) struct Session {
     /// Whether the follower's node has subscribers, which wait for commits.
     pub(crate) is_read: bool,
     pub(crate) pass: Option<Pass>,
-    /// Catch-up work that the link may still do before the next tick, in bytes.
+    /// The rate limit for catch-up: the work, in bytes, that the leader may still do on this link until the next tick.
     pub(crate) allowance: usize,
     /// Whether the follower may be ready to join the ISR of some vbuckets.
     pub(crate) has_joiners: bool,
@@ -274,7 +274,8 @@ impl Session {
         });
     }
 
-    /// Whether [`Session::is_synced`] is true for every vbucket that the follower holds and this shard leads.
+    /// Whether the follower has caught up in all vbuckets on this link, and has acknowledged their deduplication state
+    /// and retained values.
     pub(crate) fn is_synced_throughout(&self) -> bool {
         self.is_settled() && self.synced <= self.acknowledged && self.values.is_empty()
     }

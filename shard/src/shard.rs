@@ -39,7 +39,7 @@ pub struct ShardStats {
     pub block_bytes: u64,
     /// Messages evicted from memory to stay within the budget.
     pub evicted_messages: u64,
-    /// Producers that the shard no longer remembers, because it needed their memory. Their retries may be stored twice.
+    /// Producers whose deduplication state the shard dropped to free memory. Their retries may be stored twice.
     pub forgotten_producers: u64,
 }
 
@@ -224,8 +224,8 @@ impl Shard {
             replica.check_invariants();
             let (log, readable) = (replica.log(), self.delivery.feeds().view(vbucket).log());
             let (start, end) = (readable.start(), readable.end());
-            // A follower's log may restart at a higher offset. Readers can still read older messages below its new
-            // start.
+            // A follower that lacks evicted messages restarts its log at a higher offset. So the offsets that readers
+            // can read may start below the log.
             assert!(
                 start <= log.start(),
                 "readers of vbucket {vbucket} can read all of its log, from {}, not only from {start} to {end}",

@@ -39,7 +39,7 @@ const PATIENCE: Duration = Duration::from_secs(10);
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Source {
     None,
-    /// The shard sent the watch request, but the leader has not answered yet.
+    /// The shard has asked the leader to relay the vbucket, and waits for the answer.
     Asked(UpstreamId, u64),
     Attached(UpstreamId, u64),
 }
@@ -52,7 +52,7 @@ impl Source {
         }
     }
 
-    /// Whether an answer from a leader belongs to the current watch request, and not to an earlier one.
+    /// Whether a leader's answer belongs to the current request to relay the vbucket, and not to an earlier one.
     fn is(self, id: UpstreamId, watch: u64) -> bool {
         match self {
             Self::None => false,
@@ -245,7 +245,8 @@ impl Shard {
                 self.leave_source(vbucket, out);
             }
         }
-        // Do not wait for this link to confirm interests. A new link gets all interests before it relays anything.
+        // Subscriptions wait until every link has confirmed their interest. Count the closed link as confirmed: its
+        // replacement gets all interests before it relays a message.
         for name in self.upstreams.asked.keys().copied().collect::<Vec<_>>() {
             self.note_answered(name, id, out);
         }
@@ -386,8 +387,8 @@ impl Shard {
         Ok(())
     }
 
-    /// The offset ranges (*spans*) of a frame, without vbuckets that this shard no longer watches on this link. Also
-    /// returns whether no span was left out.
+    /// The offset ranges (*spans*) of a frame, without vbuckets that this shard no longer requests on this link. The
+    /// flag is true when no range was left out.
     fn attached_spans(&self, id: UpstreamId, spans: &Spans) -> Result<(Vec<Span>, bool), PeerError> {
         let mut spans = spans.all(self.config.vbuckets)?;
         let all = spans.len();
@@ -423,8 +424,8 @@ impl Shard {
         }
         let mut runs = Vec::with_capacity(spans.len());
         for Span { vbucket, first, end } in &spans {
-            // A span also covers offsets without messages, so its length may not fit the `u32` of a run. Keep only its
-            // last `u32::MAX` offsets.
+            // The range includes the offsets of messages that the leader did not relay, so its length can exceed
+            // `Run::count`, a `u32`. Keep only the last `u32::MAX` offsets.
             let first = Offset(first.0.max(end.0.saturating_sub(u64::from(u32::MAX))));
             #[expect(clippy::cast_possible_truncation, reason = "just made to fit")]
             let count = (end.0 - first.0) as u32;

@@ -13,7 +13,7 @@ use crate::outbox::{InboundId, Mirror, Outbox};
 use crate::shard::Shard;
 
 impl Shard {
-    /// Answers the leaders' requests that waited for a newer map.
+    /// Handles the leaders' requests for this follower's log ends that waited until this node has a newer cluster map.
     pub(crate) fn answer_waiting(&mut self, out: &mut Outbox) {
         let waiting = self.from_leaders.links.iter_mut().filter_map(|(id, link)| Some((*id, link.waiting.take()?)));
         for (id, attach) in waiting.collect::<Vec<_>>() {
@@ -78,14 +78,15 @@ impl Shard {
 
     /// Truncates or restarts this follower's log, so that the log continues at the offset that the leader sends next.
     ///
-    /// Returns false when the follower must ignore the leader's messages of this vbucket. Then the follower has no
-    /// replica, follows another epoch or lineage, or has replaced the log that it reported to the leader.
+    /// Returns false when the follower must ignore the leader's messages of this vbucket. That happens when the
+    /// follower has no replica, follows another epoch or lineage, or has replaced its log since it reported the log's
+    /// end.
     fn attach(&mut self, vbucket: VBucketId, entry: &BeginVBucket, out: &mut Outbox) -> Result<bool, InboundError> {
         let next = Offset(entry.next);
         let attachment =
             if entry.restart { Attachment::Restart { start: next } } else { Attachment::Keep { to: next } };
         if entry.restart {
-            // Readers get the remaining committed messages first, and then the notice of the gap.
+            // The restart can skip offsets. Deliver the committed messages first, so that they precede the gap.
             self.deliver_committed(out);
         }
         let Some(replica) = self.replicas.at_mut(vbucket) else { return Ok(false) };
