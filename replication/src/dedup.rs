@@ -38,7 +38,7 @@ use crate::row::Row;
 
 /// The greatest number of producers that are remembered per vbucket.
 pub(crate) const PRODUCERS_MAX: usize = 1024;
-/// A replica remembers at most this many committed runs ([`SequenceRun`]) of each producer.
+/// A replica remembers at most this many ranges of committed sequences ([`SequenceRun`]) per producer.
 const RUNS_MAX: usize = 8;
 
 /// Whether a message is new.
@@ -54,8 +54,8 @@ pub enum Verdict {
     /// one, but no stored message has it. Storing it would break the order. This happens when all replicas are lost,
     /// and the new log gets a later message of the producer first.
     TooLow,
-    /// It is unknown whether the message is stored. Its sequence is below all that the replica remembers, and the
-    /// replica has forgotten some producers.
+    /// The message may be stored or not. Its sequence is below all remembered ones, and the replica may have evicted
+    /// earlier state of this producer.
     Forgotten,
 }
 
@@ -92,7 +92,7 @@ pub struct ProducerState {
     pub last: Sequence,
     /// The latest stored messages, as runs of consecutive sequence numbers, oldest first.
     pub runs: Vec<SequenceRun>,
-    /// Whether the replica has dropped older runs to save memory.
+    /// Whether the replica has dropped the oldest entries of `runs` to save memory.
     pub has_dropped: bool,
     /// Offset of the latest stored message. If none is stored, the log end when the producer first appeared.
     pub used: Offset,
@@ -103,7 +103,7 @@ struct Producer {
     last: Sequence,
     row: Row,
     runs: VecDeque<SequenceRun>,
-    /// Whether the replica has dropped older runs to save memory.
+    /// Whether the replica has dropped the oldest entries of `runs` to save memory.
     has_dropped: bool,
     /// Offset of the producer's latest stored message ([`ProducerState::used`]). The producer with the lowest value is
     /// evicted first.
@@ -165,8 +165,8 @@ impl Dedup {
         }
     }
 
-    /// Records the retry of a message that already has an outcome. If an earlier attempt was rejected, the producer's
-    /// later messages had to wait for this retry. They can be stored now.
+    /// Records a retry that is not appended, such as a duplicate. If an earlier attempt was rejected, the producer's
+    /// later messages waited for this retry, and can be stored now.
     pub fn came_again(&mut self, message: Numbered) {
         if let Some(known) = self.producers.get_mut(message.producer) {
             known.row.pass(message.epoch, message.sequence);
@@ -327,7 +327,7 @@ impl Producer {
             }
         }
         match self.runs.front() {
-            // The sequence lies between known runs, so it was never stored.
+            // The replica knows all stored sequences from `oldest` on, and this sequence is not among them.
             Some(oldest) if sequence > oldest.first => Verdict::TooLow,
             _ if self.has_dropped => Verdict::Duplicate(None),
             _ if has_forgotten => Verdict::Forgotten,

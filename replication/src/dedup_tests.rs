@@ -44,7 +44,7 @@ fn sequence_between_known_runs_was_never_stored() {
 }
 
 #[test]
-fn sequence_older_than_the_known_runs_is_a_duplicate_of_unknown_place() {
+fn sequence_older_than_the_known_runs_is_a_duplicate_without_offset() {
     let sequences: Vec<u64> = (1..=20).map(|n| n * 2).collect();
     assert_eq!(with(&sequences).check(message(2)), Verdict::Duplicate(None));
 }
@@ -60,7 +60,7 @@ fn nothing_overtakes_a_refused_message() {
 }
 
 #[test]
-fn nobody_waits_for_what_was_given_up_and_it_comes_too_late() {
+fn new_producer_epoch_skips_a_rejected_message_for_good() {
     let mut dedup = with(&[1, 2]);
     dedup.refused(message(4), Offset(2));
     assert_eq!(dedup.check(message(6)), Verdict::OutOfSequence);
@@ -72,7 +72,7 @@ fn nobody_waits_for_what_was_given_up_and_it_comes_too_late() {
 }
 
 #[test]
-fn what_is_stored_is_a_duplicate_in_whatever_epoch_it_comes() {
+fn stored_message_is_a_duplicate_in_any_producer_epoch() {
     let mut dedup = with(&[1, 2]);
     dedup.stored(again(3), 1, Offset(2), ALL);
     assert_eq!(dedup.check(message(3)), Verdict::Duplicate(Some(Offset(2))));
@@ -87,7 +87,7 @@ fn first_refusal_of_an_unknown_producer_is_remembered() {
 }
 
 #[test]
-fn least_recently_used_producer_gives_way() {
+fn least_recently_used_producer_is_evicted() {
     let mut dedup = Dedup::default();
     let max = PRODUCERS_MAX as u64;
     for n in 0..=max {
@@ -124,7 +124,7 @@ fn committed_messages_outlive_a_truncation_of_many_runs() {
 }
 
 #[test]
-fn run_is_as_good_as_its_messages() {
+fn storing_a_run_equals_storing_each_message() {
     let mut dedup = with(&[1, 2]);
     dedup.stored(message(3), 3, Offset(2), ALL);
     dedup.replicated(P, SequenceRun { first: Sequence(9), count: 1, offset: Offset(5) }, ALL);
@@ -132,7 +132,7 @@ fn run_is_as_good_as_its_messages() {
 }
 
 #[test]
-fn frontier_is_where_nothing_was_stored_beyond_and_nothing_is_held_up() {
+fn store_if_new_needs_a_higher_sequence_and_no_pending_retry() {
     let mut dedup = with(&[1, 2, 7]);
     assert!(dedup.clone().store_if_new(of(2, 1), 1, Offset(100), Offset(0)), "an unknown producer");
     assert!(!dedup.clone().store_if_new(message(7), 1, Offset(100), Offset(0)));
@@ -142,7 +142,7 @@ fn frontier_is_where_nothing_was_stored_beyond_and_nothing_is_held_up() {
 }
 
 #[test]
-fn snapshot_restores_everything_but_what_was_refused() {
+fn snapshot_restores_all_state_except_rejections() {
     let mut dedup = with(&[1, 2, 3, 7, 8]);
     dedup.refused(message(9), Offset(5));
     dedup.stored(of(2, 4), 1, Offset(5), ALL);
@@ -153,7 +153,7 @@ fn snapshot_restores_everything_but_what_was_refused() {
 }
 
 #[test]
-fn what_was_refused_here_and_stored_by_another_is_not_waited_for() {
+fn rejected_message_that_another_leader_stored_needs_no_retry() {
     let mut dedup = with(&[1, 2]);
     dedup.refused(message(3), Offset(2));
     assert_eq!(dedup.check(message(4)), Verdict::OutOfSequence);
@@ -168,7 +168,7 @@ fn sequence_below_all_that_were_ever_seen_was_never_stored() {
 }
 
 #[test]
-fn nothing_is_claimed_of_what_was_forgotten() {
+fn old_sequence_of_an_evicted_producer_has_an_unknown_outcome() {
     let mut dedup = with(&[4]);
     dedup.refused(message(5), Offset(1));
     assert!(dedup.forget_oldest());

@@ -62,8 +62,8 @@ impl EpochHistory {
     /// The offset up to which this log and another one agree. `log_end` and `other_end` are their ends. It is the end
     /// of the latest common epoch, in the log where that epoch ends first. `None` when they have no epoch in common.
     ///
-    /// Each epoch has one leader and one order. So two logs with a common epoch agree on its common part, and on
-    /// everything before it.
+    /// Only one leader writes in an epoch. So two logs with a common epoch agree on the messages that both have of this
+    /// epoch, and on all earlier ones.
     #[must_use]
     pub fn common_end(&self, log_end: Offset, other: &Self, other_end: Offset) -> Option<Offset> {
         let common = other.starts.iter().rev().find_map(|(epoch, _)| {
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn epoch_without_messages_gives_way() {
+    fn epoch_without_messages_is_replaced() {
         assert_eq!(history(&[(1, 0), (2, 5), (3, 5)]), history(&[(1, 0), (3, 5)]));
     }
 

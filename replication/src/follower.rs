@@ -62,7 +62,7 @@ impl Attachment {
     }
 }
 
-/// Why a follower cannot attach its log to the leader's log. Nothing changed.
+/// Why a follower cannot continue its log at the offset that the leader chose. Nothing changed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub enum AttachError {
     /// This replica follows another epoch. Wait until both nodes have the newest map.
@@ -101,10 +101,10 @@ pub enum AttachError {
     },
 }
 
-/// Why a follower did not accept messages. Nothing changed; the sender must attach again.
+/// Why a follower did not accept messages. Nothing changed; the leader must compare both logs again.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub enum AcceptError {
-    /// This replica is not attached to the epoch of the sender. See [`Following::is_attached`].
+    /// This replica does not follow the sender's epoch, or the sender has not compared both logs yet.
     #[error("epoch {asked} is not attached")]
     NotAttached {
         /// The sender's epoch.

@@ -15,7 +15,7 @@ const MISSES_MAX: u8 = 16;
 #[derive(Clone, Debug)]
 pub(crate) struct ProducerMap<T> {
     inline: Option<(ProducerId, T)>,
-    /// The updates of other producers since the last update of the inline one.
+    /// Number of updates of `others` since the last update of `inline`.
     misses: u8,
     others: FxHashMap<ProducerId, T>,
 }
@@ -34,7 +34,7 @@ impl<T> ProducerMap<T> {
         }
     }
 
-    /// Returns the value of a producer, to change it. May make this producer the inline one ([`MISSES_MAX`]).
+    /// Returns the value of a producer, to change it. May move a busy producer out of the hash table, to `inline`.
     #[inline]
     pub(crate) fn get_mut(&mut self, id: ProducerId) -> Option<&mut T> {
         if self.misses >= MISSES_MAX {

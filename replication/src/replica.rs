@@ -34,8 +34,8 @@ pub enum Append {
     TooLow,
     /// It is unknown whether the message was stored, because the state of its producer was evicted.
     Forgotten,
-    /// The message is not stored, because the ISR is too small, or the reserved offsets of the lineage are used up.
-    /// Retry later.
+    /// The message is not stored: the ISR is too small, or the leader must first reserve more offsets at the control
+    /// plane. Retry later.
     NotEnoughReplicas,
     /// The message is not stored, because this replica does not lead. Retry at the leader.
     NotLeader,
@@ -101,8 +101,8 @@ impl Replica {
         if follower.lineage != self.log.lineage() {
             return Attachment::Restart { start };
         }
-        // Without a common epoch, both logs still agree below the follower's start. Only committed messages are
-        // evicted, and every leader of a lineage has all its committed messages.
+        // Without a common epoch, both logs still agree below the follower's log start. The follower has evicted those
+        // messages, so they are committed, and every leader of the lineage has stored the same ones.
         let common = self.epochs.common_end(self.log.end(), &follower.epochs, follower.end).or(Some(follower.start));
         match common {
             Some(to) if to >= start && to >= follower.start && to <= self.log.end() => Attachment::Keep { to },
@@ -110,10 +110,11 @@ impl Replica {
         }
     }
 
-    /// Attaches to the leader of `epoch`: removes the messages that the leader lacks, and accepts messages from now on.
+    /// Truncates or restarts this follower's log, as the leader of `epoch` has decided. From now on, the follower
+    /// accepts that leader's messages.
     ///
-    /// This may also remove the state of producers. So the leader sends its own producer states before this replica can
-    /// be in sync ([`Replica::restore_producers`]).
+    /// The truncation can also remove deduplication state. So the leader sends its own state before the follower can
+    /// join the ISR ([`Replica::restore_producers`]).
     ///
     /// # Errors
     /// See [`AttachError`]; nothing changed.

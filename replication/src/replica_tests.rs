@@ -109,7 +109,7 @@ fn replica_without_a_role_takes_nothing() {
 }
 
 #[test]
-fn what_was_refused_before_it_led_comes_again_in_order_though_some_of_it_is_stored() {
+fn new_leader_awaits_the_retry_of_a_rejected_message_even_if_it_is_stored() {
     let mut replica = leading(&[], 1);
     assert_eq!(replica.append(Some(message(5))), Append::Stored(Offset(0)));
     [5, 8].into_iter().for_each(|sequence| replica.refused_before(message(sequence)));
@@ -130,7 +130,7 @@ fn nothing_overtakes_a_message_refused_before_it_was_offered() {
 }
 
 #[test]
-fn follower_takes_only_what_follows() {
+fn follower_accepts_only_the_next_offset_from_its_leader() {
     let mut replica = following(3, 0);
     assert_eq!(
         replica.accept(Epoch(1), Offset(4), 1, Epoch(1)),

@@ -42,8 +42,8 @@ pub struct Row {
     broken: Option<Break>,
 }
 
-/// The messages of a [`Row`] from the first to the last rejected one. `has_begun` is true once the producer has begun
-/// to retry them.
+/// The range of a producer's rejected sequences, from `first` to `last`. `has_begun` is true once the producer has
+/// begun to retry them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Break {
     /// The first rejected message. Once the producer has begun to retry, the sequence after the last retried message.
@@ -82,8 +82,8 @@ impl Row {
         }
     }
 
-    /// Records that a message is stored, or on its way to the leader. The row then no longer waits for the retry of any
-    /// rejected message up to this sequence.
+    /// Records that a message is stored, or on its way to the leader. Later messages then no longer wait for the retry
+    /// of a rejected message up to this sequence.
     #[inline]
     pub fn pass(&mut self, epoch: ProducerEpoch, sequence: Sequence) {
         match epoch.cmp(&self.epoch) {
@@ -109,8 +109,8 @@ impl Break {
     }
 
     fn and(self, sequence: Sequence) -> Self {
-        // True if a retry is rejected again. Retries arrive in order, so no rejected message is left between `first`
-        // and this one.
+        // True if the rejected message is itself a retry. Retries arrive in order, so all earlier ones have passed, and
+        // the producer must retry from this message on.
         let is_next = self.has_begun && sequence <= self.last;
         match sequence <= self.first || is_next {
             true => Self { first: sequence, has_begun: false, last: self.last.max(sequence) },

@@ -15,7 +15,7 @@ fn broken_at(sequences: &[u64]) -> Row {
 }
 
 #[test]
-fn nothing_goes_before_the_first_refused_one() {
+fn later_messages_wait_for_the_first_rejected_one() {
     let mut row = broken_at(&[4, 9, 6]);
     assert!(row.admits(E, Sequence(3)) && row.admits(E, Sequence(4)) && !row.admits(E, Sequence(6)));
     row.pass(E, Sequence(4));
@@ -37,7 +37,7 @@ fn higher_epoch_waits_for_nothing_and_ends_the_lower_one() {
 }
 
 #[test]
-fn refused_first_message_of_an_epoch_breaks_it() {
+fn rejected_first_message_of_an_epoch_blocks_later_ones() {
     let mut row = broken_at(&[4]);
     row.refuse(ProducerEpoch(4), Sequence(2));
     assert!(row.admits(ProducerEpoch(4), Sequence(2)) && !row.admits(ProducerEpoch(4), Sequence(4)));
@@ -45,7 +45,7 @@ fn refused_first_message_of_an_epoch_breaks_it() {
 }
 
 #[test]
-fn what_another_let_through_is_not_waited_for() {
+fn message_that_another_node_accepted_needs_no_retry() {
     let mut row = broken_at(&[4, 6]);
     row.pass_unseen(Sequence(3));
     assert!(!row.admits(E, Sequence(5)));
@@ -102,7 +102,7 @@ proptest! {
     /// Streams break, and their delayed requests arrive at any time. The producer groups its messages into other
     /// requests for each resend. The leader rejects some messages, and the producer stops retrying some.
     #[test]
-    fn nothing_overtakes_what_comes_again_and_nothing_waits_for_ever(
+    fn retries_are_never_overtaken_and_eventually_stored(
         steps in prop::collection::vec((0..10_u8, any::<prop::sample::Index>(), any::<u64>()), 1..120),
     ) {
         let mut world = World::default();
@@ -144,7 +144,7 @@ proptest! {
                 }
             }
         }
-        // The leader must still accept all remaining messages. It could not if it had stored a later message before.
+        // The leader must accept all remaining messages. That fails if a later message has overtaken one of them.
         for (epoch, request) in world.go_back(1) {
             prop_assert!(world.take(epoch, &request, || false), "{:?}", world.row);
         }
