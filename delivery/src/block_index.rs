@@ -24,10 +24,10 @@ struct Extent {
     seq: BlockSeq,
 }
 
-/// The extents of one vbucket, in the order `oldest`, `middle`, `newest`. Offsets and blocks ascend.
+/// Maps the offsets of one vbucket to blocks. The entries ascend in the order `oldest`, `middle`, `newest`.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct BlockIndex {
-    /// `None` when there are fewer than two extents.
+    /// `None` when the index has fewer than two entries.
     oldest: Option<Extent>,
     middle: Box<Chunked<Extent>>,
     /// `None` when the index is empty.
@@ -50,8 +50,8 @@ impl BlockIndex {
     /// Adds a run (a range of offsets) of block `seq`. Extends the newest entry if possible, but only if that entry
     /// begins at block `complete_since` or later.
     ///
-    /// The caller must have added all runs of the vbucket from `complete_since` on. Otherwise [`BlockIndex::evict`]
-    /// could mistake a run that was never added for an indexed run with the same offsets.
+    /// From block `complete_since` on, the caller must have added every block with messages of the vbucket. Otherwise,
+    /// evicting a block that is not in the index could remove the same offsets of an indexed block.
     #[inline]
     pub(crate) fn append(&mut self, run: &Run, seq: BlockSeq, complete_since: BlockSeq) {
         let is_new_block = std::mem::replace(&mut self.latest, seq) < seq;
@@ -73,7 +73,7 @@ impl BlockIndex {
         }
     }
 
-    /// Removes a run of the feed's oldest block, `seq`. Returns false when the index does not have this run.
+    /// Removes an offset range of the feed's oldest block, `seq`. Returns false when the index lacks this range.
     #[inline]
     pub(crate) fn evict(&mut self, run: &Run, seq: BlockSeq) -> bool {
         let front = if self.oldest.is_some() { &mut self.oldest } else { &mut self.newest };

@@ -111,7 +111,7 @@ impl Delivery {
         &mut self.retained
     }
 
-    /// Whether [`Delivery::handle_block`] needs an entry for each message of a block, to compare the message's key with
+    /// Whether [`Delivery::handle_block`] needs the position of each message's key (`entries`), to match the keys with
     /// the patterns of subscriptions.
     #[must_use]
     pub fn needs_entries(&self, block: &Block) -> bool {
@@ -223,7 +223,7 @@ impl Delivery {
             if let Position::Live { at } = *position
                 && let Some(moved) = interest.leave_live(feed, at).and_then(|moved| self.readers.get_mut(moved))
             {
-                // `leave_live` moved the last reader of the list to this index.
+                // Another waiting reader has taken the closed reader's place in the interest's list. Update its index.
                 *moved.positions.at_mut(feed) = Position::Live { at };
             }
         }

@@ -39,8 +39,8 @@ pub(crate) fn overtake(feed: FeedId, feeds: &mut Feeds, readers: &mut Readers, i
         let resuming = subscription.resuming.as_deref();
         let history = resuming.and_then(|resuming| Some((resuming, resuming.history_at(feed, oldest)?)));
         let mut from = match history {
-            // This reader resumes at an older offset and reads the local log, so take the start offsets from the log.
-            // Ignore gap notes that end before the reader's resume offset: they can come later in the feed.
+            // This reader started in the past and still reads this node's logs, so its gap begins at the log starts.
+            // Ignore gap notes that end before its resume offset: the reader does not want those offsets.
             Some((resuming, since)) => {
                 feeds.starts(Some(since), |gap| Offset(gap.to) > resuming.start_of(vbucket_of(gap)))
             }

@@ -43,7 +43,7 @@ pub struct Run {
 }
 
 impl Run {
-    /// The offset after the last offset of the run.
+    /// The offset after the last one of this range.
     #[inline]
     #[must_use]
     pub fn end(&self) -> Offset {
@@ -114,7 +114,7 @@ impl Block {
     #[must_use]
     pub fn overhead_bytes(&self) -> usize {
         const PER_BLOCK: usize = std::mem::size_of::<Slot>() + 64;
-        // The run itself, and 24 bytes for its entry (`Extent`) in the vbucket's index.
+        // An offset range takes one `Run` in the block, and up to 24 bytes in its vbucket's `BlockIndex`.
         const PER_RUN: usize = std::mem::size_of::<Run>() + 24;
         PER_BLOCK + self.runs.len() * PER_RUN
     }
@@ -141,9 +141,9 @@ pub(crate) struct Feed {
     slots: Chunked<Slot>,
     /// The numbers of the gap notes in the feed, ascending. A gap note is an entry that reports a gap to readers.
     notes: VecDeque<BlockSeq>,
-    /// The feed has dropped the `matches` of all blocks below this one.
+    /// Below this block, the feed has dropped the cached results of pattern matching (`Slot::matches`).
     matches_floor: BlockSeq,
-    /// Bytes of the messages that the feed has copied for deliveries, and keeps in `matches` for further readers.
+    /// Bytes of cached deliveries: copies of the messages that match an interest, which its readers share.
     gathered_bytes: usize,
     /// Blocks below this one may belong to an earlier lineage, be hidden from readers, or repeat messages of another
     /// block. So a subscription that reads messages from before it opened must check each message in these blocks. All
@@ -158,10 +158,10 @@ pub(crate) struct Feed {
     messages_total: u64,
 }
 
-/// A feed keeps the matches of its newest blocks, with the messages that it copied for deliveries. When these copies
-/// exceed 4 MiB, the feed drops the oldest matches. Readers of those blocks then match the messages themselves.
+/// A feed caches which messages of its newest blocks match each interest, and copies of these messages. When the copies
+/// exceed 4 MiB, the feed drops the oldest results. Readers then match those blocks themselves.
 const GATHERED_BYTES_MAX: usize = 4 << 20;
-/// The feed keeps the matches of at most this many of its newest blocks.
+/// The feed caches the results of pattern matching for at most this many of its newest blocks.
 const MATCHED_BLOCKS_MAX: u64 = 256;
 
 impl Feed {
@@ -171,12 +171,13 @@ impl Feed {
         self.oldest < self.stale_until
     }
 
-    /// Records that the present blocks may not all be part of the current logs (see `stale_until`).
+    /// Records that some blocks in the feed are hidden, relayed, or belong to a replaced log. Subscriptions that start
+    /// in the past must then check each message in the present blocks.
     pub(crate) fn note_stale(&mut self) {
         self.stale_until = self.tail();
     }
 
-    /// Lowers `behind_floor` if necessary, for a reader that continues at block `next`.
+    /// Records that a reader continues at block `next`, so that the eviction of this block checks the readers.
     pub(crate) fn note_behind(&mut self, next: BlockSeq) {
         self.behind_floor = self.behind_floor.min(next);
     }

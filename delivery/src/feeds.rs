@@ -142,7 +142,7 @@ impl Feeds {
         self.views_of(feed).all(|(vbucket, view)| view.seen().end() >= *offsets.at(vbucket))
     }
 
-    /// Sets whether other nodes serve the same vbuckets. [`crate::Delivery::handle_map`] says why this matters.
+    /// Sets whether the cluster has other nodes. If so, a client may resume slightly ahead of this node's logs.
     pub(crate) fn set_has_others(&mut self, has_others: bool) {
         self.has_others = has_others;
     }
@@ -232,7 +232,7 @@ impl Feeds {
     /// - Otherwise, this is the start of the part that readers see, or the start of an earlier gap note. Only gap notes
     ///   for which `counts` returns true are considered.
     ///
-    /// `history` is the reader's `Resuming::since`, or `None` if the reader reads no history.
+    /// `history` has the first block of each log that the reader reads as history. `None` if it reads no history.
     pub(crate) fn starts(
         &self,
         history: Option<&VBucketMap<BlockSeq>>,

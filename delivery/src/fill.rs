@@ -42,9 +42,8 @@ pub struct Range {
 pub struct Filling {
     lacking: BTreeMap<VBucketId, Range>,
     queue: VecDeque<Queued>,
-    /// The start positions of the subscription, ascending by vbucket, with the lineages of that moment. A vbucket can
-    /// get a new lineage while the reader waits for history from other nodes. The reader learns of the new lineage from
-    /// the feed, after the history.
+    /// The start cursors of the subscription, ascending by vbucket. They keep the lineages from when it opened. The
+    /// reader learns of a newer lineage from the feed, after the older messages from other nodes.
     starts: Vec<v1::Cursor>,
     /// Whether the subscription's confirmation waits for leaders to report their start offsets.
     is_unconfirmed: bool,
@@ -94,8 +93,8 @@ impl Filling {
 
     /// Number of deliveries that wait to be sent to the subscription.
     ///
-    /// Zero while the stream of these vbuckets has not reported its start offsets. Continue to read such a stream at
-    /// once: the confirmation waits for these offsets, and all messages wait for the confirmation.
+    /// Zero until the leader of these vbuckets has reported their start offsets, so that the caller keeps reading the
+    /// leader's stream. Without these offsets, the node cannot confirm the subscription or send a message.
     #[must_use]
     pub fn backlog(&self, vbuckets: &[VBucketId]) -> usize {
         if self.is_unheard(vbuckets) { 0 } else { self.queue.len() }
@@ -152,7 +151,7 @@ impl Filling {
         Some(self.starts.clone())
     }
 
-    /// Takes the start offsets from the first delivery of a stream, which carries them before any message.
+    /// Records the start offsets that a leader reports in its first delivery of older messages.
     fn hear_begin(&mut self, delivery: &Bytes) {
         if self.is_unconfirmed()
             && !is_messages(delivery)
@@ -189,8 +188,8 @@ impl Reader<'_> {
                     filling.latest = None;
                 }
                 let messages = values.messages;
-                // The last frame tells a client of this node that the values are complete. Another node sees that from
-                // the end of the stream.
+                // A client needs a flag in the last frame to know that it has all retained values. Another node needs
+                // none, because its stream ends.
                 let Some(framed) = values.into_frame(self.subscription.is_local) else {
                     return if allowance == 0 { Filled::Waits } else { continue };
                 };
@@ -241,8 +240,8 @@ fn take(filling: &mut Filling, delivery: Bytes, allowance: u64) -> Option<Taken>
             note(&mut filling.lacking, gap.vbucket, Offset(gap.to));
         }
         for cursor in &mut told.cursors {
-            // Keep the lineage at which the subscription started. The leader may know a newer one than this node, and
-            // the client would then see the lineage go back with the next cursor from the feed.
+            // Report the lineage in which the subscription started. The leader's lineage may be newer than this node's.
+            // Then this node's next cursor would take the client back to an older lineage.
             cursor.lineage = start_of(&mut filling.starts, cursor.vbucket).map_or(cursor.lineage, |it| it.lineage);
             note(&mut filling.lacking, cursor.vbucket, Offset(cursor.offset));
         }

@@ -51,7 +51,7 @@ pub struct PatternIndex<V> {
     /// For pairs that were inserted several times: the number of insertions after the first. These counts are separate,
     /// so that the lists that a lookup reads contain each value once.
     repeats: BTreeMap<Pattern, BTreeMap<V, usize>>,
-    /// Counts the pairs by the number of leading key bytes that their pattern examines ([`deciding_bytes`]).
+    /// For each number of leading key bytes: how many (pattern, value) pairs examine exactly these bytes.
     deciding: BTreeMap<usize, usize>,
     len: usize,
 }

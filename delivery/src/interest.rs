@@ -118,7 +118,7 @@ pub(crate) struct Interest {
     users: u32,
     /// Number of subscriptions of this node's clients with this interest.
     readers: u32,
-    /// By feed: whether the relayed blocks contain all messages that this interest wants.
+    /// By feed: whether all leaders that relay to the feed have confirmed this interest, and so relay its messages.
     pub(crate) covered: FeedMap<bool>,
     /// By feed: the first block that arrived after this interest was created.
     since: FeedMap<BlockSeq>,
@@ -129,7 +129,7 @@ pub(crate) struct Interest {
 }
 
 impl Interest {
-    /// Whether the interest existed when this block arrived. Only then do the block's matches include the interest.
+    /// Whether the interest existed when this block arrived. Only then was the block matched with the interest.
     pub(crate) fn is_since(&self, feed: FeedId, seq: BlockSeq) -> bool {
         seq >= *self.since.at(feed)
     }
@@ -252,14 +252,13 @@ impl Interests {
         interest
     }
 
-    /// Whether a block's matches depend on the keys of its messages. They do not while every interest wants all
-    /// messages.
+    /// Whether matching a block needs the keys of its messages. It does not if every interest wants the whole block.
     pub(crate) fn needs_entries(&self, block: &Block) -> bool {
         !self.index.is_empty() || (block.has_system && !self.match_all.is_empty())
     }
 
-    /// Appends the interests with a pattern that matches `key`. Ignores their key_partitions. Omits the interests in
-    /// `match_all` unless `has_match_all` is true.
+    /// Appends the interests with a pattern that matches `key`. Ignores their key_partitions. Omits the interests that
+    /// want all messages (`*`), unless `has_match_all` is true.
     pub(crate) fn find(&self, key: &[u8], has_match_all: bool, found: &mut Vec<InterestId>) {
         self.index.matches(key, found);
         if has_match_all && !crate::pattern::is_system_key(key) {
@@ -300,7 +299,8 @@ impl Interests {
     /// Decrements an interest's count of subscriptions by this node's clients. When none is left, the node asks other
     /// nodes to stop relaying the messages that match the interest.
     pub(crate) fn remove_reader(&mut self, id: InterestId) {
-        // A later request for the same interest needs a new [`WantId`].
+        // Change the interest's [`WantId`], so that late confirmations from other nodes do not count for a later
+        // subscription.
         let next = self.next_generation();
         let interest = self.at_mut(id);
         interest.readers -= 1;

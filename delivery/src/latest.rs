@@ -16,7 +16,7 @@ use crate::retained::Retained;
 
 /// The reader gets retained values in frames of about this size: 64 KiB.
 const FRAME_BYTES: usize = 64 << 10;
-/// One call searches at most this many values. Then it returns, so that other readers do not wait.
+/// One call searches at most this many retained values. Then it returns, so that other readers do not wait.
 const SEARCHED_MAX: usize = 4_096;
 /// The protobuf tag of the field `Delivery.retained`. Only this tag distinguishes an encoded retained value from an
 /// entry of `Delivery.messages`.
@@ -49,7 +49,7 @@ impl Latest {
         Self { below, vbucket: VBucketId(0), next: Offset::ZERO }
     }
 
-    /// Whether the reader still needs values of a vbucket.
+    /// Whether the reader still needs retained values of a vbucket.
     pub(crate) fn needs(&self, vbucket: VBucketId) -> bool {
         vbucket >= self.vbucket && *self.below.at(vbucket) > Offset::ZERO
     }

@@ -185,7 +185,8 @@ impl Matcher {
         for (number, entry) in (0_u32..).zip(entries) {
             let start = entry.key_start as usize;
             let key = block.framed.get(start..start + entry.key_len as usize).unwrap_or_default();
-            // With the pattern `orders.*`, one search serves `orders.1`, `orders.2` and so on.
+            // Reuse the previous lookup if the keys agree in all bytes that the patterns examine. With the pattern
+            // `orders.*`, one lookup serves `orders.1` and `orders.2`.
             let deciding = key.get(..deciding_bytes).unwrap_or(key);
             if number == 0 || deciding != previous {
                 previous = deciding;

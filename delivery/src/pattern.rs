@@ -163,7 +163,7 @@ impl Pattern {
         text
     }
 
-    /// The tokens between the literal ends, for [`tokens_match`].
+    /// The tokens from the first wildcard to the last, for [`tokens_match`].
     pub(crate) fn middle(&self) -> &[Token] {
         &self.middle
     }
@@ -191,7 +191,7 @@ impl Token {
     }
 }
 
-/// Whether the middle of a canonical pattern matches the whole `text`.
+/// Whether `tokens`, a pattern from its first wildcard to its last, match the whole `text`.
 pub(crate) fn tokens_match(tokens: &[Token], text: &[u8]) -> bool {
     let mut segments = tokens.split(|token| *token == Token::Run);
     let first = segments.next().unwrap_or_default();

@@ -136,7 +136,8 @@ impl Reader<'_> {
         let moved = bytes.saturating_sub(heartbeats.cursors_at_bytes);
         let is_due =
             moved >= self.info.config.cursor_interval_bytes || heartbeats.since_cursors >= CURSORS_EVERY_HEARTBEATS;
-        // A reader that resumes may be ahead of this shard. Then the shard's offsets are not the reader's positions.
+        // The cursors are this shard's end offsets, so only a reader at exactly these offsets gets them. A reader that
+        // resumes from another node may be ahead of them.
         if moved == 0
             || !is_due
             || !self.subscription.is_live()
@@ -221,7 +222,7 @@ impl Reader<'_> {
     }
 
     /// Joins a small delivery with the small ones that follow it in the feed. If none follows, returns `first`
-    /// unchanged. `held` is the value of `Transport::holds` before `first` was read.
+    /// unchanged. `held` is the newest block that the transport got before `first`.
     fn join_small(
         &mut self,
         feed: FeedId,
@@ -288,8 +289,8 @@ impl Reader<'_> {
         let wants = resuming.map(|resuming| resuming.wants_at(feed, seq));
         let is_history = wants.is_some_and(|wants| wants.is_history);
         if let Some(gaps) = &slot.gaps {
-            // For messages from before it opened, a subscription reads the log, which has no holes. So it ignores the
-            // gap notes among them. With a deliberate bug that tests the simulator, every reader ignores all gap notes.
+            // Skip gap notes from before the subscription opened: that part comes from this node's log, which has no
+            // holes. `SkipGap` is a deliberate bug that tests the simulator: readers skip all gap notes.
             if is_history || Bug::SkipGap.is_planted() {
                 return None;
             }

@@ -31,7 +31,7 @@ use crate::view::{History, Kind};
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct RelayId(usize);
 
-/// The next frame for a relay.
+/// The next frame for a *relay*: another node that reads here for its own subscribers.
 #[derive(Clone, Debug)]
 pub enum Relayed {
     /// Messages, framed as a delivery. The relay wants no other message in the offsets of `spans`.
@@ -47,8 +47,8 @@ pub enum Relayed {
         /// The offsets that this frame covers.
         spans: Vec<Span>,
     },
-    /// The answer to a new interest (patterns and key_partitions): from now on, the relay receives the matching
-    /// messages. The number is the one that the relay chose for the interest. The spans are as in [`Relayed::Passed`].
+    /// Confirms a new interest: from now on, the other node receives the matching messages. Has that node's number for
+    /// the interest, and the offsets that were skipped since the last frame.
     Wanted(u64, Vec<Span>),
     /// These offsets contain no message that the relay wants. No other frame covers them.
     Passed(Vec<Span>),
@@ -75,7 +75,7 @@ struct Watched {
     watch: u64,
     /// The first offset that the relay has not read.
     next: Offset,
-    /// Frames to the relay have already covered all offsets below this one.
+    /// The other node knows all offsets below this one: it got their messages, or a notice that they were skipped.
     told: Offset,
 }
 
@@ -174,7 +174,7 @@ impl RelayHandler<'_> {
         let interest = self.interests.acquire(key, self.feeds.per_feed(Feed::tail));
         relay.interests.insert(name, interest);
         if !relay.asked.insert(interest) {
-            // The relay already has this interest under another number.
+            // The other node already has this interest under another number. Keep only one reference per node.
             self.interests.release(interest);
         }
         let passed = relay.pass();
@@ -376,9 +376,8 @@ impl Relay {
         (!pieces.is_empty()).then_some(Found::Some(pieces))
     }
 
-    /// Whether the relay still lacks all offsets of a block ([`Wanted::All`]), or only some of them. `None` if the
-    /// block has nothing for the relay. Offsets do not count if the relay has read them, if they belong to an earlier
-    /// copy of the vbucket, or if the relay does not read the vbucket.
+    /// Whether the other node needs all offsets of a block, or only some. `None` if it needs none. It needs no offsets
+    /// that it has read, that belong to a replaced log, or that are in a vbucket that it did not request.
     fn wanted_runs(&self, block: &Block) -> Option<Wanted> {
         let goes_on = |vbucket, first: Offset, end: Offset| {
             self.watched.at(vbucket).map(|watched| (first <= watched.next && watched.next < end, first == watched.next))

@@ -18,7 +18,7 @@ use crate::delivery::expires_at;
 use crate::interest::effective_partition;
 use crate::matching::scan_stored;
 
-/// Memory that a value needs in addition to its message: two entries in the tables, and the header of its allocation.
+/// Memory of a retained value in addition to its message: two table entries, and the header of its allocation.
 const VALUE_OVERHEAD_BYTES: usize = 240;
 /// One call frees at most this many expired values, so that a push never waits long.
 const EXPIRED_MAX: usize = 4_096;
@@ -47,7 +47,7 @@ pub struct Retained {
 }
 
 impl Identity {
-    /// The identity of a message. `keep` slices or copies the key and the key_partition.
+    /// The key and key_partition of a message. `keep` slices or copies their bytes.
     fn of(message: &[u8], fields: &Fields, keep: impl Fn(&[u8]) -> Bytes) -> Self {
         Self { key_partition: keep(effective_partition(message, fields)), key: keep(fields.key.of(message)) }
     }
@@ -89,13 +89,14 @@ impl Retained {
         }
     }
 
-    /// Whether a pushed message would replace a value that is at least as long.
+    /// Whether a pushed message would replace a retained value that is at least as long, and so needs no more memory.
     #[must_use]
     pub fn fits_in_place(&self, vbucket: VBucketId, message: &[u8], fields: &Fields) -> bool {
         let Some(values) = self.vbuckets.at(vbucket) else { return false };
         let known = values.by_identity.get(&Identity::of(message, fields, Bytes::copy_from_slice));
         let Some(old) = known.and_then(|offset| values.by_offset.get(offset)) else { return false };
-        // Of the broker-assigned fields, only the epoch and the vbucket vary in length.
+        // The new message has no broker-assigned fields yet. Only epoch and vbucket vary in length, so estimate the
+        // stored length with those of the old value.
         let epoch = Epoch(scan_stored(old).map_or(0, |(_, fields)| fields.epoch));
         stored_len(message.len(), &Stored { crc32: 0, ts_broker: 0, epoch, vbucket, offset: Offset::ZERO }) <= old.len()
     }

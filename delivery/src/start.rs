@@ -47,8 +47,8 @@ impl Begin {
     pub(crate) fn earliest(feeds: &Feeds) -> Self {
         let start = |view: &View| if view.is_relayed() { view.seen().base } else { view.log().start() };
         let from = feeds.per_vbucket(start);
-        // These blocks may hold messages of earlier lineages, of earlier copies of a vbucket, or relayed ones. So the
-        // reader must check each message.
+        // A *stale* feed also holds relayed blocks, or blocks of replaced logs. So the reader must check each message
+        // up to the feed's present end.
         let until = feeds.per_feed(|feed| if feed.is_stale() { feed.tail() } else { BlockSeq(0) });
         let relayed = feeds.views().filter(|(_, view)| view.is_relayed()).map(|(vbucket, view)| {
             let seen = view.seen();
@@ -121,7 +121,7 @@ fn until(feeds: &Feeds, reach: &VBucketMap<Offset>) -> FeedMap<BlockSeq> {
     feeds.ids().map(|feed| if feeds.has_reached(feed, reach) { feeds.tail(feed) } else { AWAITED }).collect()
 }
 
-/// The offset limits of a subscription that starts at `from` and has no end. `None` if they apply to no block.
+/// The filter that skips the offsets below `from`, in blocks before `until`. `None` if there is no such block.
 fn limits(feeds: &Feeds, from: &VBucketMap<Offset>, until: FeedMap<BlockSeq>) -> Option<Box<Resuming>> {
     let has_any = until.values().any(|until| *until > BlockSeq(0));
     has_any.then(|| Box::new(Resuming::new(feeds, from.clone(), None, until)))
@@ -131,8 +131,8 @@ fn limits(feeds: &Feeds, from: &VBucketMap<Offset>, until: FeedMap<BlockSeq>) ->
 /// begin.
 pub(crate) struct Readiness {
     is_complete: bool,
-    /// By feed: whether other nodes relay some of its vbuckets. A subscription can read these vbuckets when the other
-    /// nodes relay every message that it wants.
+    /// By feed: whether other nodes relay some of its vbuckets. A subscription to these vbuckets waits until those
+    /// nodes have confirmed its interest.
     relayed: FeedMap<bool>,
 }
 

@@ -56,15 +56,15 @@ pub(crate) struct Resuming {
     pub(crate) to: Option<VBucketMap<Offset>>,
     /// By feed: the first block after the subscription was opened. All earlier blocks are its history.
     opened_at: FeedMap<BlockSeq>,
-    /// By vbucket: the block at which the current log began. Earlier blocks may hold an earlier copy of the vbucket.
-    /// [`AWAITED`] if the subscription reads no history of the vbucket from the feed.
+    /// By vbucket: the block at which the current log began. Earlier blocks may belong to a replaced log. The highest
+    /// number ([`AWAITED`]) for a relayed vbucket, whose older messages come from its leader.
     pub(crate) since: VBucketMap<BlockSeq>,
     /// By feed: the reader checks offsets against `from` and `to` in all blocks below this one. [`AWAITED`] if this
     /// block has not arrived yet. Zero if the reader no longer checks offsets.
     until: FeedMap<BlockSeq>,
 }
 
-/// The limits of a [`Resuming`] subscription for one block.
+/// Selects the messages of block `seq` that are between a subscription's start and end offsets.
 #[derive(Clone, Copy)]
 pub(crate) struct WantsAt<'a> {
     pub(crate) resuming: &'a Resuming,
@@ -140,11 +140,11 @@ pub(crate) const AWAITED: BlockSeq = BlockSeq(u64::MAX);
 #[derive(Default, Debug)]
 pub(crate) struct Subscription {
     pub(crate) interest: InterestId,
-    /// Whether the subscriber is a client of this node. False if another node reads history for one of its clients.
+    /// Whether the subscriber is a client of this node. False for another node that fetches older messages.
     pub(crate) is_local: bool,
     /// The client's request, while the subscription waits to begin.
     pub(crate) opening: Option<Box<Open>>,
-    /// History and retained values that the reader gets before it reads the feeds.
+    /// Older messages from other nodes, and retained values. The reader gets them before it reads the feeds.
     pub(crate) filling: Option<Box<Filling>>,
     /// The reader's position in each feed. Empty until the subscription begins.
     pub(crate) positions: FeedMap<Position>,
@@ -265,7 +265,7 @@ impl Subscription {
         self.positions.values().all(|position| matches!(position, Position::Live { .. }))
     }
 
-    /// Whether a subscription with an end has received everything that it wants from this feed.
+    /// Whether a subscription with end offsets has received all its messages from this feed.
     pub(crate) fn is_over(&self, feed: FeedId) -> bool {
         self.is_done || self.resuming.as_ref().is_some_and(|resuming| resuming.to.is_some() && !resuming.applies(feed))
     }

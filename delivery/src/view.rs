@@ -46,7 +46,7 @@ impl Line {
         Self { lineage, base, start: base, end: base, index: BlockIndex::default() }
     }
 
-    /// An empty [`Line`] of the same lineage that starts at `next`.
+    /// An empty range of the same lineage that starts at `next`.
     pub(crate) fn anew_at(&self, next: Offset) -> Self {
         Self { start: next, end: next, ..Self::new(self.lineage, self.base) }
     }
@@ -78,8 +78,7 @@ impl Line {
         self.skip_to(next.max(self.end));
     }
 
-    /// Removes the offsets of the oldest block, `seq`, because the feed evicts it. Does nothing if this line does not
-    /// contain them.
+    /// Removes the offsets of the oldest block, `seq`, because the feed evicts it. Ignores a block that is not indexed.
     #[inline(always)]
     fn evict(&mut self, run: &Run, seq: BlockSeq) {
         if self.index.evict(run, seq) {
@@ -87,7 +86,7 @@ impl Line {
         }
     }
 
-    /// See [`crate::Feeds::search_from`]. The result can be a block that the feed has evicted.
+    /// The block that holds `offset`, or one shortly before it. The feed may have evicted that block.
     pub(crate) fn search_from(&self, offset: Offset) -> Option<BlockSeq> {
         self.index.search_from(offset).filter(|_| offset < self.end)
     }
@@ -112,8 +111,9 @@ pub enum Kind {
     /// Part of this node's log, but readers do not see the block. Either this node's copy of the vbucket is not in
     /// sync, or readers received these messages from another node.
     Hidden,
-    /// Not part of this node's log. Another node relayed the block, or this shard copied it from a log for readers that
-    /// return to that log. The block may lack messages that no reader here wants, but its runs cover their offsets.
+    /// Not part of this node's log. Another node relayed the block, or this shard copied it for readers that switch
+    /// from a relay to the log. `Block::runs` also covers messages that were left out because no reader here wants
+    /// them.
     Relayed,
 }
 
@@ -125,9 +125,8 @@ pub struct View {
     log: Line,
     /// The first block of the feed that can belong to the log.
     pub(crate) since: BlockSeq,
-    /// The offsets and blocks that readers see, if these differ from the log. They differ when another node relays the
-    /// vbucket or has relayed it, and after the log was replaced. The line remains until the differing blocks are
-    /// evicted.
+    /// The offsets and blocks that readers see, while these differ from the log: during and after a relay from another
+    /// node, and after the log was replaced. `None` again when the differing blocks are evicted.
     relayed: Option<Box<Line>>,
     is_relayed: bool,
     /// From this block on, `log` and `relayed` contain the same blocks.
@@ -174,8 +173,8 @@ impl View {
         v1::Cursor { vbucket, lineage, epoch: self.epoch.0, offset: offset.0 }
     }
 
-    /// Whether the log contains everything that readers have seen; always true while another node relays the vbucket. A
-    /// log that has just come in sync may know of fewer committed messages than were relayed.
+    /// Whether this node's log has reached the offsets that readers have seen; always true while another node relays
+    /// the vbucket. When a replica joins the ISR, its high watermark can still be behind the relayed messages.
     pub(crate) fn is_whole(&self) -> bool {
         self.is_relayed || self.log.end >= self.seen().end
     }
@@ -196,8 +195,8 @@ impl View {
         if kind != Kind::Log {
             self.differs_until = seq.next();
         }
-        // While both `log` and `relayed` exist, `evict` compares them block by block. So each run gets its own index
-        // entry.
+        // `evict` drops `relayed` when its index starts at the same block as that of `log`. That needs exact block
+        // numbers, so while `relayed` exists, no index entry may cover several blocks.
         let complete_since = if self.relayed.is_some() { seq.next() } else { self.differs_until };
         if kind != Kind::Relayed {
             self.log.append(run, seq, complete_since);
@@ -238,7 +237,7 @@ impl View {
             if self.seen().index.is_empty() {
                 self.relayed = None;
             } else {
-                // Readers may still be at blocks of the previous log.
+                // Slow readers still need the blocks of the previous log, so keep its index in `relayed`.
                 let seen = self.relayed.get_or_insert_with(|| Box::new(self.log.clone()));
                 seen.continue_in(log.lineage, log.base, log.start);
             }

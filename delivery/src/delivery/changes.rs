@@ -25,7 +25,8 @@ impl Delivery {
         self.end_readers_of_history(vbucket, wake);
         let since = self.feeds.tail(self.feeds.feed_of(vbucket));
         self.feeds.view_mut(vbucket).begin_log(lineage, epoch, base, since);
-        // The feed may still hold blocks of an earlier copy of the vbucket. So readers must check each message in them.
+        // The feed may still hold blocks of this node's previous replica. Subscriptions that start in the past must
+        // skip their messages.
         self.feeds.note_stale(vbucket);
     }
 
@@ -111,8 +112,8 @@ impl Delivery {
     /// Restarts this node's log of a vbucket at `next`, because the leader no longer has the messages before this
     /// offset.
     pub fn skip_to(&mut self, vbucket: VBucketId, next: Offset, wake: &mut Vec<SubscriptionId>) {
-        // A subscription that reads messages from before it opened ignores the gaps that the feed records, and would
-        // not notice a hole in the log. So start an empty log instead of skipping offsets in the present one.
+        // Subscriptions that start in the past ignore earlier gap notes, so they would miss a hole in the log without
+        // notice. Replace the log with an empty one instead, which has no hole.
         let log = self.feeds.view(vbucket).log().anew_at(next);
         self.replace_log(vbucket, log, GapReason::Evicted, wake);
     }

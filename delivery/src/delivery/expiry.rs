@@ -30,7 +30,7 @@ impl Delivery {
     /// the time of the wall clock, in nanoseconds since the Unix epoch.
     pub fn drop_expired(&mut self, id: SubscriptionId, frame: Bytes, now: i64) -> Bytes {
         let Some(Fresh { mut framed, expired, passed }) = fresh_part(&frame, now) else { return frame };
-        // The client's position moves past the expired messages.
+        // Add cursors, so that the client's resume position moves past the expired messages.
         let cursor = |(vbucket, next): (VBucketId, Offset)| self.feeds.view(vbucket).cursor(vbucket, next);
         let cursors = passed.into_iter().map(cursor).collect();
         framed.extend_from_slice(&v1::Delivery { expired, cursors, ..v1::Delivery::default() }.encode_to_vec());

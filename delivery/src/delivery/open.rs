@@ -51,7 +51,7 @@ impl Delivery {
         let (mut gaps, mut cursors) = (Vec::new(), Vec::new());
         for (vbucket, range) in ranges {
             let view = self.feeds.view(*vbucket);
-            // Retained values are complete only up to the end of the log.
+            // The retained values come from this node's log, so the log must have reached the requested end.
             let lacks_values = range.is_latest && view.seen().end() < range.to;
             if !view.is_ready() || !view.is_whole() || view.is_relayed() || lacks_values {
                 let reason = format!("vbucket {vbucket} is not in sync at this node");
@@ -66,7 +66,7 @@ impl Delivery {
             (*from.at_mut(*vbucket), *to.at_mut(*vbucket)) = (first, range.to);
         }
         for gap in &mut gaps {
-            // The requesting node learns of later gaps from its relay stream.
+            // Cut the gap at the requested end. The other node gets later gaps with the relayed messages.
             gap.to = gap.to.min(to.at(vbucket_of(gap)).0);
         }
         let id = self.insert(key, &v1::Open::default(), false);
@@ -139,7 +139,7 @@ impl Delivery {
         gaps.retain(|gap| interest.may_want_vbucket(vbucket_of(gap)));
         subscription.progress.missed_messages += self.stats.count_gaps(&gaps);
         elsewhere.retain(|(vbucket, _)| interest.may_want_vbucket(*vbucket));
-        // Other nodes send the history of these vbuckets. From the feeds, the reader needs only later offsets.
+        // Other nodes send the messages below `range.to`. So the reader takes only later offsets from the feeds.
         for (vbucket, range) in &elsewhere {
             if let Some(resuming) = &mut resuming {
                 let from = resuming.from.at_mut(*vbucket);
@@ -172,7 +172,7 @@ impl Delivery {
     ) {
         let Some(subscription) = self.readers.get_mut(id) else { return };
         subscription.positions = positions;
-        // If every feed has reached the requested end and none ever held a block, there is nothing to read.
+        // A subscription with end offsets is done at once if all feeds have reached them and never held a block.
         subscription.is_done = resuming.as_ref().is_some_and(|resuming| resuming.to.is_some() && resuming.is_over());
         subscription.resuming = resuming.filter(|resuming| !resuming.is_over());
         subscription.confirmation = first;

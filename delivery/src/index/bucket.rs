@@ -22,40 +22,40 @@ use crate::pattern::{Token, tokens_match};
 /// While the list `few` has fewer globs than this, each new glob is added there. Afterwards, only globs without a
 /// *gram* (four consecutive literal bytes) are added.
 const FEW_GLOBS_MAX: usize = 16;
-/// With at most this many globs, computing the filter bits of a text takes more time than the filter saves.
+/// With at most this many globs, trying each glob is faster than computing the key's 64-bit Bloom filter first.
 const UNFILTERED_GLOBS_MAX: usize = 3;
-/// The longest text for which a lookup uses the 64-bit filter. A longer text sets nearly every bit, so the filter would
-/// reject nothing.
+/// A lookup computes the 64-bit Bloom filter only for texts up to this length. A longer text sets nearly every bit, so
+/// the filter would reject no glob.
 const FILTERED_BYTES_MAX: usize = 256;
-/// A lookup keeps this many of a text's indexed grams on the stack. For more, it allocates memory.
+/// A lookup collects the key's 4-byte substrings under which globs are stored. This many fit on the stack.
 const GRAMS_INLINE: usize = 32;
 
 /// Four literal bytes in a row.
 type Gram = [u8; 4];
 
-/// Globs that differ only between their literal ends.
+/// Globs with the same literal prefix and the same literal suffix.
 #[derive(Debug)]
 pub(super) struct Bucket<V> {
-    /// The first globs that were added, and all globs without a gram.
+    /// The first globs that were added, and all globs without four consecutive literal bytes between wildcards.
     few: Globs<V>,
-    /// The other globs. Only `check_invariants` iterates over them, and its outcome does not depend on the order.
+    /// The other globs, each under four of its literal bytes. No result depends on the hash order.
     by_gram: FxHashMap<Gram, Globs<V>>,
 }
 
-/// Globs that a lookup tries one after the other, ascending by their middle.
+/// Globs that a lookup tries one after the other, sorted by their `middle`: from the first wildcard to the last.
 #[derive(Debug)]
 struct Globs<V>(Vec<Glob<V>>);
 
 #[derive(Debug)]
 struct Glob<V> {
-    /// The filter bits that a matching text must have.
+    /// A Bloom filter of the pairs of neighbouring literal bytes in `middle`. A matching text has all these bits.
     pairs: u64,
     middle: Box<[Token]>,
     values: Values<V>,
 }
 
 impl<V: Copy + Ord> Bucket<V> {
-    /// Adds the values of each matching glob to `hits`. `text` is the part of the key between the literal ends.
+    /// Adds the values of each matching glob to `hits`. `text` is the key without the globs' literal prefix and suffix.
     pub(super) fn matches(&self, text: &[u8], hits: &mut Hits<'_, V>) {
         let is_crowded = self.few.0.len() > UNFILTERED_GLOBS_MAX || !self.by_gram.is_empty();
         let pairs = if is_crowded && text.len() <= FILTERED_BYTES_MAX { pairs_of_text(text) } else { u64::MAX };
@@ -63,7 +63,7 @@ impl<V: Copy + Ord> Bucket<V> {
         if self.by_gram.is_empty() {
             return;
         }
-        // Gather the distinct grams first: a gram that occurs a thousand times must not cost a thousand matches.
+        // Globs are stored under 4-byte substrings. Deduplicate those of the text, so that each glob is tried once.
         let grams = text.array_windows::<4>().filter_map(|gram| self.by_gram.get_key_value(gram));
         let mut grams = grams.collect::<SmallVec<[_; GRAMS_INLINE]>>();
         grams.sort_unstable_by_key(|(gram, _)| **gram);
@@ -192,12 +192,12 @@ fn grams_of(middle: &[Token]) -> impl Iterator<Item = Gram> + Clone {
     })
 }
 
-/// The filter bits of a text: one bit for each pair of neighbouring bytes.
+/// A 64-bit Bloom filter of a text: one bit for each pair of neighbouring bytes.
 fn pairs_of_text(text: &[u8]) -> u64 {
     text.array_windows().fold(0, |bits, [left, right]| bits | pair(*left, *right))
 }
 
-/// The filter bits that a text must have to match a glob with this middle.
+/// The bits that a text's Bloom filter ([`pairs_of_text`]) must have to match these tokens.
 fn pairs_of_tokens(middle: &[Token]) -> u64 {
     middle.array_windows().fold(0, |bits, tokens| match *tokens {
         [Token::Literal(left), Token::Literal(right)] => bits | pair(left, right),

@@ -8,7 +8,7 @@
 
 use super::text_map::Slot;
 
-/// Maps texts to slots ([`Slot`]), as a radix tree.
+/// A radix tree that maps byte strings to collections of values (*slots*).
 #[derive(Debug)]
 pub(super) struct PrefixTree<T> {
     root: Knot<T>,
@@ -16,15 +16,15 @@ pub(super) struct PrefixTree<T> {
 
 #[derive(Debug)]
 struct Knot<T> {
-    /// The bytes that this knot adds to the text of its parent. Only the root adds none.
+    /// The bytes that this tree node adds to the text of its parent. Only the root adds none.
     label: Box<[u8]>,
     slot: Option<T>,
-    /// The child knots, each with the first byte of its label. Ascending by that byte.
+    /// The children, each with the first byte of its label. Ascending by that byte.
     below: Vec<(u8, Box<Knot<T>>)>,
 }
 
 impl<T: Slot> PrefixTree<T> {
-    /// Calls `visit` with the slot of every prefix of `text`, shortest first, and with the text behind that prefix.
+    /// Calls `visit` for each stored prefix of `text`, shortest first, with its values and the rest of `text`.
     pub(super) fn visit_prefixes_of<'a>(&self, mut text: &'a [u8], mut visit: impl FnMut(&T, &'a [u8])) {
         let mut knot = &self.root;
         loop {
@@ -37,13 +37,12 @@ impl<T: Slot> PrefixTree<T> {
         }
     }
 
-    /// Whether the tree has no entry.
     #[cfg(test)]
     pub(super) fn is_empty(&self) -> bool {
         self.root.is_hollow()
     }
 
-    /// Returns the slot of this text. Creates an empty slot if the text has none. The caller must store a value in it.
+    /// The values under this text. For a new text, creates an empty entry, to which the caller must add a value.
     pub(super) fn get_or_default(&mut self, mut text: &[u8]) -> &mut T {
         let mut knot = &mut self.root;
         while let Some(first) = text.first() {
@@ -58,8 +57,8 @@ impl<T: Slot> PrefixTree<T> {
         knot.slot.get_or_insert_default()
     }
 
-    /// Calls `remove` with the slot of this text, and drops the slot if it is empty afterwards. Returns the result of
-    /// `remove`, or false if there is no slot.
+    /// Calls `remove` with the values under this text, and drops the entry if none is left. Returns the result of
+    /// `remove`, or false if there is no entry.
     pub(super) fn edit(&mut self, text: &[u8], remove: impl FnOnce(&mut T) -> bool) -> bool {
         self.root.edit(text, remove)
     }
@@ -98,8 +97,7 @@ impl<T> Knot<T> {
         self.below.get(at).map(|(_, below)| &**below)
     }
 
-    /// Returns the child knot with a label that begins with `first`. If there is none, creates a child with the label
-    /// `label`.
+    /// Returns the child whose label begins with `first`. If there is none, creates a child with the label `label`.
     #[expect(clippy::indexing_slicing, reason = "there is a knot at the position where one was found or inserted")]
     fn get_or_insert(&mut self, first: u8, label: &[u8]) -> &mut Self {
         let at = self.position(first).unwrap_or_else(|at| {
@@ -109,8 +107,8 @@ impl<T> Knot<T> {
         &mut self.below[at].1
     }
 
-    /// Splits this knot after `at` bytes of its label. The lower part gets the slot and all knots below. Does nothing
-    /// if the label has no more bytes.
+    /// Splits this tree node after `at` bytes of its label. A new child gets the rest of the label, the values and the
+    /// children. Does nothing if the label has no more bytes.
     fn split(&mut self, at: usize) {
         let (upper, lower) = self.label.split_at(at);
         let Some(&first) = lower.first() else { return };
@@ -119,7 +117,7 @@ impl<T> Knot<T> {
         self.below = vec![(first, Box::new(lower))];
     }
 
-    /// Merges this knot with the only one below it, if this knot has no slot.
+    /// Merges this tree node with its child, if the node has no values and only one child.
     fn join(&mut self) {
         if self.slot.is_some() || self.below.len() != 1 {
             return;
@@ -139,8 +137,8 @@ impl<T> Knot<T> {
 }
 
 impl<T: Slot> Knot<T> {
-    /// Implements [`PrefixTree::edit`]. The recursion is as deep as the path, which is never longer than the pattern.
-    /// On the way back, it removes or merges knots to keep the invariant.
+    /// Implements [`PrefixTree::edit`]. The recursion is at most as deep as `text` is long. On the way back, it removes
+    /// tree nodes that have no values and fewer than two children.
     fn edit(&mut self, text: &[u8], remove: impl FnOnce(&mut T) -> bool) -> bool {
         let Some(first) = text.first() else {
             let is_removed = self.slot.as_mut().is_some_and(remove);

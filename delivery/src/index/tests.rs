@@ -52,7 +52,7 @@ fn value_with_several_matching_patterns_is_appended_once() {
 }
 
 #[test]
-fn what_the_vector_held_before_is_kept() {
+fn lookup_keeps_the_earlier_contents_of_the_vector() {
     let index = index(&[("a", 1), ("*", 1), ("?", 2)]);
     let mut out = vec![2, 1, 1];
     index.matches(b"a", &mut out);
@@ -61,7 +61,7 @@ fn what_the_vector_held_before_is_kept() {
 }
 
 #[test]
-fn longest_list_is_not_repeated_wherever_it_comes() {
+fn values_are_distinct_for_any_position_of_the_longest_list() {
     for long in ["a", "a*", "*a", "?", "*"] {
         let mut pairs = vec![("a", 50), ("a*", 7), ("*a", 200), ("?", 50), ("*", 7), ("*", 8), ("*", 9)];
         pairs.extend((0..100).map(|value| (long, value)));
@@ -90,7 +90,7 @@ fn system_keys_are_found_only_by_system_patterns() {
 }
 
 #[test]
-fn pair_filed_twice_is_removed_twice() {
+fn pair_inserted_twice_is_removed_twice() {
     for text in ["a", "a*", "*a", "*"] {
         let mut index = index(&[(text, 1), (text, 1)]);
         assert_eq!(index.len(), 2);
@@ -105,7 +105,7 @@ fn pair_filed_twice_is_removed_twice() {
 }
 
 #[test]
-fn removing_what_is_not_filed_changes_nothing() {
+fn removing_an_absent_pair_changes_nothing() {
     let mut index = index(&[("a", 1), ("a*", 1), ("a*c", 1)]);
     for text in ["b", "b*", "a*b", "a?c", "*"] {
         assert!(!index.remove(&pattern(text), 1), "{text}");

@@ -15,7 +15,7 @@ pub(super) trait Slot: Default {
     fn is_empty(&self) -> bool;
 }
 
-/// Maps texts to slots ([`Slot`]), as a hash table.
+/// A hash table that maps byte strings to collections of values (*slots*).
 #[derive(Debug)]
 pub(super) struct TextMap<T> {
     /// Only `check_invariants` iterates over this, and its outcome does not depend on the order.
@@ -31,12 +31,11 @@ struct LengthCount {
 }
 
 impl<T: Slot> TextMap<T> {
-    /// The slot of exactly this text.
     pub(super) fn get(&self, text: &[u8]) -> Option<&T> {
         self.slots.get(text)
     }
 
-    /// The slots of every suffix of `text`, shortest first, each with the text before it.
+    /// The values under each suffix of `text`, shortest suffix first, each with the text before the suffix.
     pub(super) fn suffixes_of<'a>(&'a self, text: &'a [u8]) -> impl Iterator<Item = (&'a T, &'a [u8])> {
         self.lengths_within(text).filter_map(|length| {
             let (rest, suffix) = text.split_at_checked(text.len() - length)?;
@@ -48,7 +47,7 @@ impl<T: Slot> TextMap<T> {
         self.lengths.is_empty()
     }
 
-    /// Returns the slot of this text. Creates an empty slot if the text has none. The caller must store a value in it.
+    /// The values under this text. For a new text, creates an empty entry, to which the caller must add a value.
     pub(super) fn get_or_default(&mut self, text: &[u8]) -> &mut T {
         if !self.slots.contains_key(text) {
             self.count_length(text.len());
@@ -56,8 +55,8 @@ impl<T: Slot> TextMap<T> {
         self.slots.entry(text.into()).or_default()
     }
 
-    /// Calls `remove` with the slot of this text, and drops the slot if it is empty afterwards. Returns the result of
-    /// `remove`, or false if there is no slot.
+    /// Calls `remove` with the values under this text, and drops the entry if none is left. Returns the result of
+    /// `remove`, or false if there is no entry.
     pub(super) fn edit(&mut self, text: &[u8], remove: impl FnOnce(&mut T) -> bool) -> bool {
         let Some(slot) = self.slots.get_mut(text) else { return false };
         let is_removed = remove(slot);

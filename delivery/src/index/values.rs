@@ -54,8 +54,8 @@ pub(super) struct Hits<'a, V> {
     out: &'a mut Vec<V>,
     /// The index in `out` at which the values of this key begin.
     start: usize,
-    /// The length of the list that is at `start` in `out`. This list ascends and has no repetitions, so `finish` need
-    /// not sort it. Every other added list is less than twice as long.
+    /// Number of values from `start` on that are already sorted and distinct. `add` keeps a long list of values there,
+    /// so that `finish` has few values to sort.
     sorted: usize,
 }
 
@@ -69,8 +69,8 @@ impl<'a, V: Copy + Ord> Hits<'a, V> {
     pub(super) fn add(&mut self, values: &Values<V>) {
         let count = values.0.len();
         self.out.extend_from_slice(&values.0);
-        // A list moves to the front only if it is at least twice as long as the one there. So the number of moves is
-        // logarithmic.
+        // Keep a long list at the front, because `finish` sorts only the values after it. Replace that list only with
+        // one at least twice as long, so that the number of moves is logarithmic.
         if count / 2 >= self.sorted.max(1) || self.sorted == 0 {
             self.sorted = count;
             self.found().rotate_right(count);
