@@ -15,8 +15,8 @@ use crate::outbox::{Assignment, DeadLetter, Outbox};
 use crate::record::Roster;
 use crate::vbucket::Known;
 
-/// The minimum time between two batches of records. The records store the progress of a group. So under load, one
-/// record covers many settlements. When the previous batch is older than this, the group stores a settlement at once.
+/// A group stores its progress at most once per interval, so that under load one record covers many acknowledgements.
+/// An idle group stores an acknowledgement at once.
 pub const STORE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Tracks the records that store a group's progress: which of them are outdated, and which the coordinator is storing
@@ -122,7 +122,7 @@ impl Group {
         }
     }
 
-    /// Call this when all records that [`Group::flush`] has requested are committed.
+    /// Call this when all records of the group's progress and members that [`Group::flush`] requested are committed.
     pub fn handle_stored(&mut self) {
         self.records.is_storing = false;
         for (vbucket, floor) in self.records.floors.drain(..) {
@@ -136,7 +136,7 @@ impl Group {
         !self.records.is_storing && !self.records.is_due()
     }
 
-    /// Requests that the group stores a new record of this vbucket.
+    /// Marks the stored progress of a vbucket as outdated, so that a later flush stores it again.
     pub(crate) fn mark_dirty(&mut self, id: VBucketId) {
         if !std::mem::replace(&mut self.vbuckets.at(id).is_dirty, true) {
             self.records.dirty.push(id);

@@ -27,8 +27,7 @@ pub(crate) struct Gaps {
     unsent: BTreeMap<VBucketId, Gap>,
     /// Notices that wait for their confirmation.
     sent: BTreeMap<VBucketId, Notice>,
-    /// Whether gaps or members have changed since the last flush. If not, a flush before `deadline` has no notice to
-    /// send.
+    /// Whether gaps or members have changed since the last flush. If not, no gap notice is due before `deadline`.
     has_changed: bool,
     /// The earliest time at which the group resends a notice. `None` when there is no notice or no member.
     pub(crate) deadline: Option<Timestamp>,
@@ -43,13 +42,13 @@ struct Notice {
 }
 
 impl Gaps {
-    /// One gap that covers all unconfirmed losses of a vbucket, for its record.
+    /// One gap that covers all losses of a vbucket that no member has confirmed. The group stores it with its progress.
     pub(crate) fn unconfirmed(&self, id: VBucketId) -> Option<Gap> {
         let sent = self.sent.get(&id).map(|notice| notice.gap);
         sent.into_iter().chain(self.unsent.get(&id).copied()).reduce(Gap::join)
     }
 
-    /// Call this when a member joins or leaves. The next flush resends the notices of its previous connection.
+    /// Call this when a member joins or leaves. The next flush resends the gap notices that it has not confirmed.
     pub(crate) fn handle_connection(&mut self, member: MemberId) {
         for notice in self.sent.values_mut().filter(|notice| notice.member == member) {
             notice.deadline = Timestamp::default();

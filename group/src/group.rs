@@ -43,14 +43,14 @@ pub struct Stats {
     pub lost_messages: u64,
     /// Gaps (ranges of lost messages) whose length is unknown.
     pub uncounted_gaps: u64,
-    /// Settlements without effect, because the message's deadline had passed, or the member had joined an earlier
+    /// Acks and nacks without effect, because the message's deadline had passed, or the member had joined an earlier
     /// coordinator.
     pub late_acks: u64,
-    /// Settlements without effect, because the message was already settled, or does not match the group's patterns.
+    /// Acks and nacks without effect, because the message was already settled, or does not match the group's patterns.
     pub duplicate_acks: u64,
-    /// Settlements without effect, because the message was delivered to another member, or the sender is not a member.
+    /// Acks and nacks without effect, because another member got the message, or the sender is not a member.
     pub foreign_acks: u64,
-    /// Settlements without effect, because no member has received the message.
+    /// Acks and nacks without effect, because no member has received the message.
     pub unknown_acks: u64,
     /// The current number of unsettled messages in the group.
     pub messages_held: usize,
@@ -138,8 +138,8 @@ impl Group {
         }
     }
 
-    /// Continues a group after a change of the coordinator, from the last committed records. The group waits until the
-    /// members in the roster have joined again, at most [`REJOIN_MAX`](crate::REJOIN_MAX). Then the coordinator must
+    /// Continues a group after a change of the coordinator, from the last committed records. The group waits at most
+    /// [`REJOIN_MAX`](crate::REJOIN_MAX) for its previous members (`roster`) to rejoin. Then the coordinator must
     /// subscribe at the offsets that [`Group::positions`] returns.
     #[must_use]
     pub fn take_over(
@@ -310,8 +310,8 @@ impl Group {
         self.transition(key, to);
     }
 
-    /// Decides about a message that no member holds and whose bytes this coordinator has not read. The message is lost,
-    /// waits until the coordinator reads it, or leaves the group.
+    /// Handles a message that no member holds, and that this coordinator knows only by its offset. If the read position
+    /// has passed that offset, the message is lost. Otherwise the coordinator reads it later.
     fn release_unread(&mut self, key: Key<Message>) {
         let (id, offset) = (self.messages[key].vbucket, self.messages[key].offset);
         let vbucket = self.vbuckets.at(id);

@@ -166,7 +166,7 @@ impl Group {
         Ok(())
     }
 
-    /// Id and name of the members that the roster lists: the present ones, and the awaited ones.
+    /// Id and name of all members, including those that have yet to rejoin after a change of the coordinator.
     pub(crate) fn roster_members(&self) -> impl Iterator<Item = (MemberId, &String)> {
         let present = self.members.all.iter().map(|(_, member)| (member.id, &member.name));
         let awaited = self.take_over.iter().flat_map(|take_over| &take_over.awaited).map(|(id, name)| (*id, name));

@@ -57,8 +57,8 @@ pub struct MemberStatus {
     pub credit: u64,
     /// The number of messages that the member holds.
     pub outstanding: usize,
-    /// Whether the member let a message's deadline pass, and has not settled or extended a message, or joined again,
-    /// since then. With key affinity, also whether it has had no credit and no message for one deadline.
+    /// Whether the member missed an ack deadline, and has not settled or extended a message, or rejoined, since then.
+    /// With key affinity, also true after it had no credit and no message for the length of an ack deadline.
     pub is_silent: bool,
 }
 
@@ -99,9 +99,8 @@ pub(crate) struct Member {
     credit_deadline: Option<Timestamp>,
 }
 
-/// A delivery adds this value, divided by the member's weight, to the member's pass (place in the order of turns). The
-/// upper 64 bits of a pass count deliveries at weight 1, so the pass never overflows. The lower 64 bits hold the
-/// fraction for higher weights.
+/// The member with the lowest `pass` gets the next message. Each delivery adds `STRIDE / weight` to that member's
+/// `pass`, a fixed-point number with 64 bits of fraction. Its 64 integer bits never overflow.
 const STRIDE: u128 = 1 << 64;
 
 /// The members of one group.
@@ -109,13 +108,13 @@ const STRIDE: u128 = 1 << 64;
 pub(crate) struct Members {
     pub(crate) all: Pool<Member>,
     by_id: FxHashMap<MemberId, Key<Member>>,
-    /// The number of members that are neither silent nor leaving.
+    /// The number of members that are not leaving, and not suspected to hang after a missed deadline.
     active: usize,
     /// The highest pass (place in the order of turns) that any member had when it received a message.
     pass: u128,
     /// The number of deliveries to all members together.
     served: u64,
-    /// The time until which deliveries wait for a busy member whose turn it is. `None` when they wait for no member.
+    /// Until this time, deliveries wait for a member whose turn it is, but that cannot take more messages.
     pub(crate) waits_until: Option<Timestamp>,
 }
 
@@ -153,7 +152,7 @@ impl Members {
         self.by_id.remove(&member.id);
     }
 
-    /// Sets whether a member is active, silent or leaving. Returns whether this has changed.
+    /// Returns whether the member's presence has changed.
     pub(crate) fn set_presence(&mut self, key: Key<Member>, presence: Presence) -> bool {
         let before = std::mem::replace(&mut self.all[key].presence, presence);
         self.active += usize::from(presence == Presence::Active);
@@ -171,8 +170,8 @@ impl Members {
         is_heard && member.credit > 0 && member.outstanding < MEMBER_OUTSTANDING_MAX
     }
 
-    /// The next member in turn that may receive a message. Returns `None` when all members are busy, and when the
-    /// message must wait for the turn of a busy member. In the second case, sets `waits_until`.
+    /// The member that gets the next message, by weighted round robin. `None` when no member can take a message, or
+    /// when the group waits for a member with a higher weight. In the second case, sets `waits_until`.
     pub(crate) fn next_in_turn(&mut self, now: Timestamp) -> Option<Key<Member>> {
         let active = || self.all.iter().map(|(_, member)| member).filter(|member| member.presence == Presence::Active);
         let heaviest = active().map(|member| member.weight).max().unwrap_or_default();
@@ -226,7 +225,8 @@ impl Members {
         member.busy_since = is_busy.then_some(now);
     }
 
-    /// Finds the members that are no longer busy. Sets the `patience` of each to twice the time for which it was busy.
+    /// Finds the members that can take messages again. The next time that such a member is full, members with lower
+    /// weights wait for it (`patience`) up to twice as long as it was full this time.
     pub(crate) fn note_ready(&mut self, now: Timestamp) {
         for (_, member) in self.all.iter_mut() {
             if member.credit > 0
@@ -238,14 +238,14 @@ impl Members {
         }
     }
 
-    /// Adds credit. Returns whether that makes the member active again.
+    /// Adds credit. Returns true if the member had missed its deadline for credit, and now gets messages again.
     pub(crate) fn grant(&mut self, key: Key<Member>, messages: u64) -> bool {
         let member = &mut self.all[key];
         member.credit = member.credit.saturating_add(messages);
         messages > 0 && member.presence == Presence::OutOfCredit && self.set_presence(key, Presence::Active)
     }
 
-    /// Sets this deadline for each member that must grant credit, unless the member already has one.
+    /// Sets a deadline to grant credit, for each active member without credit and messages. An earlier deadline stays.
     pub(crate) fn await_credit(&mut self, deadline: Timestamp) {
         for (_, member) in self.all.iter_mut() {
             member.credit_deadline = member.must_grant().then(|| member.credit_deadline.unwrap_or(deadline));
@@ -258,13 +258,13 @@ impl Members {
         awaited.filter_map(|(key, member)| Some((member.credit_deadline?, key))).min_by_key(|(deadline, _)| *deadline)
     }
 
-    /// The member that owns the `key_partition` with this token (hash): the member with the highest rank.
+    /// The member that owns the `key_partition` with this token (hash), by weighted rendezvous hashing.
     pub(crate) fn owner_of(&self, token: Token) -> Option<Key<Member>> {
         let present = self.all.iter().filter(|(_, member)| member.presence != Presence::Leaving);
         present.max_by_key(|(_, member)| member.rank(token)).map(|(key, _)| key)
     }
 
-    /// Whether member `one` has a higher rank than member `other` for the `key_partition` with this token (hash).
+    /// Whether rendezvous hashing prefers member `one` to `other` for the `key_partition` with this token (hash).
     pub(crate) fn outranks(&self, one: Key<Member>, other: Key<Member>, token: Token) -> bool {
         self.all[one].rank(token) > self.all[other].rank(token)
     }
@@ -288,7 +288,7 @@ impl Member {
         credit.saturating_add(self.outstanding).min(MEMBER_OUTSTANDING_MAX)
     }
 
-    /// Whether the member is active, but has no credit and no message whose deadline could pass.
+    /// Whether the member is active, but has no credit and no message. No ack deadline would reveal that it hangs.
     fn must_grant(&self) -> bool {
         self.presence == Presence::Active && self.credit == 0 && self.outstanding == 0
     }

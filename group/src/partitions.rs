@@ -25,7 +25,7 @@ use crate::members::{Member, Members};
 use crate::message::{Message, Queue, State};
 use crate::pool::{Key, Pool};
 
-/// The new messages of one key_partition may use at most the member's credit divided by this number.
+/// One key_partition may use only an eighth of a member's credit for new messages, so that it cannot stall the others.
 const CREDIT_PARTS: usize = 8;
 
 #[derive(Default)]
@@ -50,7 +50,7 @@ pub(crate) struct Partition {
     /// The number of messages that wait for the end of a delay, or for the commit of their dead letter. Meanwhile, all
     /// messages of the key_partition wait.
     suspended: usize,
-    /// The time at which `retries` last rose from 0.
+    /// When a failed message began to block this key_partition.
     failed_at: Timestamp,
 }
 
@@ -63,7 +63,8 @@ impl Partition {
     }
 
     fn next(&self) -> Option<Key<Message>> {
-        // Retries have a higher limit, because the owner may need them before it can settle the messages that it holds.
+        // Redeliveries may exceed `outstanding_max`: a member that processes messages in order needs the failed one
+        // before it can settle the later ones.
         let (next, outstanding_max) = match self.retries {
             0 => (self.queue.first(), self.outstanding_max),
             _ => (self.queue.first_again(), 2 * self.outstanding_max),
@@ -178,7 +179,7 @@ impl Partitions {
         self.by_token.remove(&partition.token);
     }
 
-    /// Gives a new or returning member the key_partitions for which it has the highest rank.
+    /// Moves key_partitions to a new or returning member, if rendezvous hashing prefers it to their present owner.
     pub(crate) fn handle_joined(&mut self, member: Key<Member>, members: &mut Members) {
         self.move_free(members, |partition, members| {
             partition.owner.is_none_or(|owner| members.outranks(member, owner, partition.token))

@@ -15,7 +15,7 @@ use crate::group::{Group, MESSAGE_BYTES_HELD_MAX, MESSAGES_HELD_MAX};
 use crate::options::Mode;
 use crate::outbox::Outbox;
 
-/// The number of messages that may wait in a blocked key_partition while the group is at least half full.
+/// While the group is at least half full, it keeps this many messages behind a failed one, and postpones the rest.
 const WAITING_MAX_CROWDED: usize = 64;
 /// While the group is full, it searches for blocked key_partitions at this interval.
 const SHED_PERIOD: Duration = Duration::from_millis(100);
@@ -30,7 +30,7 @@ pub(crate) struct Policy {
     /// The time of the last flush or timeout.
     pub(crate) now: Timestamp,
     shed_at: Timestamp,
-    /// See [`Group::set_memory_short`].
+    /// Whether all groups of the coordinator together use too much memory. The group then counts as full.
     is_memory_short: bool,
     /// Vbuckets with a postponed key_partition that is no longer blocked. The coordinator must read them again.
     unblocked: Vec<VBucketId>,
@@ -80,7 +80,7 @@ impl Postponed {
         !self.returning.is_empty()
     }
 
-    /// Whether this message was postponed, and the coordinator has now read it again.
+    /// Whether this message was postponed, and its key_partition is no longer blocked.
     pub(crate) fn is_returning(&self, token: Token, offset: Offset) -> bool {
         self.returning.get(&token).is_some_and(|from| *from <= offset)
     }
@@ -92,8 +92,8 @@ impl Postponed {
         let free: Vec<_> = self.blocked.extract_if(.., |token, _| is_free(*token)).collect();
         let messages = free.iter().map(|(_, blocked)| blocked.messages).sum();
         let first = free.iter().map(|(_, blocked)| blocked.from).min();
-        // The coordinator has already read the key_partitions in `returning` again up to `next`. The group must not
-        // take those messages twice when the read position moves back.
+        // The read position will move back. Key_partitions that were unblocked earlier (`returning`) are already reread
+        // up to `next`. Continue them there, so that the group takes no message twice.
         self.returning.values_mut().for_each(|from| *from = next.max(*from));
         self.returning.extend(free.into_iter().map(|(token, blocked)| (token, blocked.from)));
         first.map(|first| (first, messages))
@@ -158,8 +158,8 @@ impl Group {
         postpones
     }
 
-    /// When the group is full, postpones messages that it holds, so that the coordinator can read for the other
-    /// key_partitions.
+    /// When the group is full, drops messages that wait behind a failed one, to make room for other key_partitions. The
+    /// coordinator reads the dropped messages again later.
     fn shed(&mut self) {
         let Policy { blocked_for, now, shed_at, .. } = self.policy;
         if self.has_room() && !self.policy.is_memory_short || now < shed_at {

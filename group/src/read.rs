@@ -9,8 +9,8 @@ use crate::options::Mode;
 use crate::outbox::Gap;
 use crate::vbucket::Known;
 
-/// When only the read position moves, the group stores a new record after this many offsets. A record is itself a
-/// message, and its push moves a read position. So if the group stored each move, each record would cause the next one.
+/// While no message matches, the group stores its read position only once per this many offsets. The stored record is
+/// itself a message, and moves a read position. So storing every move would never end.
 const CURSOR_STEP: u64 = 4_096;
 /// A message that matches the group's patterns.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -96,8 +96,8 @@ impl Group {
     fn skip_to(&mut self, id: VBucketId, end: Offset) {
         while let Some((offset, message)) = self.vbuckets.at(id).pop_expected(end) {
             let Some(key) = message else {
-                // A member settled the message before this coordinator read it. A record covers only offsets that were
-                // read, so the group can store this settlement only now.
+                // A member settled the message before this coordinator read it. The stored progress ends at the read
+                // position, so only now can it include this message.
                 self.mark_dirty(id);
                 continue;
             };
@@ -109,7 +109,8 @@ impl Group {
         let vbucket = self.vbuckets.at(id);
         let was_returning = vbucket.postponed.has_returning();
         vbucket.move_to(end);
-        // All postponed messages are read again. Store that now, because a further settlement may never arrive.
+        // The coordinator has reread all postponed messages. Store the progress now: there may be no further
+        // acknowledgement that would store it.
         if was_returning && !vbucket.postponed.has_returning() {
             self.mark_dirty(id);
         }

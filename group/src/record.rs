@@ -71,7 +71,7 @@ pub enum RecordError {
     /// The record contains impossible offsets, or too many unsettled messages.
     #[error("group record with impossible offsets")]
     Offsets,
-    /// The record is of a vbucket that no cluster has.
+    /// The record's vbucket number is out of range.
     #[error("group record of vbucket {0}")]
     VBucket(u32),
     /// The record lists too many members, or its numbers of member ids and names differ.

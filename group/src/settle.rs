@@ -13,7 +13,7 @@ use crate::message::{DeadReason, Message, State};
 use crate::pool::Key;
 use crate::vbucket::Known;
 
-/// The sender of a settlement.
+/// The sender of a *settlement*: an ack or a nack.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Session {
     /// The member that sends the settlement.
@@ -129,8 +129,8 @@ impl Group {
             Known::Unsettled(key) => key,
             Known::Settled => {
                 self.stats.duplicate_acks += 1;
-                // Mark the member as active anyway. While it was silent, other members may have settled all its
-                // messages. Then duplicates are its only sign of life.
+                // Even a duplicate ack shows that the member no longer hangs. It may have no other ack to send, because
+                // other members got its messages after it missed the deadline.
                 self.hear(member);
                 return None;
             }
@@ -166,7 +166,7 @@ impl Group {
         member
     }
 
-    /// Marks a member as active, because it still sends settlements.
+    /// Marks a member as active, because its ack or nack shows that it does not hang.
     fn hear(&mut self, member: Key<Member>) {
         if self.members.set_presence(member, Presence::Active) {
             self.partitions.handle_joined(member, &mut self.members);

@@ -13,7 +13,7 @@ use crate::pool::{Key, Pool};
 use crate::postponed::Postponed;
 use crate::record::{Progress, UnsettledRun};
 
-/// The group removes settled entries from the middle of a list only if the list has at least this many entries.
+/// The list of a vbucket's messages keeps settled entries between unsettled ones while it is shorter than this.
 const COMPACT_MIN: usize = 64;
 
 struct Entry {
@@ -55,7 +55,7 @@ pub(crate) struct VBucket {
     pub(crate) claimed: Offset,
     /// Whether the latest stored record of the vbucket is outdated.
     pub(crate) is_dirty: bool,
-    /// The end of the latest record that the group requested to store. `None` before the first record.
+    /// [`Progress::end`] of the last record that the group requested to store. `None` before the first record.
     pub(crate) stored_end: Option<Offset>,
     /// No message below this offset is unsettled, according to the latest committed record.
     pub(crate) stored_floor: Offset,
@@ -125,7 +125,8 @@ impl VBucket {
         }
     }
 
-    /// Whether a record or a member has named messages that this coordinator must still read.
+    /// Whether the coordinator has yet to read offsets that the group already knows: after a failover, or when it
+    /// rereads postponed messages.
     pub(crate) fn is_restoring(&self) -> bool {
         self.next < self.recorded || !self.expected.is_empty()
     }
@@ -154,8 +155,8 @@ impl VBucket {
         Some(messages)
     }
 
-    /// Whether this is a postponed message that the coordinator reads again. The group must take it, although other
-    /// messages that were read before count as settled.
+    /// Whether this is a postponed message that the group must now deliver. When the coordinator rereads the log, it
+    /// skips settled messages, and a postponed one would otherwise look settled.
     pub(crate) fn is_returning(&self, token: Token, offset: Offset) -> bool {
         self.postponed.is_returning(token, offset) && !self.expected.contains_key(&offset)
     }
@@ -167,29 +168,30 @@ impl VBucket {
         self.postponed.first_returning(self.next).map_or(unread, |first| first.min(unread))
     }
 
-    /// Adds a message that a record names as settled.
+    /// After a failover: adds an unread message that the stored progress lists as settled.
     pub(crate) fn expect_settled(&mut self, offset: Offset) {
         self.expected.insert(offset, None);
         self.claimed = self.claimed.max(Offset(offset.0.saturating_add(1)));
     }
 
-    /// Adds a message that a record or a member has named, and that the group has not read.
+    /// After a failover: adds an unread message that the stored progress lists as unsettled, or that a member holds.
     pub(crate) fn expect(&mut self, offset: Offset, key: Key<Message>) {
         self.expected.insert(offset, Some(key));
     }
 
-    /// Removes a message from `expected`. The group has just read the message, or reads it later as a new message.
+    /// Removes a message from the known but unread ones. The group has just read it, or reads it later as a new
+    /// message.
     pub(crate) fn forget(&mut self, offset: Offset) {
         self.expected.remove(&offset);
     }
 
-    /// Removes and returns the first entry of `expected` below `end`.
+    /// Removes and returns the first message below `end` that the group knows of, but has yet to read.
     pub(crate) fn pop_expected(&mut self, end: Offset) -> Option<(Offset, Option<Key<Message>>)> {
         let first = self.expected.first_entry().filter(|entry| *entry.key() < end)?;
         Some(first.remove_entry())
     }
 
-    /// The number of messages in this range of offsets that `expected` contains.
+    /// The number of messages in this range of offsets that the group knows of, but has yet to read.
     pub(crate) fn expected_in(&self, from: Offset, end: Offset) -> u64 {
         if from < end { self.expected.range(from..end).count() as u64 } else { 0 }
     }
