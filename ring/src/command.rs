@@ -19,7 +19,7 @@ use crate::state::{
 /// The most vbuckets that one control-log entry may name. The state rejects a longer list as a whole; split it.
 pub const BATCH_MAX: usize = 4096;
 
-/// One entry of the control log.
+/// One entry of the *control log*: the raft log of the cluster state.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Command {
     /// Founds the cluster. This is the first entry: the state rejects all other commands before it.
@@ -62,8 +62,9 @@ pub enum Command {
         /// The process.
         member: Member,
     },
-    /// Allows the cluster to rebuild the copies of a process that stayed fenced too long. The process stays registered.
-    /// When it answers again, it can still lead the vbuckets for which it holds all committed messages.
+    /// Rebuilds the copies of a process on other nodes, because it was declared dead (*fenced*) too long ago. The
+    /// process stays registered. If it answers again, it can lead the vbuckets for which it holds all committed
+    /// messages.
     Evict {
         /// The process.
         member: Member,
@@ -99,7 +100,8 @@ pub enum Command {
         /// The vbuckets that it resigns, each with the epoch in which it leads.
         vbuckets: Vec<(VBucketId, Epoch)>,
     },
-    /// A leader reserves more offsets for its lineage.
+    /// A leader reserves more offsets for a vbucket. If all copies are lost, the new log starts above the reserved
+    /// offsets, so no offset is used twice.
     ExtendLineage {
         /// The leader that needs the offsets.
         leader: Member,
@@ -116,7 +118,7 @@ pub enum Command {
         /// The vbuckets' new targets.
         targets: Vec<(VBucketId, Placement)>,
     },
-    /// Moves several vbuckets one step closer to their targets.
+    /// Takes the next step in the reassignment of several vbuckets.
     Move {
         /// The steps, at most one per vbucket.
         steps: Vec<Step>,
@@ -144,7 +146,7 @@ pub struct IsrChange {
 /// One step that moves a copy or the leadership of a vbucket.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Step {
-    /// `node`, a target of the vbucket, starts to copy it.
+    /// `node`, to which the vbucket is reassigned, starts to copy it.
     AddLearner {
         /// The vbucket to copy.
         vbucket: VBucketId,
@@ -158,7 +160,7 @@ pub enum Step {
         /// The new leader.
         to: NodeId,
     },
-    /// `node`, which is not a target of the vbucket, drops its copy.
+    /// `node` drops its copy, because the vbucket is reassigned to other nodes.
     Drop {
         /// The vbucket that loses a copy.
         vbucket: VBucketId,

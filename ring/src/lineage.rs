@@ -22,7 +22,7 @@
 
 use broky_proto::id::{Lineage, Offset};
 
-/// The binary logarithm of the number of offsets in one stretch.
+/// A leader reserves offsets in ranges (*stretches*) of 2^40.
 pub const STRETCH_BITS: u32 = 40;
 
 /// The first lineage number that does not exist: its offsets would need more than 64 bits. A vbucket reaches it after
@@ -40,7 +40,7 @@ pub const fn lineage_base(lineage: Lineage) -> Offset {
 /// The `end` to propose in `Command::ExtendLineage`, for a log that ends at `log_end`. `reserved` is the first lineage
 /// not reserved yet.
 ///
-/// `None` while more than half a stretch is left, and when no lineage number is left.
+/// `None` while more than 2^39 reserved offsets are left, and when no lineage number is left.
 #[must_use]
 pub fn extension_due(reserved: Lineage, log_end: Offset) -> Option<Lineage> {
     let left = lineage_base(reserved).since(log_end);

@@ -41,7 +41,7 @@ pub fn tokens_of(node: NodeId) -> impl Iterator<Item = Token> {
     (0..TOKENS_PER_NODE).map(move |nth| token_from(mix(u64::from(node.0) << 8 | u64::from(nth))))
 }
 
-/// The first token of a vbucket's range, where the walk to its candidates begins.
+/// The first token of a vbucket's range. The search for nodes to hold the vbucket starts there.
 #[must_use]
 pub fn range_start(vbucket: VBucketId, vbuckets: VBucketCount) -> Token {
     let bits = vbuckets.get().trailing_zeros();

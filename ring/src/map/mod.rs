@@ -200,9 +200,8 @@ impl ClusterMap {
 
     /// Whether this process is alive and in sync for every vbucket that should have a copy there.
     ///
-    /// A new node is not the target of any vbucket until the next placement. Until then the result is false. The
-    /// exception: when the nodes outnumber the copies of all vbuckets together, some nodes never get a copy. These
-    /// nodes count as settled.
+    /// False for a new node until vbuckets are assigned to it. The exception is a cluster with more nodes than copies
+    /// of all vbuckets together, because there some nodes never get a copy.
     #[must_use]
     pub fn is_settled(&self, member: Member) -> bool {
         let copies: usize = self.vbuckets.iter().map(|vb| vb.target.0.len()).sum();

@@ -55,7 +55,7 @@ fn merging_a_difference_gives_the_same_map() {
 }
 
 #[test]
-fn difference_holds_only_what_changed() {
+fn difference_holds_only_changed_entries() {
     let mut state = founded();
     let before = state.map().version();
     assert!(state.map().diff(before).vbuckets.is_empty());

@@ -18,9 +18,9 @@ pub(super) struct Hop {
     pub(super) to: Seat,
 }
 
-/// The shortest chain that ends at the node `to` and starts at a node for which `has_spare` returns true. `None` when
-/// no such chain exists. `seats` is the number of all nodes. `givers` returns the vbuckets that a node can receive,
-/// each with the node that gives it.
+/// The shortest chain of moves (A gives to B, B gives to C) from a node for which `has_spare` is true to the node `to`.
+/// `None` when there is no such chain. `seats` is the number of nodes. `givers` returns the vbuckets that a node can
+/// receive, each with the node that gives it.
 pub(super) fn shortest<I: Iterator<Item = (VBucketId, Seat)>>(
     seats: usize,
     to: Seat,

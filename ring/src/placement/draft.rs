@@ -68,8 +68,8 @@ impl<'a> Draft<'a> {
         draft
     }
 
-    /// Gives every vbucket its missing copies. Each copy goes to the first node clockwise that is below its fair share,
-    /// or else to the most suitable one ([`Welcome`]).
+    /// Gives every vbucket its missing copies. Each copy goes to the next node on the token ring that is below its fair
+    /// share, or else to the most suitable node ([`Welcome`]).
     pub(super) fn fill(&mut self) {
         for vbucket in self.field.vbuckets.iter() {
             while self.set(vbucket).len() < self.field.replicas {
@@ -79,7 +79,6 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// Returns the finished placement.
     pub(super) fn finish(self) -> Vec<Placement> {
         let nodes = |set: &Vec<Seat>| Placement(set.iter().filter_map(|seat| self.field.node(*seat)).collect());
         self.sets.values().map(nodes).collect()
@@ -110,8 +109,8 @@ impl<'a> Draft<'a> {
         self.leads.get(seat.0).copied().unwrap_or_default()
     }
 
-    /// A node needs no correction while its number of copies or leaderships is in this range: 5 % around the mean. In a
-    /// new cluster, the range is the mean itself: no data has to move, so corrections cost nothing.
+    /// The acceptable numbers of copies or leaderships of a node: its fair share, plus or minus 5 %. A new cluster has
+    /// no tolerance, because it has no data to move.
     pub(super) fn limits(&self, share: Share) -> RangeInclusive<u64> {
         if self.is_founding { share.floor()..=share.ceil() } else { share.least()..=share.most() }
     }
@@ -175,7 +174,7 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// The best node for one more copy of the vbucket. Among equally good nodes the nearest one clockwise wins.
+    /// The best node for one more copy of the vbucket. Among equally good nodes, the next one on the token ring wins.
     fn best_for(&self, vbucket: VBucketId) -> Option<Seat> {
         let mut best: Option<(Welcome, Seat)> = None;
         for seat in self.field.walk(vbucket) {

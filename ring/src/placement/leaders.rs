@@ -22,7 +22,7 @@ impl Draft<'_> {
         }
     }
 
-    /// Brings the number of vbuckets that each node leads within the limits, as far as the copies allow.
+    /// Brings the number of vbuckets that each node leads close to its fair share, without moving a copy.
     pub(super) fn level_leaders(&mut self) {
         let share = self.field.lead_share;
         let (least, most) = self.limits(share).into_inner();
@@ -41,8 +41,8 @@ impl Draft<'_> {
         }
     }
 
-    /// Makes `to` the leader of one more vbucket, along a chain that starts at a node that leads more than `over`
-    /// vbuckets. Returns false when no such chain exists.
+    /// Makes `to` lead one more vbucket, and a node with more than `over` leaderships one fewer. Other nodes in between
+    /// may each take one leadership and give another. Returns false when that is impossible.
     fn pass_leadership(&mut self, to: Seat, over: u64) -> bool {
         let has_spare = |seat: Seat| self.lead_load(seat) > over;
         let givers = |next: Seat| {

@@ -18,10 +18,10 @@ use super::draft::Draft;
 use super::field::Seat;
 
 impl Draft<'_> {
-    /// Brings the copies of every node within its limits, as far as zones allow.
+    /// Brings every node's number of copies close to its fair share, as far as zones allow.
     pub(super) fn level(&mut self) {
-        // One exchange can make room for another, so repeat the rounds. Each exchange moves a copy from a node above
-        // its mean or limit to one below. So the sum of all deviations falls, and the loop ends.
+        // One move can make room for another, so repeat. Each move takes a copy from a node with too many to a node
+        // with room. So the total imbalance falls, and the loop ends.
         while self.level_once() {}
     }
 
@@ -44,8 +44,7 @@ impl Draft<'_> {
         has_moved
     }
 
-    /// Moves copies from nodes above their mean to `to`, until `to` reaches its own mean. Returns false when no copy
-    /// could move.
+    /// Moves copies from nodes above their fair share to `to`, until `to` has its share. Returns whether a copy moved.
     fn pull(&mut self, to: Seat) -> bool {
         let before = self.load(to);
         let goal = self.field.share(to).floor();
@@ -67,8 +66,8 @@ impl Draft<'_> {
         self.load(to) > before
     }
 
-    /// Gives `to` one more copy along a chain of exchanges ([`chain`]). The chain starts at a node for which
-    /// `has_spare` returns true. Returns false when no such chain exists.
+    /// Gives `to` one more copy through other nodes: A gives a copy to B, and B gives another one to `to`. A is a node
+    /// for which `has_spare` returns true. Returns false when no such chain exists.
     fn chain_to(&mut self, to: Seat, has_spare: impl Fn(&Self, Seat) -> bool) -> bool {
         let seats = self.field.seats().count();
         let Some(hops) = chain::shortest(seats, to, |seat| has_spare(self, seat), |next| self.givers(next)) else {
@@ -87,7 +86,7 @@ impl Draft<'_> {
     }
 
     /// How many copies each node gives to `to`, which needs `need` copies. Each copy comes from the node that is
-    /// farthest above its mean.
+    /// farthest above its fair share.
     fn quotas(&self, to: Seat, need: u64, exhausted: &[Seat]) -> Vec<(Seat, u64)> {
         let excess = |seat: Seat| self.load(seat).saturating_sub(self.field.share(seat).floor());
         let mut donors: BinaryHeap<(u64, Reverse<Seat>)> = self
@@ -164,7 +163,7 @@ impl Draft<'_> {
         true
     }
 
-    /// Takes one copy from `from` along a chain of exchanges ([`chain`]). Returns false when no such chain exists.
+    /// Moves one copy from `from` to a node that passes another copy on ([`chain`]). Returns whether that was possible.
     fn push_along(&mut self, from: Seat) -> bool {
         self.receivers(from).into_iter().any(|to| self.chain_to(to, |_, seat| seat == from))
     }

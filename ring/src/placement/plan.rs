@@ -45,7 +45,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_changes_is_planned() {
+    fn plan_omits_unchanged_vbuckets() {
         let current = placements([&[1, 2, 3], &[1, 2, 3], &[1, 2, 3], &[1, 2, 3]]);
         let target = placements([&[1, 2, 3], &[1, 3, 2], &[2, 1, 3], &[4, 2, 3]]);
         let moves = plan(&current, &target);
@@ -58,7 +58,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_is_added_to_nothing() {
+    fn plan_for_a_new_cluster_adds_all_copies() {
         let moves = plan(&[], &placements([&[1, 2]]));
         assert_eq!(moves[0].adds, [NodeId(1), NodeId(2)]);
     }

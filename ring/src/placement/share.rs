@@ -57,7 +57,7 @@ pub(super) struct ZoneRule {
     pub(super) share: Share,
 }
 
-/// The rules for zones of these sizes. Every zone has at least one node.
+/// The limits and fair shares of copies, for zones with these numbers of nodes. Every zone has at least one node.
 ///
 /// `deep` is the number of copies of a vbucket that its fullest zone must hold. Every zone holds at least `deep - 1`
 /// copies of each vbucket, or one per node if the zone has fewer nodes. Some zones hold one more. With enough zones
@@ -110,7 +110,7 @@ struct Level<'a> {
 }
 
 impl Level<'_> {
-    /// The state of a zone when all zones together hold `copies` copies.
+    /// Whether a zone is at its lower limit, at its upper limit, or in between, when all zones hold `copies` in total.
     fn state(&self, zone: &Bounds, copies: u64) -> State {
         if self.held_at(self.vbuckets * zone.at_least, zone.nodes) >= u128::from(copies * zone.nodes) {
             State::Low
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn without_zones_everybody_gets_the_mean() {
+    fn without_zones_every_node_gets_the_mean() {
         assert_eq!(shares(&[10], 3), [(300, 300)]);
         assert_eq!(shares(&[1; 10], 3), [(300, 300); 10]);
     }

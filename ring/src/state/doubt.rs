@@ -28,9 +28,8 @@ impl ClusterState {
         self.edit_all(|vbucket| {
             vbucket.lineage_end = Lineage((vbucket.lineage_end.0 + UNKNOWN_LINEAGES).min(LINEAGE_END.0));
             if !vbucket.has_holders() {
-                // According to the surviving state, the current lineage has never had a leader. But a lost entry may
-                // have elected one, which then assigned offsets. So skip this lineage. For all other vbuckets, `settle`
-                // begins a new lineage, because their ISR and eligible processes are cleared below.
+                // This lineage looks unused, but a lost raft entry may have elected a leader that assigned offsets. So
+                // skip the lineage. For all other vbuckets, clearing `isr` and `eligible` below begins a new lineage.
                 vbucket.begin_lineage();
             }
             vbucket.isr.clear();

@@ -60,7 +60,7 @@ impl ClusterState {
             vbucket.begin_lineage();
         }
         if !vbucket.has_holders() && (vbucket.replicas.is_empty() || self.is_any_alive(&vbucket.target.0)) {
-            // There is no data to copy, so the targets become replicas at once.
+            // There is no data to copy, so the reassignment takes effect at once.
             vbucket.replicas.clone_from(&vbucket.target.0);
             vbucket.learners.clear();
         }
@@ -93,7 +93,7 @@ impl ClusterState {
             } else if Bug::ElectUnclean.is_planted()
                 && let Some(leader) = self.best(vbucket, &self.openers(vbucket), tally)
             {
-                // A deliberate bug that tests the simulator: elects any live replica instead of waiting for a holder.
+                // A deliberate bug that tests the simulator: an unclean election of any live replica.
                 vbucket.install(leader);
             }
         } else if vbucket.lineage < vbucket.lineage_end {
@@ -145,7 +145,7 @@ impl VBucket {
         self.keep_eligible(left);
     }
 
-    /// Makes the processes that just left the ISR eligible, if the ISR has fewer than `min_isr` members.
+    /// If the ISR is below `min_isr`, no message commits. So the processes that just left it can still be elected.
     pub(super) fn keep_eligible(&mut self, left: Vec<Member>) {
         if self.is_frozen() {
             self.eligible.extend(left);
@@ -154,7 +154,7 @@ impl VBucket {
         }
     }
 
-    /// Removes all earlier processes of a node from the ISR, the eligible processes and the leadership.
+    /// Removes a node's processes from the ISR, from the other candidates for leader (`eligible`), and as the leader.
     pub(super) fn strip(&mut self, node: NodeId) {
         self.isr.retain(|member| member.node != node);
         self.eligible.retain(|member| member.node != node);
@@ -181,7 +181,7 @@ impl VBucket {
         self.leader = None;
     }
 
-    /// Sorts the replicas in the order of the target. Replicas that are not targets come last.
+    /// Sorts the replicas as in `target`, the wanted placement. Replicas that `target` does not list come last.
     fn order(&mut self) {
         let target = &self.target.0;
         self.replicas.sort_by_key(|node| target.iter().position(|other| other == node).unwrap_or(target.len()));

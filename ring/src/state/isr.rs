@@ -82,7 +82,7 @@ pub enum Ineligible {
         /// The current incarnation of the node.
         current: Incarnation,
     },
-    /// The process is fenced or evicted.
+    /// The cluster has declared the process dead.
     #[error("fenced")]
     Fenced,
     /// The node is draining, and was not in the ISR before.
@@ -91,11 +91,10 @@ pub enum Ineligible {
 }
 
 impl IsrRefusal {
-    /// Whether the rejected change uses up the ISR version that it was based on.
+    /// Whether this rejection raises the ISR version, although the ISR stays the same.
     ///
-    /// The leader may send a proposal twice. Without a new version, the state could reject the proposal and later
-    /// accept its duplicate. With a new version, the map tells the leader when a proposal can no longer take effect: as
-    /// soon as the ISR version has changed.
+    /// The leader may send a proposal twice. If the version stayed, the cluster could reject the proposal and later
+    /// accept its duplicate. The new version tells the leader that the proposal can no longer take effect.
     fn uses_up_version(&self) -> bool {
         match self {
             Self::UnknownVBucket | Self::NotLeader { .. } | Self::StaleVersion { .. } => false,

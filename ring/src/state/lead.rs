@@ -33,8 +33,7 @@ pub enum ExtendRefusal {
         /// The current epoch.
         epoch: Epoch,
     },
-    /// The request reserves more than one lineage, or a lineage that does not exist. Propose `next` plus one as the
-    /// `end`.
+    /// The request reserves too many offsets. `end` may be at most `next` plus one, and at most [`LINEAGE_END`].
     #[error("lineages are reserved one at a time, and up to {LINEAGE_END}; the next is {next}")]
     TooFar {
         /// The first lineage that is not reserved.

@@ -144,7 +144,7 @@ impl ClusterState {
         }
     }
 
-    /// The map version of the changes that the current entry makes.
+    /// The map version for changes by the raft entry that is being applied: the index of that entry.
     fn version(&self) -> MapVersion {
         MapVersion(self.applied.0)
     }

@@ -14,19 +14,19 @@ use super::election::Tally;
 use crate::command::{Effect, Step};
 use crate::map::VBucket;
 
-/// Why a step was not taken. Nothing changed.
+/// Why a step of a vbucket's reassignment was rejected. Nothing changed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error, Serialize, Deserialize)]
 pub enum MoveRefusal {
     /// The vbucket does not exist. Do not retry.
     #[error("no such vbucket")]
     UnknownVBucket,
-    /// The vbucket already changed in this entry. Propose the next step in another entry.
+    /// The same command has already changed the vbucket. Propose the next step in another command.
     #[error("one step per entry")]
     OneStepPerEntry,
-    /// The node is not a target of the vbucket. Do not retry: the target has changed.
+    /// The vbucket is not assigned to this node ([`VBucket::target`]). Do not retry: the assignment has changed.
     #[error("not a target")]
     NotTarget,
-    /// The node is a target of the vbucket, so its copy must stay. Do not retry.
+    /// The vbucket is assigned to this node ([`VBucket::target`]), so the copy must stay. Do not retry.
     #[error("a target")]
     Target,
     /// The node already holds a copy. Do not retry.

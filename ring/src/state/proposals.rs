@@ -29,9 +29,8 @@ pub struct MoveLimits {
     /// Vbuckets that are copied to one node at the same time. Default 64. A higher value has the same effects as for
     /// `learners`.
     pub learners_per_node: usize,
-    /// Learners that one proposal adds. Default 4. With a higher value, moves end sooner, but slow down pushes more.
-    /// The reason is that only vbuckets on the same nodes share blocks, so a moving vbucket often needs small blocks of
-    /// its own.
+    /// Learners that one proposal adds. Default 4. With a higher value, moves end sooner, but pushes are slower: only
+    /// vbuckets on the same nodes share blocks, so each moving vbucket tends to need its own small blocks.
     pub starts: usize,
     /// Leaderships that one proposal transfers. Default 4. With a higher value more pushes wait for a new leader at the
     /// same time.
@@ -64,15 +63,15 @@ struct Budget {
 }
 
 impl ClusterState {
-    /// The commands that bring the cluster closer to its targets. Empty when all targets are reached, or when the
-    /// limits allow no further step. Call this again when the commands are applied.
+    /// The next commands that move replicas and leaders towards the wanted placement. Empty when it is reached, or when
+    /// the limits allow no further step. Call this again when the commands are applied.
     #[must_use]
     pub fn next_moves(&self, limits: MoveLimits) -> Vec<Command> {
         self.next_moves_around(limits, &BTreeSet::new())
     }
 
-    /// As [`Self::next_moves`], but vbuckets in `unsettled` keep their leader. The exception is a leader that is
-    /// draining or is not a target. Pass the vbuckets that have just changed their leader.
+    /// As [`Self::next_moves`], but vbuckets in `unsettled` keep their leader, unless it is draining or must give up
+    /// its copy. Pass the vbuckets that have just changed their leader.
     ///
     /// A leader that cannot reach its followers resigns. It stays in the ISR until the next leader removes it. If the
     /// resigned leader got its vbuckets back at once, the leadership would alternate between two nodes, and no push
@@ -87,7 +86,7 @@ impl ClusterState {
         if steps.is_empty() { Vec::new() } else { vec![Command::Move { steps }] }
     }
 
-    /// New targets for the vbuckets with a target that no longer fits the nodes.
+    /// Computes the placement for the current nodes. Returns the vbuckets whose wanted nodes (`target`) change.
     fn next_targets(&self) -> Vec<(VBucketId, Placement)> {
         let Some(vbuckets) = self.map.vbucket_count() else { return Vec::new() };
         let is_placed = self.map.vbuckets.iter().any(|vbucket| !vbucket.target.0.is_empty());
@@ -133,7 +132,7 @@ impl ClusterState {
         Budget { limits, learners: learners_at.values().sum(), learners_at, starts: 0, transfers: 0 }
     }
 
-    /// The next step of one vbucket. `None` when no step is needed, or the budget does not allow it.
+    /// The next step of a vbucket's reassignment. `None` when none is needed, or too many moves are running.
     fn next_step(
         &self,
         (id, is_restless): (VBucketId, bool),
@@ -160,14 +159,14 @@ impl ClusterState {
                 return budget.take_learner(node).then_some(step);
             }
         }
-        // Drop old copies only when every live target is in sync.
+        // Drop old copies only when all live nodes that should hold the vbucket are in the ISR.
         let has_it = |node: &NodeId| self.map.alive(*node).is_none_or(|member| vbucket.isr.contains(&member));
         let mut obsolete = vbucket.replicas.iter().map(|node| Step::Drop { vbucket: id, node: *node });
         if vbucket.target.0.iter().all(has_it) { obsolete.find(can) } else { None }
     }
 
     /// The node that should lead instead of `leader`: the preferred leader, if it is in sync. Otherwise, if `leader` is
-    /// draining or is not a target, another node. `None` when `leader` should stay.
+    /// draining or must give up its copy, another in-sync replica. `None` when `leader` should stay.
     fn better_leader(&self, vbucket: &VBucket, leader: Member, tally: &Tally) -> Option<NodeId> {
         let can_lead = |node: &NodeId| {
             let step = Step::TransferLeadership { vbucket: VBucketId::default(), to: *node };

@@ -15,7 +15,7 @@ use crate::map::Liveness;
 use crate::member::REPLICAS_MAX;
 use crate::placement::Placement;
 
-/// Why a target was not set. Nothing changed.
+/// Why the new *target* of a vbucket, the nodes that should hold it, was rejected. Nothing changed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error, Serialize, Deserialize)]
 pub enum ReassignRefusal {
     /// The vbucket does not exist. Do not retry.
@@ -51,7 +51,7 @@ impl ClusterState {
         Ok(self.edit(id, tally, |vbucket| vbucket.target = target))
     }
 
-    /// Whether this node may be the target of copies.
+    /// Whether vbuckets may be assigned to this node.
     pub(super) fn is_placeable(&self, id: NodeId) -> bool {
         self.map.node(id).is_some_and(|node| !node.is_draining && node.liveness != Liveness::Evicted)
     }

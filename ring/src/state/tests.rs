@@ -196,7 +196,7 @@ fn expected_nodes_are_waited_for_and_placed_once() {
 }
 
 #[test]
-fn lead_that_was_given_up_is_given_back_when_that_is_not_too_soon() {
+fn resigned_leader_regains_the_lead_unless_the_change_is_recent() {
     let mut cluster = Cluster::three(1);
     let (leader, epoch) = (cluster.vb().leader.unwrap(), cluster.vb().epoch);
     cluster.apply(Command::Resign { leader, vbuckets: vec![(VBucketId(0), epoch)] });
@@ -208,7 +208,7 @@ fn lead_that_was_given_up_is_given_back_when_that_is_not_too_soon() {
 }
 
 #[test]
-fn restless_vbucket_is_taken_from_a_leader_that_is_drained() {
+fn draining_leader_loses_the_lead_despite_a_recent_change() {
     let mut cluster = Cluster::three(1);
     let (leader, epoch) = (cluster.vb().leader.unwrap(), cluster.vb().epoch);
     cluster.apply(Command::Resign { leader, vbuckets: vec![(VBucketId(0), epoch)] });
@@ -233,7 +233,7 @@ fn index_must_rise() {
 }
 
 #[test]
-fn registration_sent_twice_is_one() {
+fn repeated_registration_changes_nothing() {
     let mut cluster = Cluster::three(4);
     let boot = BootId([9; 16]);
     let first = cluster.apply(register("a", boot, ""));
@@ -243,7 +243,7 @@ fn registration_sent_twice_is_one() {
 }
 
 #[test]
-fn late_registration_of_a_dead_process_unseats_nobody() {
+fn late_registration_of_a_dead_process_is_rejected() {
     let mut cluster = Cluster::three(4);
     let (old, new) = (BootId([1; 16]), BootId([2; 16]));
     cluster.apply(register("a", old, ""));
@@ -352,7 +352,7 @@ fn leader_reserves_offsets_one_stretch_at_a_time() {
 }
 
 #[test]
-fn state_in_doubt_begins_everything_above_what_others_may_have_begun() {
+fn recovery_skips_the_epochs_and_lineages_of_lost_entries() {
     let doubted = |cluster: &mut Cluster| {
         let before = cluster.state.clone();
         cluster.index += 1_000;
@@ -381,7 +381,7 @@ fn state_in_doubt_begins_everything_above_what_others_may_have_begun() {
 }
 
 #[test]
-fn map_from_what_was_decided_and_lost_becomes_that_of_the_state_in_doubt() {
+fn recovered_map_replaces_a_map_with_lost_entries() {
     let mut cluster = Cluster::three(16);
     let survivor = cluster.state.clone();
     // These entries are committed and then lost, but a surviving process has their map.

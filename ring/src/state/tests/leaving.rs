@@ -121,7 +121,7 @@ fn drained_third_node_leaves_two_copies() {
 }
 
 #[test]
-fn node_for_which_there_are_no_copies_has_all_of_them() {
+fn spare_node_without_copies_counts_as_settled() {
     let mut cluster = Cluster::of(&["a", "b"], 1, Copies { replicas: 1, min_isr: 1 });
     let [a, b] = [cluster.member(1), cluster.member(2)];
     assert!(cluster.state.map().is_settled(a) && cluster.state.map().is_settled(b));
@@ -171,7 +171,7 @@ fn evicted_nodes_copies_are_rebuilt_while_others_remain() {
 }
 
 #[test]
-fn forgetting_the_dead_lowers_what_is_wanted() {
+fn forgetting_dead_nodes_lowers_min_isr() {
     let mut cluster = Cluster::three(8);
     cluster.fence(2);
     cluster.fence(3);

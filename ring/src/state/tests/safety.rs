@@ -42,8 +42,8 @@ fn copy_of_a_refused_isr_change_is_refused() {
     let add = IsrChange { vbucket: VB, epoch: vb.epoch, expected: vb.isr_version, isr: all };
     let reason = Ineligible::Fenced;
     assert_eq!(cluster.alter_as(leader, add.clone()), Err(IsrRefusal::Ineligible { member: follower, reason }));
-    // The refusal has used up the ISR version, so the leader commits without the follower. Then the follower returns,
-    // and a duplicate of the refused proposal arrives. The state must refuse it too.
+    // The rejection has raised the ISR version, so the leader commits without the follower. Then the follower returns,
+    // and a duplicate of the rejected proposal arrives. The state must reject it too.
     cluster.unfence(follower.node.0);
     let current = cluster.vb().isr_version;
     assert!(current > add.expected);
@@ -90,7 +90,7 @@ fn fenced_member_is_refused_until_it_returns() {
 }
 
 #[test]
-fn who_left_a_frozen_isr_stays_eligible_and_is_elected() {
+fn follower_whose_removal_breaks_min_isr_can_be_elected() {
     let mut cluster = Cluster::three(1);
     let all = cluster.vb().isr.clone();
     let leader = cluster.leader();
@@ -154,7 +154,7 @@ fn total_loss_starts_a_lineage_above_everything_at_once() {
 }
 
 #[test]
-fn lost_vbuckets_reopen_with_whoever_is_alive() {
+fn lost_vbuckets_reopen_on_live_nodes() {
     let mut cluster = Cluster::of(&["a", "b"], 4, Copies { replicas: 1, min_isr: 1 });
     let lost: Vec<VBucketId> =
         cluster.state.map().vbuckets().filter(|(_, vb)| vb.replicas == [NodeId(1)]).map(|(id, _)| id).collect();
@@ -199,7 +199,7 @@ fn leader_that_cannot_reach_its_followers_is_replaced() {
 }
 
 #[test]
-fn nobody_resigns_in_favour_of_nobody() {
+fn leader_without_a_successor_cannot_resign() {
     let mut cluster = Cluster::of(&["a"], 1, Copies::DEFAULT);
     let (leader, epoch) = (cluster.leader(), cluster.vb().epoch);
     let outcome = cluster.apply(Command::Resign { leader, vbuckets: vec![(VB, epoch)] });
@@ -208,7 +208,7 @@ fn nobody_resigns_in_favour_of_nobody() {
 }
 
 #[test]
-fn word_of_an_older_incarnation_changes_nothing() {
+fn command_for_an_older_incarnation_changes_nothing() {
     let mut cluster = Cluster::three(4);
     let old = cluster.member(1);
     let current = cluster.register("a").incarnation;
