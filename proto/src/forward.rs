@@ -60,8 +60,8 @@ pub fn encode(part: u64, request: &[u8], push: &Push) -> Bytes {
     crate::frame::encode(&Forward { part, push: encoded.freeze(), indices, epochs })
 }
 
-/// Decodes a received part. Returns the part's number, its request, and the scan of this request. The scan gives each
-/// message its index in the client's request.
+/// Decodes forwarded messages. Returns the number for the answer, the encoded request, and its scan. The scan gives
+/// each message its index in the client's request.
 ///
 /// # Errors
 /// See [`ForwardError`].
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_have_to_fit() {
+    fn wrong_number_of_indices_is_rejected() {
         let request = PushRequest { messages: vec![Message::default()], ..PushRequest::default() }.encode_to_vec();
         for indices in [vec![], vec![1, 2]] {
             let forward = Forward { part: 1, push: request.clone().into(), indices, epochs: Vec::new() };

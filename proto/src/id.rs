@@ -86,8 +86,8 @@ pub struct Numbered {
     pub sequence: Sequence,
 }
 
-/// One process lifetime of one node. Each replica of a vbucket belongs to a member, because an in-memory node loses all
-/// data when it restarts. A node id alone only says where a replica should be.
+/// One process lifetime of one node. A replica belongs to a process, because a node loses all messages when it
+/// restarts. A node id alone only says where a replica should be.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct Member {
     /// The node.

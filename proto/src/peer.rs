@@ -70,7 +70,7 @@ pub enum Reply {
     Version(u16),
     /// The hello was invalid.
     Malformed,
-    /// The listener has too many connections without a hello. Dial again later.
+    /// Too many connections to the listener have not sent their [`Hello`] yet. Dial again later.
     Busy,
     /// The listener requires TLS. The settings of one of the two nodes are wrong.
     Encrypted,

@@ -36,8 +36,7 @@ pub enum Bug {
     ServePastHw,
     /// A new lineage starts at offset 0.
     ResetOffsetAfterLoss,
-    /// When the leader of a relayed vbucket changes, the relay does not tell the new leader at which offset to
-    /// continue.
+    /// After a leader change, a node that receives relayed messages does not tell the new leader where to continue.
     RelayWithoutPosition,
     /// A consumer group stores messages as settled while members still hold them.
     StoreBeforeSettled,

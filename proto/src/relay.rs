@@ -11,8 +11,8 @@ use crate::data_v1::{History, RelayedBlock, Spans, ToOwner, ToRelay, to_owner, t
 use crate::id::{Offset, VBucketCount, VBucketId};
 use crate::replicate::{PeerError, vbucket as vbucket_of};
 
-/// The greatest length of a frame to an *owner*, the leader of a vbucket. It has room for the patterns of the largest
-/// subscription, or for every vbucket.
+/// The greatest length of a frame that asks a leader to relay messages. It has room for the patterns of the largest
+/// subscription, or for a list of all vbuckets.
 pub const TO_OWNER_BYTES_MAX: usize = 8 << 20;
 
 const TAG_BLOCK: u8 = 1 << 3 | 2;

@@ -142,8 +142,8 @@ impl Fields {
         self.token_and_checksum(message).1
     }
 
-    /// The message's token and its checksum. One pass computes both, because the token is an intermediate result of the
-    /// checksum. It is the CRC-32 of key_partition, or of the key if key_partition is empty.
+    /// The message's token and its checksum, in one pass. The token is the CRC-32 of key_partition, or of the key if
+    /// key_partition is empty. The checksum continues this CRC over the remaining key and payload bytes.
     #[inline]
     #[must_use]
     pub fn token_and_checksum(&self, message: &[u8]) -> (u32, u32) {

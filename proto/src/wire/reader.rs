@@ -182,7 +182,7 @@ fn long_varint(bytes: &[u8]) -> Result<(u64, usize), WireError> {
     Err(WireError::VarintOverflow)
 }
 
-/// Checks that every decoder reads a varint of `len` bytes.
+/// Rejects a varint of `len` bytes if some standard protobuf decoders cannot read it.
 #[inline]
 fn check_short(len: usize) -> Result<(), WireError> {
     if len <= SHORT_VARINT_BYTES_MAX { Ok(()) } else { Err(WireError::Overlong(len)) }

@@ -197,7 +197,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stored_len_is_what_is_appended() {
+    fn stored_len_equals_the_appended_length() {
         for (epoch, vbucket, len) in [(1, 0, 0), (127, 127, 90), (128, 128, 100), (u64::MAX, u16::MAX, 20_000)] {
             let message = vec![0_u8; len];
             let stored = Stored {
