@@ -1,7 +1,6 @@
 //! The TLS settings of a client.
 
 use std::io;
-use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -24,16 +23,7 @@ use crate::{HTTP1, HTTP2, provider};
 pub struct ClientTls {
     /// The file of the CA, then those of the certificate and the key, if the client has them.
     files: Arc<[PathBuf]>,
-    loaded: Arc<Mutex<(Versions, Configs)>>,
-}
-
-/// The rustls configurations that were built from the files.
-#[derive(Clone)]
-struct Configs {
-    /// The settings for gRPC connections.
-    http2: Arc<ClientConfig>,
-    /// The settings for connections to the admin port.
-    http1: Arc<ClientConfig>,
+    loaded: Arc<Mutex<(Versions, ClientConfig)>>,
 }
 
 impl std::fmt::Debug for ClientTls {
@@ -69,12 +59,12 @@ impl ClientTls {
         // The program may change its working directory before a reload.
         let absolute = |file: &Path| std::path::absolute(file).unwrap_or_else(|_| file.to_owned());
         let files: Arc<[_]> = std::iter::once(ca).chain(identity.iter().map(PathBuf::as_path)).map(absolute).collect();
-        let loaded = (versions(&files), Configs::read(ca, identity)?);
+        let loaded = (versions(&files), read_config(ca, identity)?);
         Ok(Self { files, loaded: Arc::new(Mutex::new(loaded)) })
     }
 
-    /// The configurations for a new connection, after a reload of changed files.
-    fn fresh(&self) -> Configs {
+    /// The configuration for a new connection with this ALPN protocol, after a reload of changed files.
+    fn fresh(&self, protocol: &[u8]) -> Arc<ClientConfig> {
         let mut loaded = self.loaded.lock().unwrap_or_else(PoisonError::into_inner);
         let versions = versions(&self.files);
         // Do not reload when a file is missing or is a pipe (`None` in `versions`). A second read of a pipe could
@@ -82,11 +72,13 @@ impl ClientTls {
         if versions != loaded.0
             && !versions.contains(&None)
             && let Some((ca, identity)) = self.files.split_first()
-            && let Ok(configs) = Configs::read(ca, identity)
+            && let Ok(config) = read_config(ca, identity)
         {
-            *loaded = (versions, configs);
+            *loaded = (versions, config);
         }
-        loaded.1.clone()
+        let mut config = loaded.1.clone();
+        config.alpn_protocols = vec![protocol.to_vec()];
+        Arc::new(config)
     }
 
     /// Begins TLS for gRPC on a connection to `address`, `host:port`.
@@ -95,8 +87,8 @@ impl ClientTls {
     /// When the node's certificate is wrong, the node rejects the client's certificate, or the connection breaks.
     pub async fn connect(&self, address: &str, socket: TcpStream) -> io::Result<Stream> {
         let name = server_name(address)?;
-        let connector = TlsConnector::from(self.fresh().http2);
-        let stream = connector.connect(name, Socket::Tcp(socket)).await.map_err(explain)?;
+        let connector = TlsConnector::from(self.fresh(HTTP2));
+        let stream = connector.connect(name, Socket::tcp(socket)).await.map_err(explain)?;
         Ok(Stream::Tls(Box::new(stream.into())))
     }
 
@@ -109,40 +101,27 @@ impl ClientTls {
         address: &str,
         socket: std::net::TcpStream,
     ) -> io::Result<StreamOwned<ClientConnection, std::net::TcpStream>> {
-        let connection = ClientConnection::new(self.fresh().http1, server_name(address)?);
+        let connection = ClientConnection::new(self.fresh(HTTP1), server_name(address)?);
         Ok(StreamOwned::new(connection.map_err(io::Error::other)?, socket))
     }
 }
 
-impl Configs {
-    /// `identity` is empty, or has the files of the certificate and the key.
-    fn read(ca: &Path, identity: &[PathBuf]) -> Result<Self, TlsError> {
-        let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(read_roots(ca)?), provider()).build();
-        let verifier = verifier.map_err(|error| TlsError::content(ca, error.to_string()))?;
-        let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
-        let builder = builder.map_err(TlsError::unusable(ca))?.with_webpki_verifier(verifier);
-        let mut config = match identity {
-            [certificate, key] => {
-                let identity = Identity::read(certificate, key)?;
-                builder.with_client_auth_cert(identity.chain, identity.key).map_err(TlsError::pair(certificate, key))?
-            }
-            _ => builder.with_no_client_auth(),
-        };
-        let mut http1 = config.clone();
-        config.alpn_protocols = vec![HTTP2.to_vec()];
-        http1.alpn_protocols = vec![HTTP1.to_vec()];
-        Ok(Self { http2: Arc::new(config), http1: Arc::new(http1) })
-    }
+/// `identity` is empty, or has the files of the certificate and the key.
+fn read_config(ca: &Path, identity: &[PathBuf]) -> Result<ClientConfig, TlsError> {
+    let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(read_roots(ca)?), provider()).build();
+    let verifier = verifier.map_err(|error| TlsError::content(ca, error.to_string()))?;
+    let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
+    let builder = builder.map_err(TlsError::unusable(ca))?.with_webpki_verifier(verifier);
+    let [certificate, key] = identity else { return Ok(builder.with_no_client_auth()) };
+    let identity = Identity::read(certificate, key)?;
+    builder.with_client_auth_cert(identity.chain, identity.key).map_err(TlsError::pair(certificate, key))
 }
 
 /// The name that the certificate of the node at this address must have.
 pub(crate) fn server_name(address: &str) -> io::Result<ServerName<'static>> {
     let (host, _) = address.rsplit_once(':').unwrap_or((address, ""));
     let bare = host.trim_start_matches('[').trim_end_matches(']');
-    let name = match bare.parse::<IpAddr>() {
-        Ok(ip) => Ok(ServerName::IpAddress(ip.into())),
-        Err(_) => ServerName::try_from(bare.to_owned()),
-    };
+    let name = ServerName::try_from(bare.to_owned());
     name.map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, format!("{bare:?} is no host name")))
 }
 
@@ -150,8 +129,7 @@ pub(crate) fn server_name(address: &str) -> io::Result<ServerName<'static>> {
 #[must_use]
 pub fn is_without_tls(error: &io::Error) -> bool {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
-    inner
-        .is_some_and(|error| matches!(error, rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType)))
+    matches!(inner, Some(rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType)))
 }
 
 /// Explains a handshake error for people: the other side does not use TLS, or it uses another CA. Other errors stay

@@ -3,23 +3,12 @@
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-#[cfg(feature = "node")]
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use rustls::RootCertStore;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-#[cfg(feature = "node")]
-use x509_cert::{Certificate, der::Decode as _};
 
 use crate::error::TlsError;
-
-/// The object identifier of the X.509 extension that lists a certificate's allowed uses, such as server or client.
-#[cfg(feature = "node")]
-const EXTENDED_KEY_USAGE: &str = "2.5.29.37";
-#[cfg(feature = "node")]
-/// The object identifier of the common name in a certificate's subject.
-const COMMON_NAME: &str = "2.5.4.3";
 
 /// A certificate, its intermediate certificates, and its private key.
 #[derive(Debug)]
@@ -36,13 +25,6 @@ impl Identity {
         // The error of the parser can contain a part of the key, so it is not shown.
         let parsed = parsed.map_err(|_| TlsError::content(key, "this file contains no private key in PEM form"))?;
         Ok(Self { chain, key: parsed })
-    }
-
-    /// When the certificate expires. `None` when the certificate cannot be parsed.
-    #[cfg(feature = "node")]
-    pub(crate) fn expires(&self) -> Option<SystemTime> {
-        let first = Certificate::from_der(self.chain.first()?).ok()?;
-        Some(UNIX_EPOCH + first.tbs_certificate.validity.not_after.to_unix_duration())
     }
 }
 
@@ -96,22 +78,4 @@ fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsErr
         // Hide the parser's error: it can quote a line of the file, and the file may also contain a private key.
         Err(_) => Err(TlsError::content(path, "a certificate in this file is incomplete, or not in PEM form")),
     }
-}
-
-/// Whether a certificate lists its uses (extended key usage). Without the list, TLS libraries allow every use.
-#[cfg(feature = "node")]
-pub(crate) fn lists_uses(certificate: &CertificateDer<'_>) -> bool {
-    let parsed = Certificate::from_der(certificate);
-    let extensions = parsed.ok().and_then(|parsed| parsed.tbs_certificate.extensions).unwrap_or_default();
-    extensions.iter().any(|extension| extension.extn_id.to_string() == EXTENDED_KEY_USAGE)
-}
-
-/// The common name in a certificate: the name of a node, client or user.
-#[cfg(feature = "node")]
-pub(crate) fn common_name(certificate: &CertificateDer<'_>) -> Option<String> {
-    let parsed = Certificate::from_der(certificate).ok()?;
-    let subject = parsed.tbs_certificate.subject.0;
-    let mut parts = subject.iter().flat_map(|part| part.0.iter());
-    let name = parts.find(|part| part.oid.to_string() == COMMON_NAME)?;
-    String::from_utf8(name.value.value().to_vec()).ok()
 }

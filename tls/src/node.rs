@@ -17,7 +17,7 @@ use crate::client::{explain, server_name};
 use crate::error::TlsError;
 use crate::files::{Identity, Versions, read_roots, versions};
 use crate::stream::{Socket, Stream};
-use crate::verify::NodeVerifier;
+use crate::verify::{NodeVerifier, expires};
 use crate::{HTTP1, HTTP2, provider};
 
 /// The certificate of a node, and the CA that it trusts.
@@ -113,14 +113,10 @@ impl NodeTls {
     /// # Errors
     /// When the other side shows no certificate of a node of this cluster, or breaks the connection.
     pub async fn connect_peer(&self, stream: Stream) -> io::Result<Stream> {
-        let socket = match stream {
-            Stream::Plain(socket) => Socket::Tcp(socket),
-            Stream::Tls(_) => Socket::Carried(Box::new(stream)),
-        };
         let connector = TlsConnector::from(Arc::clone(&self.loaded().dialling));
         // rustls requires a server name, although nodes do not check it.
         let name = ServerName::try_from("node").map_err(io::Error::other)?;
-        let stream = connector.connect(name, socket).await.map_err(explain)?;
+        let stream = connector.connect(name, Socket(Some(stream))).await.map_err(explain)?;
         Ok(Stream::Tls(Box::new(stream.into())))
     }
 
@@ -132,7 +128,7 @@ impl NodeTls {
 /// Runs the server side of a handshake. This function and [`NodeTls::accept_client`] avoid `async fn`, which would make
 /// their futures larger. The size matters, because thousands of unfinished handshakes can wait at once.
 fn accept(config: Arc<ServerConfig>, socket: TcpStream) -> impl Future<Output = io::Result<Stream>> + use<> {
-    let mut accepting = TlsAcceptor::from(config).accept(Socket::Tcp(socket));
+    let mut accepting = TlsAcceptor::from(config).accept(Socket::tcp(socket));
     std::future::poll_fn(move |cx| {
         let stream = ready!(Pin::new(&mut accepting).poll(cx)).map_err(explain)?;
         Poll::Ready(Ok(Stream::Tls(Box::new(stream.into()))))
@@ -145,9 +141,9 @@ impl Loaded {
         let versions = versions(files);
         let [ca, certificate, key] = files;
         let (roots, identity) = (Arc::new(read_roots(ca)?), Identity::read(certificate, key)?);
-        let expires =
-            identity.expires().ok_or_else(|| TlsError::content(certificate, "the certificate cannot be read"))?;
         let first = identity.chain.first().map(|first| first.to_vec()).unwrap_or_default();
+        let expires =
+            expires(&first).ok_or_else(|| TlsError::content(certificate, "the certificate cannot be read"))?;
         let clients = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider());
         let clients = clients.allow_unauthenticated().build();
         let clients = clients.map_err(|error| TlsError::content(ca, error.to_string()))?;

@@ -12,8 +12,6 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsStream;
 
 use crate::client::explain_certificate;
-#[cfg(feature = "node")]
-use crate::files::common_name;
 
 /// A connection with or without TLS.
 #[derive(Debug)]
@@ -24,16 +22,10 @@ pub enum Stream {
     Tls(Box<TlsStream<Socket>>),
 }
 
-/// The transport below a TLS connection.
+/// The transport below a TLS connection: plain TCP, or a TLS connection to a third node that relays the bytes. `None`
+/// while the connection moves to another thread.
 #[derive(Debug)]
-pub enum Socket {
-    /// A direct TCP connection.
-    Tcp(TcpStream),
-    /// A tunnel: a connection to a third node, which relays the bytes to the destination.
-    Carried(Box<Stream>),
-    /// A placeholder while the connection moves to another thread. Reads and writes fail.
-    Moving,
-}
+pub struct Socket(pub(crate) Option<Stream>);
 
 /// A connection that is registered with no tokio runtime, so that it can move to another thread.
 #[derive(Debug)]
@@ -48,7 +40,7 @@ impl Stream {
     #[must_use]
     pub fn peer_name(&self) -> Option<String> {
         let Self::Tls(stream) = self else { return None };
-        stream.get_ref().1.peer_certificates()?.first().and_then(common_name)
+        stream.get_ref().1.peer_certificates()?.first().and_then(crate::verify::common_name)
     }
 
     /// Takes the connection out of the runtime of this thread.
@@ -58,9 +50,9 @@ impl Stream {
     pub fn detach(self) -> io::Result<Detached> {
         match self {
             Self::Plain(socket) => Ok(Detached { socket: socket.into_std()?, tls: None }),
-            Self::Tls(mut stream) => match std::mem::replace(stream.get_mut().0, Socket::Moving) {
-                Socket::Tcp(socket) => Ok(Detached { socket: socket.into_std()?, tls: Some(stream) }),
-                Socket::Carried(_) | Socket::Moving => Err(io::ErrorKind::Unsupported.into()),
+            Self::Tls(mut stream) => match stream.get_mut().0.0.take() {
+                Some(Self::Plain(socket)) => Ok(Detached { socket: socket.into_std()?, tls: Some(stream) }),
+                Some(Self::Tls(_)) | None => Err(io::ErrorKind::Unsupported.into()),
             },
         }
     }
@@ -85,7 +77,7 @@ impl Detached {
         Ok(match self.tls {
             None => Stream::Plain(socket),
             Some(mut stream) => {
-                *stream.get_mut().0 = Socket::Tcp(socket);
+                *stream.get_mut().0 = Socket::tcp(socket);
                 Stream::Tls(stream)
             }
         })
@@ -158,27 +150,29 @@ impl AsyncWrite for Stream {
     }
 }
 
-fn moving() -> io::Error {
-    io::Error::other("the connection moves to another thread")
+impl Socket {
+    pub(crate) fn tcp(socket: TcpStream) -> Self {
+        Self(Some(Stream::Plain(socket)))
+    }
+
+    fn stream(self: Pin<&mut Self>) -> io::Result<Pin<&mut Stream>> {
+        self.get_mut()
+            .0
+            .as_mut()
+            .map(Pin::new)
+            .ok_or_else(|| io::Error::other("the connection moves to another thread"))
+    }
 }
 
 impl AsyncRead for Socket {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            Self::Tcp(inner) => Pin::new(inner).poll_read(cx, out),
-            Self::Carried(inner) => Pin::new(&mut **inner).poll_read(cx, out),
-            Self::Moving => Poll::Ready(Err(moving())),
-        }
+        self.stream()?.poll_read(cx, out)
     }
 }
 
 impl AsyncWrite for Socket {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        match self.get_mut() {
-            Self::Tcp(inner) => Pin::new(inner).poll_write(cx, bytes),
-            Self::Carried(inner) => Pin::new(&mut **inner).poll_write(cx, bytes),
-            Self::Moving => Poll::Ready(Err(moving())),
-        }
+        self.stream()?.poll_write(cx, bytes)
     }
 
     fn poll_write_vectored(
@@ -186,34 +180,18 @@ impl AsyncWrite for Socket {
         cx: &mut Context<'_>,
         bytes: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        match self.get_mut() {
-            Self::Tcp(inner) => Pin::new(inner).poll_write_vectored(cx, bytes),
-            Self::Carried(inner) => Pin::new(&mut **inner).poll_write_vectored(cx, bytes),
-            Self::Moving => Poll::Ready(Err(moving())),
-        }
+        self.stream()?.poll_write_vectored(cx, bytes)
     }
 
     fn is_write_vectored(&self) -> bool {
-        match self {
-            Self::Tcp(inner) => inner.is_write_vectored(),
-            Self::Carried(inner) => inner.is_write_vectored(),
-            Self::Moving => false,
-        }
+        self.0.as_ref().is_some_and(Stream::is_write_vectored)
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            Self::Tcp(inner) => Pin::new(inner).poll_flush(cx),
-            Self::Carried(inner) => Pin::new(&mut **inner).poll_flush(cx),
-            Self::Moving => Poll::Ready(Err(moving())),
-        }
+        self.stream()?.poll_flush(cx)
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            Self::Tcp(inner) => Pin::new(inner).poll_shutdown(cx),
-            Self::Carried(inner) => Pin::new(&mut **inner).poll_shutdown(cx),
-            Self::Moving => Poll::Ready(Err(moving())),
-        }
+        self.stream()?.poll_shutdown(cx)
     }
 }

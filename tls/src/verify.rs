@@ -1,4 +1,4 @@
-//! Checks the certificates that nodes show each other.
+//! Checks the certificates that nodes show each other, and reads fields of certificates.
 //!
 //! The names in a certificate are not compared with the address, because nodes reach each other under many addresses.
 //! The comparison would add no security, because every node already accepts connections from any holder of a node
@@ -6,6 +6,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
@@ -15,8 +16,12 @@ use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, RootCertStore, SignatureScheme,
 };
 use webpki::{EndEntityCert, KeyUsage};
+use x509_cert::{Certificate, der::Decode as _};
 
-use crate::files::lists_uses;
+/// The object identifier of the X.509 extension that lists a certificate's allowed uses, such as server or client.
+const EXTENDED_KEY_USAGE: &str = "2.5.29.37";
+/// The object identifier of the common name in a certificate's subject.
+const COMMON_NAME: &str = "2.5.4.3";
 
 /// Accepts the certificates of the cluster's nodes, and no others.
 #[derive(Debug)]
@@ -69,6 +74,28 @@ pub(crate) fn is_trusted(certificate: &CertificateDer<'_>, roots: &RootCertStore
     let (now, usage) = (UnixTime::now(), KeyUsage::client_auth());
     EndEntityCert::try_from(certificate)
         .is_ok_and(|it| it.verify_for_usage(algorithms, &roots.roots, &[], now, usage, None, None).is_ok())
+}
+
+/// Whether a certificate lists its uses (extended key usage). Without the list, TLS libraries allow every use.
+fn lists_uses(certificate: &CertificateDer<'_>) -> bool {
+    let parsed = Certificate::from_der(certificate);
+    let extensions = parsed.ok().and_then(|parsed| parsed.tbs_certificate.extensions).unwrap_or_default();
+    extensions.iter().any(|extension| extension.extn_id.to_string() == EXTENDED_KEY_USAGE)
+}
+
+/// The common name in a certificate: the name of a node, client or user.
+pub(crate) fn common_name(certificate: &CertificateDer<'_>) -> Option<String> {
+    let parsed = Certificate::from_der(certificate).ok()?;
+    let subject = parsed.tbs_certificate.subject.0;
+    let mut parts = subject.iter().flat_map(|part| part.0.iter());
+    let name = parts.find(|part| part.oid.to_string() == COMMON_NAME)?;
+    String::from_utf8(name.value.value().to_vec()).ok()
+}
+
+/// When a certificate expires. `None` when the certificate cannot be parsed.
+pub(crate) fn expires(certificate: &[u8]) -> Option<SystemTime> {
+    let parsed = Certificate::from_der(certificate).ok()?;
+    Some(UNIX_EPOCH + parsed.tbs_certificate.validity.not_after.to_unix_duration())
 }
 
 /// Converts a webpki error to a rustls error. The variant selects the TLS alert for the peer, and the text for the
