@@ -14,6 +14,7 @@ mod node;
 mod pubsub;
 
 use clap::Subcommand;
+use tokio::runtime::Builder;
 
 pub use links::command_of;
 
@@ -43,12 +44,13 @@ impl Tool {
     /// When the tool fails. The error has the exit code of the command ([`broky_command::exit::Failure`]).
     pub fn run(&self) -> anyhow::Result<()> {
         match self {
-            Self::Pubmsg(args) => pubsub::publish(args),
-            Self::Submsg(args) => pubsub::subscribe(args),
+            Self::Pubmsg(args) => block_on(&mut Builder::new_current_thread(), pubsub::publish(args)),
+            // The main thread is busy with copying lines, so the runtime needs a second one for the connection.
+            Self::Submsg(args) => block_on(Builder::new_multi_thread().worker_threads(1), pubsub::subscribe(args)),
             Self::Filebus(args) => filebus::run(args),
-            Self::Lbroker(args) => lbroker::run(args),
+            Self::Lbroker(args) => block_on(&mut Builder::new_current_thread(), lbroker::run(args)),
             Self::Fanout(args) => fanout::run(args),
-            Self::Kafka(args) => kafka::run(args),
+            Self::Kafka(args) => block_on(&mut Builder::new_multi_thread(), kafka::run(args)),
             Self::Tools(args) => links::run(args),
         }
     }
@@ -64,4 +66,12 @@ impl Tool {
             Self::Filebus(_) | Self::Tools(_) => None,
         }
     }
+}
+
+/// Runs a tool on a new runtime. Does not wait for blocking work at the end, such as a DNS lookup that hangs.
+fn block_on(runtime: &mut Builder, tool: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
+    let runtime = runtime.enable_all().build()?;
+    let outcome = runtime.block_on(tool);
+    runtime.shutdown_background();
+    outcome
 }

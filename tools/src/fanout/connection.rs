@@ -128,7 +128,7 @@ impl<'a> Connection<'a> {
     }
 
     /// Runs until the connection ends.
-    async fn run(&mut self, mut stream: TcpStream, mut slot: Slot) -> Result<std::convert::Infallible, End> {
+    async fn run(&mut self, mut stream: TcpStream, mut slot: Slot<'_>) -> Result<std::convert::Infallible, End> {
         stream.set_nodelay(true)?;
         let (mut reader, mut writer) = stream.split();
         let mut extension = tokio::time::interval(EXTEND_EVERY);
@@ -164,7 +164,9 @@ impl<'a> Connection<'a> {
                 }
                 _ = extension.tick() => {
                     self.instance.records().for_each(GroupMessage::extend);
-                    self.fanout.handle_outage(self.membership.outage());
+                    if let Membership::In(member) = &self.membership {
+                        self.fanout.report_outage(member);
+                    }
                 }
             }
         }

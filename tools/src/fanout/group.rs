@@ -22,8 +22,6 @@ use crate::kafka::{OFFSET_HEADER, PARTITION_HEADER};
 const DEADLINE: Duration = Duration::from_secs(5);
 /// How often to extend the group's deadline for held records. `--ack-timeout` can be longer than [`DEADLINE`].
 pub(crate) const EXTEND_EVERY: Duration = Duration::from_secs(2);
-/// Outages shorter than this are not reported, because another node usually takes over within this time.
-const OUTAGE_MIN: Duration = Duration::from_secs(3);
 /// The pause before another attempt to join the group.
 const PAUSE: Duration = Duration::from_millis(200);
 /// How long [`Group::touch`] waits for gaps (notices of lost messages) before it leaves the group.
@@ -32,7 +30,7 @@ const TOUCH: Duration = Duration::from_millis(50);
 /// The group of all daemons with this id and topic.
 pub(crate) struct Group {
     client: Client,
-    name: String,
+    pub(crate) name: String,
     topic: String,
     limits: Limits,
 }
@@ -44,10 +42,6 @@ impl Group {
         // the second topic, because its pattern differs.
         let name = format!("fanout.{id}.{topic}").replace(|c| !is_allowed(c), "_");
         Self { client, name, topic: topic.to_owned(), limits }
-    }
-
-    pub(crate) fn name(&self) -> &str {
-        &self.name
     }
 
     fn member(&self) -> GroupBuilder {
@@ -112,16 +106,6 @@ impl Membership {
         Self::Joining(Box::pin(async move {
             tokio::time::sleep(pause).await;
             joining.await
-        }))
-    }
-
-    /// Returns `Err` with the reason when no node has served this member for [`OUTAGE_MIN`], and otherwise `Ok`.
-    /// Returns `None` while the instance is not in the group.
-    pub(crate) fn outage(&self) -> Option<Result<(), String>> {
-        let Self::In(member) = self else { return None };
-        let outage = member.outage().filter(|outage| outage.since.elapsed() >= OUTAGE_MIN);
-        Some(outage.map_or(Ok(()), |outage| {
-            Err(outage.error.map_or_else(|| "no node answers".to_owned(), |error| error.to_string()))
         }))
     }
 

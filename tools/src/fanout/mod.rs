@@ -27,7 +27,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use broky_client::Client;
+use broky_client::{Client, GroupMember};
 use broky_command::connect::{Reach, connect};
 use broky_command::exit::{CONFIG, OrExit as _};
 use broky_command::say::say;
@@ -47,6 +47,8 @@ use crate::node::LocalNode;
 const REACH_WITHIN: Duration = Duration::from_secs(30);
 /// How often the daemon joins the group while no instance is connected, so that the group does not expire.
 const TOUCH_EVERY: Duration = Duration::from_secs(3600);
+/// Outages shorter than this are not reported, because another node usually takes over within this time.
+const OUTAGE_MIN: Duration = Duration::from_secs(3);
 /// The pause after a connection that the system did not accept, for example because of too many open files.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
@@ -105,23 +107,23 @@ impl Fanout {
     }
 
     /// Reports the begin and the end of an outage of broky, as one of the instances sees it.
-    fn handle_outage(&self, outage: Option<Result<(), String>>) {
-        let Some(outage) = outage else { return };
-        let was_reported = self.is_outage_reported.swap(outage.is_err(), Ordering::Relaxed);
+    fn report_outage(&self, member: &GroupMember) {
+        let outage = member.outage().filter(|outage| outage.since.elapsed() >= OUTAGE_MIN);
+        let was_reported = self.is_outage_reported.swap(outage.is_some(), Ordering::Relaxed);
         match outage {
-            Err(error) if !was_reported => say!("fanout: broky does not answer: {error}; retrying"),
-            Ok(()) if was_reported => say!("fanout: broky answers again"),
-            Ok(()) | Err(_) => {}
+            Some(outage) if !was_reported => {
+                let error = outage.error.map_or_else(|| "no node answers".to_owned(), |error| error.to_string());
+                say!("fanout: broky does not answer: {error}; retrying");
+            }
+            None if was_reported => say!("fanout: broky answers again"),
+            Some(_) | None => {}
         }
     }
 }
 
 pub(crate) fn run(args: &FanoutArgs) -> anyhow::Result<()> {
     let _profile = args.cpuprofile.as_deref().map(Profile::start).transpose()?;
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-    let outcome = runtime.block_on(serve_until_signal(args));
-    runtime.shutdown_background();
-    outcome
+    crate::block_on(&mut tokio::runtime::Builder::new_multi_thread(), serve_until_signal(args))
 }
 
 async fn serve_until_signal(args: &FanoutArgs) -> anyhow::Result<()> {
@@ -191,7 +193,7 @@ async fn keep_group(fanout: &Fanout) -> Infallible {
         if fanout.slots.is_empty()
             && let Err(error) = fanout.group.touch().await
         {
-            say!("fanout: group {}: {error}", fanout.group.name());
+            say!("fanout: group {}: {error}", fanout.group.name);
         }
     }
 }

@@ -1,52 +1,39 @@
 //! The connected instances by id. The newest connection of an id ends the older one.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::oneshot;
 
-/// The connected instances of a daemon.
-#[derive(Clone, Default)]
-pub(crate) struct Slots(Arc<Mutex<Inner>>);
-
+/// The connected instances of a daemon, by id. Dropping a sender ends the connection of the instance.
 #[derive(Default)]
-struct Inner {
-    /// Number of connections so far. Each connection has its own number.
-    connections: u64,
-    /// For each instance id, the serial number of its connection. Dropping the sender ends the connection.
-    by_id: HashMap<String, (u64, oneshot::Sender<()>)>,
-}
+pub(crate) struct Slots(Mutex<HashMap<String, oneshot::Sender<()>>>);
 
 /// A connection's claim to an instance id. Dropping the slot frees the id, unless a newer connection has taken the id.
-pub(crate) struct Slot {
-    slots: Slots,
+pub(crate) struct Slot<'a> {
+    slots: &'a Slots,
     id: String,
-    number: u64,
     replaced: oneshot::Receiver<()>,
 }
 
 impl Slots {
     /// Takes the slot of this id. An older connection with this id ends.
-    pub(crate) fn take(&self, id: &str) -> Slot {
+    pub(crate) fn take(&self, id: &str) -> Slot<'_> {
         let (sender, replaced) = oneshot::channel();
-        let mut inner = self.lock();
-        inner.connections += 1;
-        let number = inner.connections;
-        inner.by_id.insert(id.to_owned(), (number, sender));
-        drop(inner);
-        Slot { slots: self.clone(), id: id.to_owned(), number, replaced }
+        self.lock().insert(id.to_owned(), sender);
+        Slot { slots: self, id: id.to_owned(), replaced }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.lock().by_id.is_empty()
+        self.lock().is_empty()
     }
 
-    fn lock(&self) -> MutexGuard<'_, Inner> {
+    fn lock(&self) -> MutexGuard<'_, HashMap<String, oneshot::Sender<()>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Slot {
+impl Slot<'_> {
     /// Waits until a newer connection has this id.
     pub(crate) async fn replaced(&mut self) {
         // The sender never sends. The channel ends when the sender is dropped.
@@ -54,11 +41,13 @@ impl Slot {
     }
 }
 
-impl Drop for Slot {
+impl Drop for Slot<'_> {
     fn drop(&mut self) {
-        let mut inner = self.slots.lock();
-        if inner.by_id.get(&self.id).is_some_and(|(number, _)| *number == self.number) {
-            inner.by_id.remove(&self.id);
+        let mut senders = self.slots.lock();
+        // Closing the receiver identifies this slot's sender: the sender of a newer connection stays open.
+        self.replaced.close();
+        if senders.get(&self.id).is_some_and(oneshot::Sender::is_closed) {
+            senders.remove(&self.id);
         }
     }
 }

@@ -8,9 +8,8 @@ const WEIGHT_MAX: u32 = 10_000;
 /// A weight, and the pattern for the ids of its instances.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Weight {
-    /// The beginning of the id, or the whole id.
-    id: String,
-    is_prefix: bool,
+    /// A whole id, or the beginning of ids followed by `*`.
+    pattern: String,
     weight: u32,
 }
 
@@ -18,11 +17,10 @@ impl FromStr for Weight {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let (id, weight) = text.rsplit_once('=').ok_or("use ID=WEIGHT, such as canary-*=5")?;
+        let (pattern, weight) = text.rsplit_once('=').ok_or("use ID=WEIGHT, such as canary-*=5")?;
         let weight = weight.parse().ok().filter(|weight| (1..=WEIGHT_MAX).contains(weight));
         let weight = weight.ok_or_else(|| format!("a weight is a number from 1 to {WEIGHT_MAX}"))?;
-        let prefix = id.strip_suffix('*');
-        Ok(Self { id: prefix.unwrap_or(id).to_owned(), is_prefix: prefix.is_some(), weight })
+        Ok(Self { pattern: pattern.to_owned(), weight })
     }
 }
 
@@ -33,9 +31,9 @@ pub(crate) struct Weights(pub(crate) Vec<Weight>);
 impl Weights {
     /// The weight of an instance: that of the first pattern that matches, or 1.
     pub(crate) fn of(&self, instance: &str) -> u32 {
-        let matches = |weight: &&Weight| match weight.is_prefix {
-            true => instance.starts_with(&weight.id),
-            false => instance == weight.id,
+        let matches = |weight: &&Weight| match weight.pattern.strip_suffix('*') {
+            Some(prefix) => instance.starts_with(prefix),
+            None => instance == weight.pattern,
         };
         self.0.iter().find(matches).map_or(1, |weight| weight.weight)
     }

@@ -7,7 +7,7 @@ use anyhow::Context as _;
 use broky_command::exit::{IO_ERROR, OrExit as _};
 use broky_command::stdio::Stdout;
 
-use super::Settings;
+use super::FilebusArgs;
 use super::files::{Files, OrFail as _, is_at};
 use super::lock::Lock;
 use super::stream::Stream;
@@ -17,31 +17,57 @@ use super::watch::{Change, Watch};
 const COPY_BYTES: usize = 64 << 10;
 
 /// Runs a consumer until the end of the stream. A lossy stream has no end.
-pub(crate) fn run(files: Files, settings: Settings) -> anyhow::Result<()> {
-    let watch = Watch::new(&files, &settings, Change::Published);
-    let output = Output { stdout: Stdout::open().context("cannot open stdout").or_exit(IO_ERROR)?, buffer: Vec::new() };
-    if !settings.is_lossless {
-        return copy_latest(&files, &settings, &watch, output);
-    }
+pub(crate) fn run(files: &Files, args: &FilebusArgs) -> anyhow::Result<()> {
+    let watch = Watch::new(files, args, Change::Published);
+    let stdout = Stdout::open().context("cannot open stdout").or_exit(IO_ERROR)?;
+    let output = Output { stdout, buffer: vec![0; COPY_BYTES] };
+    if args.back_pressure { take_all(files, args, &watch, output) } else { copy_latest(files, args, &watch, output) }
+}
+
+/// Runs a lossless consumer, which copies FILE to stdout, and only then removes it. So a chunk is repeated when this
+/// process dies in between, but never lost.
+fn take_all(files: &Files, args: &FilebusArgs, watch: &Watch, mut output: Output) -> anyhow::Result<()> {
     let mut lock = Lock::new(&files.lock);
-    let guard = lock.acquire()?;
-    let stream = Stream::join(&files, &guard)?;
-    drop(guard);
-    settings.report(format_args!("reading {}, lossless", files.data.display()));
-    let mut consumer = Consumer { files, settings, lock, stream, output };
+    let mut stream = Stream::join(files, &lock.acquire()?)?;
+    args.report(format_args!("reading {}, lossless", files.data.display()));
     loop {
-        match consumer.take()? {
-            Taken::Chunk => {}
-            Taken::Nothing => watch.wait()?,
-            Taken::End => return Ok(()),
+        while files.size()?.is_none() && stream.is_current()? {
+            watch.wait()?;
+        }
+        let guard = lock.acquire()?;
+        if stream.has_ended()? {
+            // Remove FILE only if it is the end marker of this stream. Any other FILE belongs to the next stream.
+            if stream.is_marker(files)? {
+                files.acknowledge(&guard)?;
+            }
+            args.report("the stream has ended");
+            return Ok(());
+        }
+        if !stream.is_current()? {
+            stream = Stream::join(files, &guard)?;
+        }
+        let Some(mut file) = files.open()? else {
+            drop(guard);
+            watch.wait()?;
+            continue;
+        };
+        let bytes = output.copy(&mut file, files)?;
+        let is_end = bytes == 0 && !stream.has_producer(&guard)?;
+        if is_end {
+            stream.end_after_marker(&guard)?;
+        }
+        files.acknowledge(&guard)?;
+        args.report_chunk(format_args!("took {bytes} bytes"));
+        if is_end {
+            return Ok(());
         }
     }
 }
 
 /// Runs a lossy consumer, which copies each new FILE that it finds. The consumer needs no lock and only read
 /// permission, because producers replace FILE and never modify it.
-fn copy_latest(files: &Files, settings: &Settings, watch: &Watch, mut output: Output) -> anyhow::Result<()> {
-    settings.report(format_args!("reading {}, lossy", files.data.display()));
+fn copy_latest(files: &Files, args: &FilebusArgs, watch: &Watch, mut output: Output) -> anyhow::Result<()> {
+    args.report(format_args!("reading {}, lossy", files.data.display()));
     // The last copied file stays open. Otherwise a new FILE could get its inode number, and look like the old one.
     let mut last: Option<File> = None;
     loop {
@@ -54,57 +80,10 @@ fn copy_latest(files: &Files, settings: &Settings, watch: &Watch, mut output: Ou
             && let Some(mut file) = files.open()?
         {
             let bytes = output.copy(&mut file, files)?;
-            settings.report_chunk(format_args!("copied {bytes} bytes"));
+            args.report_chunk(format_args!("copied {bytes} bytes"));
             last = Some(file);
         }
         watch.wait()?;
-    }
-}
-
-/// A consumer of a lossless stream.
-struct Consumer {
-    files: Files,
-    settings: Settings,
-    lock: Lock,
-    stream: Stream,
-    output: Output,
-}
-
-/// The result of one attempt to take a chunk from FILE.
-enum Taken {
-    Chunk,
-    Nothing,
-    End,
-}
-
-impl Consumer {
-    /// Copies FILE to stdout, and only then removes it. So a chunk is repeated when this process dies in between, but
-    /// never lost.
-    fn take(&mut self) -> anyhow::Result<Taken> {
-        if self.files.size()?.is_none() && self.stream.is_current()? {
-            return Ok(Taken::Nothing);
-        }
-        let guard = self.lock.acquire()?;
-        if self.stream.has_ended()? {
-            // Remove FILE only if it is the end marker of this stream. Any other FILE belongs to the next stream.
-            if self.stream.is_marker(&self.files)? {
-                self.files.acknowledge(&guard)?;
-            }
-            self.settings.report("the stream has ended");
-            return Ok(Taken::End);
-        }
-        if !self.stream.is_current()? {
-            self.stream = Stream::join(&self.files, &guard)?;
-        }
-        let Some(mut file) = self.files.open()? else { return Ok(Taken::Nothing) };
-        let bytes = self.output.copy(&mut file, &self.files)?;
-        let is_end = bytes == 0 && !self.stream.has_producer(&guard)?;
-        if is_end {
-            self.stream.end_after_marker(&guard)?;
-        }
-        self.files.acknowledge(&guard)?;
-        self.settings.report_chunk(format_args!("took {bytes} bytes"));
-        Ok(if is_end { Taken::End } else { Taken::Chunk })
     }
 }
 
@@ -116,7 +95,6 @@ struct Output {
 impl Output {
     /// Writes a whole chunk to stdout. Returns its size.
     fn copy(&mut self, chunk: &mut File, files: &Files) -> anyhow::Result<usize> {
-        self.buffer.resize(COPY_BYTES, 0);
         let mut copied = 0;
         loop {
             let count = match chunk.read(&mut self.buffer) {

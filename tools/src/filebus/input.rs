@@ -1,15 +1,14 @@
 //! Reads stdin and divides it into chunks.
 
-use std::fs::File;
-use std::io::{self, ErrorKind, Read as _};
-use std::os::fd::AsFd as _;
+use std::io;
+use std::os::fd::{AsFd as _, OwnedFd};
 use std::time::Duration;
 
 use anyhow::Context as _;
 use broky_command::exit::{IO_ERROR, OrExit as _};
 use broky_command::stdio::when_ready;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::io::Errno;
+use rustix::io::retry_on_intr;
 
 use super::chunker::{Chunker, Unit};
 
@@ -17,7 +16,7 @@ use super::chunker::{Chunker, Unit};
 const READ_BYTES_MAX: usize = 64 << 10;
 
 pub(crate) struct Input {
-    stdin: File,
+    stdin: OwnedFd,
     chunker: Chunker,
     buffer: Vec<u8>,
     /// After this time without input, the collected bytes become a chunk, even if they do not fill a block.
@@ -30,7 +29,7 @@ impl Input {
         // The standard library's stdin would read ahead, which `poll` cannot see.
         let stdin = io::stdin().as_fd().try_clone_to_owned().context("cannot open stdin").or_exit(IO_ERROR)?;
         Ok(Self {
-            stdin: stdin.into(),
+            stdin,
             chunker: Chunker::new(unit, block_size),
             buffer: vec![0; block_size.min(READ_BYTES_MAX)],
             idle_after: Timespec::try_from(idle_after).context("the interval is too long")?,
@@ -59,25 +58,15 @@ impl Input {
 
     /// Waits for input, and returns true when none arrives within `idle_after`.
     fn is_idle(&self) -> anyhow::Result<bool> {
-        loop {
-            match poll(&mut [PollFd::new(&self.stdin, PollFlags::IN)], Some(&self.idle_after)) {
-                Ok(ready) => return Ok(ready == 0),
-                Err(Errno::INTR) => {}
-                Err(error) => return Err(error).context("cannot wait for stdin").or_exit(IO_ERROR),
-            }
-        }
+        let ready = retry_on_intr(|| poll(&mut [PollFd::new(&self.stdin, PollFlags::IN)], Some(&self.idle_after)));
+        Ok(ready.context("cannot wait for stdin").or_exit(IO_ERROR)? == 0)
     }
 
     fn read(&mut self) -> anyhow::Result<()> {
         let missing = self.chunker.missing().min(self.buffer.len());
         let (buffer, _) = self.buffer.split_at_mut(missing);
-        let mut stdin = &self.stdin;
-        let count = loop {
-            match when_ready(&self.stdin, PollFlags::IN, || stdin.read(buffer)) {
-                Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                outcome => break outcome.context("cannot read stdin").or_exit(IO_ERROR)?,
-            }
-        };
+        let read = || Ok(retry_on_intr(|| rustix::io::read(&self.stdin, &mut *buffer))?);
+        let count = when_ready(&self.stdin, PollFlags::IN, read).context("cannot read stdin").or_exit(IO_ERROR)?;
         self.chunker.add(buffer.get(..count).unwrap_or_default());
         self.has_ended = count == 0;
         Ok(())

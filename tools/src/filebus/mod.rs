@@ -110,28 +110,17 @@ enum Implementation {
     Bash,
 }
 
-/// The settings that a producer and a consumer share.
-#[derive(Clone, Copy, Debug)]
-struct Settings {
-    is_lossless: bool,
-    /// The longest time between two checks of FILE.
-    interval: Duration,
-    /// Whether to use file events.
-    has_events: bool,
-    verbosity: u8,
-}
-
-impl Settings {
+impl FilebusArgs {
     /// Reports an event on stderr, with `-v`.
     fn report(&self, words: impl Display) {
-        if self.verbosity > 0 {
+        if self.verbose > 0 {
             say!("broky: {words}");
         }
     }
 
     /// Reports a chunk on stderr, with `-vv`.
     fn report_chunk(&self, words: impl Display) {
-        if self.verbosity > 1 {
+        if self.verbose > 1 {
             say!("broky: {words}");
         }
     }
@@ -143,12 +132,6 @@ pub(crate) fn run(args: &FilebusArgs) -> anyhow::Result<()> {
         return Err(fail(USAGE, format!("--filename is missing\n\nUsage: {USAGE_LINE}\n\n{help}")));
     };
     let files = Files::new(filename)?;
-    let settings = Settings {
-        is_lossless: args.back_pressure,
-        interval: args.sleep_interval,
-        has_events: !args.no_file_monitoring,
-        verbosity: args.verbose,
-    };
     match &args.side {
         Side::Producer(producer) => {
             let unit = match args.implementation {
@@ -156,9 +139,9 @@ pub(crate) fn run(args: &FilebusArgs) -> anyhow::Result<()> {
                 Implementation::Bash => Unit::Line,
             };
             let input = input::Input::new(unit, args.block_size, args.sleep_interval)?;
-            producer::run(files, settings, input, producer.end_at_first)
+            producer::run(&files, args, input, producer.end_at_first)
         }
-        Side::Consumer => consumer::run(files, settings),
+        Side::Consumer => consumer::run(&files, args),
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::fs::File;
 
-use super::Settings;
+use super::FilebusArgs;
 use super::files::{Files, OrFail as _, is_at};
 use super::input::Input;
 use super::lock::{Guard, Lock};
@@ -11,33 +11,33 @@ use super::watch::{Change, Watch};
 
 /// Runs a producer until the end of its input. With `ends_for_all`, the producer then ends a lossless stream even if
 /// other producers still write.
-pub(crate) fn run(files: Files, settings: Settings, mut input: Input, ends_for_all: bool) -> anyhow::Result<()> {
+pub(crate) fn run(files: &Files, args: &FilebusArgs, mut input: Input, ends_for_all: bool) -> anyhow::Result<()> {
     let mut lock = Lock::new(&files.lock);
-    if !settings.is_lossless {
-        settings.report(format_args!("writing to {}, lossy", files.data.display()));
+    if !args.back_pressure {
+        args.report(format_args!("writing to {}, lossy", files.data.display()));
         while let Some(chunk) = input.next()? {
             files.publish(&chunk, &lock.acquire()?)?;
-            settings.report_chunk(format_args!("published {} bytes", chunk.len()));
+            args.report_chunk(format_args!("published {} bytes", chunk.len()));
         }
         return Ok(());
     }
-    let watch = Watch::new(&files, &settings, Change::Removed);
-    let stream = join(&files, &settings, &mut lock, &watch)?;
-    settings.report(format_args!("writing to {}, lossless", files.data.display()));
+    let watch = Watch::new(files, args, Change::Removed);
+    let stream = join(files, args, &mut lock, &watch)?;
+    args.report(format_args!("writing to {}, lossless", files.data.display()));
     let mut producer = Producer { files, lock, watch, stream, last: None };
     while let Some(chunk) = input.next()? {
         producer.publish(&chunk)?;
-        settings.report_chunk(format_args!("published {} bytes", chunk.len()));
+        args.report_chunk(format_args!("published {} bytes", chunk.len()));
     }
     let has_ended = producer.finish(ends_for_all)?;
-    settings.report(if has_ended { "ended the stream" } else { "other producers continue the stream" });
+    args.report(if has_ended { "ended the stream" } else { "other producers continue the stream" });
     Ok(())
 }
 
 /// Joins the stream. First waits until a consumer has read the end marker of the previous stream. Otherwise the
 /// consumer would miss that end, because consumers skip end markers while a producer is in the stream
 /// ([`super::stream`]).
-fn join(files: &Files, settings: &Settings, lock: &mut Lock, watch: &Watch) -> anyhow::Result<Stream> {
+fn join(files: &Files, args: &FilebusArgs, lock: &mut Lock, watch: &Watch) -> anyhow::Result<Stream> {
     let mut has_reported = false;
     loop {
         let guard = lock.acquire()?;
@@ -46,7 +46,7 @@ fn join(files: &Files, settings: &Settings, lock: &mut Lock, watch: &Watch) -> a
         }
         drop(guard);
         if !has_reported {
-            settings.report("waiting for a consumer to read the end of the previous stream");
+            args.report("waiting for a consumer to read the end of the previous stream");
             has_reported = true;
         }
         watch.wait()?;
@@ -54,8 +54,8 @@ fn join(files: &Files, settings: &Settings, lock: &mut Lock, watch: &Watch) -> a
 }
 
 /// A producer of a lossless stream.
-struct Producer {
-    files: Files,
+struct Producer<'a> {
+    files: &'a Files,
     lock: Lock,
     watch: Watch,
     stream: Stream,
@@ -63,7 +63,7 @@ struct Producer {
     last: Option<File>,
 }
 
-impl Producer {
+impl Producer<'_> {
     /// Waits until there is no FILE, and then publishes this chunk.
     fn publish(&mut self, chunk: &[u8]) -> anyhow::Result<()> {
         let guard = self.wait_until_free()?;
@@ -106,7 +106,7 @@ impl Producer {
             // FILE can still hold a chunk of another producer, such as a killed one. The end marker must not overwrite
             // that chunk.
             if self.files.size()?.is_none() {
-                self.stream.end_with_marker(&self.files, &guard)?;
+                self.stream.end_with_marker(self.files, &guard)?;
                 return Ok(true);
             }
             drop(guard);
@@ -117,7 +117,7 @@ impl Producer {
     /// Joins the next stream when this one has ended, or when another program has removed `FILE.__stream__`.
     fn join_current(&mut self, guard: &Guard) -> anyhow::Result<()> {
         if !self.stream.is_current()? {
-            self.stream = Stream::join_as_producer(&self.files, guard)?;
+            self.stream = Stream::join_as_producer(self.files, guard)?;
         }
         Ok(())
     }

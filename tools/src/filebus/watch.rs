@@ -17,7 +17,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::inotify::{self, CreateFlags, Reader, WatchFlags};
 use rustix::io::Errno;
 
-use super::Settings;
+use super::FilebusArgs;
 use super::files::Files;
 
 /// Size of the buffer for events. One event takes at most 272 bytes.
@@ -43,7 +43,7 @@ pub(crate) struct Watch {
 
 impl Watch {
     /// Watches FILE. When the system allows no watch, reports that and uses the interval alone.
-    pub(crate) fn new(files: &Files, settings: &Settings, change: Change) -> Self {
+    pub(crate) fn new(files: &Files, args: &FilebusArgs, change: Change) -> Self {
         let flags = match change {
             Change::Removed => WatchFlags::DELETE | WatchFlags::MOVED_FROM,
             Change::Published => WatchFlags::MOVED_TO,
@@ -54,11 +54,11 @@ impl Watch {
             Ok(events)
         };
         let failed = |error: &Errno| {
-            settings.report(format_args!("no file events for {}: {error}", files.folder.display()));
+            args.report(format_args!("no file events for {}: {error}", files.folder.display()));
         };
-        let events = if settings.has_events { start().inspect_err(failed).ok() } else { None };
+        let events = if args.no_file_monitoring { None } else { start().inspect_err(failed).ok() };
         let name = files.data.file_name().unwrap_or_default().to_owned();
-        Self { events, change, name, interval: settings.interval }
+        Self { events, change, name, interval: args.sleep_interval }
     }
 
     /// Waits for a change, at most for the interval. A consumer also fails when the process that reads its stdout has

@@ -14,15 +14,12 @@ mod protocol;
 mod runs;
 mod source;
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
-use broky_client::Client;
 use broky_command::connect::Reach;
 use broky_command::signals::Signals;
 use broky_command::units::parse_host_port;
 
-use self::position::Topic;
 pub(crate) use self::source::Source;
 
 /// The header with the partition of a copied record in Kafka.
@@ -63,21 +60,7 @@ pub(crate) enum Begin {
     Earliest,
 }
 
-impl Source {
-    pub(crate) fn new(broky: Client, kafka: Vec<String>, source: &str, topic: &str, begin: Begin) -> Self {
-        let topic = Topic { source: source.to_owned(), name: topic.to_owned() };
-        Self { broky, kafka, topic, begin, skips_large: false, positions: BTreeMap::new(), is_active: false }
-    }
-}
-
-pub(crate) fn run(args: &KafkaArgs) -> anyhow::Result<()> {
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-    let outcome = runtime.block_on(copy_until_signal(args));
-    runtime.shutdown_background();
-    outcome
-}
-
-async fn copy_until_signal(args: &KafkaArgs) -> anyhow::Result<()> {
+pub(crate) async fn run(args: &KafkaArgs) -> anyhow::Result<()> {
     let mut signals = Signals::of_command()?;
     let reach = Reach { servers: &args.server, timeout: REACH_WITHIN, is_quiet: false };
     let client = tokio::select! {

@@ -34,18 +34,18 @@ const NO_KEY: &str = "!system/kafka-lock";
 
 /// A topic to copy.
 pub(crate) struct Source {
-    pub(crate) broky: Client,
+    broky: Client,
     /// The addresses of Kafka's brokers.
     pub(crate) kafka: Vec<String>,
-    pub(crate) topic: Topic,
-    pub(crate) begin: Begin,
+    topic: Topic,
+    begin: Begin,
     /// Whether to leave out records that are too large for broky.
     pub(crate) skips_large: bool,
     /// The position of each partition, in the memory of this process. The copy continues there when broky has lost the
     /// stored positions.
-    pub(crate) positions: BTreeMap<i32, watch::Receiver<Position>>,
+    positions: BTreeMap<i32, watch::Receiver<Position>>,
     /// Whether this source copies now. Otherwise its positions can be old.
-    pub(crate) is_active: bool,
+    is_active: bool,
 }
 
 /// Why copying ended for now.
@@ -62,6 +62,11 @@ enum Interruption {
 }
 
 impl Source {
+    pub(crate) fn new(broky: Client, kafka: Vec<String>, source: &str, topic: &str, begin: Begin) -> Self {
+        let topic = Topic { source: source.to_owned(), name: topic.to_owned() };
+        Self { broky, kafka, topic, begin, skips_large: false, positions: BTreeMap::new(), is_active: false }
+    }
+
     /// Copies the topic until the caller drops the future, or no further attempt can succeed.
     pub(crate) async fn copy(&mut self) -> anyhow::Result<Infallible> {
         let mut attempts = Attempts::new(self.topic.name.clone());

@@ -11,12 +11,13 @@
 //!
 //! Slow subscribers do not matter here: their messages have left the cluster, and wait in [`super::queue`].
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::time::Duration;
 
 use broky_client::{Offset, Receipt, Ticket};
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::Notify;
 
 /// Publishers pause while this many published bytes have not come back from the cluster to the gateway.
 const BYTES_MAX: usize = 8 << 20;
@@ -33,16 +34,19 @@ pub(super) enum Published {
 }
 
 /// A marked message, and the number of bytes published since the previous marked message.
-pub(super) struct Mark {
+struct Mark {
     ticket: Ticket,
     bytes: usize,
 }
 
 /// The published messages that the gateway has not yet received back from the cluster.
+#[derive(Default)]
 pub(super) struct Backlog {
     bytes: Cell<usize>,
     unmarked_bytes: Cell<usize>,
-    marks: mpsc::UnboundedSender<Mark>,
+    /// The marked messages that wait for [`Backlog::settle`]: at most `BYTES_MAX / MARK_BYTES`.
+    marks: RefCell<VecDeque<Mark>>,
+    new_mark: Notify,
     /// Number of marks so far.
     marked: Cell<u64>,
     /// Number of marks that have come back or were lost.
@@ -56,23 +60,6 @@ pub(super) struct Backlog {
 }
 
 impl Backlog {
-    /// Creates an empty backlog. Pass the returned receiver to [`Backlog::settle`]. The channel holds at most
-    /// `BYTES_MAX / MARK_BYTES` marks.
-    pub(super) fn new() -> (Self, mpsc::UnboundedReceiver<Mark>) {
-        let (marks, receiver) = mpsc::unbounded_channel();
-        let backlog = Self {
-            bytes: Cell::new(0),
-            unmarked_bytes: Cell::new(0),
-            marks,
-            marked: Cell::new(0),
-            settled: Cell::new(0),
-            delivered: Cell::new(Offset(0)),
-            progress: Notify::new(),
-            room: Notify::new(),
-        };
-        (backlog, receiver)
-    }
-
     /// Waits until more messages may be published.
     #[inline]
     pub(super) async fn wait_for_room(&self) {
@@ -92,8 +79,8 @@ impl Backlog {
         }
         self.unmarked_bytes.set(0);
         self.marked.set(self.marked.get() + 1);
-        // An error means that the gateway ends.
-        let _ = self.marks.send(Mark { ticket, bytes: unmarked });
+        self.marks.borrow_mut().push_back(Mark { ticket, bytes: unmarked });
+        self.new_mark.notify_one();
         Published::Mark(self.marked.get())
     }
 
@@ -117,9 +104,12 @@ impl Backlog {
 
     /// Waits for the delivery of each marked message. Then subtracts its bytes from the backlog and wakes the
     /// publishers.
-    pub(super) async fn settle(&self, mut marks: mpsc::UnboundedReceiver<Mark>) -> Infallible {
+    pub(super) async fn settle(&self) -> Infallible {
         loop {
-            let Some(Mark { ticket, bytes }) = marks.recv().await else { return std::future::pending().await };
+            let Some(Mark { ticket, bytes }) = self.marks.borrow_mut().pop_front() else {
+                self.new_mark.notified().await;
+                continue;
+            };
             self.wait_for_message(ticket).await;
             self.bytes.set(self.bytes.get() - bytes);
             self.settled.set(self.settled.get() + 1);

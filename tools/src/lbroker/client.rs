@@ -100,7 +100,7 @@ impl Client {
         let mut output = self.sender.0.lock().await;
         output.writer = writer;
         for pattern in output.patterns.clone() {
-            output.send(command("Subscribe", pattern.into())).await?;
+            output.send("Subscribe", pattern.into()).await?;
         }
         Ok(())
     }
@@ -123,7 +123,7 @@ impl Sender {
     /// When the connection has ended.
     pub async fn publish(&self, topic: &str, value: Value) -> std::io::Result<()> {
         let message = Value::Array(vec![topic.into(), value]);
-        self.0.lock().await.send(command("Publish", message)).await
+        self.0.lock().await.send("Publish", message).await
     }
 
     /// Subscribes to all topics that match the pattern. `?` matches one character, and `*` matches one or more.
@@ -133,7 +133,7 @@ impl Sender {
     pub async fn subscribe(&self, pattern: &str) -> std::io::Result<()> {
         let mut output = self.0.lock().await;
         output.patterns.push(pattern.to_owned());
-        output.send(command("Subscribe", pattern.into())).await
+        output.send("Subscribe", pattern.into()).await
     }
 
     /// Undoes one subscription with this pattern.
@@ -145,12 +145,13 @@ impl Sender {
         if let Some(at) = output.patterns.iter().position(|known| known == pattern) {
             output.patterns.remove(at);
         }
-        output.send(command("Unsubscribe", pattern.into())).await
+        output.send("Unsubscribe", pattern.into()).await
     }
 }
 
 impl Output {
-    async fn send(&mut self, command: Value) -> std::io::Result<()> {
+    async fn send(&mut self, name: &str, argument: Value) -> std::io::Result<()> {
+        let command = Value::Map(vec![(name.into(), Value::Array(vec![argument]))]);
         let mut bytes = Vec::new();
         rmpv::encode::write_value(&mut bytes, &command)?;
         self.writer.write_all(&bytes).await
@@ -161,10 +162,6 @@ async fn open(address: &str) -> std::io::Result<(OwnedReadHalf, OwnedWriteHalf)>
     let stream = TcpStream::connect(address).await?;
     stream.set_nodelay(true)?;
     Ok(stream.into_split())
-}
-
-fn command(name: &str, argument: Value) -> Value {
-    Value::Map(vec![(name.into(), Value::Array(vec![argument]))])
 }
 
 #[cfg(test)]

@@ -70,17 +70,15 @@ impl Decoder {
             }
             Err(Stop::Fault(fault)) => Err(fault),
             Err(Stop::Incomplete(_)) => {
-                self.partial = Some(Partial::default());
                 self.is_complete(bytes)?;
                 Ok(None)
             }
         }
     }
 
-    /// Continues to scan an incomplete command. Returns whether the command is complete.
+    /// Begins or continues to scan an incomplete command. Returns whether the command is complete.
     fn is_complete(&mut self, bytes: &[u8]) -> Result<bool, Fault> {
-        let Some(partial) = &mut self.partial else { return Ok(true) };
-        match partial.advance(bytes)? {
+        match self.partial.get_or_insert_default().advance(bytes)? {
             Some(missing) => self.check_len(bytes.len().saturating_add(missing)).map(|()| false),
             None => {
                 self.partial = None;

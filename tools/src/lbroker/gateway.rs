@@ -19,10 +19,9 @@ use broky_client::{
 use broky_command::connect::{Reach, connect};
 use broky_command::exit::{UNAVAILABLE, fail};
 use broky_command::say;
-use tokio::sync::mpsc;
 
 use super::args::ServerArgs;
-use super::backlog::{Backlog, Mark, Published};
+use super::backlog::{Backlog, Published};
 use super::hub::Hub;
 
 /// The `key_partition` of all messages.
@@ -45,15 +44,9 @@ pub(super) struct Gateway {
     ignored: Cell<u64>,
 }
 
-/// The input of [`Gateway::run`]: the subscription to the cluster, and the marked messages of the [`Backlog`].
-pub(super) struct Feed {
-    subscription: Subscription,
-    marks: mpsc::UnboundedReceiver<Mark>,
-}
-
 impl Gateway {
-    /// Connects to the cluster.
-    pub(super) async fn open(args: &ServerArgs, servers: &[String]) -> anyhow::Result<(Rc<Self>, Feed)> {
+    /// Connects to the cluster. Pass the returned subscription to [`Gateway::deliver`].
+    pub(super) async fn open(args: &ServerArgs, servers: &[String]) -> anyhow::Result<(Rc<Self>, Subscription)> {
         let reach = Reach { servers, timeout: args.timeout, is_quiet: false };
         let (client, subscription) = reach
             .retry(async || {
@@ -68,15 +61,14 @@ impl Gateway {
             .await?;
         let options =
             ProducerOptions { message_bytes_max: args.message_max, want_positions: true, ..ProducerOptions::default() };
-        let (backlog, marks) = Backlog::new();
         let gateway = Self {
             hub: RefCell::new(Hub::new(args.buffer, args.retain.then_some(args.buffer))),
             command_bytes_max: args.message_max,
             producer: client.producer_with(options)?,
-            backlog,
+            backlog: Backlog::default(),
             ignored: Cell::new(0),
         };
-        Ok((Rc::new(gateway), Feed { subscription, marks }))
+        Ok((Rc::new(gateway), subscription))
     }
 
     /// Sends a message to the cluster. Waits while the cluster is too slow or cannot be reached.
@@ -89,15 +81,7 @@ impl Gateway {
     }
 
     /// Passes messages of the cluster to the connections. Returns only after an error.
-    pub(super) async fn run(&self, feed: Feed) -> anyhow::Error {
-        let Feed { mut subscription, marks } = feed;
-        tokio::select! {
-            Err(error) = self.deliver(&mut subscription) => error,
-            never = self.backlog.settle(marks) => match never {},
-        }
-    }
-
-    async fn deliver(&self, subscription: &mut Subscription) -> anyhow::Result<Infallible> {
+    pub(super) async fn deliver(&self, subscription: &mut Subscription) -> anyhow::Result<Infallible> {
         let mut is_cut_off = false;
         loop {
             let next = tokio::time::timeout(CHECK_EVERY, subscription.next_batch()).await;

@@ -36,7 +36,7 @@ const TRIM_BYTES_MIN: usize = 1 << 10;
 const ROUTES_MAX: usize = 4_096;
 
 /// The connections, their subscriptions and their waiting messages.
-#[derive(Debug)]
+#[derive(Default, Debug)]
 pub(super) struct Hub {
     interests: Interests,
     connections: Slab<Connection>,
@@ -92,18 +92,7 @@ impl Hub {
     /// Creates a hub without connections. With `retained_bytes_max`, the hub retains the last message of each topic, up
     /// to this total size.
     pub(super) fn new(buffer_bytes_max: usize, retained_bytes_max: Option<usize>) -> Self {
-        Self {
-            interests: Interests::default(),
-            connections: Slab::new(),
-            routes: HashMap::new(),
-            changes: 0,
-            open: Vec::new(),
-            pending: Vec::new(),
-            counters: Counters::default(),
-            memory: Memory::default(),
-            buffer_bytes_max,
-            retained: retained_bytes_max.map(Retained::new),
-        }
+        Self { buffer_bytes_max, retained: retained_bytes_max.map(Retained::new), ..Self::default() }
     }
 
     /// Number of connections.

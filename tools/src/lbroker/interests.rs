@@ -6,7 +6,7 @@
 //!
 //! A connection that has subscribed to a pattern several times must unsubscribe equally often.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 use slab::Slab;
 
@@ -52,24 +52,23 @@ struct Interest {
 }
 
 /// A connection with subscriptions.
-#[derive(Debug)]
+#[derive(Default, Debug)]
 struct Subscriber {
-    interest: InterestId,
+    interest: Option<InterestId>,
     /// How often the connection has subscribed to each pattern.
-    counts: HashMap<PatternId, u64>,
+    counts: BTreeMap<PatternId, u64>,
 }
 
 impl Interests {
     /// Adds a subscription.
     pub(super) fn subscribe(&mut self, connection: ConnectionId, pattern: &str) -> Result<(), Fault> {
         let known = self.set.id(pattern);
-        let subscriber = self.subscribers.get_mut(&connection);
-        if let Some(count) = known.zip(subscriber).and_then(|(id, subscriber)| subscriber.counts.get_mut(&id)) {
+        let counts = &mut self.subscribers.entry(connection).or_default().counts;
+        if let Some(count) = known.and_then(|id| counts.get_mut(&id)) {
             *count += 1;
             return Ok(());
         }
-        let mut patterns = self.patterns_of(connection).to_vec();
-        if patterns.len() == PATTERNS_MAX {
+        if counts.len() == PATTERNS_MAX {
             return Err(Fault::TooManyPatterns { patterns_max: PATTERNS_MAX });
         }
         let id = known.unwrap_or_else(|| {
@@ -77,12 +76,8 @@ impl Interests {
             self.set.insert(pattern, id);
             id
         });
-        let at = patterns.partition_point(|other| *other < id);
-        patterns.insert(at, id);
-        self.change(connection, &patterns);
-        if let Some(subscriber) = self.subscribers.get_mut(&connection) {
-            subscriber.counts.insert(id, 1);
-        }
+        counts.insert(id, 1);
+        self.change(connection);
         Ok(())
     }
 
@@ -94,14 +89,15 @@ impl Interests {
         *count -= 1;
         if *count == 0 {
             subscriber.counts.remove(&id);
-            let patterns: Vec<_> = self.patterns_of(connection).iter().copied().filter(|other| *other != id).collect();
-            self.change(connection, &patterns);
+            self.change(connection);
         }
     }
 
     /// Removes all subscriptions of a connection.
     pub(super) fn remove(&mut self, connection: ConnectionId) {
-        self.change(connection, &[]);
+        if let Some(Subscriber { interest: Some(interest), .. }) = self.subscribers.remove(&connection) {
+            self.leave(connection, interest);
+        }
     }
 
     /// The interests that match this topic, each of them once.
@@ -115,8 +111,8 @@ impl Interests {
 
     /// Whether the connection gets the messages of this topic.
     pub(super) fn is_subscribed(&self, connection: ConnectionId, topic: &str) -> bool {
-        let subscriber = self.subscribers.get(&connection);
-        subscriber.is_some_and(|subscriber| self.matching(topic).contains(&subscriber.interest))
+        let interest = self.subscribers.get(&connection).and_then(|subscriber| subscriber.interest);
+        interest.is_some_and(|interest| self.matching(topic).contains(&interest))
     }
 
     /// The connections that share an interest.
@@ -129,24 +125,14 @@ impl Interests {
         self.changes
     }
 
-    fn patterns_of(&self, connection: ConnectionId) -> &[PatternId] {
-        let subscriber = self.subscribers.get(&connection);
-        subscriber
-            .and_then(|subscriber| self.interests.get(subscriber.interest.0))
-            .map_or(&[], |interest| &interest.patterns)
-    }
-
-    /// Gives a connection the interest with these patterns.
-    fn change(&mut self, connection: ConnectionId, patterns: &[PatternId]) {
-        let old = self.subscribers.get(&connection).map(|subscriber| subscriber.interest);
-        if patterns.is_empty() {
-            self.subscribers.remove(&connection);
-        } else {
-            // Join the new interest first. Otherwise leaving the old interest could delete patterns that the new one
-            // needs.
-            let interest = self.join(connection, patterns);
-            let subscriber = self.subscribers.entry(connection);
-            subscriber.or_insert_with(|| Subscriber { interest, counts: HashMap::new() }).interest = interest;
+    /// Moves a connection to the interest that has exactly the connection's patterns.
+    fn change(&mut self, connection: ConnectionId) {
+        let Some(Subscriber { interest: old, counts }) = self.subscribers.remove(&connection) else { return };
+        // Join the new interest first. Otherwise leaving the old interest could delete patterns that the new one needs.
+        if !counts.is_empty() {
+            let patterns: Vec<_> = counts.keys().copied().collect();
+            let interest = Some(self.join(connection, &patterns));
+            self.subscribers.insert(connection, Subscriber { interest, counts });
         }
         if let Some(old) = old {
             self.leave(connection, old);

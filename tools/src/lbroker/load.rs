@@ -14,7 +14,6 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::task::JoinSet;
-use tokio::time::MissedTickBehavior;
 
 use super::args::TestClientArgs;
 use super::client::Client;
@@ -99,7 +98,6 @@ async fn publish(
         }
     };
     let mut ticks = tokio::time::interval(interval);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Burst);
     loop {
         for topic in &TOPICS {
             ticks.tick().await;

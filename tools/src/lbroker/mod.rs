@@ -30,20 +30,18 @@ pub use client::{Client, Message, Sender};
 pub use command::{Command, Decoder, Fault};
 use gateway::LogFormat;
 
-pub(crate) fn run(args: &LbrokerArgs) -> anyhow::Result<()> {
+pub(crate) async fn run(args: &LbrokerArgs) -> anyhow::Result<()> {
     let log = match (args.json, args.debug) {
         (true, _) => Some(LogFormat::Json),
         (false, 1..) => Some(LogFormat::Text),
         (false, 0) => None,
     };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let outcome = tokio::task::LocalSet::new().block_on(&runtime, async {
+    let action = async {
         match &args.action {
             LbrokerAction::Server(args) => server::run(args, log).await,
             LbrokerAction::TestClient(args) => load::test(args).await,
             LbrokerAction::LogMetrics { address } => load::log_metrics(address).await,
         }
-    });
-    runtime.shutdown_background();
-    outcome
+    };
+    tokio::task::LocalSet::new().run_until(action).await
 }

@@ -86,53 +86,27 @@ impl Token<'_> {
 
     /// Whether an encoding of this length is the shortest one.
     fn is_shortest(self, len: usize) -> bool {
-        let header = |data: &[u8]| len - data.len();
-        match self {
-            Self::Fixed => true,
-            Self::Unsigned(value) => {
-                len == match value {
-                    0..0x80 => 1,
-                    0x80..0x100 => 2,
-                    0x100..0x1_0000 => 3,
-                    0x1_0000..0x1_0000_0000 => 5,
-                    _ => 9,
-                }
-            }
-            Self::Negative(value) => {
-                len == match value {
-                    -32.. => 1,
-                    -0x80..-32 => 2,
-                    -0x8000..-0x80 => 3,
-                    -0x8000_0000..-0x8000 => 5,
-                    _ => 9,
-                }
-            }
-            Self::Text(data) => {
-                let shortest = match data.len() {
-                    0..32 => 1,
-                    32..0x100 => 2,
-                    0x100..0x1_0000 => 3,
-                    _ => 5,
-                };
-                header(data) == shortest && std::str::from_utf8(data).is_ok()
-            }
-            Self::Binary(data) => header(data) == long_header(data.len()),
-            Self::Extension(_, data) => {
-                let shortest = if matches!(data.len(), 1 | 2 | 4 | 8 | 16) { 2 } else { long_header(data.len()) + 1 };
-                header(data) == shortest
-            }
-            Self::Array(children) | Self::Map(children) => {
-                len == match children {
-                    0..16 => 1,
-                    16..0x1_0000 => 3,
-                    _ => 5,
-                }
-            }
-        }
+        let shortest = match self {
+            Self::Fixed => len,
+            Self::Unsigned(0..0x80) | Self::Negative(-32..) => 1,
+            Self::Unsigned(0x80..0x100) | Self::Negative(-0x80..-32) => 2,
+            Self::Unsigned(0x100..0x1_0000) | Self::Negative(-0x8000..-0x80) => 3,
+            Self::Unsigned(0x1_0000..0x1_0000_0000) | Self::Negative(-0x8000_0000..-0x8000) => 5,
+            Self::Unsigned(_) | Self::Negative(_) => 9,
+            Self::Text(data) if std::str::from_utf8(data).is_err() => return false,
+            Self::Text(data) if data.len() < 32 => 1 + data.len(),
+            Self::Text(data) | Self::Binary(data) => long_header(data.len()) + data.len(),
+            Self::Extension(_, data) if matches!(data.len(), 1 | 2 | 4 | 8 | 16) => 2 + data.len(),
+            Self::Extension(_, data) => long_header(data.len()) + 1 + data.len(),
+            Self::Array(0..16) | Self::Map(0..16) => 1,
+            Self::Array(16..0x1_0000) | Self::Map(16..0x1_0000) => 3,
+            Self::Array(_) | Self::Map(_) => 5,
+        };
+        len == shortest
     }
 }
 
-/// Length of the shortest marker and length field of binary data.
+/// Size of a marker and the shortest length field for data of this length.
 fn long_header(len: usize) -> usize {
     match len {
         0..0x100 => 2,
@@ -207,13 +181,9 @@ impl<'a> Cursor<'a> {
             let (raw, _) = before.split_at(before.len() - self.rest.len());
             // Always rewrite a non-negative number that has a signed encoding. Its unsigned encoding is never longer.
             let is_signed = matches!((raw, token), ([0xd0..=0xd3, ..], Token::Unsigned(_)));
-            if let Some(out) = &mut rewritten {
-                token.write(raw, out);
-            } else if is_signed || !token.is_shortest(raw.len()) {
+            if rewritten.is_some() || is_signed || !token.is_shortest(raw.len()) {
                 let (same, _) = all.split_at(all.len() - before.len());
-                let mut out = same.to_vec();
-                token.write(raw, &mut out);
-                rewritten = Some(out);
+                token.write(raw, rewritten.get_or_insert_with(|| same.to_vec()));
             }
             if nesting.handle_value(token.children())? {
                 let (value, _) = all.split_at(all.len() - self.rest.len());

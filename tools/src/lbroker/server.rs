@@ -53,7 +53,7 @@ async fn serve(
     log: Option<LogFormat>,
     signals: &mut Signals<Ending>,
 ) -> anyhow::Result<Ending> {
-    let (gateway, feed) = tokio::select! {
+    let (gateway, mut subscription) = tokio::select! {
         opened = Gateway::open(args, servers) => opened?,
         ending = signals.next() => return Ok(ending),
     };
@@ -61,7 +61,8 @@ async fn serve(
     let others = if address.ip().is_loopback() { " on this machine; --listen 0.0.0.0 admits others" } else { "" };
     say!("broky: lbroker clients can connect to {address}{others}");
     let ending = tokio::select! {
-        error = gateway.run(feed) => return Err(error),
+        Err(error) = gateway.deliver(&mut subscription) => return Err(error),
+        never = gateway.backlog.settle() => match never {},
         never = accept(&gateway, listener, args.connections_max) => match never {},
         never = gateway.keep_reporting(args.metrics_interval, log) => match never {},
         ending = signals.next() => ending,

@@ -11,6 +11,7 @@
 /// When the buffer for new lines has this size, it is full.
 const CHUNK_BYTES: usize = 256 << 10;
 
+#[derive(Default)]
 pub(crate) struct Backlog {
     /// Lines that are not passed to stdout yet.
     gathered: Vec<u8>,
@@ -28,15 +29,7 @@ pub(crate) struct Backlog {
 
 impl Backlog {
     pub(crate) fn new(bytes_max: Option<usize>) -> Self {
-        Self {
-            gathered: Vec::new(),
-            gathered_lines: 0,
-            writing_bytes: 0,
-            bytes_max,
-            is_overrun: false,
-            lost_lines: 0,
-            spare: Vec::new(),
-        }
+        Self { bytes_max, ..Self::default() }
     }
 
     /// Whether to receive no more lines until stdout has accepted some.

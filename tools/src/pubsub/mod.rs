@@ -16,11 +16,10 @@ mod topics;
 
 use std::time::Duration;
 
-use broky_command::connect::Reach;
 use broky_command::units::{parse_bytes, parse_seconds, parse_time};
 
-pub(crate) use self::publish::run as publish;
-pub(crate) use self::subscribe::run as subscribe;
+pub(crate) use self::publish::publish;
+pub(crate) use self::subscribe::subscribe;
 use self::topics::TopicArgs;
 
 #[derive(Debug, clap::Args)]
@@ -66,16 +65,4 @@ pub struct SubmsgArgs {
     /// How long to retry the first connection, in seconds.
     #[arg(long, value_name = "S", default_value = "30", value_parser = parse_seconds)]
     timeout: Duration,
-}
-
-impl PubmsgArgs {
-    fn reach(&self) -> Reach<'_> {
-        Reach { servers: &self.server, timeout: self.timeout, is_quiet: false }
-    }
-}
-
-impl SubmsgArgs {
-    fn reach(&self) -> Reach<'_> {
-        Reach { servers: &self.server, timeout: self.timeout, is_quiet: false }
-    }
 }

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use broky_client::{Client, MessageRef, Producer, ProducerOptions};
+use broky_command::connect::Reach;
 use broky_command::exit::{FAILED, INTERRUPTED, IO_ERROR, NO_INPUT, OrExit as _, UNAVAILABLE, fail};
 use broky_command::say::say;
 use broky_command::signals::Signals;
@@ -44,24 +45,17 @@ enum Chunk {
 }
 
 /// Publishes stdin until it ends.
-pub(crate) fn run(args: &PubmsgArgs) -> anyhow::Result<()> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let outcome = runtime.block_on(publish(args));
-    // Do not wait for the thread that reads stdin, because its read may never return.
-    runtime.shutdown_background();
-    outcome
-}
-
-async fn publish(args: &PubmsgArgs) -> anyhow::Result<()> {
+pub(crate) async fn publish(args: &PubmsgArgs) -> anyhow::Result<()> {
     let topics = Topics::open(&args.topics)?;
     let missing = |reason| fail(FAILED, format!("Topic does not exist: {:?}: {reason}", args.topic));
     let key = topics.key(&args.topic).map_err(missing)?;
-    let client = args.reach().connect().await?;
+    let reach = Reach { servers: &args.server, timeout: args.timeout, is_quiet: false };
+    let client = reach.connect().await?;
     let mut lock = None;
     if !args.raw {
         // The original pubmsg prints these two lines, with the quotes. If stdout fails, publish anyway.
         let _ = print("\"Topic does exist\"\n");
-        lock = Some(Lock::take(args.reach(), &client, &key, args.wait).await?);
+        lock = Some(Lock::take(reach, &client, &key, args.wait).await?);
         let _ = print("\"locked topic\"\n");
     }
     let published = copy_stdin(args, &client, &key, &mut lock).await;

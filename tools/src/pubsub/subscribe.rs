@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::Context as _;
 use broky_client::{Batch, MessageView, SubscribeOptions, Subscription};
-use broky_command::connect::connect;
+use broky_command::connect::{Reach, connect};
 use broky_command::exit::{FAILED, INTERRUPTED, IO_ERROR, OrExit as _, PIPE_CLOSED, USAGE, fail};
 use broky_command::say::say;
 use broky_command::signals::{Ending, Signals};
@@ -27,22 +27,15 @@ const STUCK_AFTER: Duration = Duration::from_millis(100);
 const DRAIN_WAIT: Duration = Duration::from_secs(1);
 
 /// Writes lines to stdout until a signal arrives, or stdout has no reader.
-pub(crate) fn run(args: &SubmsgArgs) -> anyhow::Result<()> {
-    // This thread is busy with copying lines, so the runtime needs a second one for the connection.
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-    let outcome = runtime.block_on(subscribe(args));
-    runtime.shutdown_background();
-    outcome
-}
-
-async fn subscribe(args: &SubmsgArgs) -> anyhow::Result<()> {
+pub(crate) async fn subscribe(args: &SubmsgArgs) -> anyhow::Result<()> {
     if args.buffer_size == Some(0) {
         return Err(fail(USAGE, "--buffer-size must be at least 1 byte"));
     }
     let Some(selection) = Topics::open(&args.topics)?.select(&args.names, args.exclude) else {
         return Err(fail(FAILED, "No valid topics"));
     };
-    let subscribed = args.reach().retry(async || {
+    let reach = Reach { servers: &args.server, timeout: args.timeout, is_quiet: false };
+    let subscribed = reach.retry(async || {
         let client = connect(&args.server).await?;
         let subscription = client.subscribe(SubscribeOptions::new(selection.patterns.clone())).await?;
         Ok((client, subscription))

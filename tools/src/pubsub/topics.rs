@@ -43,13 +43,8 @@ pub(crate) struct Selection {
 impl Topics {
     /// Reads the list of `--static`, if there is one.
     pub(crate) fn open(args: &TopicArgs) -> anyhow::Result<Self> {
-        let list = match &args.list {
-            None => None,
-            Some(path) => {
-                let text = fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()));
-                Some(text.or_exit(NO_INPUT)?)
-            }
-        };
+        let read = |path: &PathBuf| fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()));
+        let list = args.list.as_ref().map(read).transpose().or_exit(NO_INPUT)?;
         Ok(Self::new(&args.prefix, list.as_deref()))
     }
 
