@@ -3,50 +3,20 @@
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::convert::Infallible;
-use std::io::IoSlice;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker, ready};
 
 use broky_shard::Frame;
-use bytes::{Buf, Bytes};
+use bytes::buf::Chain;
+use bytes::{Buf as _, Bytes};
 use http_body::Body;
 
 use super::consume::MemberBody;
 use super::relay::{HistoryBody, RelayBody};
 
 /// The bytes of one frame: a header, followed by the block, which is not copied.
-#[derive(Debug, Default)]
-pub(crate) struct FrameBuf {
-    head: Bytes,
-    body: Bytes,
-}
-
-impl Buf for FrameBuf {
-    fn remaining(&self) -> usize {
-        self.head.len() + self.body.len()
-    }
-
-    fn chunk(&self) -> &[u8] {
-        if self.head.is_empty() { &self.body } else { &self.head }
-    }
-
-    fn chunks_vectored<'a>(&'a self, into: &mut [IoSlice<'a>]) -> usize {
-        let mut filled = 0;
-        for (place, bytes) in into.iter_mut().zip([&self.head, &self.body].into_iter().filter(|part| !part.is_empty()))
-        {
-            *place = IoSlice::new(bytes);
-            filled += 1;
-        }
-        filled
-    }
-
-    fn advance(&mut self, count: usize) {
-        let of_head = count.min(self.head.len());
-        self.head.advance(of_head);
-        self.body.advance(count - of_head);
-    }
-}
+type FrameBuf = Chain<Bytes, Bytes>;
 
 #[derive(Default)]
 struct Queue {
@@ -154,18 +124,20 @@ impl Body for Frames {
             Self::History(body) => body.poll_next(cx),
             Self::Consume(body) => body.poll_next(cx),
         });
-        Poll::Ready(next.map(|Frame { head, body }| Ok(http_body::Frame::data(FrameBuf { head, body }))))
+        Poll::Ready(next.map(|Frame { head, body }| Ok(http_body::Frame::data(head.chain(body)))))
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::io::IoSlice;
+
     use super::*;
 
     #[test]
     fn frame_is_read_in_any_steps() {
         for step in 1..=7 {
-            let mut frame = FrameBuf { head: Bytes::from_static(b"abc"), body: Bytes::from_static(b"defg") };
+            let mut frame: FrameBuf = Bytes::from_static(b"abc").chain(Bytes::from_static(b"defg"));
             let mut read = Vec::new();
             while frame.has_remaining() {
                 let count = step.min(frame.chunk().len());
@@ -178,7 +150,7 @@ mod tests {
 
     #[test]
     fn frame_is_handed_over_in_two_pieces() {
-        let frame = FrameBuf { head: Bytes::from_static(b"abc"), body: Bytes::from_static(b"defg") };
+        let frame: FrameBuf = Bytes::from_static(b"abc").chain(Bytes::from_static(b"defg"));
         let mut slices = [IoSlice::new(&[]); 4];
         assert_eq!(frame.chunks_vectored(&mut slices), 2);
         assert_eq!((&*slices[0], &*slices[1]), (&b"abc"[..], &b"defg"[..]));

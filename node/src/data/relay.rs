@@ -4,7 +4,7 @@
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
-use broky_delivery::{self as delivery, RelayId, SubscriptionId};
+use broky_delivery::{RelayId, SubscriptionId};
 use broky_proto::frame::{Deframer, PREFIX_LEN};
 use broky_proto::relay::TO_OWNER_BYTES_MAX;
 use broky_shard::Frame;
@@ -87,18 +87,13 @@ impl HistoryBody {
                         }
                     }
                 }
-                State::Open(id) => match self.worker.poll_subscription(id, cx) {
-                    delivery::Poll::Frame(frame) => return Poll::Ready(Some(frame.into())),
-                    delivery::Poll::Pending => return Poll::Pending,
-                    delivery::Poll::Yield => {
-                        cx.waker().wake_by_ref();
-                        return Poll::Pending;
-                    }
-                    delivery::Poll::Done => {
+                State::Open(id) => match ready!(self.worker.poll_subscription(id, cx)) {
+                    Some(Ok(frame)) => return Poll::Ready(Some(frame.into())),
+                    None => {
                         self.close();
                         return Poll::Ready(Some(Bytes::from_static(&END).into()));
                     }
-                    delivery::Poll::Ended(refusal) => {
+                    Some(Err(refusal)) => {
                         tracing::debug!(%refusal, "history ends early");
                         self.close();
                         return Poll::Ready(None);

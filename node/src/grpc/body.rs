@@ -2,7 +2,7 @@
 
 use std::error::Error;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use http::HeaderMap;
@@ -10,12 +10,14 @@ use http_body::{Body, Frame};
 
 use super::consume::Consume;
 use super::push::PushStream;
+use super::status::{ok_trailers, refusal_trailers};
 use super::subscribe::Subscribe;
 use super::topology::Topology;
 
-/// A response body.
+/// A response body. The `poll_next` of a streaming call returns gRPC messages with their prefixes. An error or `None`
+/// ends the call: this body then drops the stream, and sends the trailers.
 pub(crate) enum ServerBody {
-    /// No body: the headers hold the whole answer.
+    /// No body: the headers hold the whole answer, or the call has ended.
     Empty,
     /// One message and trailers.
     Unary(Option<Bytes>, Option<HeaderMap>),
@@ -32,18 +34,26 @@ impl Body for ServerBody {
     type Error = Box<dyn Error + Send + Sync>;
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        match self.get_mut() {
-            Self::Empty => Poll::Ready(None),
+        let body = self.get_mut();
+        let next = ready!(match body {
+            Self::Empty => return Poll::Ready(None),
             Self::Unary(message, trailers) => {
                 let next = message.take().map(Frame::data).or_else(|| trailers.take().map(Frame::trailers));
-                Poll::Ready(next.map(Ok))
+                return Poll::Ready(next.map(Ok));
             }
-            Self::PushStream(stream) => stream.poll_frame(cx).map(|frame| frame.map(Ok)),
-            Self::Subscribe(stream) => stream.poll_frame(cx).map(|frame| frame.map(Ok)),
-            Self::Consume(stream) => stream.poll_frame(cx).map(|frame| frame.map(Ok)),
-            Self::Topology(stream) => stream.poll_frame(cx).map(|frame| frame.map(Ok)),
-            Self::Tonic(body) => Pin::new(body).poll_frame(cx).map_err(Into::into),
-        }
+            Self::Tonic(body) => return Pin::new(body).poll_frame(cx).map_err(Into::into),
+            Self::PushStream(stream) => stream.poll_next(cx),
+            Self::Subscribe(stream) => stream.poll_next(cx),
+            Self::Consume(stream) => stream.poll_next(cx),
+            Self::Topology(stream) => stream.poll_next(cx),
+        });
+        let trailers = match next {
+            Some(Ok(messages)) => return Poll::Ready(Some(Ok(Frame::data(messages)))),
+            Some(Err(refusal)) => refusal_trailers(&refusal),
+            None => ok_trailers(),
+        };
+        *body = Self::Empty;
+        Poll::Ready(Some(Ok(Frame::trailers(trailers))))
     }
 
     fn is_end_stream(&self) -> bool {

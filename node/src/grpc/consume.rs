@@ -3,7 +3,7 @@
 
 use std::rc::Rc;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use broky_proto::error::Refusal;
@@ -11,16 +11,13 @@ use broky_proto::limits::SUBSCRIBE_REQUEST_BYTES_MAX;
 use broky_proto::v1::consume_request::Request;
 use broky_proto::v1::{ConsumeRequest, ErrorCode};
 use bytes::Bytes;
-use http::{Response, header};
-use http_body::Frame;
 use hyper::body::Incoming;
 use prost::Message as _;
 use tokio::sync::mpsc;
 
-use super::body::ServerBody;
 use super::read::Messages;
 use super::small::SmallFrames;
-use super::status::{ok_trailers, refusal_trailers, respond, violation};
+use super::status::{user_agent, violation};
 use crate::access::User;
 use crate::worker::{MemberCall, ResponseReceiver, StopWatch, Worker, group_name};
 
@@ -33,39 +30,26 @@ pub(crate) struct Consume {
     stop: StopWatch,
     responses: ResponseReceiver,
     small: SmallFrames,
-    is_over: bool,
 }
 
 impl Consume {
-    pub(crate) fn response(
+    pub(crate) fn new(
         worker: Rc<Worker>,
         user: Arc<User>,
         request: http::Request<Incoming>,
         small: SmallFrames,
-    ) -> Response<ServerBody> {
-        let agent = request.headers().get(header::USER_AGENT).and_then(|agent| agent.to_str().ok());
-        let agent = agent.unwrap_or_default().to_owned();
+    ) -> Self {
+        let agent = user_agent(request.headers());
         let messages = Messages::new(worker.clone(), request, SUBSCRIBE_REQUEST_BYTES_MAX, ErrorCode::LimitExceeded);
         let stop = StopWatch::new(worker.clients.stop.clone());
         let (call, requests, responses) = worker.new_call();
         tokio::task::spawn_local(read(worker, user, messages, agent, call, requests));
-        respond(ServerBody::Consume(Box::new(Self { stop, responses, small, is_over: false })))
+        Self { stop, responses, small }
     }
 
-    pub(crate) fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Frame<Bytes>>> {
-        if self.is_over {
-            return Poll::Ready(None);
-        }
-        let response = match self.stop.poll(cx) {
-            Poll::Ready(()) => Some(Err(Refusal::new(ErrorCode::ShuttingDown, "the node is shutting down"))),
-            Poll::Pending => ready!(self.responses.poll_next(cx)),
-        };
-        self.is_over = !matches!(response, Some(Ok(_)));
-        Poll::Ready(Some(match response {
-            Some(Ok(response)) => Frame::data(self.small.fill_up(response)),
-            Some(Err(refusal)) => Frame::trailers(refusal_trailers(&refusal)),
-            None => Frame::trailers(ok_trailers()),
-        }))
+    pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Refusal>>> {
+        self.stop.check(cx)?;
+        self.responses.poll_next(cx).map_ok(|response| self.small.fill_up(response))
     }
 }
 
@@ -111,11 +95,7 @@ async fn join(
     call: MemberCall,
     requests: &mpsc::Sender<Bytes>,
 ) -> Result<(), Refusal> {
-    let decoded = ConsumeRequest::decode(first.clone());
-    let decoded = decoded.map_err(|error| Refusal::new(ErrorCode::Malformed, error.to_string()))?;
-    let Some(Request::Join(mut join)) = decoded.request else {
-        return Err(violation("the first request must be `join`"));
-    };
+    let mut join = MemberCall::decode_join(first.clone())?;
     let group = group_name(&join.group)?;
     worker.clients.access.check_join(user, &join)?;
     let first = if join.name.is_empty() {

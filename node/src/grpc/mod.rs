@@ -19,3 +19,4 @@ mod topology;
 pub(crate) use routes::{routes, set_not_serving};
 pub(crate) use service::ClientService;
 pub(crate) use small::SmallFrames;
+pub(crate) use status::shutting_down;

@@ -3,22 +3,21 @@
 use std::collections::VecDeque;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use broky_proto::error::Refusal;
 use broky_proto::frame;
 use broky_proto::limits::BATCH_BYTES_MAX;
 use broky_proto::v1::ErrorCode;
 use bytes::{Bytes, BytesMut};
-use http::{Request, Response};
-use http_body::Frame;
+use http::Request;
 use hyper::body::Incoming;
 
 use super::body::ServerBody;
 use super::pace::PacedMessages;
 use super::read::Messages;
 use super::small::SmallFrames;
-use super::status::{ok_trailers, refusal_trailers, refuse, respond, violation};
+use super::status::{ok_trailers, violation};
 use crate::access::User;
 use crate::worker::{PushTicket, StopWatch, Worker};
 
@@ -35,19 +34,12 @@ fn messages(worker: &Rc<Worker>, user: &User, request: Request<Incoming>) -> Pac
 }
 
 /// Serves a `Push` call, which has one request and one response.
-pub(crate) async fn push(worker: Rc<Worker>, user: &User, request: Request<Incoming>) -> Response<ServerBody> {
+pub(crate) async fn push(worker: Rc<Worker>, user: &User, request: Request<Incoming>) -> Result<ServerBody, Refusal> {
     let mut messages = messages(&worker, user, request);
-    let request = match std::future::poll_fn(|cx| messages.poll_message(cx)).await {
-        Some(Ok(request)) => request,
-        Some(Err(refusal)) => return refuse(&refusal),
-        None => return refuse(&violation("the call holds no request")),
-    };
-    let mut ticket = match worker.push_as(user, request) {
-        Ok(ticket) => ticket,
-        Err(refusal) => return refuse(&refusal),
-    };
+    let request = std::future::poll_fn(|cx| messages.poll_message(cx)).await.transpose()?;
+    let mut ticket = worker.push_as(user, request.ok_or_else(|| violation("the call holds no request"))?)?;
     let response = std::future::poll_fn(|cx| ticket.poll(cx)).await;
-    respond(ServerBody::Unary(Some(frame::encode(&response)), Some(ok_trailers())))
+    Ok(ServerBody::Unary(Some(frame::encode(&response)), Some(ok_trailers())))
 }
 
 /// The response body of a `PushStream` call. Polling this body also reads the client's requests.
@@ -62,67 +54,48 @@ pub(crate) struct PushStream {
     in_flight_bytes: usize,
     /// How the stream ends when all requests have their responses. `None` while the client may send more requests.
     end: Option<Result<(), Refusal>>,
-    is_over: bool,
 }
 
 impl PushStream {
-    pub(crate) fn response(
-        worker: Rc<Worker>,
-        user: Arc<User>,
-        request: Request<Incoming>,
-        small: SmallFrames,
-    ) -> Response<ServerBody> {
+    pub(crate) fn new(worker: Rc<Worker>, user: Arc<User>, request: Request<Incoming>, small: SmallFrames) -> Self {
         let messages = messages(&worker, &user, request);
         let (in_flight, in_flight_bytes) = (VecDeque::new(), 0);
         let stop = StopWatch::new(worker.clients.stop.clone());
-        let stream =
-            Self { worker, user, stop, messages, small, in_flight, in_flight_bytes, end: None, is_over: false };
-        respond(ServerBody::PushStream(Box::new(stream)))
+        Self { worker, user, stop, messages, small, in_flight, in_flight_bytes, end: None }
     }
 
-    pub(crate) fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Frame<Bytes>>> {
-        if self.is_over {
-            return Poll::Ready(None);
+    pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Refusal>>> {
+        if self.end.is_none()
+            && let Poll::Ready(end) = self.poll_read(cx)
+        {
+            self.end = Some(end);
         }
-        self.read(cx);
         if let Some(responses) = self.answered(cx) {
-            return Poll::Ready(Some(Frame::data(self.small.fill_up(responses))));
+            return Poll::Ready(Some(Ok(self.small.fill_up(responses))));
         }
-        if !self.in_flight.is_empty() {
-            return Poll::Pending;
+        match &self.end {
+            Some(end) if self.in_flight.is_empty() => Poll::Ready(end.clone().err().map(Err)),
+            Some(_) | None => Poll::Pending,
         }
-        let Some(end) = &self.end else { return Poll::Pending };
-        self.is_over = true;
-        let trailers = end.as_ref().err().map_or_else(ok_trailers, refusal_trailers);
-        Poll::Ready(Some(Frame::trailers(trailers)))
     }
 
-    /// Reads the requests that have arrived, as long as few enough requests wait for their outcome.
-    fn read(&mut self, cx: &mut Context<'_>) {
+    /// Reads the requests that have arrived, as long as few enough requests wait for their outcome. Ready after the
+    /// last request, or after an error.
+    fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Refusal>> {
         let mut taken = 0;
-        while self.end.is_none() && self.has_room() {
+        while self.has_room() {
             if taken >= TURN_BYTES_MAX {
                 cx.waker().wake_by_ref();
-                return;
+                break;
             }
-            if self.stop.poll(cx).is_ready() {
-                self.end = Some(Err(Refusal::new(ErrorCode::ShuttingDown, "the node is shutting down")));
-                return;
-            }
-            let Poll::Ready(message) = self.messages.poll_message(cx) else { return };
-            let request = match message {
-                Some(Ok(request)) => request,
-                Some(Err(refusal)) => return self.end = Some(Err(refusal)),
-                None => return self.end = Some(Ok(())),
-            };
+            self.stop.check(cx)?;
+            let Some(request) = ready!(self.messages.poll_message(cx)?) else { return Poll::Ready(Ok(())) };
             let bytes = request.len();
-            match self.worker.push_as(&self.user, request) {
-                Ok(ticket) => self.in_flight.push_back((ticket, bytes)),
-                Err(refusal) => return self.end = Some(Err(refusal)),
-            }
+            self.in_flight.push_back((self.worker.push_as(&self.user, request)?, bytes));
             taken += bytes;
             self.in_flight_bytes += bytes;
         }
+        Poll::Pending
     }
 
     /// Whether to read the next request. A stream without requests in flight may read even when the worker is at its

@@ -15,13 +15,12 @@ use super::body::ServerBody;
 use super::consume::Consume;
 use super::push::{PushStream, push};
 use super::small::SmallFrames;
-use super::status::{not_grpc, refuse};
+use super::status::{not_grpc, refuse, respond};
 use super::subscribe::Subscribe;
 use super::topology::Topology;
 use crate::worker::{ConnectionId, Worker};
 
 /// Serves the calls of one connection.
-#[derive(Clone)]
 pub(crate) struct ClientService {
     pub(crate) worker: Rc<Worker>,
     pub(crate) connection: ConnectionId,
@@ -45,22 +44,27 @@ impl Service<Request<Incoming>> for ClientService {
             return ready(not_grpc(StatusCode::UNSUPPORTED_MEDIA_TYPE));
         }
         let worker = self.worker.clone();
-        let identified = worker.clients.identify(self.connection, request.headers());
-        let user = match identified {
+        let user = match worker.clients.identify(self.connection, request.headers()) {
             Ok(user) => user,
             Err(_) if request.uri().path().starts_with(HEALTH) => return self.call_routes(request),
-            Err(refusal) => return ready(refuse(&refusal)),
+            Err(refusal) => return ready(refuse(refusal)),
         };
-        match request.uri().path() {
-            "/broky.v1.Broker/Push" => Box::pin(async move { Ok(push(worker, &user, request).await) }),
-            "/broky.v1.Broker/PushStream" => ready(PushStream::response(worker, user, request, self.small.clone())),
-            "/broky.v1.Broker/Subscribe" => {
-                ready(Subscribe::response(worker, self.connection, user, request, self.small.clone()))
+        let small = self.small.clone();
+        let body = match request.uri().path() {
+            "/broky.v1.Broker/Push" => {
+                return Box::pin(async move { Ok(push(worker, &user, request).await.map_or_else(refuse, respond)) });
             }
-            "/broky.v1.Broker/Consume" => ready(Consume::response(worker, user, request, self.small.clone())),
-            "/broky.v1.Broker/Topology" => ready(Topology::response(worker, request)),
-            _ => self.call_routes(request),
-        }
+            "/broky.v1.Broker/PushStream" => {
+                ServerBody::PushStream(Box::new(PushStream::new(worker, user, request, small)))
+            }
+            "/broky.v1.Broker/Subscribe" => {
+                ServerBody::Subscribe(Box::new(Subscribe::new(worker, self.connection, user, request, small)))
+            }
+            "/broky.v1.Broker/Consume" => ServerBody::Consume(Box::new(Consume::new(worker, user, request, small))),
+            "/broky.v1.Broker/Topology" => ServerBody::Topology(Box::new(Topology::new(worker, request))),
+            _ => return self.call_routes(request),
+        };
+        ready(respond(body))
     }
 }
 

@@ -24,21 +24,17 @@ pub(crate) fn ok_trailers() -> HeaderMap {
 /// The trailers of a rejected call.
 pub(crate) fn refusal_trailers(refusal: &Refusal) -> HeaderMap {
     let mut trailers = HeaderMap::with_capacity(3);
-    set_refusal(&mut trailers, refusal);
-    trailers
-}
-
-fn set_refusal(headers: &mut HeaderMap, refusal: &Refusal) {
     let status = match refusal.code {
         // The gRPC specification demands the status INTERNAL for a wrong compression flag, unlike for other malformed
         // messages.
         ErrorCode::Malformed if refusal.reason.starts_with(BAD_COMPRESSION_FLAG) => Status::Internal,
         code => code.status(),
     };
-    headers.insert("grpc-status", HeaderValue::from(status as u16));
+    trailers.insert("grpc-status", HeaderValue::from(status as u16));
     let message = percent_encode(&refusal.to_string());
-    headers.insert("grpc-message", HeaderValue::from_str(&message).unwrap_or(HeaderValue::from_static("error")));
-    headers.insert(CODE_METADATA, HeaderValue::from_static(refusal.code.name()));
+    trailers.insert("grpc-message", HeaderValue::from_str(&message).unwrap_or(HeaderValue::from_static("error")));
+    trailers.insert(CODE_METADATA, HeaderValue::from_static(refusal.code.name()));
+    trailers
 }
 
 /// A streaming or unary response with this body and the gRPC headers.
@@ -50,9 +46,9 @@ pub(crate) fn respond(body: ServerBody) -> Response<ServerBody> {
 }
 
 /// A response without a body, for a rejected call.
-pub(crate) fn refuse(refusal: &Refusal) -> Response<ServerBody> {
+pub(crate) fn refuse(refusal: Refusal) -> Response<ServerBody> {
     let mut response = respond(ServerBody::Empty);
-    set_refusal(response.headers_mut(), refusal);
+    response.headers_mut().extend(refusal_trailers(&refusal));
     response
 }
 
@@ -61,6 +57,11 @@ pub(crate) fn not_grpc(status: StatusCode) -> Response<ServerBody> {
     let mut response = Response::new(ServerBody::Empty);
     *response.status_mut() = status;
     response
+}
+
+/// The client's `user-agent` header. Empty when the header is missing or not ASCII.
+pub(crate) fn user_agent(headers: &HeaderMap) -> String {
+    headers.get(header::USER_AGENT).and_then(|agent| agent.to_str().ok()).unwrap_or_default().to_owned()
 }
 
 /// The compression that a call names for its messages; `None` for `identity`.
@@ -90,6 +91,10 @@ pub(crate) fn framing(error: FrameError, too_large: ErrorCode, encoding: Option<
 /// The refusal of a request that the protocol does not allow at this point of the call.
 pub(crate) fn violation(reason: &str) -> Refusal {
     Refusal::new(ErrorCode::ProtocolViolation, reason)
+}
+
+pub(crate) fn shutting_down() -> Refusal {
+    Refusal::new(ErrorCode::ShuttingDown, "the node is shutting down")
 }
 
 /// Percent-encodes as the gRPC specification demands: `%`, and all bytes that are not printable ASCII.

@@ -4,24 +4,21 @@ use std::future::Future as _;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use broky_delivery::{self as delivery, SubscriptionId};
+use broky_delivery::SubscriptionId;
 use broky_proto::error::Refusal;
 use broky_proto::limits::SUBSCRIBE_REQUEST_BYTES_MAX;
 use broky_proto::v1::{ErrorCode, SubscribeRequest, subscribe_request::Request};
 use bytes::Bytes;
-use http::{Response, header};
-use http_body::Frame;
 use hyper::body::Incoming;
 use prost::Message as _;
 use tokio::time::Sleep;
 
-use super::body::ServerBody;
 use super::read::Messages;
 use super::small::SmallFrames;
-use super::status::{ok_trailers, refusal_trailers, respond, violation};
+use super::status::{user_agent, violation};
 use crate::access::User;
 use crate::worker::{ConnectionId, Worker};
 
@@ -38,8 +35,6 @@ enum State {
     /// Waits until the node can serve the subscription.
     Beginning(Pin<Box<Sleep>>, SubscriptionId),
     Open(SubscriptionId),
-    /// The response has ended, so the client gets no more frames.
-    Over,
 }
 
 /// The response body of a `Subscribe` call. The transport polls it when it can send more.
@@ -57,28 +52,21 @@ pub(crate) struct Subscribe {
 }
 
 impl Subscribe {
-    pub(crate) fn response(
+    pub(crate) fn new(
         worker: Rc<Worker>,
         connection: ConnectionId,
         user: Arc<User>,
         request: http::Request<Incoming>,
         small: SmallFrames,
-    ) -> Response<ServerBody> {
-        let agent = request.headers().get(header::USER_AGENT).and_then(|agent| agent.to_str().ok());
-        let agent = agent.unwrap_or_default().to_owned();
+    ) -> Self {
+        let agent = user_agent(request.headers());
         let messages = Messages::new(worker.clone(), request, SUBSCRIBE_REQUEST_BYTES_MAX, ErrorCode::LimitExceeded);
         let state = State::Opening(Box::pin(tokio::time::sleep(OPEN_TIMEOUT)));
-        let stream = Self { worker, connection, user, messages, agent, small, is_half_closed: false, state };
-        respond(ServerBody::Subscribe(Box::new(stream)))
+        Self { worker, connection, user, messages, agent, small, is_half_closed: false, state }
     }
 
-    pub(crate) fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Frame<Bytes>>> {
-        if matches!(self.state, State::Over) {
-            return Poll::Ready(None);
-        }
-        if let Err(refusal) = self.read(cx) {
-            return self.finish(&refusal);
-        }
+    pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Refusal>>> {
+        self.read(cx)?;
         let id = match &mut self.state {
             State::Open(id) => *id,
             State::Beginning(deadline, id) => {
@@ -87,32 +75,17 @@ impl Subscribe {
                     self.state = State::Open(id);
                 } else if deadline.as_mut().poll(cx).is_ready() {
                     let reason = "this node does not have all requested messages at present";
-                    return self.finish(&Refusal::new(ErrorCode::NotReady, reason));
+                    return Poll::Ready(Some(Err(Refusal::new(ErrorCode::NotReady, reason))));
                 }
                 id
             }
-            State::Over => return Poll::Ready(None),
             State::Opening(deadline) => {
-                if deadline.as_mut().poll(cx).is_pending() {
-                    return Poll::Pending;
-                }
+                ready!(deadline.as_mut().poll(cx));
                 let reason = format!("no subscription was opened within {} s", OPEN_TIMEOUT.as_secs());
-                return self.finish(&Refusal::new(ErrorCode::TimedOut, reason));
+                return Poll::Ready(Some(Err(Refusal::new(ErrorCode::TimedOut, reason))));
             }
         };
-        match self.worker.poll_subscription(id, cx) {
-            delivery::Poll::Frame(frame) => Poll::Ready(Some(Frame::data(self.small.fill_up(frame)))),
-            delivery::Poll::Pending => Poll::Pending,
-            delivery::Poll::Yield => {
-                cx.waker().wake_by_ref();
-                Poll::Pending
-            }
-            delivery::Poll::Done => {
-                self.close();
-                Poll::Ready(Some(Frame::trailers(ok_trailers())))
-            }
-            delivery::Poll::Ended(refusal) => self.finish(&refusal),
-        }
+        self.worker.poll_subscription(id, cx).map_ok(|frame| self.small.fill_up(frame))
     }
 
     /// Reads and handles the requests of the client.
@@ -126,7 +99,7 @@ impl Subscribe {
                 self.is_half_closed = true;
                 return match self.state {
                     State::Opening(_) => Err(violation("the stream ended without opening a subscription")),
-                    State::Beginning(..) | State::Open(_) | State::Over => Ok(()),
+                    State::Beginning(..) | State::Open(_) => Ok(()),
                 };
             };
             let request = SubscribeRequest::decode(message)
@@ -141,7 +114,7 @@ impl Subscribe {
         match (&mut self.state, request.request) {
             (State::Opening(_), Some(Request::Open(open))) => {
                 self.worker.clients.access.check_patterns(&self.user, &open.patterns)?;
-                let id = self.worker.open_subscription(self.connection, &open, &self.agent)?;
+                let id = self.worker.open_subscription(Some(self.connection), &open, &self.agent)?;
                 self.state = State::Beginning(Box::pin(tokio::time::sleep(READY_TIMEOUT)), id);
                 Ok(())
             }
@@ -160,24 +133,14 @@ impl Subscribe {
                 Err(violation("the subscription is open already"))
             }
             (State::Open(_) | State::Beginning(..), None) => Err(violation("a request holds nothing")),
-            (State::Over, _) => Ok(()),
-        }
-    }
-
-    fn finish(&mut self, refusal: &Refusal) -> Poll<Option<Frame<Bytes>>> {
-        self.close();
-        Poll::Ready(Some(Frame::trailers(refusal_trailers(refusal))))
-    }
-
-    fn close(&mut self) {
-        if let State::Beginning(_, id) | State::Open(id) = std::mem::replace(&mut self.state, State::Over) {
-            self.worker.close_subscription(id);
         }
     }
 }
 
 impl Drop for Subscribe {
     fn drop(&mut self) {
-        self.close();
+        if let State::Beginning(_, id) | State::Open(id) = self.state {
+            self.worker.close_subscription(id);
+        }
     }
 }

@@ -2,81 +2,56 @@
 
 use std::pin::Pin;
 use std::rc::Rc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use broky_proto::error::Refusal;
 use broky_proto::frame;
 use broky_proto::limits::SUBSCRIBE_REQUEST_BYTES_MAX;
 use broky_proto::v1::{ErrorCode, TopologyResponse};
 use bytes::Bytes;
-use http::{Request, Response};
-use http_body::Frame;
+use http::Request;
 use hyper::body::Incoming;
 use tokio::sync::watch;
 
-use super::body::ServerBody;
 use super::read::Messages;
-use super::status::{refusal_trailers, respond};
+use super::status::shutting_down;
 use crate::worker::{StopWatch, Worker};
+
+/// Completes when the node has a newer cluster map than the client.
+type Changed = Pin<Box<dyn Future<Output = Result<(), Refusal>>>>;
 
 /// The response body of a `Topology` call.
 pub(crate) struct Topology {
     stop: StopWatch,
     latest: watch::Receiver<TopologyResponse>,
-    changed: Option<Pin<Box<dyn Future<Output = bool>>>>,
-    is_first: bool,
-    is_over: bool,
+    changed: Option<Changed>,
     /// The request body. The request has no fields, but the node reads it in order to reject an invalid one. `None`
     /// after it was read.
     request: Option<Messages>,
 }
 
 impl Topology {
-    pub(crate) fn response(worker: Rc<Worker>, request: Request<Incoming>) -> Response<ServerBody> {
+    pub(crate) fn new(worker: Rc<Worker>, request: Request<Incoming>) -> Self {
         let latest = worker.clients.topology.clone();
         let stop = StopWatch::new(worker.clients.stop.clone());
         let request = Some(Messages::new(worker, request, SUBSCRIBE_REQUEST_BYTES_MAX, ErrorCode::LimitExceeded));
-        let stream = Self { stop, latest, changed: None, is_first: true, is_over: false, request };
-        respond(ServerBody::Topology(Box::new(stream)))
+        Self { stop, latest, changed: None, request }
     }
 
-    pub(crate) fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Frame<Bytes>>> {
-        if self.is_over {
-            return Poll::Ready(None);
-        }
+    pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Refusal>>> {
         while let Some(Poll::Ready(message)) = self.request.as_mut().map(|request| request.poll_message(cx)) {
-            match message {
-                Some(Ok(_)) => {}
-                Some(Err(refusal)) => return self.finish(&refusal),
-                None => self.request = None,
+            if message.transpose()?.is_none() {
+                self.request = None;
             }
         }
-        if std::mem::take(&mut self.is_first) {
-            return Poll::Ready(Some(self.current()));
+        // The first response does not wait for a change.
+        if let Some(changed) = &mut self.changed {
+            self.stop.check(cx)?;
+            ready!(changed.as_mut().poll(cx))?;
         }
-        let changed = self.changed.get_or_insert_with(|| {
-            let mut latest = self.latest.clone();
-            Box::pin(async move { latest.changed().await.is_ok() })
-        });
-        let is_stopping = self.stop.poll(cx).is_ready();
-        match changed.as_mut().poll(cx) {
-            Poll::Pending if !is_stopping => Poll::Pending,
-            Poll::Ready(true) if !is_stopping => {
-                self.changed = None;
-                Poll::Ready(Some(self.current()))
-            }
-            Poll::Pending | Poll::Ready(_) => {
-                self.finish(&Refusal::new(ErrorCode::ShuttingDown, "the node is shutting down"))
-            }
-        }
-    }
-
-    fn finish(&mut self, refusal: &Refusal) -> Poll<Option<Frame<Bytes>>> {
-        self.is_over = true;
-        Poll::Ready(Some(Frame::trailers(refusal_trailers(refusal))))
-    }
-
-    fn current(&mut self) -> Frame<Bytes> {
-        Frame::data(frame::encode(&*self.latest.borrow_and_update()))
+        let response = frame::encode(&*self.latest.borrow_and_update());
+        let mut latest = self.latest.clone();
+        self.changed = Some(Box::pin(async move { latest.changed().await.map_err(|_| shutting_down()) }));
+        Poll::Ready(Some(Ok(response)))
     }
 }

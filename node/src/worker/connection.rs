@@ -76,6 +76,7 @@ const USERS_MAX: usize = 4_096;
 pub(crate) struct ConnectionId(usize);
 
 /// An open client connection.
+#[derive(Default)]
 struct Connection {
     /// Aborts the task that serves the connection. Set right after the task was spawned.
     task: Option<AbortHandle>,
@@ -199,14 +200,7 @@ impl Worker {
 
     /// Serves a connection until it ends.
     pub(super) fn serve(self: &Rc<Self>, stream: TcpStream, mut permit: Permit) {
-        let connection = Connection {
-            task: None,
-            client: stream.peer_addr().ok(),
-            is_encrypted: false,
-            certificate: None,
-            users: Vec::new(),
-            counted: Vec::new(),
-        };
+        let connection = Connection { client: stream.peer_addr().ok(), ..Connection::default() };
         let id = ConnectionId(self.clients.connections.borrow_mut().insert(connection));
         let worker = self.clone();
         let task = tokio::task::spawn_local(async move {

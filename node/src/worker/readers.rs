@@ -27,8 +27,8 @@ struct Reader {
     waker: Option<Waker>,
     /// The client's connection. `None` when the reader is another node or a consumer group.
     connection: Option<ConnectionId>,
-    is_open: bool,
     name: Box<str>,
+    /// `None` when this entry of the table is unused.
     opened: Option<Instant>,
     /// The progress that the client has reported. `None` when it reports none.
     taken: Option<Taken>,
@@ -117,7 +117,7 @@ impl Readers {
             readers.resize_with(id.index() + 1, Default::default);
         }
         if let Some(reader) = readers.get_mut(id.index()) {
-            *reader = Reader { connection, is_open: true, name, opened: Some(Instant::now()), ..Reader::default() };
+            *reader = Reader { connection, name, opened: Some(Instant::now()), ..Reader::default() };
         }
         self.opened.notify_one();
     }
@@ -127,7 +127,7 @@ impl Readers {
         if let Some(reader) = readers.get_mut(id.index()) {
             *reader = Reader::default();
         }
-        while readers.last().is_some_and(|reader| !reader.is_open) {
+        while readers.last().is_some_and(|reader| reader.opened.is_none()) {
             readers.pop();
         }
     }

@@ -4,7 +4,10 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
+use broky_proto::error::Refusal;
 use slab::Slab;
+
+use crate::grpc::shutting_down;
 
 /// Whether the worker is stopping, and the wakers of the tasks that wait for the stop.
 #[derive(Default)]
@@ -38,6 +41,11 @@ impl StopWatch {
     pub(crate) fn new(stop: Rc<Stop>) -> Self {
         let key = stop.waiting.borrow_mut().insert(None);
         Self { stop, key }
+    }
+
+    /// Fails when the worker is stopping. Otherwise a later stop wakes the task.
+    pub(crate) fn check(&self, cx: &Context<'_>) -> Result<(), Refusal> {
+        if self.poll(cx).is_ready() { Err(shutting_down()) } else { Ok(()) }
     }
 
     /// Ready once the worker stops.

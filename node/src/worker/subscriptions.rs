@@ -1,37 +1,34 @@
 //! Subscriptions of this worker's connections.
 
 use std::rc::Rc;
-use std::task::Context;
+use std::task::{Context, Poll};
 
-use broky_delivery::{Poll, SubscriptionId};
+use broky_delivery::{self as delivery, SubscriptionId};
 use broky_proto::error::Refusal;
-use broky_proto::v1::{ErrorCode, Open, Progress};
+use broky_proto::v1::{Open, Progress};
+use bytes::Bytes;
 
 use super::{ConnectionId, Worker, now_unix_ns};
+use crate::grpc::shutting_down;
+
+/// The next frame of a subscription, or the error that ends it. `None` after the last frame.
+type Next = Option<Result<Bytes, Refusal>>;
 
 impl Worker {
     /// Opens a subscription. If the client sends no name, lists of subscribers show `agent`, the client's `user-agent`
-    /// header.
+    /// header. A consumer group subscribes without a `connection`.
     pub(crate) fn open_subscription(
         self: &Rc<Self>,
-        connection: ConnectionId,
+        connection: Option<ConnectionId>,
         open: &Open,
         agent: &str,
     ) -> Result<SubscriptionId, Refusal> {
-        if self.clients.stop.is_stopping() {
-            return Err(Refusal::new(ErrorCode::ShuttingDown, "the node is shutting down"));
+        if connection.is_some() && self.clients.stop.is_stopping() {
+            return Err(shutting_down());
         }
         let id = self.act(|shard, out| shard.open_subscription(open, out))?;
         let name = if open.name.is_empty() { agent } else { &open.name };
-        self.readers.open(id, Some(connection), name);
-        self.look_after_upstreams();
-        Ok(id)
-    }
-
-    /// Opens a subscription without a client connection. Consumer groups read their messages in this way.
-    pub(super) fn open_own_subscription(self: &Rc<Self>, open: &Open) -> Result<SubscriptionId, Refusal> {
-        let id = self.act(|shard, out| shard.open_subscription(open, out))?;
-        self.readers.open(id, None, &open.name);
+        self.readers.open(id, connection, name);
         self.look_after_upstreams();
         Ok(id)
     }
@@ -52,9 +49,9 @@ impl Worker {
 
     /// The next frame for a subscription, without expired messages. When no frame is ready, the reader's task wakes as
     /// soon as there is one.
-    pub(crate) fn poll_subscription(&self, id: SubscriptionId, cx: &Context<'_>) -> Poll {
+    pub(crate) fn poll_subscription(&self, id: SubscriptionId, cx: &Context<'_>) -> Poll<Next> {
         let mut poll = self.poll_with_expired(id, cx);
-        if let Poll::Frame(frame) = &mut poll
+        if let Poll::Ready(Some(Ok(frame))) = &mut poll
             && self.shard.read().delivery().may_expire(id)
         {
             let (whole, now) = (std::mem::take(frame), now_unix_ns());
@@ -64,18 +61,23 @@ impl Worker {
     }
 
     /// Like [`Worker::poll_subscription`], but the frame can hold expired messages.
-    pub(super) fn poll_with_expired(&self, id: SubscriptionId, cx: &Context<'_>) -> Poll {
+    pub(super) fn poll_with_expired(&self, id: SubscriptionId, cx: &Context<'_>) -> Poll<Next> {
         let poll = self.shard.write().delivery_mut().poll(id);
         let shard = self.shard.read();
         if shard.has_histories() {
             self.relays.room.notify_waiters();
         }
         match poll {
-            Poll::Pending => self.readers.wait(id, cx),
-            Poll::Frame(_) => self.readers.note_sent(shard.delivery(), id),
-            Poll::Yield | Poll::Done | Poll::Ended(_) => {}
+            delivery::Poll::Frame(frame) => {
+                self.readers.note_sent(shard.delivery(), id);
+                return Poll::Ready(Some(Ok(frame)));
+            }
+            delivery::Poll::Done => return Poll::Ready(None),
+            delivery::Poll::Ended(refusal) => return Poll::Ready(Some(Err(refusal))),
+            delivery::Poll::Pending => self.readers.wait(id, cx),
+            delivery::Poll::Yield => cx.waker().wake_by_ref(),
         }
-        poll
+        Poll::Pending
     }
 
     /// Allows a subscription to get this many more messages. The caller must poll the subscription after that.
@@ -98,7 +100,6 @@ impl Worker {
 
     /// Ends all subscriptions because the node stops.
     pub(super) fn end_subscriptions(self: &Rc<Self>) {
-        let refusal = Refusal::new(ErrorCode::ShuttingDown, "the node is shutting down");
-        self.act(|shard, out| shard.delivery_mut().end_all(&refusal, &mut out.wake));
+        self.act(|shard, out| shard.delivery_mut().end_all(&shutting_down(), &mut out.wake));
     }
 }

@@ -1,9 +1,8 @@
 //! The messages that a group reads, and the responses with which its members get them.
 
 use std::rc::Rc;
-use std::task;
 
-use broky_delivery::{Poll, SubscriptionId};
+use broky_delivery::SubscriptionId;
 use broky_group::{Group, GroupName, Incoming, Options};
 use broky_proto::error::Refusal;
 use broky_proto::frame::{Deframer, PREFIX_LEN, prefix};
@@ -40,7 +39,7 @@ impl Source {
             name: format!("group {group}"),
             ..Open::default()
         };
-        Ok(Self { worker: worker.clone(), id: worker.open_own_subscription(&open)? })
+        Ok(Self { worker: worker.clone(), id: worker.open_subscription(None, &open, "")? })
     }
 
     /// Opens a subscription that resumes at the group's read position in each vbucket.
@@ -66,17 +65,8 @@ impl Source {
     /// # Errors
     /// The subscription has ended. Open another one.
     pub(super) async fn next(&self) -> Result<Bytes, Refusal> {
-        std::future::poll_fn(|cx| match self.worker.poll_with_expired(self.id, cx) {
-            Poll::Frame(frame) => task::Poll::Ready(Ok(frame)),
-            Poll::Pending => task::Poll::Pending,
-            Poll::Yield => {
-                cx.waker().wake_by_ref();
-                task::Poll::Pending
-            }
-            Poll::Done => task::Poll::Ready(Err(Refusal::new(ErrorCode::Unspecified, "the subscription has ended"))),
-            Poll::Ended(refusal) => task::Poll::Ready(Err(refusal)),
-        })
-        .await
+        let next = std::future::poll_fn(|cx| self.worker.poll_with_expired(self.id, cx)).await;
+        next.unwrap_or_else(|| Err(Refusal::new(ErrorCode::Unspecified, "the subscription has ended")))
     }
 }
 

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use tokio::sync::mpsc;
 
-use super::call::ResponseSender;
+use super::call::{MemberCall, ResponseSender};
 use super::join::{Joining, refusal};
 use super::running::{CallId, Running};
 use crate::worker::Worker;
@@ -40,7 +40,7 @@ impl Worker {
         responses: ResponseSender,
     ) -> Result<(), Refusal> {
         let Some(first) = requests.recv().await else { return Ok(()) };
-        let joining = Joining::parse(decode_join(first)?, self.shard.read().config().vbuckets.get())?;
+        let joining = Joining::parse(MemberCall::decode_join(first)?, self.shard.read().config().vbuckets.get())?;
         let group = self.group_of(&joining).await?;
         let (id, call) = group.join(self, joining, responses)?;
         let seat = Seat { group, id, call };
@@ -109,12 +109,14 @@ impl Seat {
     }
 }
 
-/// Decodes the first request of a member.
-pub(super) fn decode_join(request: Bytes) -> Result<Join, Refusal> {
-    match decode(request)? {
-        Some(Request::Join(join)) => Ok(join),
-        Some(Request::Settle(_) | Request::Credit(_)) | None => {
-            Err(Refusal::new(ErrorCode::ProtocolViolation, "the first request must be `join`"))
+impl MemberCall {
+    /// Decodes the first request of a member.
+    pub(crate) fn decode_join(request: Bytes) -> Result<Join, Refusal> {
+        match decode(request)? {
+            Some(Request::Join(join)) => Ok(join),
+            Some(Request::Settle(_) | Request::Credit(_)) | None => {
+                Err(Refusal::new(ErrorCode::ProtocolViolation, "the first request must be `join`"))
+            }
         }
     }
 }

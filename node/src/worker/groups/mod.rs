@@ -44,6 +44,7 @@ pub(crate) use report::GroupReport;
 
 use super::Worker;
 use super::inbox::ToWorker;
+use crate::grpc::shutting_down;
 use join::Joining;
 use running::Running;
 
@@ -211,8 +212,7 @@ impl Worker {
 
     /// Ends all groups because the node stops.
     pub(super) fn end_groups(&self) {
-        let refusal = Refusal::new(ErrorCode::ShuttingDown, "the node is shutting down");
-        self.groups.running().iter().for_each(|group| self.groups.end(group, &refusal));
+        self.groups.running().iter().for_each(|group| self.groups.end(group, &shutting_down()));
     }
 
     /// The vbucket with the records of a group.

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use broky_group::{GroupName, Outbox, Progress, Roster};
+use broky_group::{Group, GroupName, Outbox, Progress, Roster};
 use broky_proto::error::Refusal;
 use broky_proto::id::{Epoch, Offset, Token, VBucketCount, VBucketId};
 use broky_proto::v1::{ErrorCode, Message, Outcome, OutcomeKind, PushRequest};
@@ -94,12 +94,8 @@ impl Worker {
             let Some(Ok((_, message))) = stored_messages(stored).next() else { continue };
             let Ok(fields) = Fields::scan(message) else { continue };
             let partition = fields.key_partition.of(message);
-            let (Some(group), Some(name)) = (
-                partition.strip_prefix(PREFIX.as_bytes()),
-                fields.key.of(message).strip_prefix(partition).and_then(|name| name.strip_prefix(b"/")),
-            ) else {
-                continue;
-            };
+            let Some(group) = partition.strip_prefix(PREFIX.as_bytes()) else { continue };
+            let Some([b'/', name @ ..]) = fields.key.of(message).strip_prefix(partition) else { continue };
             if let (Ok(group), Ok(name)) = (std::str::from_utf8(group), std::str::from_utf8(name)) {
                 visit(group, name, message, &fields);
             }
@@ -171,7 +167,7 @@ impl Worker {
             tokio::time::sleep(pause).await;
             pause = (pause * 2).min(BACKOFF_MAX);
         }
-        group.handle_stored();
+        group.change(Group::handle_stored);
     }
 }
 

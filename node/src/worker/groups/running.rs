@@ -142,11 +142,6 @@ impl Running {
         change(&mut self.state.borrow_mut().group)
     }
 
-    /// Records that all records of the last flush are committed.
-    pub(super) fn handle_stored(&self) {
-        self.change(Group::handle_stored);
-    }
-
     /// Records that a dead letter is committed.
     pub(super) fn handle_dead_letter(&self, letter: &DeadLetter) {
         self.state.borrow_mut().dead_letters -= 1;
@@ -194,6 +189,12 @@ impl Running {
         let held_bytes = state.group.stats().message_bytes_held;
         worker.groups.note_held(std::mem::replace(&mut state.held_bytes, held_bytes), held_bytes);
         std::mem::take(&mut state.out.must_reopen)
+    }
+
+    fn take_delivery(&self, delivery: Bytes) -> Result<(), Refusal> {
+        let state = &mut *self.state.borrow_mut();
+        state.has_ttl |= take_delivery(&mut state.group, delivery)?;
+        Ok(())
     }
 
     /// Whether the group should read the next delivery. When the groups of the worker hold too much, this group tries
@@ -304,7 +305,7 @@ impl Worker {
                 delivery = next_delivery(source.as_ref()), if wants_more && source.is_some() => {
                     let taken = delivery.and_then(|delivery| group.take_delivery(delivery));
                     if let Err(refusal) = taken {
-                        note_unread(&group, &refusal);
+                        tracing::info!(group = %group.name, %refusal, "a group reads again from its position");
                         source = None;
                     }
                     has_read = true;
@@ -331,21 +332,9 @@ impl Worker {
     }
 }
 
-impl Running {
-    fn take_delivery(&self, delivery: Bytes) -> Result<(), Refusal> {
-        let state = &mut *self.state.borrow_mut();
-        state.has_ttl |= take_delivery(&mut state.group, delivery)?;
-        Ok(())
-    }
-}
-
 async fn next_delivery(source: Option<&Source>) -> Result<Bytes, Refusal> {
     match source {
         Some(source) => source.next().await,
         None => std::future::pending().await,
     }
-}
-
-fn note_unread(group: &Running, refusal: &Refusal) {
-    tracing::info!(group = %group.name, %refusal, "a group reads again from its position");
 }
