@@ -19,16 +19,15 @@ use broky_control::{Control, NoVerdict, Port, ProposeError};
 use broky_proto::id::NodeId;
 use broky_ring::command::{Command, Effect, Outcome};
 use broky_ring::state::NodeRefusal;
-use broky_tls::NodeTls;
 use percent_encoding::percent_decode_str;
 use serde_json::Value;
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 
-use crate::access::Access;
 use crate::admin_http;
 use crate::advertise::split;
-use crate::metrics::{Exporter, Snapshot};
+use crate::config::NodeConfig;
+use crate::metrics::Exporter;
 use crate::process::{AbortOnDrop, host_name};
 use crate::report::events::keep_watching;
 use crate::report::{Journal, keep_history};
@@ -44,30 +43,23 @@ pub(crate) struct Admin {
     pub(crate) name: String,
     pub(crate) control: Control,
     pub(crate) address: String,
-    /// The value of `--advertise`: the host, or host:port, that other machines use to reach this node. `None` without
-    /// this flag.
-    pub(crate) host: Option<String>,
+    pub(crate) config: NodeConfig,
     /// The inboxes through which this server sends questions to the worker threads. Empty until the workers have
     /// started.
     pub(crate) inboxes: Arc<OnceLock<Vec<Inbox>>>,
-    /// The certificate of this node. `None` without TLS.
-    pub(crate) tls: Option<Arc<NodeTls>>,
-    pub(crate) access: Arc<Access>,
-    /// Whether only this machine can reach the admin port. Then the port does not use TLS.
-    pub(crate) is_local: bool,
     pub(crate) client_port: Arc<Port>,
     pub(crate) admin_port: Arc<Port>,
-    pub(crate) memory_max_bytes: usize,
     pub(crate) started: Instant,
     pub(crate) exporter: Exporter,
-    pub(crate) publishes_events: bool,
     pub(crate) journal: Journal,
 }
 
 /// Serves the requests to the admin port. Never returns.
 pub(crate) async fn serve(listener: TcpListener, admin: Arc<Admin>) {
     let port = admin.admin_port.clone();
-    let identities = admin.tls.clone().filter(|_| !admin.is_local).map(|tls| (tls, admin.access.clone()));
+    // A port that only this machine can reach does not use TLS.
+    let tls = admin.config.tls.clone().filter(|_| !admin.config.admin_listen.ip().is_loopback());
+    let identities = tls.map(|tls| (tls, admin.config.access.clone()));
     admin.answer_peers();
     let _keeping =
         [tokio::spawn(keep_history(admin.clone())), tokio::spawn(keep_watching(admin.clone()))].map(AbortOnDrop);
@@ -94,30 +86,9 @@ pub(crate) async fn serve(listener: TcpListener, admin: Arc<Admin>) {
 
 impl Admin {
     /// When the node's certificate expires, in seconds since the Unix epoch. `None` without TLS.
-    fn certificate_expires(&self) -> Option<u64> {
-        let expires = self.tls.as_ref()?.expires();
+    pub(crate) fn certificate_expires(&self) -> Option<u64> {
+        let expires = self.config.tls.as_ref()?.expires();
         Some(expires.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs())
-    }
-
-    /// Collects the counters of all workers, of the ports and of the control plane. `None` when a worker does not
-    /// answer in time.
-    pub(crate) async fn snapshot(&self) -> Option<Snapshot> {
-        let workers = self.ask_workers(ToWorker::Stats).await?;
-        let peers = self.control.peers();
-        Some(Snapshot {
-            workers,
-            ports: [
-                ("clients", self.client_port.stats()),
-                ("peers", peers.port.stats()),
-                ("admin", self.admin_port.stats()),
-            ],
-            peers,
-            memory_max_bytes: self.memory_max_bytes,
-            uptime_seconds: self.started.elapsed().as_secs_f64(),
-            certificate_expires: self.certificate_expires(),
-            access: self.access.counts(),
-            cluster: self.control.status(),
-        })
     }
 
     /// Sends a question to each worker in turn, and returns the answers. `None` when a worker does not answer.
@@ -143,10 +114,10 @@ fn unresponsive() -> Response {
 }
 
 async fn metrics(State(admin): State<Arc<Admin>>) -> Response {
-    let (Some(snapshot), Some(groups)) = (admin.snapshot().await, admin.own_groups(true).await) else {
+    let (Some(workers), Some(groups)) = (admin.ask_workers(ToWorker::Stats).await, admin.own_groups(true).await) else {
         return unresponsive();
     };
-    let text = admin.exporter.render(&snapshot) + &render_group_metrics(groups);
+    let text = admin.exporter.render(&admin, &workers) + &render_group_metrics(groups);
     ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text).into_response()
 }
 
@@ -157,24 +128,24 @@ async fn readyz(State(admin): State<Arc<Admin>>) -> Response {
     if admin.inboxes.get().is_none() {
         return answer(StatusCode::SERVICE_UNAVAILABLE, "starting");
     }
-    match admin.snapshot().await {
+    match admin.ask_workers(ToWorker::Stats).await {
         Some(_) => "ready\n".into_response(),
         None => unresponsive(),
     }
 }
 
 async fn status(State(admin): State<Arc<Admin>>) -> Response {
-    let Some(snapshot) = admin.snapshot().await else { return unresponsive() };
-    let sum = |of: fn(&WorkerStats) -> u64| snapshot.workers.iter().map(of).sum::<u64>();
-    let cluster = &snapshot.cluster;
+    let Some(workers) = admin.ask_workers(ToWorker::Stats).await else { return unresponsive() };
+    let sum = |of: fn(&WorkerStats) -> u64| workers.iter().map(of).sum::<u64>();
+    let cluster = admin.control.status();
     let status = serde_json::json!({
         "name": admin.name,
         "cluster_id": cluster.cluster_id,
         "address": admin.address,
-        "uptime_seconds": snapshot.uptime_seconds,
+        "uptime_seconds": admin.started.elapsed().as_secs_f64(),
         "certificate_expires": admin.certificate_expires(),
-        "access_hash": admin.access.file_hash(),
-        "workers": snapshot.workers.len(),
+        "access_hash": admin.config.access.file_hash(),
+        "workers": workers.len(),
         "vbuckets_led": sum(|w| w.led as u64),
         "connections": sum(|w| w.connections as u64),
         "subscriptions": sum(|w| w.subscriptions as u64),
@@ -182,7 +153,7 @@ async fn status(State(admin): State<Arc<Admin>>) -> Response {
         "delivered_messages": sum(|w| w.delivery.delivered_messages),
         "dropped_messages": sum(|w| w.delivery.dropped_messages),
         "memory_used_bytes": sum(|w| w.memory_used_bytes as u64),
-        "memory_max_bytes": snapshot.memory_max_bytes,
+        "memory_max_bytes": admin.config.memory_bytes,
         "cluster": cluster,
     });
     json(&status)
@@ -305,7 +276,7 @@ impl Admin {
         let Some(host) = headers.get(header::HOST).and_then(|host| host.to_str().ok()) else { return false };
         let (host, _) = split(host);
         let bare = host.trim_start_matches('[').trim_end_matches(']');
-        let advertised = self.host.as_deref().map(|host| split(host).0);
+        let advertised = self.config.advertise.as_deref().map(|host| split(host).0);
         bare.parse::<IpAddr>().is_ok()
             || host.eq_ignore_ascii_case("localhost")
             || host.eq_ignore_ascii_case(&host_name())

@@ -113,17 +113,12 @@ impl Node {
             name: config.name.clone(),
             control: control.clone(),
             address: addresses.client,
-            host: config.advertise.clone(),
-            tls: config.tls.clone(),
-            access: config.access.clone(),
-            is_local: config.admin_listen.ip().is_loopback(),
+            config: config.clone(),
             inboxes: inboxes.clone(),
             client_port: client_port.clone(),
             admin_port: Port::admin(),
-            memory_max_bytes: config.memory_bytes,
             started: Instant::now(),
             exporter: Exporter::new(),
-            publishes_events: config.publishes_events,
             journal: Journal::default(),
         };
         let (report, started) = oneshot::channel();
@@ -155,17 +150,10 @@ impl Node {
     /// Waits until this process has to end, because another process took its place or an operator removed its node.
     /// When this returns, stop the node.
     pub async fn ended(&self) -> End {
-        let mut ended = self.control.ended();
-        loop {
-            let end = ended.borrow_and_update().clone();
-            if let Some(end) = end {
-                self.control.farewell().await;
-                return end;
-            }
-            if ended.changed().await.is_err() {
-                std::future::pending::<()>().await;
-            }
-        }
+        let end = self.control.ended().wait_for(Option::is_some).await.map(|end| end.clone());
+        let Ok(Some(end)) = end else { return std::future::pending().await };
+        self.control.farewell().await;
+        end
     }
 
     /// The address on which clients connect.

@@ -9,8 +9,8 @@ use broky_ring::map::{ClusterMap, VBucket};
 /// Converts the cluster map into the response that clients get.
 pub(crate) fn topology(map: &ClusterMap, message_bytes_max: usize) -> TopologyResponse {
     let MapVersion(map_version) = map.version();
-    let places: Vec<_> = map.nodes().map(|(id, _)| id).collect();
-    let place = |leader| places.iter().position(|id| *id == leader).map_or(0, |at| at + 1);
+    // Clients count the nodes from 1, and 0 means no leader.
+    let number = |index: Option<usize>| index.and_then(|index| u32::try_from(index + 1).ok()).unwrap_or(0);
     TopologyResponse {
         cluster_id: map.cluster().0.to_vec().into(),
         map_version,
@@ -24,15 +24,18 @@ pub(crate) fn topology(map: &ClusterMap, message_bytes_max: usize) -> TopologyRe
                 zone: node.zone.0.clone(),
             })
             .collect(),
-        leaders: map
-            .vbuckets()
-            .map(|(_, vbucket)| vbucket.leader.map_or(0, |leader| place(leader.node)))
-            .map(|place| u32::try_from(place).unwrap_or_default())
-            .collect(),
+        leaders: leaders(map).into_iter().map(number).collect(),
         epochs: map.vbuckets().map(|(_, vbucket)| vbucket.epoch.0).collect(),
         groups: groups(map),
         message_bytes_max: u32::try_from(message_bytes_max).unwrap_or(u32::MAX),
     }
+}
+
+/// For each vbucket, the index of its leader in the list of nodes. `None` when the vbucket has no leader.
+pub(crate) fn leaders(map: &ClusterMap) -> Vec<Option<usize>> {
+    let nodes: Vec<_> = map.nodes().map(|(id, _)| id).collect();
+    let index = |leader| nodes.iter().position(|id| *id == leader);
+    map.vbuckets().map(|(_, vbucket)| leader_of(vbucket).and_then(index)).collect()
 }
 
 /// Vbuckets with the same leader and the same replicas form a group, and a client pushes to each group on a separate

@@ -145,15 +145,13 @@ pub(crate) fn between(old: &ClusterMap, new: &ClusterMap) -> Vec<Event> {
     let mut changed: BTreeMap<(bool, Member), (usize, Epoch)> = BTreeMap::new();
     for ((_, before), (_, now)) in old.vbuckets().zip(new.vbuckets()) {
         let change = match (before.leader, now.leader) {
-            (before, Some(leader)) if before.is_none_or(|before| before.node != leader.node) => Some((true, leader)),
-            (Some(before), None) => Some((false, before)),
-            _ => None,
+            (before, Some(leader)) if before.is_none_or(|before| before.node != leader.node) => (true, leader),
+            (Some(before), None) => (false, before),
+            _ => continue,
         };
-        if let Some(change) = change {
-            let (vbuckets, epoch) = changed.entry(change).or_default();
-            *vbuckets += 1;
-            *epoch = now.epoch.max(*epoch);
-        }
+        let (vbuckets, epoch) = changed.entry(change).or_default();
+        *vbuckets += 1;
+        *epoch = now.epoch.max(*epoch);
     }
     for ((is_led, leader), (vbuckets, epoch)) in changed {
         let node = new.node(leader.node).or_else(|| old.node(leader.node));
@@ -165,7 +163,7 @@ pub(crate) fn between(old: &ClusterMap, new: &ClusterMap) -> Vec<Event> {
 
 /// Publishes an event as a message.
 pub(crate) fn publish(admin: &Admin, event: &Event) {
-    if admin.publishes_events
+    if admin.config.publishes_events
         && let Some(inbox) = admin.inboxes.get().and_then(|inboxes| inboxes.first())
     {
         // The send fails only when the node stops. The event is not published then.

@@ -14,14 +14,14 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use broky_group::GroupName;
 use broky_proto::id::{Token, VBucketId};
-use broky_ring::map::ClusterMap;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
-use crate::admin::{Admin, ask};
-use crate::worker::{HeldLog, ReaderReport, ToWorker, WorkerStats};
+use crate::admin::Admin;
+use crate::topology::leaders;
+use crate::worker::{HeldLog, Lag, ReaderReport, ToWorker, WorkerStats};
 use events::Event;
 pub(crate) use history::{History, keep_history};
 
@@ -121,21 +121,21 @@ impl Admin {
     }
 
     async fn own_overview(&self) -> Option<Overview> {
-        let snapshot = self.snapshot().await?;
-        let sum = |of: fn(&WorkerStats) -> u64| snapshot.workers.iter().map(of).sum::<u64>();
-        let lag = snapshot.lag();
+        let workers = self.ask_workers(ToWorker::Stats).await?;
+        let sum = |of: fn(&WorkerStats) -> u64| workers.iter().map(of).sum::<u64>();
+        let lag = workers.iter().map(|worker| worker.lag).fold(Lag::default(), Lag::max);
         let mut slowest = if lag.messages_max > 0 { self.readers(None).await? } else { Vec::new() };
         slowest.sort_by_key(|reader| std::cmp::Reverse(reader.lag_messages));
         slowest.truncate(SLOWEST_MAX);
         Some(Overview {
-            uptime_seconds: snapshot.uptime_seconds,
+            uptime_seconds: self.started.elapsed().as_secs_f64(),
             pushed_messages: sum(|w| w.shard.pushed_messages),
             delivered_messages: sum(|w| w.delivery.delivered_messages),
             missed_messages: sum(|w| w.delivery.dropped_messages),
             connections: sum(|w| w.connections as u64),
             subscriptions: sum(|w| w.subscriptions as u64),
             memory_used_bytes: sum(|w| w.memory_used_bytes as u64),
-            memory_max_bytes: snapshot.memory_max_bytes as u64,
+            memory_max_bytes: self.config.memory_bytes as u64,
             lag_messages_max: lag.messages_max,
             lag_seconds_max: lag.seconds_max,
             slowest,
@@ -152,13 +152,10 @@ impl Admin {
     /// The start and end of this node's log of a vbucket, and the offset below which it is committed. `null` when the
     /// node has no such log.
     async fn log_of(&self, vbucket: VBucketId) -> Option<Value> {
-        for inbox in self.inboxes.get().into_iter().flatten() {
-            let logs = ask(inbox, ToWorker::Logs).await?;
-            if let Some(HeldLog { start, end, committed, .. }) = logs.into_iter().find(|log| log.vbucket == vbucket) {
-                return Some(json!({ "start": start.0, "end": end.0, "committed": committed.0 }));
-            }
-        }
-        Some(Value::Null)
+        let logs = self.ask_workers(ToWorker::Logs).await?;
+        let log = logs.iter().flatten().find(|log| log.vbucket == vbucket);
+        let offsets = |log: &HeldLog| json!({ "start": log.start.0, "end": log.end.0, "committed": log.committed.0 });
+        Some(log.map_or(Value::Null, offsets))
     }
 
     /// Registers the handler that answers the questions of other nodes about this one.
@@ -184,11 +181,10 @@ impl Admin {
     /// when it did not answer in time.
     async fn ask_all(self: &Arc<Self>, question: &Question) -> Vec<(String, Option<Value>)> {
         let map = self.control.map().borrow().clone();
-        let nodes: Vec<_> = map.nodes().map(|(_, node)| (node.name.clone(), node.addresses.peer.clone())).collect();
         let mut asked = JoinSet::new();
-        for (at, (name, address)) in nodes.iter().enumerate() {
+        for (at, (_, node)) in map.nodes().enumerate() {
             let (admin, question) = (self.clone(), question.clone());
-            let (is_me, address) = (*name == self.name, address.clone());
+            let (is_me, address) = (node.name == self.name, node.addresses.peer.clone());
             asked.spawn(async move {
                 let answer = async {
                     if is_me { admin.report(question).await } else { admin.ask_peer(&address, &question).await }
@@ -196,15 +192,9 @@ impl Admin {
                 (at, tokio::time::timeout(ANSWER_WITHIN, answer).await.ok().flatten())
             });
         }
-        let mut answers = vec![None; nodes.len()];
-        while let Some(answered) = asked.join_next().await {
-            if let Ok((at, answer)) = answered
-                && let Some(slot) = answers.get_mut(at)
-            {
-                *slot = answer;
-            }
-        }
-        nodes.into_iter().map(|(name, _)| name).zip(answers).collect()
+        let mut answers = asked.join_all().await;
+        answers.sort_by_key(|(at, _)| *at);
+        map.nodes().zip(answers).map(|((_, node), (_, answer))| (node.name.clone(), answer)).collect()
     }
 
     /// The subscribers of all nodes, with the largest lag first, and the names of the nodes that did not answer.
@@ -303,11 +293,4 @@ fn on_node(node: &str, mut reader: Value) -> Option<Value> {
 
 fn sort_by_lag(readers: &mut [Value]) {
     readers.sort_by_key(|reader| std::cmp::Reverse(reader.get("lag_messages").and_then(Value::as_u64)));
-}
-
-/// For each vbucket, the index of its leader in the list of nodes. `None` when the vbucket has no leader.
-fn leaders(map: &ClusterMap) -> Vec<Option<usize>> {
-    let places: Vec<_> = map.nodes().map(|(id, _)| id).collect();
-    let place = |node| places.iter().position(|id| *id == node);
-    map.vbuckets().map(|(_, vbucket)| vbucket.leader.and_then(|leader| place(leader.node))).collect()
 }
