@@ -8,6 +8,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use crate::config::NodeConfig;
+use crate::process::proc_number;
 
 /// The memory that this process may use.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -36,10 +37,11 @@ impl MemoryLimit {
         let read = |path: &Path| fs::read_to_string(path).ok();
         let proc = |name: &str| read(&Path::new("/proc").join(name)).unwrap_or_default();
         let group = control_group_bytes(&proc("self/cgroup"), &proc("self/mountinfo"), read);
-        let mapped = process_limit("Max address space").map(|bytes| bytes.saturating_sub(UNUSED_ADDRESS_BYTES));
-        let process = mapped.into_iter().chain(process_limit("Max data size")).min();
+        let soft_limit = |name| proc_number("self/limits", name);
+        let mapped = soft_limit("Max address space").map(|bytes| bytes.saturating_sub(UNUSED_ADDRESS_BYTES));
+        let process = mapped.into_iter().chain(soft_limit("Max data size")).min();
         let limits = [
-            (machine_bytes(&proc("meminfo")), LimitSource::Machine),
+            (proc_number("meminfo", "MemTotal:").and_then(|kib| kib.checked_mul(1024)), LimitSource::Machine),
             (group, LimitSource::ControlGroup),
             (process, LimitSource::Process),
         ];
@@ -86,18 +88,6 @@ impl MemoryLimit {
 /// How many cores this process may use. A CPU quota or an affinity mask can allow fewer cores than the machine has.
 pub(crate) fn cores() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
-}
-
-/// The soft limit of this name from `/proc/self/limits`. `None` when the process has no such limit.
-fn process_limit(name: &str) -> Option<u64> {
-    let limits = fs::read_to_string("/proc/self/limits").unwrap_or_default();
-    let line = limits.lines().find_map(|line| line.strip_prefix(name))?;
-    line.split_whitespace().next()?.parse().ok()
-}
-
-fn machine_bytes(meminfo: &str) -> Option<u64> {
-    let line = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
-    line.split_whitespace().next()?.parse::<u64>().ok()?.checked_mul(1024)
 }
 
 /// The least memory limit of a process' control group and the groups above it. `cgroup` and `mountinfo` are the files

@@ -5,6 +5,7 @@
 //! dead node, and the peer would then connect to itself. In both cases the dead node would seem to live.
 
 use std::io;
+use std::iter::Chain;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::ops::Range;
 
@@ -16,9 +17,7 @@ const EPHEMERAL_FIRST: u16 = 32_768;
 /// Hands out free loopback ports, each once.
 #[derive(Debug)]
 pub struct Ports {
-    range: Range<u16>,
-    next: u16,
-    left: u16,
+    untried: Chain<Range<u16>, Range<u16>>,
 }
 
 impl Ports {
@@ -34,10 +33,8 @@ impl Ports {
     #[must_use]
     pub fn new(start: u32) -> Self {
         let end = ephemeral_first().max(FIRST + 1_000);
-        let range = FIRST..end;
-        let len = end - FIRST;
-        let start = u16::try_from(start % u32::from(len)).unwrap_or_default();
-        Self { next: FIRST + start, range, left: len }
+        let first = FIRST + u16::try_from(start % u32::from(end - FIRST)).unwrap_or_default();
+        Self { untried: (first..end).chain(FIRST..first) }
     }
 
     /// A loopback address with a port that is free for both TCP and UDP.
@@ -45,15 +42,9 @@ impl Ports {
     /// # Errors
     /// When every port of the range was tried.
     pub fn free(&mut self) -> io::Result<SocketAddr> {
-        while self.left > 0 {
-            let address = SocketAddr::from((Ipv4Addr::LOCALHOST, self.next));
-            self.left -= 1;
-            self.next = if self.next + 1 < self.range.end { self.next + 1 } else { self.range.start };
-            if TcpListener::bind(address).is_ok() && UdpSocket::bind(address).is_ok() {
-                return Ok(address);
-            }
-        }
-        Err(io::Error::new(io::ErrorKind::AddrNotAvailable, "no free port"))
+        let mut addresses = self.untried.by_ref().map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
+        let free = addresses.find(|address| TcpListener::bind(address).is_ok() && UdpSocket::bind(address).is_ok());
+        free.ok_or_else(|| io::Error::new(io::ErrorKind::AddrNotAvailable, "no free port"))
     }
 }
 

@@ -4,12 +4,12 @@ use std::fs;
 
 /// The resident memory of this process, in bytes.
 pub(crate) fn resident_bytes() -> u64 {
-    status("VmRSS:").map_or(0, |kib| kib * 1024)
+    proc_number("self/status", "VmRSS:").map_or(0, |kib| kib * 1024)
 }
 
 /// The number of threads of this process.
 pub(crate) fn threads() -> u64 {
-    status("Threads:").unwrap_or(0)
+    proc_number("self/status", "Threads:").unwrap_or(0)
 }
 
 /// The number of file descriptors that this process has open.
@@ -17,9 +17,10 @@ pub(crate) fn open_files() -> u64 {
     fs::read_dir("/proc/self/fd").map_or(0, |entries| entries.count() as u64)
 }
 
-fn status(field: &str) -> Option<u64> {
-    let status = fs::read_to_string("/proc/self/status").ok()?;
-    let line = status.lines().find_map(|line| line.strip_prefix(field))?;
+/// The number after `field`, in the line of `/proc/{file}` that begins with `field`.
+pub(crate) fn proc_number(file: &str, field: &str) -> Option<u64> {
+    let text = fs::read_to_string(format!("/proc/{file}")).ok()?;
+    let line = text.lines().find_map(|line| line.strip_prefix(field))?;
     line.split_whitespace().next()?.parse().ok()
 }
 

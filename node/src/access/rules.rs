@@ -153,10 +153,8 @@ pub(super) struct Rules {
     by_certificate: HashMap<String, Arc<User>>,
     /// The rights of clients without credentials.
     anonymous: Option<Arc<User>>,
-    /// Without an access file, the rights of every client with a certificate. `None` when the node has an access file.
-    known: Option<Arc<User>>,
-    /// Without an access file, the rights of clients on a port without TLS. `None` when the node has an access file.
-    plaintext: Option<Arc<User>>,
+    /// The rights of every client with a certificate, or on a port without TLS. `None` when there is an access file.
+    without_file: Option<Arc<User>>,
     /// The first part of the access file's SHA-256 in hexadecimal digits, or `none`. `broky status` uses it to find
     /// nodes with different files.
     pub(super) file_hash: String,
@@ -208,8 +206,8 @@ impl Entry {
 impl Rules {
     /// The rules of a node without an access file.
     pub(super) fn open() -> Self {
-        let known = Some(Arc::new(User::all_powerful("a client with a certificate")));
-        Self { plaintext: known.clone(), known, file_hash: NO_FILE.to_owned(), ..Self::default() }
+        let without_file = Some(Arc::new(User::all_powerful("a client with a certificate")));
+        Self { without_file, file_hash: NO_FILE.to_owned(), ..Self::default() }
     }
 
     /// Reads the rules from a file. `earlier` are the rules before the reload. A user with an unchanged limit keeps its
@@ -283,9 +281,9 @@ impl Rules {
             Credential::Token(hash) => {
                 return self.by_token.get(hash).cloned().ok_or_else(|| "no user has this token".to_owned());
             }
-            Credential::Certificate(name) => self.by_certificate.get(name).or(self.known.as_ref()),
+            Credential::Certificate(name) => self.by_certificate.get(name).or(self.without_file.as_ref()),
             Credential::Nothing => None,
-            Credential::Plaintext => self.plaintext.as_ref(),
+            Credential::Plaintext => self.without_file.as_ref(),
         };
         let reason = || match credential {
             Credential::Certificate(name) => format!("no user has the certificate {name:?}"),
