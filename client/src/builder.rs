@@ -14,31 +14,23 @@ use crate::transport::{ConnectError, InvalidToken, Pool, Settings, Token};
 #[derive(Clone, Debug)]
 pub struct ClientBuilder {
     addresses: Vec<String>,
-    connect_timeout: Duration,
-    backoff_first: Duration,
-    backoff_max: Duration,
-    stream_window_bytes: u32,
-    streams_per_connection: usize,
-    keep_alive_interval: Duration,
-    keep_alive_timeout: Duration,
-    tls: Option<ClientTls>,
-    token: Option<Token>,
+    backoff: Backoff,
+    settings: Settings,
 }
 
 impl Default for ClientBuilder {
     fn default() -> Self {
-        Self {
-            addresses: Vec::new(),
+        let settings = Settings {
             connect_timeout: Duration::from_secs(5),
-            backoff_first: Duration::from_millis(20),
-            backoff_max: Duration::from_secs(2),
             stream_window_bytes: 2 << 20,
             streams_per_connection: 8,
             keep_alive_interval: Duration::from_secs(10),
             keep_alive_timeout: Duration::from_secs(5),
             tls: None,
             token: None,
-        }
+        };
+        let backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(2));
+        Self { addresses: Vec::new(), backoff, settings }
     }
 }
 
@@ -67,7 +59,7 @@ impl ClientBuilder {
     /// s. With a higher value, [`ClientBuilder::connect`] waits longer at a dead node before it tries the next address.
     #[must_use]
     pub fn connect_timeout(mut self, timeout: Duration) -> Self {
-        self.connect_timeout = timeout.min(TIMEOUT_MAX);
+        self.settings.connect_timeout = timeout.min(TIMEOUT_MAX);
         self
     }
 
@@ -76,7 +68,7 @@ impl ClientBuilder {
     /// reduce the load on a struggling cluster.
     #[must_use]
     pub fn backoff(mut self, first: Duration, max: Duration) -> Self {
-        (self.backoff_first, self.backoff_max) = (first, max.max(first));
+        self.backoff = Backoff::new(first, max.max(first));
         self
     }
 
@@ -86,7 +78,7 @@ impl ClientBuilder {
     /// [`ClientBuilder::streams_per_connection`].
     #[must_use]
     pub fn stream_window_bytes(mut self, bytes: u32) -> Self {
-        self.stream_window_bytes = bytes.max(STREAM_WINDOW_BYTES_MIN);
+        self.settings.stream_window_bytes = bytes.max(STREAM_WINDOW_BYTES_MIN);
         self
     }
 
@@ -95,7 +87,7 @@ impl ClientBuilder {
     /// less throughput for each busy subscription.
     #[must_use]
     pub fn streams_per_connection(mut self, streams: usize) -> Self {
-        self.streams_per_connection = streams.clamp(1, STREAMS_PER_CONNECTION_MAX);
+        self.settings.streams_per_connection = streams.clamp(1, STREAMS_PER_CONNECTION_MAX);
         self
     }
 
@@ -103,7 +95,8 @@ impl ClientBuilder {
     /// within `timeout`, the client closes the connection. Default 10 s and 5 s.
     #[must_use]
     pub fn keep_alive(mut self, interval: Duration, timeout: Duration) -> Self {
-        (self.keep_alive_interval, self.keep_alive_timeout) = (interval.min(TIMEOUT_MAX), timeout.min(TIMEOUT_MAX));
+        self.settings.keep_alive_interval = interval.min(TIMEOUT_MAX);
+        self.settings.keep_alive_timeout = timeout.min(TIMEOUT_MAX);
         self
     }
 
@@ -120,7 +113,7 @@ impl ClientBuilder {
     /// ```
     #[must_use]
     pub fn tls(mut self, tls: ClientTls) -> Self {
-        self.tls = Some(tls);
+        self.settings.tls = Some(tls);
         self
     }
 
@@ -130,7 +123,7 @@ impl ClientBuilder {
     /// # Errors
     /// When the token is empty, or contains characters other than visible ASCII.
     pub fn token(mut self, token: impl AsRef<str>) -> Result<Self, InvalidToken> {
-        self.token = Some(Token::new(token.as_ref())?);
+        self.settings.token = Some(Token::new(token.as_ref())?);
         Ok(self)
     }
 
@@ -152,19 +145,8 @@ impl ClientBuilder {
         if self.addresses.is_empty() {
             return Err(ConnectError::NoAddress);
         }
-        let settings = Settings {
-            tls: self.tls,
-            token: self.token,
-            connect_timeout: self.connect_timeout,
-            stream_window_bytes: self.stream_window_bytes,
-            streams_per_connection: self.streams_per_connection,
-            keep_alive_interval: self.keep_alive_interval,
-            keep_alive_timeout: self.keep_alive_timeout,
-        };
         let addresses = self.addresses.into_iter().map(checked).collect::<Result<_, _>>()?;
-        let pool = Arc::new(Pool::new(addresses, settings));
-        let backoff = Backoff::new(self.backoff_first, self.backoff_max);
-        Ok(Client::new(pool, self.connect_timeout, backoff))
+        Ok(Client::new(Arc::new(Pool::new(addresses, self.settings)), self.backoff))
     }
 }
 

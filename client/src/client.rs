@@ -2,23 +2,21 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
-use std::time::Duration;
 
 use broky_proto::v1::TopologyResponse;
 use bytes::Bytes;
 use prost::Message as _;
-use tokio::sync::watch;
 
 use crate::backoff::Backoff;
 use crate::builder::ClientBuilder;
 use crate::group::{GroupBuilder, Session};
 use crate::message::{AsMessage, Message};
 use crate::producer::{Lanes, Producer, ProducerOptions, PushError, PushNumbers, Receipt, unary};
-use crate::request::{Answer, ReplyError, Request, Requests, reply};
+use crate::request::{ReplyError, Request, Requests, reply};
 use crate::subscription::{MessageView, Opener, SubscribeError, SubscribeOptions, Subscription, Upstream};
 use crate::sync::lock;
 use crate::topology::{Feed, Topology, TopologyError, TopologyWatch};
-use crate::transport::{Attempt, CallError, ConnectError, Dialing, Pool, ask_topology};
+use crate::transport::{Attempt, CallError, ConnectError, Dialing, Pool, ask_topology, within};
 
 /// A client of a broky cluster. A clone is another handle to the same client.
 ///
@@ -29,27 +27,25 @@ pub struct Client {
     shared: Arc<Shared>,
     /// The inbox and the producer for request and reply. They must end when the last `Client` is dropped. So they are
     /// not in `Shared`, which subscriptions keep alive.
-    requests: Arc<Requests>,
+    pub(crate) requests: Arc<Requests>,
 }
 
 /// The state that all handles, producers, subscriptions and group members of a client share.
 pub(crate) struct Shared {
     pub(crate) pool: Arc<Pool>,
-    pub(crate) connect_timeout: Duration,
     pub(crate) backoff: Backoff,
     is_closed: AtomicBool,
-    feed: Arc<Feed>,
+    pub(crate) feed: Arc<Feed>,
     producers: Mutex<Vec<Weak<Lanes>>>,
     upstreams: Mutex<Vec<Weak<Upstream>>>,
     members: Mutex<Vec<Weak<Session>>>,
 }
 
 impl Client {
-    pub(crate) fn new(pool: Arc<Pool>, connect_timeout: Duration, backoff: Backoff) -> Self {
+    pub(crate) fn new(pool: Arc<Pool>, backoff: Backoff) -> Self {
         let shared = Shared {
             feed: Arc::new(Feed::new(Arc::clone(&pool), backoff)),
             pool,
-            connect_timeout,
             backoff,
             is_closed: AtomicBool::new(false),
             producers: Mutex::default(),
@@ -97,9 +93,8 @@ impl Client {
         if self.shared.is_closed() {
             return Err(ConnectError::Closed);
         }
-        let Shared { pool, feed, .. } = &*self.shared;
-        let producer = Producer::start(options, Arc::clone(pool), Arc::clone(feed), self.shared.backoff);
-        register(&self.shared.producers, producer.lanes());
+        let producer = Producer::start(options, &self.shared);
+        register(&self.shared.producers, &producer.lanes);
         Ok(producer)
     }
 
@@ -225,7 +220,7 @@ impl Client {
     /// # Errors
     /// See [`ReplyError`].
     pub async fn reply(&self, request: MessageView<'_>, payload: impl Into<Bytes>) -> Result<(), ReplyError> {
-        reply(self, request, Answer::Payload(payload.into())).await
+        reply(self, request, Ok(payload.into())).await
     }
 
     /// Reports to the requester that its request failed. The requester gets `RequestError::Failed` with this reason.
@@ -234,7 +229,7 @@ impl Client {
     /// # Errors
     /// See [`ReplyError`].
     pub async fn reply_error(&self, request: MessageView<'_>, reason: impl Into<String>) -> Result<(), ReplyError> {
-        reply(self, request, Answer::Error(reason.into())).await
+        reply(self, request, Err(reason.into())).await
     }
 
     /// Asks one node for its current cluster map. Another node may have a newer map.
@@ -242,17 +237,11 @@ impl Client {
         let (connection, place) = self.shared.pool.connection(Dialing::Shared, None, None).await?;
         let call = async {
             let mut responses = ask_topology(&connection, place).await?;
-            let Some(message) = responses.next().await else {
-                return Err(CallError::Invalid("no topology in the answer".to_owned()));
-            };
-            TopologyResponse::decode(message?).map_err(|error| CallError::Invalid(error.to_string()))
+            let message = responses.next().await.ok_or_else(|| CallError::invalid("no topology in the answer"))?;
+            TopologyResponse::decode(message?).map_err(CallError::invalid)
         };
-        let limit = self.shared.connect_timeout;
-        let response = tokio::time::timeout(limit, call).await.unwrap_or(Err(CallError::TimedOut(limit)));
-        if response.is_err() {
-            connection.suspect();
-        }
-        Ok(Topology::new(response?)?)
+        let response = within(self.shared.pool.connect_timeout(), call).await.inspect_err(|_| connection.suspect())?;
+        Ok(Topology::new(response)?)
     }
 
     /// Watches the cluster map: yields the current map, then each newer one. All watches and producers of a client
@@ -293,10 +282,6 @@ impl Client {
         self.shared.pool.close();
     }
 
-    pub(crate) fn requests(&self) -> &Requests {
-        &self.requests
-    }
-
     /// Connects to the first node that answers.
     pub(crate) async fn probe(&self) -> Result<(), ConnectError> {
         let pool = &self.shared.pool;
@@ -306,7 +291,7 @@ impl Client {
                 Ok((connection, responses)) => {
                     pool.keep(&connection);
                     if let Some(responses) = responses {
-                        self.shared.feed.start(connection, responses);
+                        self.shared.feed.start(Some((connection, responses)));
                     }
                     return Ok(());
                 }
@@ -326,11 +311,6 @@ impl std::fmt::Debug for Client {
 impl Shared {
     pub(crate) fn is_closed(&self) -> bool {
         self.is_closed.load(Ordering::Relaxed)
-    }
-
-    /// The newest cluster map. `None` until the client has received a map.
-    pub(crate) fn map(&self) -> watch::Receiver<Option<Arc<Topology>>> {
-        self.feed.subscribe()
     }
 
     /// Registers a member of a group, so that [`Client::close`] can end it.

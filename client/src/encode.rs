@@ -150,13 +150,8 @@ pub(crate) fn finish_request(mut buffer: Vec<u8>, options: Options) -> Bytes {
 
 /// Appends the options: fields 2 to 6 of a `PushRequest`.
 fn append_options(out: &mut Vec<u8>, options: Options) {
-    let acks = match options.acks {
-        Acks::Committed => 0,
-        Acks::Leader => 1,
-        Acks::None => 2,
-    };
-    if acks != 0 {
-        out.extend_from_slice(&[TAG_ACKS, acks]);
+    if options.acks != Acks::Committed {
+        out.extend_from_slice(&[TAG_ACKS, options.acks as u8]);
     }
     if options.producer.0 != 0 {
         out.push(TAG_PRODUCER_ID);

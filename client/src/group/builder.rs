@@ -1,6 +1,5 @@
 //! [`GroupBuilder`] prepares the membership in a group.
 
-use std::collections::HashMap;
 use std::future::IntoFuture;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -9,10 +8,9 @@ use std::time::Duration;
 use broky_proto::v1;
 use bytes::Bytes;
 use tokio::sync::watch;
-use tokio::time::Instant;
 
 use super::GroupMember;
-use super::driver::{Connection, Consume, Driver, Status};
+use super::driver::{Connection, Consume, Driver};
 use super::error::GroupError;
 use super::session::Session;
 use crate::backoff::random;
@@ -74,19 +72,11 @@ pub struct GroupBuilder {
 
 impl GroupBuilder {
     pub(crate) fn new(shared: Arc<Shared>, group: String, patterns: Vec<Bytes>) -> Self {
-        let join = v1::Join {
-            group,
-            patterns,
-            key_partitions: Vec::new(),
-            options: HashMap::new(),
-            // The protocol does not allow 0 as a member's id.
-            member_id: random().max(1),
-            name: default_name(),
-            weight: None,
-            credit: 256,
-            held: Vec::new(),
-            confirms_gaps: true,
-        };
+        // The protocol does not allow 0 as a member's id.
+        let member_id = random().max(1);
+        let name = default_name();
+        let join =
+            v1::Join { group, patterns, member_id, name, credit: 256, confirms_gaps: true, ..v1::Join::default() };
         Self { shared, join, silence_timeout: Duration::from_secs(3) }
     }
 
@@ -170,23 +160,22 @@ impl GroupBuilder {
             return Err(GroupError::Connect(ConnectError::Closed));
         }
         let has_dead_letters = join.options.get("dead_letter_key").is_some_and(|key| !key.is_empty());
-        let mut map = shared.map();
+        let mut map = shared.feed.subscribe();
         // Ignore a timeout. Without a cluster map, the client calls any node, and that node forwards the call to the
         // coordinator.
         let _ = tokio::time::timeout(MAP_WAIT, map.wait_for(Option::is_some)).await;
-        let session = Arc::new(Session::new(join.credit));
+        let session = Arc::new(Session::new(join.credit, has_dead_letters));
         shared.register_member(&session);
         let call = Consume { session: Arc::clone(&session), join, map };
-        let mut opening = Opening::new(&shared, call.clone(), silence_timeout, shared.backoff);
-        opening.deadline = Some(Instant::now() + shared.connect_timeout);
-        let opened = opening.run().await?;
+        let (backoff, last_failure) = (shared.backoff, LastFailure::default());
+        let mut opening = Opening { shared, call, silence_timeout, backoff, last_failure: last_failure.clone() };
+        let opened = opening.clone().open_first().await?;
         session.handle_response(&opened.first)?;
-        let connection = watch::Sender::new(Connection::Open(Arc::clone(opened.connection.address())));
-        let status = Status { connection, last_failure: LastFailure::default() };
-        let backoff = opened.backoff;
-        let driver = Driver { shared, call, silence_timeout, backoff, status: status.clone() };
-        tokio::spawn(driver.run(opened));
-        Ok(GroupMember { session, status, has_dead_letters })
+        let connection = watch::Sender::new(Connection::Open(Arc::clone(opened.stream.address())));
+        opening.backoff = opened.backoff;
+        last_failure.set(None);
+        tokio::spawn(Driver { opening, connection: connection.clone() }.run(opened.stream));
+        Ok(GroupMember { session, connection, last_failure })
     }
 }
 

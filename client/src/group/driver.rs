@@ -13,9 +13,7 @@ use tokio::sync::watch;
 
 use super::error::GroupError;
 use super::session::Session;
-use crate::backoff::Backoff;
-use crate::client::Shared;
-use crate::stream::{Call, LastFailure, OpenStream, Opened, Opening};
+use crate::stream::{Call, OpenStream, Opening};
 use crate::topology::Topology;
 use crate::transport::{CallError, Method, RequestBody};
 
@@ -53,18 +51,8 @@ impl Call for Consume {
 
 /// The background task of a group's member. When this value is dropped, the membership ends.
 pub(super) struct Driver {
-    pub(super) shared: Arc<Shared>,
-    pub(super) call: Consume,
-    pub(super) silence_timeout: Duration,
-    pub(super) backoff: Backoff,
-    pub(super) status: Status,
-}
-
-/// The state of a member's connection, which the application can read.
-#[derive(Clone)]
-pub(super) struct Status {
+    pub(super) opening: Opening<Consume>,
     pub(super) connection: watch::Sender<Connection>,
-    pub(super) last_failure: LastFailure,
 }
 
 /// Whether a node serves the member.
@@ -77,14 +65,13 @@ pub(super) enum Connection {
 
 impl Driver {
     /// Runs until the member leaves, or the membership cannot continue.
-    pub(super) async fn run(mut self, opened: Opened) {
-        let failure = self.follow(opened).await.err();
-        self.call.session.finish(failure);
+    pub(super) async fn run(mut self, stream: OpenStream) {
+        let failure = self.follow(stream).await.err();
+        self.opening.call.session.finish(failure);
     }
 
-    async fn follow(&mut self, opened: Opened) -> Result<(), GroupError> {
-        let session = Arc::clone(&self.call.session);
-        let mut stream = OpenStream::new(opened.connection, opened.responses);
+    async fn follow(&mut self, mut stream: OpenStream) -> Result<(), GroupError> {
+        let session = Arc::clone(&self.opening.call.session);
         loop {
             let has_left = async {
                 session.left().await;
@@ -101,21 +88,18 @@ impl Driver {
             if !error.is_retryable() {
                 return Err(GroupError::refused(error));
             }
-            tracing::debug!(%error, group = self.call.join.group, "member lost its stream, joining again");
-            self.status.connection.send_replace(Connection::Lost(Instant::now()));
-            let mut opening = Opening::new(&self.shared, self.call.clone(), self.silence_timeout, self.backoff);
-            opening.avoid = Some(stream.handle_break(&self.shared.pool, &error));
-            opening.is_retry = true;
-            opening.last_failure = self.status.last_failure.clone();
+            tracing::debug!(%error, group = self.opening.call.join.group, "member lost its stream, joining again");
+            self.connection.send_replace(Connection::Lost(Instant::now()));
+            let avoid = stream.handle_break(&self.opening.shared.pool, &error);
             // Dropping the stream sends a reset to the node. So even a silent node learns that the member has left this
             // stream.
             drop(stream);
             let opened = tokio::select! {
-                opened = opening.run() => opened?,
+                opened = self.opening.clone().reopen(Some(avoid)) => opened?,
                 () = session.left() => return Ok(()),
             };
-            self.backoff = opened.backoff;
-            stream = OpenStream::new(opened.connection, opened.responses);
+            self.opening.backoff = opened.backoff;
+            stream = opened.stream;
             if let Err(error) = session.handle_response(&opened.first) {
                 if error.is_retryable() {
                     // Wait until the node has removed this member. Otherwise an exclusive group refuses the next join.
@@ -123,21 +107,21 @@ impl Driver {
                 }
                 return Err(error);
             }
-            self.status.last_failure.set(None);
-            self.status.connection.send_replace(Connection::Open(Arc::clone(stream.address())));
+            self.opening.last_failure.set(None);
+            self.connection.send_replace(Connection::Open(Arc::clone(stream.address())));
         }
     }
 
     /// Receives messages until the stream breaks. Returns the reason.
     async fn receive(&mut self, stream: &mut OpenStream) -> Result<CallError, GroupError> {
         loop {
-            match poll_fn(|cx| stream.poll_next(cx, self.silence_timeout)).await {
+            match poll_fn(|cx| stream.poll_next(cx)).await {
                 Some(Ok(response)) => {
-                    self.backoff.reset();
-                    self.call.session.handle_response(&response)?;
+                    self.opening.backoff.reset();
+                    self.opening.call.session.handle_response(&response)?;
                 }
                 Some(Err(error)) => return Ok(error),
-                None => return Ok(CallError::Connection("the node ended the stream".to_owned())),
+                None => return Ok(CallError::ended()),
             }
         }
     }
@@ -145,6 +129,6 @@ impl Driver {
 
 impl Drop for Driver {
     fn drop(&mut self) {
-        self.call.session.finish(None);
+        self.opening.call.session.finish(None);
     }
 }

@@ -55,6 +55,7 @@ struct Held {
 }
 
 /// Tracks the messages, settlements and credit of one member.
+#[derive(Default)]
 pub(super) struct Ledger {
     /// The maximum number of messages that the application wants to hold.
     credit_max: u64,
@@ -71,15 +72,7 @@ pub(super) struct Ledger {
 
 impl Ledger {
     pub(super) fn new(credit_max: u64) -> Self {
-        Self {
-            credit_max,
-            credit_left: 0,
-            held: FxHashMap::default(),
-            deliveries: 0,
-            recent: Recent::default(),
-            unsent: Vec::new(),
-            extended: FxHashSet::default(),
-        }
+        Self { credit_max, ..Self::default() }
     }
 
     /// Handles a message from the node. Returns `None` for a duplicate that the application must not get. If the

@@ -7,9 +7,9 @@ use std::time::Duration;
 use broky_proto::id::{Epoch, Offset, VBucketId};
 use bytes::Bytes;
 
-use super::ledger::{Decision, Delivery};
-use super::session::{Session, Waiting};
-use crate::subscription::{MessageView, Received};
+use super::ledger::Decision;
+use super::session::{Delivered, Session};
+use crate::subscription::MessageView;
 
 /// A message that the group has given to this member.
 ///
@@ -22,69 +22,63 @@ use crate::subscription::{MessageView, Received};
 #[must_use = "dropping a message returns it to the group"]
 pub struct GroupMessage {
     session: Arc<Session>,
-    delivery: Delivery,
-    attempt: u32,
-    coordinator: Epoch,
-    message: Received,
-    has_dead_letters: bool,
+    delivered: Delivered,
     /// The decision that the member sends when the value is dropped.
     decision: Decision,
 }
 
 impl GroupMessage {
-    pub(super) fn new(session: &Arc<Session>, waiting: Waiting, has_dead_letters: bool) -> Self {
-        let Waiting { delivery, attempt, coordinator, message } = waiting;
-        let decision = Decision::Nack(Duration::ZERO);
-        Self { session: Arc::clone(session), delivery, attempt, coordinator, message, has_dead_letters, decision }
+    pub(super) fn new(session: &Arc<Session>, delivered: Delivered) -> Self {
+        Self { session: Arc::clone(session), delivered, decision: Decision::Nack(Duration::ZERO) }
     }
 
     /// A view of every field of the message.
     #[must_use]
     pub fn view(&self) -> MessageView<'_> {
-        self.message.view()
+        self.delivered.message.view()
     }
 
     /// The message's key.
     #[must_use]
     pub fn key(&self) -> &[u8] {
-        self.message.key()
+        self.delivered.message.key()
     }
 
     /// The message's content.
     #[must_use]
     pub fn payload(&self) -> &[u8] {
-        self.message.payload()
+        self.delivered.message.payload()
     }
 
     /// The message's content, without a copy.
     #[must_use]
     pub fn payload_bytes(&self) -> Bytes {
-        self.message.payload_bytes()
+        self.delivered.message.payload_bytes()
     }
 
     /// The vbucket (partition) that the message was stored in.
     #[must_use]
     pub fn vbucket(&self) -> VBucketId {
-        self.message.vbucket()
+        self.delivered.message.vbucket()
     }
 
     /// The message's offset in the vbucket's log.
     #[must_use]
     pub fn offset(&self) -> Offset {
-        self.message.offset()
+        self.delivered.message.offset()
     }
 
     /// The number of deliveries of this message to members of the group, this one included.
     #[must_use]
     pub fn attempt(&self) -> u32 {
-        self.attempt
+        self.delivered.attempt
     }
 
     /// The epoch of the coordinator that delivered the message. It rises each time that the group gets another
     /// coordinator.
     #[must_use]
     pub fn coordinator_epoch(&self) -> Epoch {
-        self.coordinator
+        self.delivered.coordinator
     }
 
     /// Acknowledges the message: it is processed, and the group does not deliver it again.
@@ -104,7 +98,7 @@ impl GroupMessage {
     /// Rejects the message: the group pushes it to its dead letter key, and does not deliver it again. In a group
     /// without such a key, this is the same as [`nack`](Self::nack).
     pub fn dead_letter(mut self) {
-        if self.has_dead_letters {
+        if self.session.has_dead_letters {
             self.decision = Decision::DeadLetter;
         }
     }
@@ -112,18 +106,19 @@ impl GroupMessage {
     /// Restarts the message's ack deadline. Call this regularly while work on the message takes longer than the
     /// deadline.
     pub fn extend(&self) {
-        self.session.extend(self.delivery);
+        self.session.extend(self.delivered.delivery);
     }
 }
 
 impl Drop for GroupMessage {
     fn drop(&mut self) {
-        self.session.settle(self.delivery, self.decision);
+        self.session.settle(self.delivered.delivery, self.decision);
     }
 }
 
 impl fmt::Debug for GroupMessage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("GroupMessage").field("attempt", &self.attempt).field("message", &self.message).finish()
+        let Delivered { attempt, message, .. } = &self.delivered;
+        f.debug_struct("GroupMessage").field("attempt", attempt).field("message", message).finish()
     }
 }

@@ -19,16 +19,17 @@ mod session;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 
 use futures_core::Stream;
+use tokio::sync::watch;
 
 pub use self::builder::{GroupBuilder, GroupMode, GroupStart};
-use self::driver::{Connection, Status};
+use self::driver::Connection;
 pub use self::error::GroupError;
 pub use self::message::GroupMessage;
-use self::session::Item;
 pub(crate) use self::session::Session;
+use crate::stream::LastFailure;
 use crate::subscription::{Gap, Outage};
 
 /// A member of a consumer group. The group delivers each message to one member, and delivers it again when that member
@@ -42,8 +43,8 @@ use crate::subscription::{Gap, Outage};
 /// received the last settlements.
 pub struct GroupMember {
     session: Arc<Session>,
-    status: Status,
-    has_dead_letters: bool,
+    connection: watch::Sender<Connection>,
+    last_failure: LastFailure,
 }
 
 /// An item from a group.
@@ -59,7 +60,7 @@ pub enum GroupEvent {
 impl GroupMember {
     /// The next message or gap. `None` once the membership has ended. Cancelling the call loses nothing.
     pub async fn next(&mut self) -> Option<Result<GroupEvent, GroupError>> {
-        poll_fn(|cx| self.poll_event(cx)).await
+        poll_fn(|cx| self.session.poll_next(cx)).await
     }
 
     /// Sends the settlements so far, and leaves the group. The group delivers the unsettled messages to other members.
@@ -79,7 +80,7 @@ impl GroupMember {
     /// The address of the node that serves the member, `host:port`. `None` during an [`Outage`].
     #[must_use]
     pub fn address(&self) -> Option<String> {
-        match &*self.status.connection.borrow() {
+        match &*self.connection.borrow() {
             Connection::Open(address) => Some(address.to_string()),
             Connection::Lost(_) => None,
         }
@@ -88,22 +89,10 @@ impl GroupMember {
     /// When the member lost its node, and why no other node serves it. `None` while a node serves the member.
     #[must_use]
     pub fn outage(&self) -> Option<Outage> {
-        match *self.status.connection.borrow() {
+        match *self.connection.borrow() {
             Connection::Open(_) => None,
-            Connection::Lost(since) => Some(Outage { since, error: self.status.last_failure.get().map(Into::into) }),
+            Connection::Lost(since) => Some(Outage { since, error: self.last_failure.get().map(Into::into) }),
         }
-    }
-
-    fn poll_event(&mut self, cx: &Context<'_>) -> Poll<Option<Result<GroupEvent, GroupError>>> {
-        let event = ready!(self.session.poll_next(cx)).map(|next| {
-            next.map(|item| match item {
-                Item::Message(waiting) => {
-                    GroupEvent::Message(GroupMessage::new(&self.session, waiting, self.has_dead_letters))
-                }
-                Item::Gap(gap) => GroupEvent::Gap(gap),
-            })
-        });
-        Poll::Ready(event)
     }
 }
 
@@ -111,7 +100,7 @@ impl Stream for GroupMember {
     type Item = Result<GroupEvent, GroupError>;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.get_mut().poll_event(cx)
+        self.session.poll_next(cx)
     }
 }
 

@@ -19,6 +19,7 @@ use super::error::GroupError;
 use super::ledger::{Decision, Delivery, Ledger};
 use super::recent::Unstored;
 use super::response::{Response, invalid};
+use super::{GroupEvent, GroupMessage};
 use crate::subscription::{Gap, Received};
 use crate::sync::{lock, store_waker, wake};
 use crate::transport::Outgoing;
@@ -31,9 +32,11 @@ const HELD_MAX: usize = 65_536;
 pub(crate) struct Session {
     state: Mutex<State>,
     phase: watch::Sender<Phase>,
+    /// Whether the group has a dead letter key.
+    pub(super) has_dead_letters: bool,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Phase {
     Active,
     /// The application has left the group. The member still sends its remaining settlements.
@@ -43,13 +46,15 @@ enum Phase {
 }
 
 /// The progress of the member's last request, which has `Settle.leave`.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 enum LastRequest {
+    #[default]
     NotDue,
     Due,
     Sent,
 }
 
+#[derive(Default)]
 struct State {
     ledger: Ledger,
     /// Number of streams so far. Each request body has the number of its stream. When a newer stream begins, the older
@@ -62,7 +67,7 @@ struct State {
     /// The lineage of the vbucket with the group's records, once a coordinator has reported it.
     lineage: Option<Lineage>,
     unstored: Unstored,
-    messages: VecDeque<Waiting>,
+    messages: VecDeque<Delivered>,
     /// Gaps that wait until the application takes them: at most one for each vbucket.
     gaps: BTreeMap<VBucketId, Gap>,
     /// The latest gap of each vbucket that the application has taken. The next request confirms these gaps. When that
@@ -80,8 +85,8 @@ struct State {
     reader: Option<Waker>,
 }
 
-/// A received message that waits until the application takes it.
-pub(super) struct Waiting {
+/// A message that the coordinator has delivered to this member.
+pub(super) struct Delivered {
     pub(super) delivery: Delivery,
     pub(super) attempt: u32,
     /// The epoch of the coordinator that sent the message.
@@ -89,33 +94,10 @@ pub(super) struct Waiting {
     pub(super) message: Received,
 }
 
-/// The next item for the application.
-pub(super) enum Item {
-    Message(Waiting),
-    Gap(Gap),
-}
-
 impl Session {
-    pub(super) fn new(credit: u64) -> Self {
-        let state = State {
-            ledger: Ledger::new(credit),
-            stream: 0,
-            join: None,
-            epoch: None,
-            cluster: None,
-            lineage: None,
-            unstored: Unstored::default(),
-            messages: VecDeque::new(),
-            gaps: BTreeMap::new(),
-            taken_gaps: BTreeMap::new(),
-            failure: None,
-            is_over: false,
-            last_request: LastRequest::NotDue,
-            body: None,
-            is_woken_to_settle: false,
-            reader: None,
-        };
-        Self { state: Mutex::new(state), phase: watch::Sender::new(Phase::Active) }
+    pub(super) fn new(credit: u64, has_dead_letters: bool) -> Self {
+        let state = State { ledger: Ledger::new(credit), ..State::default() };
+        Self { state: Mutex::new(state), phase: watch::Sender::new(Phase::Active), has_dead_letters }
     }
 
     /// Begins a stream, and returns its request body. The first request is `join`, with the messages that the member
@@ -152,20 +134,20 @@ impl Session {
     }
 
     /// The next message or gap. `None` when the membership has ended.
-    pub(super) fn poll_next(&self, cx: &Context<'_>) -> Poll<Option<Result<Item, GroupError>>> {
+    pub(super) fn poll_next(self: &Arc<Self>, cx: &Context<'_>) -> Poll<Option<Result<GroupEvent, GroupError>>> {
         let mut state = self.lock();
         if let Some((_, gap)) = state.gaps.pop_first() {
             state.taken_gaps.insert(gap.vbucket, gap);
             let body = state.body.take();
             drop(state);
             wake(body);
-            return Poll::Ready(Some(Ok(Item::Gap(gap))));
+            return Poll::Ready(Some(Ok(GroupEvent::Gap(gap))));
         }
         while let Some(waiting) = state.messages.pop_front() {
             // A message that waits in this queue beyond its deadline can arrive a second time. Then skip the older
             // delivery.
             if state.ledger.is_current(waiting.delivery) {
-                return Poll::Ready(Some(Ok(Item::Message(waiting))));
+                return Poll::Ready(Some(Ok(GroupEvent::Message(GroupMessage::new(self, waiting)))));
             }
         }
         if state.is_over {
@@ -187,11 +169,7 @@ impl Session {
     pub(crate) fn leave(&self) {
         self.lock().prepare_leave();
         self.end(None);
-        self.phase.send_if_modified(|phase| {
-            let is_active = *phase == Phase::Active;
-            *phase = if is_active { Phase::Leaving } else { *phase };
-            is_active
-        });
+        self.phase.send_modify(|phase| *phase = Phase::Leaving.max(*phase));
     }
 
     /// Records that the background task has ended. `failure` is the error that ended the membership, if there is one.
@@ -272,7 +250,7 @@ impl State {
         for arrived in response.messages {
             if let Some(delivery) = self.ledger.handle_message(arrived.id, arrived.token, arrived.attempt) {
                 let (attempt, message) = (arrived.attempt, arrived.message);
-                self.messages.push_back(Waiting { delivery, attempt, coordinator, message });
+                self.messages.push_back(Delivered { delivery, attempt, coordinator, message });
             }
         }
         // While the application takes no message, each missed deadline adds another delivery of the same message.
@@ -364,7 +342,7 @@ mod tests {
 
     #[test]
     fn redeliveries_to_an_idle_application_take_bounded_memory() {
-        let session = Session::new(1);
+        let session = Session::new(1, false);
         session.lock().epoch = Some(Epoch(1));
         for attempt in 1..100 {
             let (messages, attempts) = (vec![v1::Message::default()], vec![attempt]);

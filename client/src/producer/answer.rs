@@ -66,9 +66,7 @@ pub(super) fn apply(
     for outcome in &response.outcomes {
         let is_unknown = outcome.kind() == OutcomeKind::Unknown;
         let is_refused = outcome.kind() == OutcomeKind::Rejected;
-        if (is_unknown || is_refused) && outcome.retry {
-            answer.wants_retry = true;
-        }
+        answer.wants_retry |= (is_unknown || is_refused) && outcome.retry;
         batch.is_in_doubt |= is_unknown;
         if is_refused {
             let refusal = rejected(outcome.code(), &outcome.reason, outcome.retry);
@@ -129,14 +127,8 @@ impl FlushSummary {
                 self.committed += count;
                 self.duplicates += if *duplicate { count } else { 0 };
             }
-            Settled::Failed(PushError::Unknown { .. }) => self.unknown += count,
-            Settled::Failed(
-                PushError::MessageTooLarge { .. }
-                | PushError::WouldBlock
-                | PushError::Closed
-                | PushError::Rejected { .. }
-                | PushError::NotSent { .. },
-            ) => self.rejected += count,
+            Settled::Failed(error) if error.is_unknown() => self.unknown += count,
+            Settled::Failed(_) => self.rejected += count,
         }
     }
 

@@ -223,11 +223,9 @@ impl Driver {
 
     /// Handles one answer. When the answer asks for a retry, waits before the retry.
     async fn serve_one(&mut self, responses: &mut Responses) -> Result<(), Stop> {
-        let Some(message) = self.attend(responses.next()).await? else {
-            return Err(CallError::Connection("the node ended the stream".to_owned()).into());
-        };
-        let response = PushResponse::decode(message?).map_err(|error| CallError::Invalid(error.to_string()))?;
-        match self.lane.handle_response(response).map_err(|error| CallError::Invalid(error.to_string()))? {
+        let message = self.attend(responses.next()).await?.ok_or_else(CallError::ended)?;
+        let response = PushResponse::decode(message?).map_err(CallError::invalid)?;
+        match self.lane.handle_response(response).map_err(CallError::invalid)? {
             Next::Continue => {
                 self.backoff.reset();
                 self.refused_since = None;
@@ -266,13 +264,7 @@ impl Driver {
     async fn pause(&mut self) -> Result<(), Stop> {
         let wait = self.backoff.next_wait(random());
         let lanes = Arc::clone(&self.lane.lanes);
-        let waited = async {
-            tokio::select! {
-                () = tokio::time::sleep(wait) => {}
-                () = lanes.map_changed() => {}
-            }
-        };
-        self.attend(waited).await
+        self.attend(tokio::time::timeout(wait, lanes.map_changed.notified())).await.map(drop)
     }
 
     /// Waits for `future`, and meanwhile checks the timeouts regularly.
@@ -282,7 +274,7 @@ impl Driver {
             tokio::select! {
                 biased;
                 output = &mut future => return Ok(output),
-                () = self.lane.woken() => {}
+                () = self.lane.driver.notified() => {}
                 () = &mut self.sleep, if self.is_ticking => {}
                 found = ended(&mut self.probe) => {
                     self.probe = None;

@@ -31,7 +31,8 @@ const SILENCE_NOTED: Duration = Duration::from_millis(250);
 pub(super) struct LaneHandle {
     pub(super) lanes: Arc<Lanes>,
     slot: Slot,
-    driver: Arc<Notify>,
+    /// Other tasks request a timeout check from the driver through this notification.
+    pub(super) driver: Arc<Notify>,
 }
 
 /// Result of a timeout check: the next step of the driver task.
@@ -53,11 +54,6 @@ pub(super) enum Tick {
 impl LaneHandle {
     pub(super) fn new(lanes: &Arc<Lanes>, slot: Slot, driver: Arc<Notify>) -> Self {
         Self { lanes: Arc::clone(lanes), slot, driver }
-    }
-
-    /// Waits until another task requests a timeout check from this driver.
-    pub(super) async fn woken(&self) {
-        self.driver.notified().await;
     }
 
     /// The address of the node that the driver should connect to. `None` allows any node.
@@ -219,8 +215,7 @@ impl Outgoing for LaneBody {
             return Poll::Ready(None);
         }
         let was_awaiting = state.router.window(self.slot).is_awaiting();
-        let request = state.router.next_request(self.slot);
-        if let Some(request) = request {
+        if let Some(request) = state.router.next_request(self.slot) {
             if !was_awaiting {
                 state.port(self.slot).heard = Instant::now();
             }

@@ -28,15 +28,13 @@ use crate::topology::Topology;
 pub(crate) struct Lanes {
     state: Mutex<State>,
     pub(super) silence_timeout: Duration,
-    /// Notifies pushes that wait because unsettled messages fill `in_flight_bytes_max`.
-    room: Notify,
-    /// Notifies tasks that wait for settled messages or for the end of the lanes.
+    /// Notifies tasks that wait for settled messages, for room below `in_flight_bytes_max`, or for the end of the lanes.
     progress: Notify,
-    /// Notifies the keeper (the task that starts drivers) when a lane needs a driver, or when a driver has ended.
-    keeper: Notify,
+    /// Notifies the keeper (the task that starts drivers) when a lane needs a driver, a driver ends, or on close.
+    pub(super) keeper: Notify,
     /// Notifies drivers that wait before a retry, when a new cluster map arrives. The new map may have removed the
     /// reason to wait.
-    map_changed: Notify,
+    pub(super) map_changed: Notify,
 }
 
 pub(super) struct State {
@@ -79,7 +77,6 @@ impl Lanes {
         Self {
             state: Mutex::new(state),
             silence_timeout,
-            room: Notify::new(),
             progress: Notify::new(),
             keeper: Notify::new(),
             map_changed: Notify::new(),
@@ -136,12 +133,11 @@ impl Lanes {
     /// are settled.
     pub(super) async fn when_room<T>(&self, mut attempt: impl FnMut() -> Result<T, PushError>) -> Result<T, PushError> {
         loop {
-            let mut room = std::pin::pin!(self.room.notified());
             // Register for the notification before the attempt. Otherwise a notification between the attempt and the
             // wait would be lost.
-            room.as_mut().enable();
+            let progress = self.progress.notified();
             match attempt() {
-                Err(PushError::WouldBlock) => room.await,
+                Err(PushError::WouldBlock) => progress.await,
                 outcome => return outcome,
             }
         }
@@ -174,7 +170,7 @@ impl Lanes {
         };
         wakers.into_iter().for_each(Waker::wake);
         drivers.iter().for_each(|driver| driver.notify_one());
-        self.room.notify_waiters();
+        self.notify_progress();
         self.keeper.notify_one();
     }
 
@@ -201,8 +197,7 @@ impl Lanes {
 
     async fn wait_for(&self, mut is_met: impl FnMut(&State) -> bool) {
         loop {
-            let mut progress = std::pin::pin!(self.progress.notified());
-            progress.as_mut().enable();
+            let progress = self.progress.notified();
             if is_met(&self.lock()) {
                 return;
             }
@@ -215,23 +210,12 @@ impl Lanes {
     }
 
     pub(super) fn notify_progress(&self) {
-        self.room.notify_waiters();
         self.progress.notify_waiters();
     }
 }
 
 /// Methods for the keeper, the task that starts a driver task for each stream ([`super::keeper`]).
 impl Lanes {
-    /// Waits until a lane (stream to a node) needs a driver, a driver has ended, or the producer is closed.
-    pub(super) async fn keeper_woken(&self) {
-        self.keeper.notified().await;
-    }
-
-    /// Waits until the producer has received a newer cluster map.
-    pub(super) async fn map_changed(&self) {
-        self.map_changed.notified().await;
-    }
-
     /// Returns the lanes (streams to nodes) without a driver task. The caller must start a driver for each of them.
     pub(super) fn take_unattended(self: &Arc<Self>) -> Vec<LaneHandle> {
         let mut state = self.lock();

@@ -10,7 +10,7 @@
 //! - The transport takes batches from the lane when it can send.
 //!
 //! Each lane has a [`driver::Driver`], which keeps its stream open and passes answers to the window. One
-//! [`keeper::Keeper`] per producer applies new cluster maps.
+//! [`keeper`] task per producer applies new cluster maps.
 
 mod answer;
 mod batch;
@@ -30,17 +30,14 @@ use std::sync::Arc;
 
 pub use self::answer::FlushSummary;
 pub use self::error::PushError;
-use self::keeper::Keeper;
 pub(crate) use self::lanes::Lanes;
 pub use self::options::ProducerOptions;
 use self::ticket::Outcomes;
 pub use self::ticket::{Position, Receipt, Ticket};
 pub use self::unary::PushNumbers;
-use crate::backoff::Backoff;
+use crate::client::Shared;
 use crate::encode::Encoder;
 use crate::message::AsMessage;
-use crate::topology::Feed;
-use crate::transport::Pool;
 
 /// A pipelined, deduplicated stream of pushes.
 ///
@@ -56,28 +53,19 @@ use crate::transport::Pool;
 /// in the background while the runtime lives. [`Producer::close`] waits for their outcomes.
 #[derive(Debug)]
 pub struct Producer {
-    lanes: Arc<Lanes>,
+    pub(crate) lanes: Arc<Lanes>,
     message_bytes_max: usize,
 }
 
 impl Producer {
     /// Starts the producer's tasks on the current runtime.
-    pub(crate) fn start(options: ProducerOptions, pool: Arc<Pool>, feed: Arc<Feed>, backoff: Backoff) -> Self {
+    pub(crate) fn start(options: ProducerOptions, shared: &Arc<Shared>) -> Self {
         let options = options.clamped();
         let message_bytes_max = options.message_bytes_max;
         let patience = options.delivery_timeout.min(options.silence_timeout);
         let lanes = Arc::new(Lanes::new(options));
-        let mut maps = feed.subscribe();
-        // Apply the cluster map before the keeper task starts, so that the first message already goes to its leader.
-        if let Some(map) = maps.borrow_and_update().clone() {
-            lanes.handle_map(&map);
-        }
-        tokio::spawn(Keeper { lanes: Arc::clone(&lanes), pool, _feed: feed, maps, backoff, patience }.run());
+        keeper::start(Arc::clone(&lanes), Arc::clone(shared), patience);
         Self { lanes, message_bytes_max }
-    }
-
-    pub(crate) fn lanes(&self) -> &Arc<Lanes> {
-        &self.lanes
     }
 
     /// Appends a message to the open batch and returns the ticket for its outcome. Waits only while unsettled messages

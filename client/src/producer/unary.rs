@@ -16,7 +16,7 @@ use super::ticket::{Outcomes, Receipt, Settled, Ticket};
 use crate::client::Shared;
 use crate::encode::{Encoder, Options, finish_request};
 use crate::message::AsMessage;
-use crate::transport::{CallError, Dialing, Method, RequestBody};
+use crate::transport::{CallError, Dialing, Method, RequestBody, within};
 
 /// Numbers of a batch, by which the broker recognizes messages that it has already stored. See `Client::push_numbered`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -51,13 +51,10 @@ pub(crate) async fn push(
     let call = async {
         let body = RequestBody::Once(Some(request));
         let mut responses = connection.call(Method::Push, body, place).await?;
-        let response = responses.next().await.transpose()?;
-        let response = response.ok_or_else(|| CallError::Invalid("no answer in the response".to_owned()))?;
-        PushResponse::decode(response).map_err(|error| CallError::Invalid(error.to_string()))
+        let response = responses.next().await.ok_or_else(|| CallError::invalid("no answer in the response"))?;
+        PushResponse::decode(response?).map_err(CallError::invalid)
     };
-    let limit = shared.connect_timeout;
-    let response = tokio::time::timeout(limit, call).await.unwrap_or(Err(CallError::TimedOut(limit)));
-    let response = response.map_err(|error| {
+    let response = within(shared.pool.connect_timeout(), call).await.map_err(|error| {
         if !matches!(error, CallError::Refused { .. }) {
             connection.suspect();
         }

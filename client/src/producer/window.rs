@@ -351,10 +351,7 @@ impl Window {
     /// one of these batches.
     fn give_up_while(&mut self, is_due: impl Fn(&Batch) -> bool, reason: &str) -> bool {
         let mut is_owed = false;
-        let mut at = 0;
-        while let Some(batch) = self.queue.get_mut(at).filter(|batch| is_due(batch)) {
-            let number = self.front + at as u64;
-            at += 1;
+        for (number, batch) in (self.front..).zip(&mut self.queue).take_while(|(_, batch)| is_due(batch)) {
             if batch.is_done() {
                 continue;
             }

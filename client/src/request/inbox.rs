@@ -27,7 +27,8 @@ pub(super) const PREFIX: &str = "!system/inbox/";
 
 /// An open inbox.
 pub(super) struct Inbox {
-    key: String,
+    /// The key to which responders push their replies.
+    pub(super) key: String,
     waiting: Arc<Waiting>,
     task: AbortHandle,
 }
@@ -44,11 +45,6 @@ impl Inbox {
         let waiting = Arc::new(Waiting::default());
         let task = tokio::spawn(receive(subscription, Arc::clone(&waiting))).abort_handle();
         Ok(Self { key, waiting, task })
-    }
-
-    /// The key to which responders push their replies.
-    pub(super) fn key(&self) -> String {
-        self.key.clone()
     }
 
     /// Whether the inbox receives no more replies.
@@ -81,22 +77,18 @@ impl Drop for Inbox {
 
 /// The reply that a request waits for. Dropping this value makes the inbox ignore the reply.
 pub(super) struct Expected {
-    id: u64,
+    /// The number of the request. It is unique in the inbox.
+    pub(super) id: u64,
     reply: oneshot::Receiver<Result<Received, RequestError>>,
     waiting: Arc<Waiting>,
 }
 
 impl Expected {
-    /// The number of the request. It is unique in the inbox.
-    pub(super) fn id(&self) -> u64 {
-        self.id
-    }
-
     /// Waits for the reply. Cancelling the call loses nothing.
     pub(super) async fn reply(&mut self) -> Result<Received, RequestError> {
-        // The inbox sends a reply or an error. It sends neither only when the runtime ends.
-        let closed = || RequestError::Inbox(SubscribeError::Connect(ConnectError::Closed));
-        (&mut self.reply).await.unwrap_or_else(|_| Err(closed()))
+        // When the subscription fails, the inbox drops the senders of all waiting requests.
+        let failure = || lock(&self.waiting.0).failure.clone().unwrap_or(SubscribeError::Connect(ConnectError::Closed));
+        (&mut self.reply).await.map_err(|_| RequestError::Inbox(failure()))?
     }
 }
 
@@ -131,17 +123,6 @@ impl Waiting {
         // Sending fails only when the request has just timed out or was dropped.
         let _ = request.send(reply);
     }
-
-    fn handle_failure(&self, error: &SubscribeError) {
-        let requests = {
-            let mut state = lock(&self.0);
-            state.failure = Some(error.clone());
-            std::mem::take(&mut state.requests)
-        };
-        for request in requests.into_values() {
-            let _ = request.send(Err(RequestError::Inbox(error.clone())));
-        }
-    }
 }
 
 /// Receives replies until the subscription fails, or the client is closed.
@@ -155,5 +136,7 @@ async fn receive(mut subscription: Subscription, waiting: Arc<Waiting>) {
             None => break SubscribeError::Connect(ConnectError::Closed),
         }
     };
-    waiting.handle_failure(&error);
+    let mut state = lock(&waiting.0);
+    state.failure = Some(error);
+    state.requests.clear();
 }

@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 pub use self::error::{ReplyError, RequestError};
 use self::inbox::Inbox;
-pub(crate) use self::reply::{Answer, reply};
+pub(crate) use self::reply::reply;
 use crate::client::Client;
 use crate::message::Message;
 use crate::producer::{Producer, ProducerOptions, PushError};
@@ -91,15 +91,15 @@ impl Request {
 
     async fn send(self) -> Result<Received, RequestError> {
         let Self { client, message, timeout } = self;
-        let requests = client.requests();
+        let requests = &client.requests;
         let deadline = Instant::now() + timeout;
         let opening = timeout_at(deadline, requests.inbox(&client)).await;
         let opened = opening.unwrap_or(Err(SubscribeError::Open(CallError::TimedOut(timeout))));
         let inbox = opened.map_err(RequestError::Inbox)?;
         let mut expected = inbox.expect_reply()?;
         let message = message
-            .header(REPLY_TO, inbox.key())
-            .header(CORRELATION_ID, expected.id().to_string())
+            .header(REPLY_TO, inbox.key.clone())
+            .header(CORRELATION_ID, expected.id.to_string())
             .ttl_ms(u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).max(1));
         let producer = requests.producer(&client).map_err(RequestError::Push)?;
         let mut push = pin!(producer.send(message));

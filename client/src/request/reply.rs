@@ -9,13 +9,6 @@ use crate::client::Client;
 use crate::message::Message;
 use crate::subscription::MessageView;
 
-/// The content of a reply.
-pub(crate) enum Answer {
-    Payload(Bytes),
-    /// The responder could not process the request, for this reason.
-    Error(String),
-}
-
 impl MessageView<'_> {
     /// The key to which the sender wants the reply: an inbox. `None` when the message is not a request. `Client::reply`
     /// sends a reply.
@@ -26,19 +19,23 @@ impl MessageView<'_> {
     }
 }
 
-/// Pushes the reply to a request, and waits until it is committed.
-pub(crate) async fn reply(client: &Client, request: MessageView<'_>, answer: Answer) -> Result<(), ReplyError> {
+/// Pushes the reply to a request, and waits until it is committed. `answer` is the payload, or an error text.
+pub(crate) async fn reply(
+    client: &Client,
+    request: MessageView<'_>,
+    answer: Result<Bytes, String>,
+) -> Result<(), ReplyError> {
     let mut headers = request.headers();
     let key = request.reply_to().ok_or(ReplyError::NotARequest)?;
     let reply = match answer {
-        Answer::Payload(payload) => Message::new(key, payload),
-        Answer::Error(reason) => Message::new(key, "").header(ERROR, reason),
+        Ok(payload) => Message::new(key, payload),
+        Err(reason) => Message::new(key, "").header(ERROR, reason),
     };
     // The request's time to live is the requester's timeout. A later reply is useless, so the reply gets the same
     // limit.
     let reply =
         reply.header(CORRELATION_ID, headers.remove(CORRELATION_ID).unwrap_or_default()).ttl_ms(request.ttl_ms());
-    let producer = client.requests().producer(client).map_err(ReplyError::Push)?;
+    let producer = client.requests.producer(client).map_err(ReplyError::Push)?;
     producer.send(reply).await.map_err(ReplyError::Push)?;
     Ok(())
 }

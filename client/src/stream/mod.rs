@@ -23,12 +23,14 @@ pub(crate) struct OpenStream {
     responses: Responses,
     /// Timeout for the next response. Nodes send a heartbeat each second.
     silence: Pin<Box<Sleep>>,
+    silence_timeout: Duration,
     is_waiting: bool,
 }
 
 impl OpenStream {
-    pub(crate) fn new(connection: Connection, responses: Responses) -> Self {
-        Self { connection, responses, silence: Box::pin(tokio::time::sleep(Duration::ZERO)), is_waiting: false }
+    fn new(connection: Connection, responses: Responses, silence_timeout: Duration) -> Self {
+        let silence = Box::pin(tokio::time::sleep(Duration::ZERO));
+        Self { connection, responses, silence, silence_timeout, is_waiting: false }
     }
 
     /// The address of the node that serves the stream.
@@ -37,12 +39,8 @@ impl OpenStream {
     }
 
     /// The next response. `None` when the node has ended the stream. An error means that the stream broke, or that the
-    /// node was silent for longer than `limit`.
-    pub(crate) fn poll_next(
-        &mut self,
-        cx: &mut Context<'_>,
-        limit: Duration,
-    ) -> Poll<Option<Result<Bytes, CallError>>> {
+    /// node was silent for longer than the silence timeout.
+    pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, CallError>>> {
         if let Poll::Ready(response) = self.responses.poll_next(cx) {
             self.is_waiting = false;
             return Poll::Ready(response);
@@ -51,9 +49,9 @@ impl OpenStream {
         // have polled.
         if !self.is_waiting {
             self.is_waiting = true;
-            self.silence.as_mut().reset(Instant::now() + limit);
+            self.silence.as_mut().reset(Instant::now() + self.silence_timeout);
         }
-        self.silence.as_mut().poll(cx).map(|()| Some(Err(CallError::TimedOut(limit))))
+        self.silence.as_mut().poll(cx).map(|()| Some(Err(CallError::TimedOut(self.silence_timeout))))
     }
 
     /// Records that the stream broke with this error. Returns the address that the next attempt should avoid.

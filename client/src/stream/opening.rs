@@ -8,10 +8,11 @@ use bytes::Bytes;
 use thiserror::Error;
 use tokio::time::Instant;
 
+use super::OpenStream;
 use crate::backoff::{Backoff, random};
 use crate::client::Shared;
 use crate::sync::lock;
-use crate::transport::{CallError, ConnectError, Connection, Dialing, Lease, Method, RequestBody, Responses};
+use crate::transport::{CallError, ConnectError, Dialing, Method, RequestBody, within};
 
 /// The gRPC call that an [`Opening`] makes. The first response confirms the stream.
 pub(crate) trait Call: Send + Sync + 'static {
@@ -27,8 +28,7 @@ pub(crate) trait Call: Send + Sync + 'static {
 
 /// An open stream and its first response.
 pub(crate) struct Opened {
-    pub(crate) connection: Connection,
-    pub(crate) responses: Responses,
+    pub(crate) stream: OpenStream,
     pub(crate) first: Bytes,
     /// The wait before the next reconnect, which grows with each failure. The confirmation does not reset the wait;
     /// only a second response does. So streams that break at once are retried ever more slowly.
@@ -63,120 +63,105 @@ impl LastFailure {
     }
 }
 
-/// Settings and state of the attempts to open a stream.
+/// The settings for the attempts to open a stream.
+#[derive(Clone)]
 pub(crate) struct Opening<C> {
     pub(crate) shared: Arc<Shared>,
     pub(crate) call: C,
     pub(crate) silence_timeout: Duration,
-    /// The address of a node that has just failed or rejected the stream. The client tries this address last.
-    pub(crate) avoid: Option<Arc<str>>,
-    /// When to stop trying. `None` means that the client never stops.
-    pub(crate) deadline: Option<Instant>,
-    /// Whether to wait before the first attempt.
-    pub(crate) is_retry: bool,
     pub(crate) backoff: Backoff,
     pub(crate) last_failure: LastFailure,
-    /// Addresses of nodes that rejected the resume position, because it belongs to another cluster.
-    foreign: Vec<Arc<str>>,
-}
-
-/// Why one attempt to open a stream failed.
-enum Failure {
-    Connect(ConnectError),
-    Call(CallError),
 }
 
 impl<C: Call> Opening<C> {
-    /// Prepares to open a stream. The first attempt starts at once, any node may serve the stream, and there is no
-    /// deadline.
-    pub(crate) fn new(shared: &Arc<Shared>, call: C, silence_timeout: Duration, backoff: Backoff) -> Self {
-        Self {
-            shared: Arc::clone(shared),
-            call,
-            silence_timeout,
-            avoid: None,
-            deadline: None,
-            is_retry: false,
-            backoff,
-            last_failure: LastFailure::default(),
-            foreign: Vec::new(),
-        }
+    /// Opens the first stream. Stops trying after the connect timeout.
+    pub(crate) async fn open_first(self) -> Result<Opened, OpenError> {
+        let deadline = Instant::now() + self.shared.pool.connect_timeout();
+        self.run(None, Some(deadline)).await
     }
 
-    /// Tries until a stream is open, a node rejects it permanently, or the deadline passes.
-    pub(crate) async fn run(mut self) -> Result<Opened, OpenError> {
-        if self.is_retry {
-            tokio::time::sleep(self.backoff.next_wait(random())).await;
-        }
+    /// Waits for the backoff, then replaces a broken stream to the node at `avoid`. There is no time limit.
+    pub(crate) async fn reopen(mut self, avoid: Option<Arc<str>>) -> Result<Opened, OpenError> {
+        tokio::time::sleep(self.backoff.next_wait(random())).await;
+        self.run(avoid, None).await
+    }
+
+    /// Tries until a stream is open, a node rejects it permanently, or the deadline passes. Tries `avoid` last.
+    pub(crate) async fn run(
+        mut self,
+        mut avoid: Option<Arc<str>>,
+        deadline: Option<Instant>,
+    ) -> Result<Opened, OpenError> {
+        let mut foreign = Vec::new();
         loop {
-            let failure = match self.attempt().await {
+            let error = match self.attempt(&mut avoid).await {
                 Ok(opened) => return Ok(opened),
-                Err(failure) => failure,
+                Err(error) => error,
             };
-            let is_late = self.deadline.is_some_and(|deadline| deadline <= Instant::now());
-            let error = match failure {
-                Failure::Call(error) if !is_late && self.may_be_known_elsewhere(&error) => continue,
-                Failure::Call(error) if !error.is_retryable() => return Err(OpenError::Refused(error)),
-                Failure::Call(error) => OpenError::Unconfirmed(error),
-                Failure::Connect(error) if self.shared.is_closed() => return Err(OpenError::Connect(error)),
-                Failure::Connect(error) => OpenError::Connect(error),
+            let is_late = deadline.is_some_and(|deadline| deadline <= Instant::now());
+            let is_final = match &error {
+                OpenError::Refused(error) if !is_late && self.may_be_known_elsewhere(error, &avoid, &mut foreign) => {
+                    continue;
+                }
+                OpenError::Refused(_) => true,
+                OpenError::Unconfirmed(_) => false,
+                OpenError::Connect(_) => self.shared.is_closed(),
             };
-            if is_late {
+            if is_final || is_late {
                 return Err(error);
             }
             tracing::debug!(%error, "stream not opened");
             self.last_failure.set(Some(error));
             let wait = self.backoff.next_wait(random());
-            let left = self.deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
+            let left = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
             tokio::time::sleep(left.map_or(wait, |left| wait.min(left))).await;
         }
     }
 
-    async fn attempt(&mut self) -> Result<Opened, Failure> {
+    /// Makes one attempt. When a node does not confirm the stream, sets `avoid` to its address.
+    async fn attempt(&self, avoid: &mut Option<Arc<str>>) -> Result<Opened, OpenError> {
         if self.shared.is_closed() {
-            return Err(Failure::Connect(ConnectError::Closed));
+            return Err(OpenError::Connect(ConnectError::Closed));
         }
-        let wanted = self.call.wanted().filter(|wanted| self.avoid.as_ref() != Some(wanted));
-        let connecting = self.shared.pool.connection(Dialing::Shared, wanted.as_deref(), self.avoid.as_deref());
-        let (connection, place) = connecting.await.map_err(Failure::Connect)?;
-        let limit = self.silence_timeout;
-        let confirmed = tokio::time::timeout(limit, self.confirm(&connection, place)).await;
-        match confirmed.unwrap_or(Err(CallError::TimedOut(limit))) {
+        let wanted = self.call.wanted().filter(|wanted| avoid.as_ref() != Some(wanted));
+        let connecting = self.shared.pool.connection(Dialing::Shared, wanted.as_deref(), avoid.as_deref());
+        let (connection, place) = connecting.await.map_err(OpenError::Connect)?;
+        let confirmed = async {
+            let mut responses = connection.call(C::METHOD, self.call.begin(), place).await?;
+            match responses.next().await {
+                Some(first) => Ok((responses, first?)),
+                None => Err(CallError::Connection("the stream ended before it was confirmed".to_owned())),
+            }
+        };
+        match within(self.silence_timeout, confirmed).await {
             Ok((responses, first)) => {
                 self.shared.pool.handle_answer(connection.address());
-                Ok(Opened { connection, responses, first, backoff: self.backoff })
+                let stream = OpenStream::new(connection, responses, self.silence_timeout);
+                Ok(Opened { stream, first, backoff: self.backoff })
             }
             Err(error) => {
                 self.shared.pool.handle_call_error(&connection, &error);
                 // Even after a rejection, try another node first, because it may accept the stream.
-                self.avoid = Some(Arc::clone(connection.address()));
-                Err(Failure::Call(error))
+                *avoid = Some(Arc::clone(connection.address()));
+                Err(if error.is_retryable() { OpenError::Unconfirmed(error) } else { OpenError::Refused(error) })
             }
         }
     }
 
     /// Whether to ask another node, after a node did not know the cluster of the resume position. That node may have
     /// founded a new cluster on its own, while other nodes still serve the old cluster. The client asks each address
-    /// once.
-    fn may_be_known_elsewhere(&mut self, error: &CallError) -> bool {
-        let Some(address) = self.avoid.clone().filter(|_| error.code() == ErrorCode::ForeignCluster) else {
+    /// once: `foreign` lists the addresses that have rejected the position.
+    fn may_be_known_elsewhere(&self, error: &CallError, node: &Option<Arc<str>>, foreign: &mut Vec<Arc<str>>) -> bool {
+        let Some(address) = node.clone().filter(|_| error.code() == ErrorCode::ForeignCluster) else {
             return false;
         };
         let pool = &self.shared.pool;
-        if self.foreign.contains(&address) || pool.order(None, None).len() < 2 {
+        if foreign.contains(&address) || pool.order(None, None).len() < 2 {
             return false;
         }
         // Mark the address as failed, so that the client asks the other nodes first.
         pool.handle_failure(&address);
-        self.foreign.push(address);
+        foreign.push(address);
         true
-    }
-
-    async fn confirm(&self, connection: &Connection, place: Lease) -> Result<(Responses, Bytes), CallError> {
-        let mut responses = connection.call(C::METHOD, self.call.begin(), place).await?;
-        match responses.next().await {
-            Some(first) => Ok((responses, first?)),
-            None => Err(CallError::Connection("the stream ended before it was confirmed".to_owned())),
-        }
     }
 }

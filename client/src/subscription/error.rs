@@ -68,33 +68,13 @@ pub enum SubscribeError {
 impl SubscribeError {
     /// Converts the error of a failed call that the subscription does not retry.
     pub(super) fn refused(error: CallError) -> Self {
-        let CallError::Refused { code, message: reason, .. } = error else { return Self::Open(error) };
-        match code {
-            ErrorCode::BadPattern => Self::BadPattern(reason),
-            ErrorCode::ForeignCluster => Self::ForeignCluster(reason),
-            ErrorCode::PositionAhead => Self::PositionAhead(reason),
-            ErrorCode::SlowSubscriber => Self::SlowSubscriber(reason),
-            ErrorCode::Unspecified
-            | ErrorCode::Malformed
-            | ErrorCode::MessageTooLarge
-            | ErrorCode::BatchTooLarge
-            | ErrorCode::OutOfSequence
-            | ErrorCode::NotEnoughReplicas
-            | ErrorCode::NotLeader
-            | ErrorCode::Overloaded
-            | ErrorCode::ShuttingDown
-            | ErrorCode::LimitExceeded
-            | ErrorCode::MemoryPressure
-            | ErrorCode::Unimplemented
-            | ErrorCode::ProtocolViolation
-            | ErrorCode::TimedOut
-            | ErrorCode::NotReady
-            | ErrorCode::RetainedFull
-            | ErrorCode::GroupMismatch
-            | ErrorCode::SequenceTooLow
-            | ErrorCode::Unauthenticated
-            | ErrorCode::Denied
-            | ErrorCode::SequenceForgotten => Self::Refused { code, reason },
+        match error {
+            CallError::Refused { code: ErrorCode::BadPattern, message, .. } => Self::BadPattern(message),
+            CallError::Refused { code: ErrorCode::ForeignCluster, message, .. } => Self::ForeignCluster(message),
+            CallError::Refused { code: ErrorCode::PositionAhead, message, .. } => Self::PositionAhead(message),
+            CallError::Refused { code: ErrorCode::SlowSubscriber, message, .. } => Self::SlowSubscriber(message),
+            CallError::Refused { code, message: reason, .. } => Self::Refused { code, reason },
+            CallError::Connection(_) | CallError::Invalid(_) | CallError::TimedOut(_) => Self::Open(error),
         }
     }
 }

@@ -118,12 +118,7 @@ impl Subscription {
         let Opener { shared, options, name, until, is_latest } = opener;
         options.check()?;
         let narrowed = options.key_partitions.iter().map(|name| Token::of(name, b"")).collect();
-        let mut cursors = Cursors::new(options.is_complete(), narrowed);
-        if let Start::Resume(token) = &options.start
-            && !is_latest
-        {
-            cursors.restore(token.resume()).map_err(|error| SubscribeError::Options(error.to_string()))?;
-        }
+        let cursors = Cursors::new(options.is_complete(), narrowed);
         let upstream = Arc::new(Upstream::default());
         shared.register(&upstream);
         let backoff = shared.backoff;
@@ -229,10 +224,6 @@ impl Subscription {
         self.taken = 0;
         self.intake.cursors.clear();
         self.intake.awaits_latest = false;
-        if let Start::Resume(token) = &start {
-            let restored = self.intake.cursors.restore(token.resume());
-            restored.map_err(|error| SubscribeError::Options(error.to_string()))?;
-        }
         self.options.start = start;
         self.open_first().await
     }

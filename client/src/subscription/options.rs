@@ -18,7 +18,7 @@ use super::error::SubscribeError;
 #[derive(Clone, PartialEq, Debug)]
 pub struct ResumeToken {
     bytes: Vec<u8>,
-    resume: v1::Resume,
+    pub(super) resume: v1::Resume,
 }
 
 impl ResumeToken {
@@ -33,10 +33,6 @@ impl ResumeToken {
 
     pub(super) fn new(resume: v1::Resume) -> Self {
         Self { bytes: encode_token(&resume), resume }
-    }
-
-    pub(super) fn resume(&self) -> &v1::Resume {
-        &self.resume
     }
 
     /// The bytes to store.

@@ -30,11 +30,8 @@ impl Taken {
 
     /// Returns a progress report for the node, if a report is due now.
     pub(super) fn report(&mut self, now: Instant) -> Option<Progress> {
-        let is_due = match self.reported {
-            None => true,
-            Some((messages, at)) => self.messages > messages && now.duration_since(at) >= REPORT_EVERY,
-        };
-        if !is_due {
+        let is_due = |(messages, at)| self.messages > messages && now.duration_since(at) >= REPORT_EVERY;
+        if !self.reported.is_none_or(is_due) {
             return None;
         }
         self.reported = Some((self.messages, now));

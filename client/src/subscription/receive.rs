@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::progress::Taken;
 use super::{Batch, Left, OnSlow, Start, State, SubscribeError, Subscription, Upstream};
-use crate::stream::{Call, OpenStream, Opened, Opening};
+use crate::stream::{Call, Opened, Opening};
 use crate::timeout::TIMEOUT_MAX;
 use crate::transport::{CallError, Method, RequestBody};
 
@@ -32,26 +32,33 @@ impl Call for Subscribe {
 }
 
 impl Subscription {
+    /// Opens a stream at the start position of the options.
     pub(super) async fn open_first(&mut self) -> Result<(), SubscribeError> {
-        let deadline = Instant::now() + self.shared.connect_timeout;
-        let opened = self.opening(None, Some(deadline), false).run().await?;
+        if let Start::Resume(token) = &self.options.start
+            && !self.intake.awaits_latest
+        {
+            self.intake.cursors.restore(&token.resume).map_err(|error| SubscribeError::Options(error.to_string()))?;
+        }
+        let opened = self.opening().open_first().await?;
         self.handle_opened(opened)
     }
 
-    fn opening(&self, avoid: Option<Arc<str>>, deadline: Option<Instant>, is_retry: bool) -> Opening<Subscribe> {
+    fn opening(&self) -> Opening<Subscribe> {
         let start = match self.intake.awaits_latest {
             // While retained values are missing, there is no position to resume at. So the subscription requests all
             // retained values again.
             true => v1::Start { start: Some(v1::start::Start::Latest(v1::Latest {})) },
             false => self.intake.cursors.start(self.options.start.to_proto()),
         };
-        let until = self.until.as_ref().map(|until| until.resume().cursors.clone()).unwrap_or_default();
+        let until = self.until.as_ref().map(|until| until.resume.cursors.clone()).unwrap_or_default();
         let open = v1::Open { name: self.name.clone(), until, ..self.options.to_open(start) };
-        let call = Subscribe { upstream: Arc::clone(&self.upstream), open };
-        let mut opening = Opening::new(&self.shared, call, self.options.silence_timeout.min(TIMEOUT_MAX), self.backoff);
-        (opening.avoid, opening.deadline, opening.is_retry) = (avoid, deadline, is_retry);
-        opening.last_failure = self.last_failure.clone();
-        opening
+        Opening {
+            shared: Arc::clone(&self.shared),
+            call: Subscribe { upstream: Arc::clone(&self.upstream), open },
+            silence_timeout: self.options.silence_timeout.min(TIMEOUT_MAX),
+            backoff: self.backoff,
+            last_failure: self.last_failure.clone(),
+        }
     }
 
     /// Starts to read from a new stream. Also handles the first delivery, which the node sent to confirm the stream.
@@ -71,7 +78,7 @@ impl Subscription {
             is_old.then(|| SubscribeError::Options("the node is too old for a subscription that ends".to_owned()));
         self.state = match taken.error.or(is_old) {
             Some(error) => State::Failed(error),
-            None => State::Open(Box::new(OpenStream::new(opened.connection, opened.responses))),
+            None => State::Open(Box::new(opened.stream)),
         };
         self.report_progress();
         self.lost_at = None;
@@ -88,7 +95,7 @@ impl Subscription {
         // ends.
         self.state = match self.until {
             Some(_) => State::Ended,
-            None => State::Opening(Box::pin(self.opening(None, None, false).run())),
+            None => State::Opening(Box::pin(self.opening().run(None, None))),
         };
         lost
     }
@@ -119,10 +126,7 @@ impl Subscription {
                     }
                 }
                 State::Open(stream) => {
-                    let limit = self.options.silence_timeout.min(TIMEOUT_MAX);
-                    let Poll::Ready(delivery) = stream.poll_next(cx, limit) else {
-                        return self.pending_unless_closed(cx);
-                    };
+                    let Poll::Ready(delivery) = stream.poll_next(cx) else { return self.pending_unless_closed(cx) };
                     match delivery {
                         Some(Ok(delivery)) => {
                             self.backoff.reset();
@@ -135,9 +139,7 @@ impl Subscription {
                         }
                         Some(Err(error)) => self.handle_break(error),
                         None if self.until.is_some() => self.state = State::Ended,
-                        None => {
-                            self.handle_break(CallError::Connection("the node ended the stream".to_owned()));
-                        }
+                        None => self.handle_break(CallError::ended()),
                     }
                 }
             }
@@ -181,7 +183,7 @@ impl Subscription {
         }
         self.reconnects += 1;
         self.lost_at.get_or_insert_with(Instant::now);
-        self.state = State::Opening(Box::pin(self.opening(avoid, None, true).run()));
+        self.state = State::Opening(Box::pin(self.opening().reopen(avoid)));
     }
 
     fn pending_unless_closed<T>(&mut self, cx: &Context<'_>) -> Poll<Option<T>> {

@@ -24,7 +24,7 @@ struct State {
     /// Number of streams so far. Each request body has the number of its stream. When a newer stream begins, the older
     /// body ends.
     stream: u64,
-    open: Option<Bytes>,
+    open: Option<Open>,
     credit: u64,
     progress: Option<Progress>,
     is_closed: bool,
@@ -37,46 +37,32 @@ struct State {
 impl Upstream {
     /// Begins a stream with this opening request, and returns the stream's request body.
     pub(super) fn begin(self: &Arc<Self>, open: Open) -> UpstreamBody {
-        let (body, stream) = {
-            let mut state = lock(&self.0);
+        let stream = self.change(|state| {
             state.stream += 1;
             state.credit = 0;
             state.progress = None;
-            state.open = Some(encode(&SubscribeRequest { request: Some(Request::Open(open)) }));
-            (state.body.take(), state.stream)
-        };
-        wake(body);
+            state.open = Some(open);
+            state.stream
+        });
         UpstreamBody { upstream: Arc::clone(self), stream }
     }
 
     /// Allows the node to send this many more messages.
     pub(super) fn add_credit(&self, credit: u64) {
-        let body = {
-            let mut state = lock(&self.0);
-            state.credit = state.credit.saturating_add(credit);
-            state.body.take()
-        };
-        wake(body);
+        self.change(|state| state.credit = state.credit.saturating_add(credit));
     }
 
     /// Reports the application's progress to the node.
     pub(super) fn report(&self, progress: Progress) {
-        let body = {
-            let mut state = lock(&self.0);
-            state.progress = Some(progress);
-            state.body.take()
-        };
-        wake(body);
+        self.change(|state| state.progress = Some(progress));
     }
 
     /// Ends the subscription.
     pub(crate) fn close(&self) {
-        let (body, reader) = {
-            let mut state = lock(&self.0);
+        let reader = self.change(|state| {
             state.is_closed = true;
-            (state.body.take(), state.reader.take())
-        };
-        wake(body);
+            state.reader.take()
+        });
         wake(reader);
     }
 
@@ -85,6 +71,15 @@ impl Upstream {
         let mut state = lock(&self.0);
         store_waker(&mut state.reader, cx);
         state.is_closed
+    }
+
+    /// Changes the state, then unlocks it and wakes the request body.
+    fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+        let mut state = lock(&self.0);
+        let (changed, body) = (change(&mut state), state.body.take());
+        drop(state);
+        wake(body);
+        changed
     }
 }
 
@@ -100,18 +95,17 @@ impl Outgoing for UpstreamBody {
         if state.is_closed || state.stream != self.stream {
             return Poll::Ready(None);
         }
-        if let Some(open) = state.open.take() {
-            return Poll::Ready(Some(open));
-        }
-        if state.credit > 0 {
-            let credit = std::mem::take(&mut state.credit);
-            return Poll::Ready(Some(encode(&SubscribeRequest { request: Some(Request::Credit(credit)) })));
-        }
-        if let Some(progress) = state.progress.take() {
-            return Poll::Ready(Some(encode(&SubscribeRequest { request: Some(Request::Progress(progress)) })));
-        }
-        store_waker(&mut state.body, cx);
-        Poll::Pending
+        let request = if let Some(open) = state.open.take() {
+            Request::Open(open)
+        } else if state.credit > 0 {
+            Request::Credit(std::mem::take(&mut state.credit))
+        } else if let Some(progress) = state.progress.take() {
+            Request::Progress(progress)
+        } else {
+            store_waker(&mut state.body, cx);
+            return Poll::Pending;
+        };
+        Poll::Ready(Some(encode(&SubscribeRequest { request: Some(request) })))
     }
 }
 

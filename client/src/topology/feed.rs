@@ -21,66 +21,48 @@ use super::Topology;
 use super::search::{MapStream, decode, search};
 use crate::backoff::{Backoff, random};
 use crate::sync::lock;
-use crate::transport::{CallError, Connection, Pool, Responses};
+use crate::transport::{Connection, Pool, Responses, within};
 
 type Latest = Option<Arc<Topology>>;
 
 /// The newest cluster map. The client receives new maps from the first use of the `Feed` until the `Feed` is dropped.
 pub(crate) struct Feed {
-    pool: Arc<Pool>,
-    backoff: Backoff,
+    latest: watch::Receiver<Latest>,
     state: Mutex<State>,
 }
 
 enum State {
     /// No part of the client has used the cluster map, so there is no stream of maps.
-    Waiting,
-    Running(watch::Receiver<Latest>, JoinHandle<()>),
-    Stopped(watch::Receiver<Latest>),
+    Waiting(Follower),
+    Running(JoinHandle<()>),
+    Stopped,
 }
 
 impl Feed {
     pub(crate) fn new(pool: Arc<Pool>, backoff: Backoff) -> Self {
-        Self { pool, backoff, state: Mutex::new(State::Waiting) }
+        let (sender, latest) = watch::channel(None);
+        Self { latest, state: Mutex::new(State::Waiting(Follower { pool, backoff, latest: sender })) }
     }
 
-    /// Starts to receive new maps, on a stream that is already open.
-    pub(crate) fn start(&self, connection: Connection, responses: Responses) {
+    /// Starts to receive new maps, on `first` or else on a new stream. Later calls have no effect.
+    pub(crate) fn start(&self, first: Option<(Connection, Responses)>) {
         let mut state = lock(&self.state);
-        if let State::Waiting = *state {
-            *state = self.run(Some((connection, responses)));
+        if let State::Waiting(follower) = &*state {
+            *state = State::Running(tokio::spawn(follower.clone().run(first)));
         }
     }
 
     /// Returns a receiver of the newest map. The first call opens the stream of maps.
     pub(crate) fn subscribe(&self) -> watch::Receiver<Latest> {
-        let mut state = lock(&self.state);
-        if let State::Waiting = *state {
-            *state = self.run(None);
-        }
-        match &*state {
-            State::Running(latest, _) | State::Stopped(latest) => latest.clone(),
-            State::Waiting => watch::channel(None).1,
-        }
+        self.start(None);
+        self.latest.clone()
     }
 
     /// Stops receiving new maps.
     pub(crate) fn stop(&self) {
-        let mut state = lock(&self.state);
-        let latest = match &*state {
-            State::Running(latest, task) => {
-                task.abort();
-                latest.clone()
-            }
-            State::Waiting | State::Stopped(_) => watch::channel(None).1,
-        };
-        *state = State::Stopped(latest);
-    }
-
-    fn run(&self, first: Option<(Connection, Responses)>) -> State {
-        let (sender, latest) = watch::channel(None);
-        let follower = Follower { pool: Arc::clone(&self.pool), backoff: self.backoff, latest: sender };
-        State::Running(latest, tokio::spawn(follower.run(first)))
+        if let State::Running(task) = std::mem::replace(&mut *lock(&self.state), State::Stopped) {
+            task.abort();
+        }
     }
 }
 
@@ -90,6 +72,7 @@ impl Drop for Feed {
     }
 }
 
+#[derive(Clone)]
 struct Follower {
     pool: Arc<Pool>,
     backoff: Backoff,
@@ -119,8 +102,8 @@ impl Follower {
     }
 
     /// Opens a stream of cluster maps to a node at one of these addresses.
-    fn search(&self, addresses: Vec<Arc<str>>) -> impl Future<Output = Result<MapStream, String>> + use<> {
-        search(Arc::clone(&self.pool), addresses, self.latest.borrow().clone())
+    fn search(&self, addresses: Vec<Arc<str>>) -> impl Future<Output = Result<MapStream, String>> {
+        search(&self.pool, addresses, self.latest.borrow().clone())
     }
 
     /// Receives cluster maps until the stream must be replaced. Returns the next stream, or the reason why there is no
@@ -131,7 +114,7 @@ impl Follower {
         let mut silences = self.pool.silences(address);
         let mut next = match map {
             Some(map) => Ok(map),
-            None => self.answer(responses.next()).await.and_then(decode),
+            None => within(self.pool.connect_timeout(), async { decode(responses.next().await) }).await,
         };
         loop {
             match next.map(|map| self.take(map)) {
@@ -169,12 +152,6 @@ impl Follower {
             }
             tokio::time::sleep(backoff.next_wait(random())).await;
         }
-    }
-
-    /// Waits for an answer, at most for the connect timeout. Use this only for answers that a node sends at once.
-    async fn answer<T>(&self, answer: impl Future<Output = T>) -> Result<T, CallError> {
-        let limit = self.pool.connect_timeout();
-        tokio::time::timeout(limit, answer).await.map_err(|_| CallError::TimedOut(limit))
     }
 
     /// Stores a map if it is newer than the latest one. Returns whether the map is at least as new as the latest one.
@@ -224,16 +201,12 @@ impl Stream for TopologyWatch {
     type Item = Arc<Topology>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        loop {
-            let (mut latest, is_changed) = ready!(self.next.as_mut().poll(cx));
-            let map = latest.borrow_and_update().clone().filter(|_| is_changed);
-            // Start the wait for the next map. Once the client is closed, this wait ends at once, so every later poll
-            // returns `None`.
-            self.next = Box::pin(wait(latest));
-            if map.is_some() || !is_changed {
-                return Poll::Ready(map);
-            }
-        }
+        let (mut latest, is_changed) = ready!(self.next.as_mut().poll(cx));
+        let map = latest.borrow_and_update().clone().filter(|_| is_changed);
+        // Start the wait for the next map. Once the client is closed, this wait ends at once, so every later poll
+        // returns `None`.
+        self.next = Box::pin(wait(latest));
+        Poll::Ready(map)
     }
 }
 

@@ -68,10 +68,7 @@ impl Responses {
         if !kind.starts_with("application/grpc") {
             return Err(CallError::Invalid(format!("content-type {kind:?}")));
         }
-        let is_ended = match status::from_headers(response.headers()) {
-            Some(outcome) => outcome.map(|()| true)?,
-            None => false,
-        };
+        let is_ended = status::from_headers(response.headers()).transpose()?.is_some();
         Ok(Self { body: response.into_body(), deframer: Deframer::new(message_bytes_max), is_ended, _lease: lease })
     }
 

@@ -185,10 +185,8 @@ impl Connection {
     /// Connects to `address`, `host:port`, within the timeout.
     pub(crate) async fn dial(address: &Arc<str>, settings: &Settings) -> Result<Self, String> {
         let limit = settings.connect_timeout;
-        match tokio::time::timeout(limit, Self::dial_unbounded(address, settings)).await {
-            Ok(outcome) => outcome,
-            Err(_) => Err(format!("no connection within {limit:?}")),
-        }
+        let dialed = tokio::time::timeout(limit, Self::dial_unbounded(address, settings)).await;
+        dialed.map_err(|_| format!("no connection within {limit:?}"))?
     }
 
     async fn dial_unbounded(address: &Arc<str>, settings: &Settings) -> Result<Self, String> {
@@ -267,13 +265,12 @@ impl Connection {
         lease: Lease,
     ) -> impl Future<Output = Result<Responses, CallError>> + Send + use<> {
         let mut sender = self.sender.clone();
-        let request = method.request(&self.address, self.is_encrypted, body).map(|mut request| {
+        let response = method.request(&self.address, self.is_encrypted, body).map(|mut request| {
             if let Some(Token(token)) = &self.token {
                 request.headers_mut().insert(AUTHORIZATION, token.clone());
             }
-            request
+            sender.send_request(request)
         });
-        let response = request.map(|request| sender.send_request(request));
         let alert = self.alert.clone();
         async move {
             let response = response?.await.map_err(|error| CallError::Connection(alert.explain(&error)))?;

@@ -29,6 +29,7 @@ pub(crate) use body::{Outgoing, RequestBody};
 pub(crate) use call::{Method, Responses};
 pub use connection::{Attempt, ConnectError, InvalidToken};
 pub(crate) use connection::{Connection, Lease, Settings, Token};
-pub(crate) use pool::{Dialing, Pool};
+pub(crate) use pool::{Dialing, Pool, first_success};
 pub(crate) use probe::ask_topology;
 pub use status::CallError;
+pub(crate) use status::within;

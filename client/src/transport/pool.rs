@@ -138,32 +138,18 @@ impl Pool {
 
     /// Connects to the first of these addresses that answers.
     async fn dial_first(&self, addresses: Vec<Arc<str>>, attempts: &mut Vec<Attempt>) -> Option<Connection> {
-        let mut waiting = addresses.into_iter();
-        let mut dials = JoinSet::new();
-        loop {
-            if let Some(address) = waiting.next() {
-                let settings = self.settings.clone();
-                dials.spawn(async move {
-                    let dialed = Connection::dial(&address, &settings).await;
-                    (address, dialed)
-                });
+        let dial = |address: Arc<str>| {
+            let settings = self.settings.clone();
+            async move {
+                let dialed = Connection::dial(&address, &settings).await;
+                dialed.map_err(|error| Attempt { address: address.to_string(), error })
             }
-            let has_more = waiting.len() > 0;
-            tokio::select! {
-                biased;
-                dialed = dials.join_next() => match dialed {
-                    Some(Ok((_, Ok(connection)))) => return Some(connection),
-                    Some(Ok((address, Err(error)))) => {
-                        self.handle_failure(&address);
-                        attempts.push(Attempt { address: address.to_string(), error });
-                    }
-                    // The runtime is shutting down and has dropped the task.
-                    Some(Err(_)) => {}
-                    None => return None,
-                },
-                () = tokio::time::sleep(STAGGER), if has_more => {}
-            }
-        }
+        };
+        let handle_error = |attempt: Attempt| {
+            self.handle_failure(&attempt.address);
+            attempts.push(attempt);
+        };
+        first_success(addresses, dial, handle_error).await
     }
 
     /// How long the client waits for one address to answer.
@@ -287,6 +273,35 @@ impl Pool {
                 return;
             }
             failed.await;
+        }
+    }
+}
+
+/// Tries the addresses in order, and returns the first success. The next attempt starts after a failure, or after
+/// [`STAGGER`] while the earlier attempts keep running.
+pub(crate) async fn first_success<T: Send + 'static, E: Send + 'static, F>(
+    addresses: Vec<Arc<str>>,
+    attempt: impl Fn(Arc<str>) -> F,
+    mut handle_error: impl FnMut(E),
+) -> Option<T>
+where
+    F: Future<Output = Result<T, E>> + Send + 'static,
+{
+    let mut waiting = addresses.into_iter();
+    let mut running = JoinSet::new();
+    loop {
+        if let Some(address) = waiting.next() {
+            running.spawn(attempt(address));
+        }
+        tokio::select! {
+            biased;
+            ended = running.join_next() => match ended? {
+                Ok(Ok(found)) => return Some(found),
+                Ok(Err(error)) => handle_error(error),
+                // The runtime is shutting down and has dropped the task.
+                Err(_) => {}
+            },
+            () = tokio::time::sleep(STAGGER), if waiting.len() > 0 => {}
         }
     }
 }

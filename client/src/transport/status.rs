@@ -60,6 +60,15 @@ impl CallError {
             Self::Connection(_) | Self::Invalid(_) | Self::TimedOut(_) => ErrorCode::Unspecified,
         }
     }
+
+    pub(crate) fn invalid(reason: impl ToString) -> Self {
+        Self::Invalid(reason.to_string())
+    }
+
+    /// The error for a stream that the node ended with success while the client expected more responses.
+    pub(crate) fn ended() -> Self {
+        Self::Connection("the node ended the stream".to_owned())
+    }
 }
 
 impl From<hyper::Error> for CallError {
@@ -70,20 +79,22 @@ impl From<hyper::Error> for CallError {
 
 impl From<FrameError> for CallError {
     fn from(error: FrameError) -> Self {
-        Self::Invalid(error.to_string())
+        Self::invalid(error)
     }
+}
+
+/// Waits at most `limit` for the result of a call.
+pub(crate) async fn within<T>(
+    limit: Duration,
+    call: impl Future<Output = Result<T, CallError>>,
+) -> Result<T, CallError> {
+    tokio::time::timeout(limit, call).await.unwrap_or(Err(CallError::TimedOut(limit)))
 }
 
 /// Formats an error and its causes on one line. hyper's own text alone ("http2 error") says little.
 pub(super) fn with_causes(error: &dyn std::error::Error) -> String {
-    let mut words = error.to_string();
-    let mut cause = error.source();
-    while let Some(error) = cause {
-        words.push_str(": ");
-        words.push_str(&error.to_string());
-        cause = error.source();
-    }
-    words
+    let chain = std::iter::successors(Some(error), |&error| error.source());
+    chain.map(ToString::to_string).collect::<Vec<_>>().join(": ")
 }
 
 /// Reads the status of a call from its trailers, or from the headers of a response without a body. `Ok` means success.
@@ -106,21 +117,7 @@ pub(super) fn from_headers(headers: &HeaderMap) -> Option<Result<(), CallError>>
 
 /// Decodes `%XX`. Invalid sequences stay unchanged.
 fn percent_decode(text: &str) -> String {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let Some((&first, after)) = rest.split_first() {
-        let decoded = match after {
-            [high, low, ..] if first == b'%' => hex(*high).zip(hex(*low)).map(|(high, low)| high << 4 | low),
-            _ => None,
-        };
-        bytes.push(decoded.unwrap_or(first));
-        rest = if decoded.is_some() { after.get(2..).unwrap_or_default() } else { after };
-    }
-    String::from_utf8_lossy(&bytes).into_owned()
-}
-
-fn hex(digit: u8) -> Option<u8> {
-    char::from(digit).to_digit(16).and_then(|value| u8::try_from(value).ok())
+    percent_encoding::percent_decode_str(text).decode_utf8_lossy().into_owned()
 }
 
 #[cfg(test)]

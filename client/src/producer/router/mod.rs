@@ -262,8 +262,7 @@ impl Router {
 
     /// The next request to send on the stream of a lane, with its gRPC prefix.
     pub(crate) fn next_request(&mut self, slot: Slot) -> Option<Bytes> {
-        let Self { lanes, numbering, .. } = self;
-        lanes.get_mut(slot.at())?.window.next_request(numbering)
+        self.lanes.get_mut(slot.at())?.window.next_request(&mut self.numbering)
     }
 
     /// The window of a lane: its unsettled messages.
