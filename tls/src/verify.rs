@@ -35,7 +35,7 @@ impl NodeVerifier {
         Self { roots, provider }
     }
 
-    /// Checks this node's own certificate as other nodes would. `ca` is the file to name in the reason.
+    /// Checks this node's own certificate as other nodes would. `ca` is the CA's file, for the error text.
     pub(crate) fn check_own(&self, chain: &[CertificateDer<'_>], ca: &Path) -> Result<(), String> {
         let (end, between) = chain.split_first().ok_or("this file contains no certificate")?;
         self.check(end, between, UnixTime::now()).map_err(|error| {

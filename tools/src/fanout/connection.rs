@@ -176,7 +176,7 @@ impl<'a> Connection<'a> {
         self.instance.has_room() && self.unsent.len() < UNSENT_BYTES_MAX
     }
 
-    /// Takes the further messages that are available now, so that one write sends many.
+    /// Takes the group's messages that are available without waiting, so that one write sends many records.
     fn take_ready(&mut self) -> Result<(), End> {
         while self.has_room() {
             let next = self.membership.next(&self.fanout.group, &self.id, self.weight).now_or_never();
@@ -227,7 +227,7 @@ impl<'a> Connection<'a> {
         match self.instance.handle_timeout(Instant::now()) {
             None => {}
             Some(Action::Close) => return Err(End::Silent),
-            // Skip the probe: the instance does not read, so the buffer would grow without limit.
+            // Skip the liveness probe: the instance does not read, so the buffer would grow without limit.
             Some(Action::Ask) if self.unsent.len() >= UNSENT_BYTES_MAX => {}
             Some(Action::Ask) => drop(Record::ack_request().append(&mut self.unsent)),
             Some(Action::Suspend) => {
@@ -239,7 +239,7 @@ impl<'a> Connection<'a> {
         Ok(())
     }
 
-    /// Leaves the group, which then delivers the instance's records to others.
+    /// Leaves the group, which then delivers the instance's records to other instances.
     fn suspend(&mut self) {
         // Leave first. Otherwise the group could deliver the returned records to this instance again.
         self.membership = Membership::Out;

@@ -20,7 +20,8 @@ use crate::kafka::{OFFSET_HEADER, PARTITION_HEADER};
 
 /// After this time, the group delivers the records of a daemon that hangs to other members.
 const DEADLINE: Duration = Duration::from_secs(5);
-/// How often to extend the group's deadline for held records. `--ack-timeout` can be longer than [`DEADLINE`].
+/// How often to extend the group's deadline for unacknowledged records. `--ack-timeout` can be longer than
+/// [`DEADLINE`].
 pub(crate) const EXTEND_EVERY: Duration = Duration::from_secs(2);
 /// The pause before another attempt to join the group.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -88,7 +89,7 @@ type Joining = Pin<Box<dyn Future<Output = Result<GroupMember, GroupError>> + Se
 
 /// An instance's membership in the group.
 pub(crate) enum Membership {
-    /// The instance is not in the group, because it did not acknowledge a record or a probe in time.
+    /// The instance is not in the group, because it did not acknowledge a record or a liveness probe in time.
     Out,
     Joining(Joining),
     In(GroupMember),

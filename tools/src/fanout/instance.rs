@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use super::frames::RecordId;
 
-/// The longest pause before a suspended instance gets a probe.
+/// The longest pause before an instance that missed a deadline gets its next liveness probe.
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// The connection is closed when the instance has sent nothing for this long. The time exceeds [`PAUSE_MAX`], so that
 /// the instance gets a last probe.
@@ -25,7 +25,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(90);
 /// The limits that apply to each instance.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Limits {
-    /// The time to acknowledge a record or a probe.
+    /// The time to acknowledge a record or a liveness probe.
     pub(crate) ack: Duration,
     /// Number of records that an instance may hold without acknowledging them.
     pub(crate) in_flight: usize,
@@ -54,7 +54,7 @@ pub(crate) enum Action {
 pub(crate) enum Acked<R> {
     /// The instance has acknowledged this record.
     Record(R),
-    /// A suspended instance answers again: join the group.
+    /// An instance that missed a deadline answers again. The caller must rejoin the group.
     Resumed,
     /// The acknowledgement changes nothing. It is late, repeated or unknown, or it answers a probe.
     Nothing,
@@ -82,7 +82,7 @@ pub(crate) struct Instance<R> {
     active_at: Instant,
     /// The last time at which the instance sent something.
     heard_at: Instant,
-    /// The pause of the next suspension.
+    /// The time between the next missed deadline and the following liveness probe.
     pause: Duration,
 }
 
@@ -142,7 +142,7 @@ impl<R> Instance<R> {
             (None, Phase::Suspended(until)) => until,
             (None, Phase::Active) => self.active_at + self.limits.idle(),
         };
-        // While the instance holds records, it needs no probe.
+        // While the instance holds records, their deadlines detect a failure, so no liveness probe is due.
         let oldest = self.deadlines.first().map(|(deadline, _)| *deadline);
         oldest.map_or(next, |oldest| if self.asked.is_some() { oldest.min(next) } else { oldest })
     }

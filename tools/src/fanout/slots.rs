@@ -17,7 +17,7 @@ pub(crate) struct Slot<'a> {
 }
 
 impl Slots {
-    /// Takes the slot of this id. An older connection with this id ends.
+    /// Claims an instance id for a new connection. An older connection with this id ends.
     pub(crate) fn take(&self, id: &str) -> Slot<'_> {
         let (sender, replaced) = oneshot::channel();
         self.lock().insert(id.to_owned(), sender);

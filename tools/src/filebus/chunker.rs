@@ -35,8 +35,8 @@ impl Chunker {
         self.waiting.is_empty()
     }
 
-    /// Number of bytes to read next, at least 1: the rest of the chunk, or another block when a long line has filled
-    /// the chunk.
+    /// Number of bytes to read next, at least 1: the rest of the chunk, or `block_size` when a long line has filled the
+    /// chunk.
     pub(crate) fn missing(&self) -> usize {
         match self.block_size.checked_sub(self.waiting.len()) {
             None | Some(0) => self.block_size,
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_bytes_are_never_none() {
+    fn next_read_size_is_never_zero() {
         let mut chunker = Chunker::new(Unit::Line, 4);
         for expected in [4, 2, 4, 4] {
             assert_eq!(chunker.missing(), expected);

@@ -16,7 +16,7 @@ use super::watch::{Change, Watch};
 /// Size of the buffer for a chunk. A larger chunk is copied in parts.
 const COPY_BYTES: usize = 64 << 10;
 
-/// Runs a consumer until the end of the stream. A lossy stream has no end.
+/// Runs a consumer until the end of the stream. Without `--lossless`, the stream has no end.
 pub(crate) fn run(files: &Files, args: &FilebusArgs) -> anyhow::Result<()> {
     let watch = Watch::new(files, args, Change::Published);
     let stdout = Stdout::open().context("cannot open stdout").or_exit(IO_ERROR)?;
@@ -36,7 +36,8 @@ fn take_all(files: &Files, args: &FilebusArgs, watch: &Watch, mut output: Output
         }
         let guard = lock.acquire()?;
         if stream.has_ended()? {
-            // Remove FILE only if it is the end marker of this stream. Any other FILE belongs to the next stream.
+            // Remove FILE only if it is the empty file that marks this stream's end. Any other FILE belongs to the next
+            // stream.
             if stream.is_marker(files)? {
                 files.acknowledge(&guard)?;
             }

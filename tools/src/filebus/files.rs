@@ -17,9 +17,9 @@ use super::lock::Guard;
 pub(crate) struct Files {
     /// FILE: holds the current chunk.
     pub(crate) data: PathBuf,
-    /// `FILE.lock`: see [`super::lock`].
+    /// `FILE.lock`: a process locks it before changing the other files.
     pub(crate) lock: PathBuf,
-    /// `FILE.__stream__`: see [`super::stream`].
+    /// `FILE.__stream__`: shows whether a lossless stream still has producers.
     pub(crate) stream: PathBuf,
     /// `FILE.__new__`: a chunk that is not complete yet.
     new: PathBuf,
@@ -123,7 +123,7 @@ fn explain_mount(error: io::Error) -> io::Error {
     }
 }
 
-/// Opens a file that exists, but not through a link: another user could have made the link.
+/// Opens a file if it exists. Rejects a symbolic link, because another user could point it at any file.
 pub(crate) fn open_existing(path: &Path) -> io::Result<Option<File>> {
     match rustix::fs::open(path, OFlags::RDWR | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty()) {
         Ok(file) => Ok(Some(file.into())),

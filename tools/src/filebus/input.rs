@@ -19,7 +19,7 @@ pub(crate) struct Input {
     stdin: OwnedFd,
     chunker: Chunker,
     buffer: Vec<u8>,
-    /// After this time without input, the collected bytes become a chunk, even if they do not fill a block.
+    /// After this time without input, the collected bytes become a chunk, even if they are fewer than `--block-size`.
     idle_after: Timespec,
     has_ended: bool,
 }

@@ -34,8 +34,8 @@ pub(crate) fn run(files: &Files, args: &FilebusArgs, mut input: Input, ends_for_
     Ok(())
 }
 
-/// Joins the stream. First waits until a consumer has read the end marker of the previous stream. Otherwise the
-/// consumer would miss that end, because consumers skip end markers while a producer is in the stream
+/// Joins the stream. First waits until a consumer has read the previous stream's end marker (an empty FILE). Otherwise
+/// the consumer would miss that end, because consumers skip end markers while a producer is in the stream
 /// ([`super::stream`]).
 fn join(files: &Files, args: &FilebusArgs, lock: &mut Lock, watch: &Watch) -> anyhow::Result<Stream> {
     let mut has_reported = false;
@@ -88,8 +88,8 @@ impl Producer<'_> {
         }
     }
 
-    /// Waits until the last chunk was taken. Then ends the stream, unless other producers continue it. Returns whether
-    /// the stream has ended.
+    /// Waits until a consumer has taken the last chunk. Then ends the stream, unless other producers continue it.
+    /// Returns whether the stream has ended.
     fn finish(&mut self, ends_for_all: bool) -> anyhow::Result<bool> {
         while !self.is_last_taken()? {
             self.watch.wait()?;
@@ -103,8 +103,8 @@ impl Producer<'_> {
             if !ends_for_all && self.stream.leave(&guard)? {
                 return Ok(false);
             }
-            // FILE can still hold a chunk of another producer, such as a killed one. The end marker must not overwrite
-            // that chunk.
+            // FILE can still hold a chunk of another producer, such as a killed one. The end marker (an empty FILE)
+            // must not overwrite that chunk.
             if self.files.size()?.is_none() {
                 self.stream.end_with_marker(self.files, &guard)?;
                 return Ok(true);

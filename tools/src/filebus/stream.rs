@@ -69,7 +69,7 @@ impl Stream {
         is_current().or_fail("read", &self.path)
     }
 
-    /// Whether FILE is the end marker of this stream.
+    /// Whether FILE is the empty file that marks the end of this stream.
     pub(crate) fn is_marker(&self, files: &Files) -> anyhow::Result<bool> {
         is_at(&self.file, &files.data).or_fail("read", &files.data)
     }
@@ -95,7 +95,7 @@ impl Stream {
         Ok(has_left)
     }
 
-    /// Ends the stream, and publishes the end marker.
+    /// Ends the stream, and publishes the end marker: an empty FILE.
     pub(crate) fn end_with_marker(&self, files: &Files, _: &Guard) -> anyhow::Result<()> {
         self.end().and_then(|()| fs::rename(&self.path, &files.data)).or_fail("write the end to", &files.data)
     }

@@ -42,7 +42,7 @@ pub(crate) struct Watch {
 }
 
 impl Watch {
-    /// Watches FILE. When the system allows no watch, reports that and uses the interval alone.
+    /// Watches FILE. When inotify is unavailable, reports the error and polls every `--sleep-interval`.
     pub(crate) fn new(files: &Files, args: &FilebusArgs, change: Change) -> Self {
         let flags = match change {
             Change::Removed => WatchFlags::DELETE | WatchFlags::MOVED_FROM,

@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn markers_move_the_end() {
+    fn transaction_markers_advance_the_next_offset() {
         assert_eq!(offsets(data(&[&[marker(1, 7, true)]], &[]), 7), (vec![], 8));
     }
 

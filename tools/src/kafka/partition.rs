@@ -22,7 +22,7 @@ use super::runs::{Run, runs};
 /// The shortest time between two updates of the stored position.
 const SAVE_EVERY: Duration = Duration::from_millis(300);
 
-/// The copy of one partition.
+/// The task that copies one Kafka partition into broky.
 pub(crate) struct Partition {
     pub(crate) topic: Topic,
     pub(crate) number: i32,
@@ -110,7 +110,7 @@ impl Partition {
     }
 }
 
-/// Pushes the records of a partition, one run at a time, and stores the position.
+/// Pushes the records of a partition, one request at a time, and stores the position.
 struct Pusher<'a> {
     partition: &'a Partition,
     epoch: u32,
@@ -126,7 +126,7 @@ impl<'a> Pusher<'a> {
         Self { partition, epoch: u32::try_from(seconds).unwrap_or(u32::MAX / 2), saved: (saved, Instant::now()) }
     }
 
-    /// Pushes all runs. Retries until broky has stored them.
+    /// Pushes each run of consecutive records in one request. Retries until broky has stored all records.
     async fn push(&mut self, runs: Vec<Run>) {
         for run in runs {
             let end = run.end();

@@ -1,9 +1,9 @@
 //! The position of the copy in each partition of a Kafka topic. It is a retained value in broky.
 //!
 //! The value has the offset of the next record, and the producer id of the copy. broky stores a record with a known
-//! producer id and sequence only once, and the sequence comes from the record's offset. So a source that restarts at an
-//! old position repeats nothing. When a copy starts anew, for example because the topic was deleted and created again,
-//! it gets a new producer id. Otherwise broky would drop the new records as duplicates.
+//! producer id and sequence only once, and the sequence comes from the record's offset. So a copy that restarts at an
+//! old position stores no duplicates. When a copy starts anew, for example because the topic was deleted and created
+//! again, it gets a new producer id. Otherwise broky would drop the new records as duplicates.
 //!
 //! The position has the same `key_partition` as the records. So both are in the same vbucket, and only the loss of all
 //! its replicas loses them, together.
@@ -15,7 +15,7 @@ use std::num::NonZeroU64;
 
 use broky_client::{Client, Message, PushError, SubscribeError, SubscribeOptions};
 
-/// The positions of all sources have keys with this prefix. Patterns such as `*` do not match them.
+/// All stored positions have message keys with this prefix. Patterns such as `*` do not match them.
 const PREFIX: &str = "!system/kafka";
 /// The last part of the message key that marks a topic as started. The first copy of the topic stores this marker once
 /// all existing partitions have a position.
@@ -34,12 +34,12 @@ pub(crate) struct Topic {
 pub(crate) struct Position {
     /// The offset of the next record in Kafka.
     pub(crate) next: u64,
-    /// The producer id of the copy.
+    /// The producer id with which the records are pushed, so that broky can drop duplicates.
     pub(crate) producer: NonZeroU64,
 }
 
 impl Position {
-    /// The position of a new copy.
+    /// A position at this offset, with a new random producer id.
     pub(crate) fn new(next: u64) -> Self {
         // Each `RandomState` has other random keys, so the result is a random number.
         let random = RandomState::new().build_hasher().finish();

@@ -21,7 +21,7 @@ use thiserror::Error;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-/// A call, and its version.
+/// A Kafka API, and the version to use.
 type Api = (ApiKey, i16);
 
 const METADATA: Api = (ApiKey::Metadata, 4);

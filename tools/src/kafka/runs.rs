@@ -11,9 +11,9 @@ use kafka_protocol::records::Record;
 use super::position::Topic;
 use super::{OFFSET_HEADER, PARTITION_HEADER};
 
-/// A run has at most this many bytes, unless a single record is larger.
+/// A push request has at most this many bytes, unless a single record is larger.
 const RUN_BYTES_MAX: usize = 1 << 20;
-/// A run has at most this many records.
+/// A push request has at most this many records.
 const RUN_RECORDS_MAX: usize = 10_000;
 /// Kafka's timestamps are in milliseconds.
 const NS_PER_MS: i64 = 1_000_000;
@@ -28,7 +28,7 @@ pub(crate) struct Run {
 }
 
 impl Run {
-    /// The sequence of a record.
+    /// The producer sequence number of the record at this Kafka offset. Sequences start at 1.
     pub(crate) fn sequence(offset: u64) -> u64 {
         offset + 1
     }
@@ -39,7 +39,7 @@ impl Run {
     }
 }
 
-/// Divides the records of a partition into runs. Ignores records before `next`.
+/// Divides the records of a partition into runs with consecutive offsets. Ignores records before `next`.
 pub(crate) fn runs(topic: &Topic, partition: i32, next: u64, records: Vec<Record>) -> Vec<Run> {
     let mut runs: Vec<Run> = Vec::new();
     let mut next = next;

@@ -25,7 +25,7 @@ use super::protocol::{End, Kafka, KafkaError, Reader};
 const LOOK_EVERY: Duration = Duration::from_secs(5);
 /// How often to look for a topic that does not exist yet.
 const LOOK_FOR_TOPIC_EVERY: Duration = Duration::from_millis(500);
-/// How often a waiting source tries to take over.
+/// How often to retry the topic's lock while another process copies the topic.
 const TAKE_OVER_EVERY: Duration = Duration::from_millis(500);
 /// How long the command waits at its end for broky to store the last positions.
 const SAVE_WITHIN: Duration = Duration::from_secs(2);
@@ -44,7 +44,7 @@ pub(crate) struct Source {
     /// The position of each partition, in the memory of this process. The copy continues there when broky has lost the
     /// stored positions.
     positions: BTreeMap<i32, watch::Receiver<Position>>,
-    /// Whether this source copies now. Otherwise its positions can be old.
+    /// Whether this process holds the topic's lock and copies. Otherwise `positions` can be outdated.
     is_active: bool,
 }
 
@@ -102,7 +102,7 @@ impl Source {
         let save = async {
             for (partition, position) in &self.positions {
                 let position = *position.borrow();
-                // After an error, the stored position is a little older.
+                // Ignore errors: a restart then begins at an older position, and broky drops the duplicates.
                 let _ = self.topic.save(&self.broky, *partition, position).await;
             }
         };
@@ -195,8 +195,8 @@ impl Source {
         let known = self.positions.get(&number).map(|position| *position.borrow());
         let in_broky = stored.positions.get(&number).copied();
         let position = match (known, in_broky) {
-            // Use this process's position only if it is ahead of the stored one. Another source may have copied further
-            // in the meantime.
+            // Use this process's position only if it is ahead of the stored one. Another process may have copied
+            // further in the meantime.
             (Some(known), Some(stored)) if known.producer == stored.producer && known.next > stored.next => known,
             (_, Some(stored)) => stored,
             (Some(known), None) => known,

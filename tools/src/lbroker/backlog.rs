@@ -29,11 +29,12 @@ const LOST_AFTER: Duration = Duration::from_secs(1);
 /// Identifies the last message that a client has published, for [`Backlog::wait_for`].
 pub(super) enum Published {
     Message(Ticket),
-    /// The message has the mark with this number.
+    /// The serial number of a message that [`Backlog::settle`] tracks.
     Mark(u64),
 }
 
-/// A marked message, and the number of bytes published since the previous marked message.
+/// A sample of the published messages, and the bytes published since the previous sample. When the cluster delivers the
+/// sample, these bytes leave the backlog.
 struct Mark {
     ticket: Ticket,
     bytes: usize,
@@ -47,15 +48,15 @@ pub(super) struct Backlog {
     /// The marked messages that wait for [`Backlog::settle`]: at most `BYTES_MAX / MARK_BYTES`.
     marks: RefCell<VecDeque<Mark>>,
     new_mark: Notify,
-    /// Number of marks so far.
+    /// Number of messages that were ever added to `marks`.
     marked: Cell<u64>,
-    /// Number of marks that have come back or were lost.
+    /// Number of messages from `marks` that the cluster has delivered or lost.
     settled: Cell<u64>,
     /// The offset after the last delivered message.
     delivered: Cell<Offset>,
     /// Notified after each delivery.
     progress: Notify,
-    /// Notified after each settled mark.
+    /// Notified when `settled` grows.
     room: Notify,
 }
 
@@ -68,7 +69,7 @@ impl Backlog {
         }
     }
 
-    /// Counts a published message, and marks it if that is due.
+    /// Counts a published message, and passes one message per [`MARK_BYTES`] to [`Backlog::settle`].
     #[inline]
     pub(super) fn add(&self, ticket: Ticket, bytes: usize) -> Published {
         self.bytes.set(self.bytes.get() + bytes);

@@ -19,7 +19,7 @@ use super::queue::Chunk;
 
 /// Number of bytes to read at once.
 const READ_BYTES: usize = 64 << 10;
-/// Number of chunks to write at once.
+/// Maximum number of buffers in one vectored write.
 const SLICES: usize = 64;
 
 /// Why a connection ended.

@@ -25,7 +25,8 @@ use super::msgpack::Cursor;
 use super::queue::{Chunk, Memory, Queue};
 use super::retained::Retained;
 
-/// A chunk is closed when it has this size. A slow connection misses whole chunks.
+/// At this size, a chunk (a buffer of encoded messages) is queued for its connections. A slow connection misses whole
+/// chunks.
 const CHUNK_BYTES: usize = 32 << 10;
 /// Number of bytes that a connection takes from its queue for one write. [`Hub::trim`] cannot drop messages that have
 /// left the queue.
@@ -40,13 +41,13 @@ const ROUTES_MAX: usize = 4_096;
 pub(super) struct Hub {
     interests: Interests,
     connections: Slab<Connection>,
-    /// The interests of recent topics.
+    /// A cache: for each recent topic, the interests that match it.
     routes: HashMap<Box<[u8]>, Route>,
     /// The value of [`Interests::changes`] for which `routes` is valid.
     changes: u64,
-    /// The open chunk of each interest, by its number.
+    /// The encoded messages that wait for [`Hub::flush`], indexed by [`InterestId`].
     open: Vec<OpenChunk>,
-    /// The interests with an open chunk that is not empty.
+    /// The interests that have messages in `open`.
     pending: Vec<InterestId>,
     pub(super) counters: Counters,
     /// The memory of all waiting messages, and its limit.
@@ -130,9 +131,9 @@ impl Hub {
         self.interests.unsubscribe(connection, pattern);
     }
 
-    /// Appends a message to the chunks of its subscribers. Returns whether the message is valid: its topic is UTF-8,
-    /// and its value is one msgpack value. Other programs can push any bytes, and a wrong value would make the rest of
-    /// a client's stream unreadable.
+    /// Buffers a message for its subscribers until [`Hub::flush`]. Returns whether the message is valid: its topic is
+    /// UTF-8, and its value is one msgpack value. Other programs can push any bytes, and a wrong value would make the
+    /// rest of a client's stream unreadable.
     #[inline]
     pub(super) fn deliver(&mut self, topic: &[u8], value: &[u8]) -> bool {
         let mut cursor = Cursor::new(value);
@@ -174,7 +175,7 @@ impl Hub {
         true
     }
 
-    /// Gives the open chunks to the connections.
+    /// Moves the messages that [`Hub::deliver`] has buffered to the queues of their connections.
     pub(super) fn flush(&mut self) {
         for id in self.pending.drain(..) {
             let Some(open) = self.open.get_mut(id.0) else { continue };
@@ -223,7 +224,7 @@ impl Hub {
         Poll::Ready(())
     }
 
-    /// Ends an interval: returns its counters, starts new ones, and sends the metrics to their subscribers.
+    /// Ends a metrics interval: returns its counters, starts new ones, and sends the metrics to their subscribers.
     pub(super) fn report(&mut self, elapsed: Duration) -> Report {
         let mut slowest = None;
         for (_, connection) in &mut self.connections {
@@ -376,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn foreign_bytes_reach_no_client() {
+    fn invalid_topics_and_values_reach_no_client() {
         let mut hub = Hub::new(BUFFER, None);
         let connection = connect(&mut hub, &["*"]);
         for value in [&b""[..], b"text", b"\xa5cut", b"\xc1"] {

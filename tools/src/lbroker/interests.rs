@@ -16,7 +16,7 @@ use super::pattern::{PatternId, PatternSet};
 /// Maximum number of different patterns on one connection.
 pub(super) const PATTERNS_MAX: usize = 4_096;
 
-/// The number of a connection.
+/// The index of a client connection in the hub's table.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
 pub(super) struct ConnectionId(pub(super) usize);
 

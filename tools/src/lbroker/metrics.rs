@@ -19,7 +19,7 @@ pub(super) struct Counters {
     pub(super) missed: u64,
 }
 
-/// The state of the gateway at the end of an interval.
+/// The state of the gateway at the end of a metrics interval.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Report {
     pub(super) counters: Counters,

@@ -47,7 +47,7 @@ pub(super) enum Token<'a> {
 }
 
 impl Token<'_> {
-    /// Number of values that follow and belong to this one.
+    /// Number of elements of an array, or of keys and values of a map.
     fn children(self) -> u64 {
         match self {
             Self::Array(len) => len.into(),

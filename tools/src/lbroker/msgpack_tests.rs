@@ -96,7 +96,7 @@ fn encodings_become_the_shortest_and_floats_keep_their_size() {
 
 /// Requirement LB-05 of lbroker.
 #[test]
-fn deep_values_and_long_lengths_cost_nothing() {
+fn depth_is_limited_and_huge_lengths_are_incomplete() {
     let nested = |depth: usize| [vec![0x91; depth], vec![0xc0]].concat();
     assert_eq!(normal(&nested(DEPTH_MAX)).len(), DEPTH_MAX + 1);
     let too_deep = nested(10 * DEPTH_MAX);

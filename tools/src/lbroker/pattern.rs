@@ -19,7 +19,7 @@ pub(super) fn matches(pattern: &str, topic: &str) -> bool {
     (is_system(pattern) || !is_system(topic)) && matches_text(pattern, topic)
 }
 
-/// Whether the pattern matches the whole topic, without the rule for system topics.
+/// Whether the pattern matches the whole topic, without special treatment of `!system` topics.
 ///
 /// The time is at most proportional to the product of the lengths. Only the position after the last `*` is ever tried
 /// again: an earlier `*` that took more characters could not match more.
@@ -57,7 +57,7 @@ fn matches_text(mut pattern: &str, mut topic: &str) -> bool {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
 pub(super) struct PatternId(pub(super) usize);
 
-/// Patterns, each with its number.
+/// An index that finds the patterns that match a topic.
 ///
 /// A topic is compared only with the patterns whose text before the first wildcard is a prefix of the topic. A pattern
 /// without a wildcard costs nothing for other topics.
@@ -71,7 +71,7 @@ pub(super) struct PatternSet {
 }
 
 impl PatternSet {
-    /// The number of this pattern, if it is in the set.
+    /// The id of this pattern, if it is in the set.
     pub(super) fn id(&self, pattern: &str) -> Option<PatternId> {
         match split(pattern) {
             None => self.exact.get(pattern).copied(),

@@ -10,7 +10,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 
-/// The memory of all chunks, in bytes.
+/// The memory of all messages that wait for clients, in bytes. Clones share the counter.
 #[derive(Clone, Default, Debug)]
 pub(super) struct Memory(Rc<Cell<usize>>);
 
@@ -20,7 +20,7 @@ impl Memory {
     }
 }
 
-/// Frames for all connections with the same interest, one after the other. Clones share the bytes.
+/// Encoded messages for all connections with the same interest, one after the other. Clones share the bytes.
 #[derive(Clone, Debug)]
 pub(super) struct Chunk {
     pub(super) bytes: Bytes,

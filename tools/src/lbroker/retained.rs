@@ -6,10 +6,10 @@ use std::ops::Bound;
 
 use super::pattern::{is_system, matches, split};
 
-/// The last message of each topic that this gateway has delivered since its start. System topics are not included.
+/// The last message of each topic that this gateway has delivered since its start. `!system` topics are not included.
 #[derive(Debug)]
 pub(super) struct Retained {
-    /// The frames of the messages by topic.
+    /// The messages by topic, encoded as clients receive them.
     frames: BTreeMap<Box<str>, Box<[u8]>>,
     /// Memory of the topics and frames, in bytes.
     memory_bytes: usize,
@@ -26,8 +26,8 @@ impl Retained {
         Self { frames: BTreeMap::new(), memory_bytes: 0, memory_bytes_max, omitted: 0 }
     }
 
-    /// Replaces the message of a topic. When the new message does not fit, the topic has none: an old value would be
-    /// wrong.
+    /// Replaces the message of a topic. When the new message does not fit, removes the old one, so that no subscriber
+    /// gets an outdated value.
     pub(super) fn set(&mut self, topic: &str, frame: &[u8]) {
         if is_system(topic) {
             return;

@@ -8,7 +8,7 @@
 //! Without `--buffer-size`, the caller stops receiving when [`Backlog::is_full`] returns true, and the nodes hold the
 //! lines.
 
-/// When the buffer for new lines has this size, it is full.
+/// Without `--buffer-size`, `submsg` stops receiving while this many bytes wait for stdout.
 const CHUNK_BYTES: usize = 256 << 10;
 
 #[derive(Default)]
@@ -51,7 +51,7 @@ impl Backlog {
         self.gathered.clear();
     }
 
-    /// Adds a line. During an overrun, counts the line as lost.
+    /// Adds a line. After an overrun of `--buffer-size`, counts it as lost, until stdout accepts bytes again.
     #[inline]
     pub(crate) fn add(&mut self, line: &[u8], end: &[u8]) {
         if self.is_overrun {

@@ -63,7 +63,7 @@ impl<'a> Lock<'a> {
         }
     }
 
-    /// Frees the topic, and waits until the cluster knows it.
+    /// Releases the lock, and waits for the cluster's confirmation.
     pub(crate) async fn free(self) {
         self.member.leave().await;
     }

@@ -3,8 +3,8 @@
 //! A topic is a key: the topic `news` has the key `baf.news` ([`topics`]). So every other client can read and write it
 //! too. `pubmsg` locks its topic, so that each topic has one publisher in the whole cluster ([`lock`]).
 //!
-//! `submsg` writes whole lines, and never waits for a slow reader at the expense of others. When lines are lost, it
-//! reports their number on stderr and continues ([`backlog`], [`notices`]).
+//! `submsg` writes whole lines, and a slow reader delays no other process. When lines are lost, `submsg` reports their
+//! number on stderr and continues ([`backlog`], [`notices`]).
 
 mod backlog;
 mod lines;

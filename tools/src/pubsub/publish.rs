@@ -123,7 +123,7 @@ async fn copy_stdin(args: &PubmsgArgs, client: &Client, key: &str, lock: &mut Op
 
 async fn options(args: &PubmsgArgs, client: &Client) -> ProducerOptions {
     let defaults = ProducerOptions { delivery_timeout: args.timeout, ..ProducerOptions::default() };
-    // Older nodes do not report their limit.
+    // Nodes of older versions do not report their maximum message size.
     let told = client.topology().await.ok().and_then(|topology| topology.message_bytes_max());
     ProducerOptions { message_bytes_max: told.unwrap_or(defaults.message_bytes_max), ..defaults }
 }
@@ -184,8 +184,8 @@ async fn lost(lock: &mut Option<Lock<'_>>) -> anyhow::Error {
     }
 }
 
-/// Waits until a message has failed, after all retries. Returns the reason. Reports on stderr why messages are not
-/// committed, once that has lasted for [`NOTICE_AFTER`].
+/// Waits until a message has failed, after all retries. Returns the reason. When commits stall for [`NOTICE_AFTER`],
+/// reports the cause on stderr.
 async fn failed(producer: &Producer, timeout: Duration) -> anyhow::Error {
     let mut flowing = Instant::now();
     let mut obstacle = None;

@@ -59,7 +59,7 @@ pub(crate) async fn subscribe(args: &SubmsgArgs) -> anyhow::Result<()> {
     if code == 0 { Ok(()) } else { Err(fail(code, "interrupted")) }
 }
 
-/// The keys of a selection, for people. Shows at most three.
+/// Formats the first three patterns of a selection for stderr.
 fn show(selection: &Selection) -> String {
     let shown: Vec<_> = selection.patterns.iter().take(3).map(|pattern| String::from_utf8_lossy(pattern)).collect();
     let more = if selection.patterns.len() > 3 { ", .." } else { "" };
@@ -77,8 +77,8 @@ struct Session {
     look: Interval,
     /// When the subscription became active, in nanoseconds since the Unix epoch.
     active_since: i64,
-    /// Whether the cluster was founded anew since the start. The subscription then begins with the oldest message of
-    /// the new cluster, which may be older than this command.
+    /// Whether a new cluster has replaced the one that this command first reached. The subscription then begins with
+    /// the oldest message of the new cluster, which may be older than this command.
     is_new_cluster: bool,
 }
 
