@@ -11,7 +11,7 @@ use crate::worker::{Inbox, ToWorker};
 pub(crate) async fn keep_accepting(listener: TcpListener, inboxes: Vec<Inbox>, port: Arc<Port>) {
     for inbox in inboxes.iter().cycle() {
         let (stream, permit) = loop {
-            // When the port is full, `accept` returns no permit. The connection is then dropped here, which closes it.
+            // At the port's limit of connections, `accept` returns no permit. Dropping the connection then closes it.
             if let (stream, Some(permit)) = port.accept(&listener).await {
                 break (stream, permit);
             }

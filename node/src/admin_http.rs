@@ -33,7 +33,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 /// The certificate of a node, and the permissions of its users.
 pub(crate) type Identities = (Arc<NodeTls>, Arc<Access>);
 
-/// The pages that need no identity. Probes and monitoring systems often have none.
+/// The pages that need no token or certificate. Probes and monitoring systems often have neither.
 const OPEN: [&str; 3] = ["/healthz", "/readyz", "/metrics"];
 /// The answer to a client that does not use TLS.
 const TLS_REQUIRED: &[u8] = b"HTTP/1.1 400 Bad Request\r\ncontent-length: 47\r\nconnection: close\r\n\r\n\
@@ -49,7 +49,7 @@ const HEAD_BYTES: usize = 4 << 10;
 /// With `identities`, clients must use TLS. Then only admin users may request the pages that are not in [`OPEN`].
 pub(crate) async fn serve(listener: TcpListener, identities: Option<Identities>, port: Arc<Port>, router: Router) {
     loop {
-        // When the port is full, `accept` returns no permit. The connection is then dropped here, which closes it.
+        // At the port's limit of connections, `accept` returns no permit. Dropping the connection then closes it.
         if let (stream, Some(permit)) = port.accept(&listener).await {
             tokio::spawn(serve_one(stream, identities.clone(), permit, router.clone()));
         }

@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn host_alone_is_told_with_the_ports_listened_on() {
+    fn host_without_a_port_is_advertised_with_the_bound_port() {
         let bound = SocketAddr::from(([0, 0, 0, 0], 7401));
         assert_eq!(advertised(Some("a.example"), bound, true), "a.example:7401");
         assert_eq!(advertised(Some("[::1]"), bound, false), "[::1]:7401");
@@ -47,14 +47,14 @@ mod tests {
     }
 
     #[test]
-    fn port_that_is_told_is_that_of_clients() {
+    fn advertised_port_applies_only_to_clients() {
         let bound = SocketAddr::from(([0, 0, 0, 0], 7401));
         assert_eq!(advertised(Some("a.example:80"), bound, true), "a.example:80");
         assert_eq!(advertised(Some("[::1]:80"), bound, false), "[::1]:7401");
     }
 
     #[test]
-    fn address_listened_on_is_told_by_default() {
+    fn bound_address_is_advertised_by_default() {
         assert_eq!(advertised(None, SocketAddr::from(([127, 0, 0, 1], 7400)), true), "127.0.0.1:7400");
     }
 }

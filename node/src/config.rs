@@ -58,7 +58,7 @@ pub struct NodeConfig {
     /// zones as possible. Default: an empty name.
     pub zone: String,
     /// The directory of the control log, which holds the decisions about the cluster. Default: `None`, which keeps the
-    /// log in memory. Without directories, a cluster that loses a majority of its nodes at once makes no decisions
+    /// log in memory. With the log in memory, a cluster that loses a majority of its nodes at once makes no decisions
     /// until all dead nodes have restarted.
     pub data_dir: Option<PathBuf>,
     /// How long a node must be dead before the cluster rebuilds its replicas on other nodes. Default: 5 minutes. With a

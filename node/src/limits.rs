@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_get_512_mib_or_what_a_busy_node_leaves() {
+    fn default_memory_is_512_mib_or_less_under_a_low_limit() {
         let limit = |mebibytes: u64| MemoryLimit { bytes: mebibytes << 20, source: LimitSource::Machine };
         let default = |mebibytes| limit(mebibytes).default_for_messages() >> 20;
         assert_eq!([24_000, 700, 662, 300, 120].map(default), [512, 512, 512, 150, 40]);

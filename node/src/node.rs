@@ -1,8 +1,8 @@
 //! A running node: starts its threads and stops them.
 //!
 //! The control thread starts first. It takes part in the cluster's control plane and answers operators. The shards
-//! start when the process is registered, because only then it knows its cluster and its member id. Then the node serves
-//! clients.
+//! start when the process is registered, because only then does it know its cluster and its member id. Then the node
+//! serves clients.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, LazyLock, OnceLock};
@@ -147,8 +147,8 @@ impl Node {
         result
     }
 
-    /// Waits until this process has to end, because another process took its place or an operator removed its node.
-    /// When this returns, stop the node.
+    /// Waits until this process has to end, because another process registered as the same node or an operator removed
+    /// its node. When this returns, stop the node.
     pub async fn ended(&self) -> End {
         let end = self.control.ended().wait_for(Option::is_some).await.map(|end| end.clone());
         let Ok(Some(end)) = end else { return std::future::pending().await };

@@ -41,7 +41,7 @@ pub(crate) fn leaders(map: &ClusterMap) -> Vec<Option<usize>> {
 /// Vbuckets with the same leader and the same replicas form a group, and a client pushes to each group on a separate
 /// stream. This is the highest number of groups for one leader.
 const GROUPS_MAX: usize = 8;
-/// The group number of all vbuckets that will soon get another leader.
+/// The number that [`groups`] gives to all vbuckets that will soon get another leader.
 const MOVING: u32 = 0;
 
 /// Returns a group number for each vbucket. Vbuckets with the same leader and with replicas on the same nodes have the

@@ -18,8 +18,8 @@ use std::time::{Duration, Instant};
 use broky_proto::units::parse_bytes;
 use toml::Value;
 
-/// How far a user may run ahead of its rate limit before the node delays its requests. Timers are too coarse to delay
-/// each small request.
+/// A user may push a burst of this much time at its allowed rate without a delay. Timers are too coarse to delay each
+/// small request.
 const AHEAD_MAX: Duration = Duration::from_millis(100);
 /// The longest time that a call waits before it reads its next request. It is below the 3 s after which the Rust client
 /// disconnects from a node that does not answer.
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn closed_connection_frees_its_place() {
+    fn closed_connection_no_longer_counts_towards_the_limit() {
         let meter = meter("{ connections = 2 }");
         let [first, _second] = [(); 2].map(|()| meter.connect().unwrap());
         assert_eq!(meter.connect().unwrap_err(), 2);

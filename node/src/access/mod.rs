@@ -69,8 +69,8 @@ impl Access {
         Ok(Self::with(Rules::read(&file, &Rules::default())?, Some(file)))
     }
 
-    /// The permissions without a file: all clients with a certificate, and all clients of a port without TLS, may do
-    /// everything.
+    /// The permissions without an access file: all clients with a certificate, and all clients of a port without TLS,
+    /// may do everything.
     #[must_use]
     pub fn open() -> Self {
         Self::with(Rules::open(), None)
@@ -152,7 +152,7 @@ impl Access {
         })
     }
 
-    /// Whether the permissions can change.
+    /// Whether the permissions come from a file, which the node may reload.
     pub(crate) fn can_change(&self) -> bool {
         self.file.is_some()
     }

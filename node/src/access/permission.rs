@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_the_broker_must_be_named() {
+    fn system_keys_need_an_explicit_permission() {
         let (all, events) = (permission(&["*"]), permission(&["!system/events/*"]));
         assert!(!all.allows(b"!system/events/node") && !all.allows_pattern(b"!system/*"));
         assert!(events.allows(b"!system/events/node") && events.allows_pattern(b"!system/events/*"));
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn every_user_has_inboxes_of_its_own_only() {
+    fn only_subscribing_to_an_exact_reply_key_needs_no_permission() {
         let none = Permission::default();
         assert!(none.allows_pattern(b"!system/inbox/123") && !none.allows(b"!system/inbox/123"));
         assert!(permission(&["!system/inbox/*"]).allows(b"!system/inbox/123"));
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn asterisk_stands_at_the_end() {
+    fn asterisk_is_allowed_only_at_the_end() {
         for wrong in ["a*b", "**", ""] {
             assert!(Permission::parse(&[wrong.to_owned()]).is_err(), "{wrong:?}");
         }

@@ -17,12 +17,12 @@ use super::Credential;
 use super::limit::{Limit, Meter};
 use super::permission::Permission;
 
-/// In the file, the hash of a token begins with this text.
+/// In the access file, the hash of a token begins with this text.
 const HASH_PREFIX: &str = "sha256:";
 
 /// The value of [`Rules::file_hash`] on a node without an access file.
 const NO_FILE: &str = "none";
-/// The length of the file's hash, in bytes.
+/// How many bytes of the access file's SHA-256 [`Rules::file_hash`] shows.
 const FILE_HASH_BYTES: usize = 8;
 
 /// Why a file with permissions cannot be used.
@@ -94,7 +94,6 @@ impl PartialEq for User {
 }
 
 impl User {
-    /// A user that may do everything.
     fn all_powerful(name: &str) -> Self {
         let [push, subscribe, groups] = [(); 3].map(|()| Permission::all());
         Self { name: name.to_owned(), push, subscribe, groups, is_admin: true, ..Self::default() }
@@ -417,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn reason_never_has_a_value_of_the_file() {
+    fn error_never_quotes_a_secret() {
         let secret = "2c26b46b68ffc68ff99b453c1d30413413422d706483bfa0f98a5e886266e7ae";
         for text in [
             "[users.a]\ntoken = SECRET",

@@ -15,7 +15,7 @@ use http_body::Body;
 use super::consume::MemberBody;
 use super::relay::{HistoryBody, RelayBody};
 
-/// The bytes of one frame: a header, followed by the block, which is not copied.
+/// The header and the block of one frame, chained so that the block is not copied.
 type FrameBuf = Chain<Bytes, Bytes>;
 
 #[derive(Default)]

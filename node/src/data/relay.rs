@@ -1,4 +1,4 @@
-//! The streams that another node reads from this one: deliveries for its clients, and history for one of its
+//! The streams that another node reads from this one: deliveries for its clients, and older messages for one of its
 //! subscriptions.
 
 use std::rc::Rc;
@@ -54,7 +54,7 @@ enum State {
     Over,
 }
 
-/// The response body with the history for one subscription.
+/// The response body with the *history* for a subscription at another node: messages from before it opened.
 pub(crate) struct HistoryBody {
     worker: Rc<Worker>,
     request: Incoming,

@@ -24,7 +24,7 @@ use crate::worker::{MemberCall, ResponseReceiver, StopWatch, Worker, group_name}
 /// A client must send its first request within this time.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The response body of a `Consume` call. Another task reads the requests, because the transport does not poll this
+/// The response body of a `Consume` call. A separate task reads the requests, because the transport does not poll this
 /// response body while the client leaves messages unread.
 pub(crate) struct Consume {
     stop: StopWatch,

@@ -1,4 +1,4 @@
-//! gRPC over hyper: the data path's own bodies, and tonic's services for health and reflection.
+//! The gRPC API for clients. Hyper serves broky's calls directly; tonic serves only health checks and reflection.
 //!
 //! `Push`, `PushStream`, `Subscribe`, `Consume` and `Topology` are served as raw HTTP bodies of framed messages. So the
 //! node scans a pushed batch in the buffer where the batch arrived. A delivery sends the bytes of the block without a

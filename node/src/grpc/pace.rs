@@ -1,7 +1,7 @@
 //! Reads the requests of a push call at the rate of its user.
 //!
-//! While a user is ahead of its rate, the node reads none of its requests. HTTP/2 then stops the client as soon as the
-//! window of the stream is full.
+//! While a user exceeds its rate limit, the node reads none of its requests. HTTP/2 then stops the client as soon as
+//! the window of the stream is full.
 
 use std::future::Future as _;
 use std::pin::Pin;
@@ -16,7 +16,7 @@ use tokio::time::Sleep;
 use super::read::Messages;
 use crate::access::{Meter, User};
 
-/// The requests of a push call.
+/// The requests of a push call, delayed when the user exceeds its rate limit.
 pub(crate) struct PacedMessages {
     messages: Messages,
     /// `None` when the user has no rate limit.

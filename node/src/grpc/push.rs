@@ -106,7 +106,7 @@ impl PushStream {
         is_short && (self.in_flight.is_empty() || self.worker.pushes.bytes.may_read())
     }
 
-    /// The responses to the oldest requests, as far as their outcomes are known.
+    /// The encoded responses to the oldest requests, up to the first request without an outcome.
     fn answered(&mut self, cx: &mut Context<'_>) -> Option<Bytes> {
         let mut first: Option<Bytes> = None;
         let mut joined: Option<BytesMut> = None;

@@ -30,7 +30,7 @@ pub(crate) struct Messages {
     too_large: ErrorCode,
     /// The call's `grpc-encoding` header, which names its compression.
     encoding: Option<HeaderValue>,
-    /// How many bytes of this body's incomplete messages the worker has counted.
+    /// The bytes that this body has added to the worker's total of incomplete messages.
     buffered: usize,
     /// Expires when a message has been incomplete for too long. `None` while no message is incomplete.
     deadline: Option<Pin<Box<Sleep>>>,

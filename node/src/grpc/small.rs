@@ -6,8 +6,8 @@
 //! cannot see how many frames are unread, because h2 announces a window only when half of it was read.
 //!
 //! Therefore small frames go out unchanged only at the start of a connection, until their sum reaches half of the
-//! smallest limit of h2. Each further small frame is filled up to 255 bytes, so it counts only 1. Then unread frames
-//! fill the client's window long before their sum reaches the limit, and flow control stops the node.
+//! smallest limit of h2. Each further small frame is padded to 255 bytes, so it counts only 1. Then unread frames fill
+//! the client's window long before their sum reaches the limit, and flow control stops the node.
 //!
 //! Source: `proto/streams/counts.rs` of h2 0.4.20.
 
@@ -32,7 +32,7 @@ pub(crate) struct SmallFrames {
 }
 
 impl SmallFrames {
-    /// Returns the frame to send. That is `frame`, filled up when necessary. `frame` must hold whole gRPC messages.
+    /// Returns the frame to send. That is `frame`, padded when necessary. `frame` must hold whole gRPC messages.
     #[inline]
     pub(crate) fn fill_up(&self, frame: Bytes) -> Bytes {
         let missing = FILLED_BYTES.saturating_sub(frame.len());
@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn small_frames_count_next_to_nothing_however_many_there_are() {
+    fn small_frames_are_padded_after_the_allowance() {
         let frames = SmallFrames::default();
         let heartbeat =
             frame::encode(&Delivery { heartbeat: Some(Heartbeat { map_version: 3 }), ..Delivery::default() });
@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn other_frames_go_out_as_they_are() {
+    fn long_frames_are_not_copied() {
         let frames = SmallFrames { counted_bytes: Rc::new(Cell::new(ALLOWANCE_BYTES)) };
         let frame = Bytes::from(vec![0; FILLED_BYTES]);
         assert_eq!(frames.fill_up(frame.clone()).as_ptr(), frame.as_ptr());

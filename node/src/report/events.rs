@@ -171,7 +171,7 @@ pub(crate) fn publish(admin: &Admin, event: &Event) {
     }
 }
 
-/// The cluster's events that the leader of their vbucket may not have published yet.
+/// Events that may be unpublished. If this node becomes the leader of the events' vbucket, it publishes them.
 #[derive(Default)]
 struct Unpublished {
     /// Oldest first.
@@ -236,7 +236,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn event_has_one_id_whichever_maps_a_node_saw() {
+    fn event_has_the_same_id_when_a_node_skips_maps() {
         let mut state = ClusterState::new();
         let register = |name: &str| Command::Register {
             name: name.to_owned(),

@@ -29,7 +29,7 @@ pub(crate) use history::{History, keep_history};
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Question {
-    /// The node's counts, its slowest subscribers, and its history of the last minutes.
+    /// The node's counters, its slowest subscribers, and its message counts of the last minutes.
     Overview,
     /// All subscribers of the node.
     Subscribers,
@@ -57,7 +57,7 @@ struct Overview {
     lag_seconds_max: f64,
     /// The subscribers with the most unread messages.
     slowest: Vec<ReaderReport>,
-    /// The points of the node's [`History`].
+    /// Samples of the last minutes: the age in seconds, and the totals of pushed and delivered messages.
     history: Vec<(f64, u64, u64)>,
     /// Events of the node's subscribers, oldest first.
     events: Vec<Event>,

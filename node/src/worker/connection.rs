@@ -88,7 +88,7 @@ struct Connection {
     /// Each credential that a call on this connection has used, with the user that it identified. Most connections have
     /// one.
     users: Vec<(Credential, Arc<User>)>,
-    /// Counts the connection towards the limits of its users.
+    /// One guard for each user with a limit. Until the guard is dropped, this connection counts towards that limit.
     counted: Vec<CountedConnection>,
 }
 
@@ -122,7 +122,6 @@ impl Clients {
         }
     }
 
-    /// The number of open connections.
     pub(super) fn connections(&self) -> usize {
         self.connections.borrow().len()
     }
@@ -256,8 +255,8 @@ impl Worker {
         let stop = StopWatch::new(self.clients.stop.clone());
         let ended = tokio::select! {
             ended = connection.as_mut() => ended,
-            // The port is full, and the client has made no call. So this connection closes in favour of a new
-            // connection.
+            // The port is at its limit of connections, and the client has made no call. So this connection closes in
+            // favour of a new connection.
             () = revoked => return,
             () = std::future::poll_fn(|cx| stop.poll(cx)) => {
                 connection.as_mut().graceful_shutdown();

@@ -21,7 +21,7 @@ use tokio::sync::Notify;
 use super::connection::Clients;
 use super::{ConnectionId, now_unix_ns};
 
-/// The client behind a subscription.
+/// The client, node or consumer group that reads a subscription.
 #[derive(Default)]
 struct Reader {
     waker: Option<Waker>,
@@ -168,8 +168,7 @@ impl Readers {
         });
     }
 
-    /// Records that a frame was sent to a subscription. If the frame held messages, they now wait for the client's
-    /// program.
+    /// Records that a frame was sent to a subscription. Its messages count as lag until the client reports progress.
     pub(super) fn note_sent(&self, delivery: &Delivery, id: SubscriptionId) {
         let mut readers = self.table.borrow_mut();
         let taken = readers.get_mut(id.index()).and_then(|reader| reader.taken.as_mut());

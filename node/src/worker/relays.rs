@@ -21,7 +21,8 @@ use super::links::Links;
 use super::{OnDrop, Worker};
 use crate::data::{FrameQueue, Method, Outbound};
 
-/// When this many deliveries of history wait for a subscriber, the worker fetches no more for it.
+/// A *history* is the messages from before a subscription opened, fetched from another node. The fetch pauses when this
+/// many deliveries wait for the subscriber.
 const BACKLOG_MAX: usize = 2;
 /// How many history streams a worker has open at the same time. Each fetches from another node the messages that one
 /// resuming subscription has missed. With a higher limit, many subscriptions that resume at once begin sooner, but use
@@ -41,7 +42,7 @@ pub(super) struct Relays {
     next_id: Cell<u64>,
     /// The wakers of the streams on which other nodes wait for the next delivery from this worker.
     wakers: RefCell<HashMap<RelayId, Waker>>,
-    /// Notified when a subscriber has read a delivery or has closed.
+    /// Wakes the tasks that fetch older messages from other nodes, when a subscriber has read a delivery or has closed.
     pub(super) room: Notify,
     /// Each open history stream holds one of these permits: see [`HISTORIES_MAX`].
     histories: Semaphore,
@@ -117,7 +118,7 @@ impl Worker {
         self.act(|shard, out| shard.handle_history_end(name, is_whole, out));
     }
 
-    /// Fetches a history from another node. Returns whether it is complete.
+    /// Fetches the messages from before a subscription opened from another node. Returns whether all have arrived.
     async fn take_history(self: &Rc<Self>, name: HistoryId, member: Member, request: Bytes) -> bool {
         let Relays { histories, beginnings, .. } = &self.relays;
         // Slow readers may hold all permits. A subscription that is not confirmed yet then fetches only the first

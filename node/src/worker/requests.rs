@@ -37,7 +37,7 @@ struct Request {
     is_abandoned: bool,
     /// Bytes of this request that wait for other shards or nodes. [`Pushes::bytes`] limits their sum.
     abroad_bytes: usize,
-    /// When the request arrived. `None` when this request is not timed.
+    /// When the request arrived. `None` when the latency histogram does not sample this request.
     begun: Option<Instant>,
 }
 
@@ -74,7 +74,7 @@ impl Pushes {
     /// Registers a request. It counts in [`Pushes::bytes`] until it has its outcome, or until [`Pushes::release`].
     fn begin(&self, push: &Push, bytes: usize) -> usize {
         let (collector, begun) = (Collector::new(push), self.timer.begin());
-        // When the scan has rejected all messages, no outcome will follow.
+        // When all messages are already rejected, count no bytes: no later outcome would subtract them.
         let bytes = if collector.is_complete() { 0 } else { bytes };
         self.bytes.resize(0, bytes);
         let request = Request { collector, waker: None, is_abandoned: false, abroad_bytes: bytes, begun };

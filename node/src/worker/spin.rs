@@ -21,8 +21,8 @@ const PAUSE_MAX: Duration = Duration::from_micros(100);
 const EARNED: i32 = 1;
 const LOST: i32 = 4;
 const CONFIDENCE_MAX: i32 = 16;
-/// After a pause of this length, the confidence falls to [`CONFIDENCE_IDLE`]. So the pings of an idle cluster, which
-/// arrive in short bursts, do not keep the worker awake.
+/// After a pause of this length, the score falls to [`CONFIDENCE_IDLE`]. So the pings of an idle cluster, which arrive
+/// in short bursts, do not keep the worker awake.
 const IDLE: Duration = Duration::from_millis(100);
 const CONFIDENCE_IDLE: i32 = -8;
 

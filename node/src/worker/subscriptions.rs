@@ -85,7 +85,7 @@ impl Worker {
         self.shard.write().delivery_mut().add_credit(id, credit);
     }
 
-    /// Records how many messages a client's program has taken.
+    /// Records how many messages the application has consumed, as the client reports it.
     pub(crate) fn note_progress(&self, id: SubscriptionId, progress: &Progress) {
         self.readers.note_progress(self.shard.read().delivery(), id, progress);
     }

@@ -78,7 +78,7 @@ impl ResponseSender {
         Self { bytes_max, ..self }
     }
 
-    /// Sends a response, or fails when there is no room.
+    /// Sends a response, or fails when the queue is full.
     pub(super) fn try_send(&self, response: Bytes) -> Result<(), Full> {
         let cost = response.len().min(self.bytes_max);
         self.room.try_acquire_many(permits(cost)).map_err(|_| Full)?.forget();
@@ -86,7 +86,7 @@ impl ResponseSender {
         Ok(())
     }
 
-    /// Waits for room, and sends a response.
+    /// Waits until the response fits into the queue, and sends it.
     pub(super) async fn send(&self, response: Bytes) {
         let cost = response.len().min(self.bytes_max);
         // This fails when the receiver is gone. Then no client waits for the response.

@@ -19,7 +19,7 @@ use crate::worker::Worker;
 /// unacknowledged message keeps its whole buffer in memory, so the buffers are small.
 const COPY_BYTES: usize = 1 << 10;
 
-/// The subscription with which a group reads.
+/// The subscription from which a consumer group gets the messages for its members.
 pub(super) struct Source {
     worker: Rc<Worker>,
     id: SubscriptionId,

@@ -43,7 +43,7 @@ pub(crate) enum Deletion {
     },
 }
 
-/// The records of one group.
+/// A summary of the retained values (*records*) in which one group stores its state.
 #[derive(Default)]
 struct Stored {
     /// The names of the records.
@@ -54,7 +54,7 @@ struct Stored {
 }
 
 impl Stored {
-    /// Whether the group's stored roster lists any members. They may have died since it was stored.
+    /// Whether the group's stored state lists any members. They may have died since it was stored.
     fn has_members(&self) -> bool {
         let roster = self.roster.as_ref().and_then(|roster| Roster::decode(roster).ok());
         roster.is_some_and(|roster| !roster.members.is_empty())
@@ -119,7 +119,7 @@ impl Worker {
         loop {
             tokio::time::sleep((idle_max / 8).clamp(PERIOD_MIN, PERIOD_MAX)).await;
             let idle = self.idle_groups().await;
-            // Forget the idle time of each group that has started, or has lost its records, since the previous round.
+            // Forget the idle time of each group that runs again, or is no longer stored here.
             self.groups.idle_since.borrow_mut().retain(|name, _| idle.contains_key(name));
             for (name, stored) in idle {
                 let (seen, unchanged) = (self.idle_time(&name), now_unix_ns().saturating_sub(stored.changed_at));

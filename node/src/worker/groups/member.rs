@@ -57,8 +57,8 @@ impl Worker {
 impl Seat {
     /// Applies a request. Returns `Break` when the call ends.
     fn handle(&self, now: Timestamp, request: Bytes) -> Result<ControlFlow<()>, Refusal> {
-        // When the member has reconnected, end this old call. Its requests would change the credit and settle the
-        // messages of the new call.
+        // When the member has reconnected, end this old call. Otherwise its late requests would change the credit and
+        // settle the messages of the new call.
         if !self.group.is_current(self.id, self.call) {
             return Ok(ControlFlow::Break(()));
         }

@@ -60,7 +60,7 @@ type Slot = Rc<OnceCell<Rc<Running>>>;
 #[derive(Default)]
 pub(super) struct Groups {
     slots: RefCell<BTreeMap<GroupName, Slot>>,
-    /// Groups whose records are being removed. No member can join them.
+    /// Groups that are being deleted. No member can join them.
     blocked: RefCell<BTreeSet<GroupName>>,
     /// For each stored group that is not running: the epoch of its vbucket, and when this worker first saw the group
     /// idle. The entry is removed when the epoch ends, because the group may then run at another node.
@@ -110,7 +110,6 @@ impl Groups {
         }
     }
 
-    /// The groups that run now.
     fn running(&self) -> Vec<Rc<Running>> {
         self.slots.borrow().values().filter_map(|slot| slot.get().cloned()).collect()
     }

@@ -26,7 +26,7 @@ use super::join::refusal;
 use super::running::Running;
 use crate::worker::Worker;
 
-/// The start of the keys of all records.
+/// Consumer groups store their state as retained values, under keys with this prefix.
 pub(super) const PREFIX: &str = "!system/group/";
 pub(super) const ROSTER: &str = "roster";
 const PROGRESS: &str = "progress/";

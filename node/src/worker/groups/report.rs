@@ -41,7 +41,7 @@ pub(crate) struct GroupReport {
     pub(super) lost_messages: u64,
     /// Gaps with an unknown number of messages.
     uncounted_gaps: u64,
-    /// Settlements without effect, by cause.
+    /// The numbers of acks and nacks that the group ignored, by cause.
     ignored_acks: IgnoredAcks,
 }
 

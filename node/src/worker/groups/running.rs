@@ -1,4 +1,4 @@
-//! A running group: its state, and the task that reads for it and carries out its effects.
+//! A running group: its state, and the task that reads its messages, sends them to members, and stores its progress.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -36,7 +36,7 @@ pub(super) struct Running {
     /// The epoch in which this node leads that vbucket.
     pub(super) epoch: Epoch,
     state: RefCell<State>,
-    /// Wakes the group's task after an input.
+    /// Wakes [`Worker::run_group`] when `state` has changed.
     changed: Notify,
 }
 
@@ -65,7 +65,7 @@ struct State {
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(super) struct CallId(u64);
 
-/// The call of a member.
+/// The open `Consume` call of a member. `next` collects the member's next response.
 struct Connected {
     call: CallId,
     responses: ResponseSender,
@@ -136,7 +136,7 @@ impl Running {
         self.state.borrow().members.get(&id).is_some_and(|member| member.call == call)
     }
 
-    /// Passes an input of a member to the group.
+    /// Changes the group, and wakes its task, which then assigns messages and stores progress.
     pub(super) fn change<T>(&self, change: impl FnOnce(&mut Group) -> T) -> T {
         self.changed.notify_one();
         change(&mut self.state.borrow_mut().group)
@@ -152,7 +152,7 @@ impl Running {
         self.state.borrow().group.options().dead_letter_key().to_owned().into()
     }
 
-    /// Ends the group and the calls of its members. Its records stay.
+    /// Ends the group and the calls of its members. Its stored state remains, so it can start again.
     pub(super) fn end(&self, refusal: &Refusal) {
         let state = &mut *self.state.borrow_mut();
         state.end = Some(refusal.clone());
@@ -197,8 +197,8 @@ impl Running {
         Ok(())
     }
 
-    /// Whether the group should read the next delivery. When the groups of the worker hold too much, this group tries
-    /// again with its next heartbeat.
+    /// Whether the group should read the next delivery. When the groups of the worker are at their memory limit, this
+    /// group checks again at its next heartbeat.
     fn wants_more(&self, worker: &Worker) -> bool {
         let state = self.state.borrow();
         state.group.wants_more() && worker.may_read(state.held_bytes)
@@ -229,8 +229,8 @@ impl State {
         expired.map(|message| self.group.expire(message.member, message.vbucket, message.offset)).count() > 0
     }
 
-    /// Sends the assigned messages, gaps and heartbeats to the members. Removes the members that do not read them. Returns
-    /// whether it removed any: then other members can get their messages.
+    /// Sends the assigned messages, gaps and heartbeats to the members. Removes each member whose queue is full.
+    /// Returns whether it removed any: then other members can get their messages.
     fn respond(&mut self, worker: &Worker, now: Timestamp, name: &GroupName) -> bool {
         let mut slow = Vec::new();
         for message in self.out.assignments.drain(..) {
@@ -319,7 +319,7 @@ impl Worker {
                 source = None;
             }
             if has_read {
-                // Settlements and other connections get their turn before the next delivery.
+                // Let the tasks of members and other connections run before the next delivery.
                 tokio::task::yield_now().await;
             }
             let busy_at = group.state.borrow().busy_at;
