@@ -21,8 +21,8 @@ impl Backoff {
     /// Counts a failure, and returns the wait before the next attempt. `random` is the jitter: evenly distributed over
     /// all of `u64`.
     pub(crate) fn next_wait(&mut self, random: u64) -> Duration {
-        // The limit of 20 avoids an overflow of the shift. It has no other effect, because the wait reaches `max` with
-        // a far smaller factor.
+        // The limit of 20 keeps the shift from overflowing. With the default settings, the ceiling reaches `max` much
+        // earlier.
         let factor = 1_u32 << self.failures.min(20);
         self.failures = self.failures.saturating_add(1);
         let ceiling = self.first.saturating_mul(factor).min(self.max);

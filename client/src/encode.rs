@@ -70,7 +70,7 @@ impl<'a> Encoder<'a> {
         Self { message, len }
     }
 
-    /// The message's token: the hash of its partition key or key. The token selects the vbucket.
+    /// The hash of the message's partition key, or of its key when the partition key is empty. It selects the vbucket.
     #[inline]
     pub(crate) fn token(&self) -> Token {
         Token::of(self.message.key_partition, self.message.key)
@@ -272,7 +272,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn prost_reads_what_is_encoded(
+        fn prost_decodes_encoded_requests(
             messages in prop::collection::vec(message(), 0..4),
             acks in 0..3_i32,
             producer_id in 1..u64::MAX,
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn broker_scan_accepts_what_is_encoded() {
+    fn broker_scan_accepts_encoded_messages() {
         let message = Message::new("k", "v").key_partition("kp").header("h", "x").with_uid();
         let mut out = Vec::new();
         Encoder::new(message.as_message()).append(&mut out);

@@ -22,7 +22,7 @@ const RECORDS: &str = "!system/group/";
 /// When a member leaves, it waits at most this long until the node has received the member's last settlements.
 const LEAVE_WAIT: Duration = Duration::from_secs(1);
 
-/// The call that opens a member's stream.
+/// The gRPC call that joins a consumer group.
 #[derive(Clone)]
 pub(super) struct Consume {
     pub(super) session: Arc<Session>,
@@ -102,7 +102,8 @@ impl Driver {
             stream = opened.stream;
             if let Err(error) = session.handle_response(&opened.first) {
                 if error.is_retryable() {
-                    // Wait until the node has removed this member. Otherwise an exclusive group refuses the next join.
+                    // The group has lost its position, and the session has asked to leave. Wait until the node has
+                    // removed this member. Otherwise an exclusive group refuses the application's next join.
                     let _ = tokio::time::timeout(LEAVE_WAIT, self.receive(&mut stream)).await;
                 }
                 return Err(error);

@@ -20,7 +20,7 @@ use rustc_hash::{FxHashMap, FxHashSet};
 
 use super::recent::{Recent, Settled};
 
-/// The place where a message is stored. It identifies the message.
+/// Identifies a message by its position in the log.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(super) struct MessageId {
     pub(super) vbucket: VBucketId,
@@ -49,8 +49,8 @@ struct Held {
     delivery: u64,
     token: Token,
     attempt: u32,
-    /// Whether the member has reported this message as held when it joined again. If the coordinator then sends the
-    /// message once more, the application does not get it twice.
+    /// Whether the member listed this message as held in its latest rejoin. If the coordinator then resends the
+    /// message, the application does not get it twice.
     is_reported: bool,
 }
 
@@ -130,7 +130,7 @@ impl Ledger {
     /// Returns all held messages to the group.
     pub(super) fn nack_all(&mut self) {
         let mut ids: Vec<_> = self.held.drain().map(|(id, held)| (held.delivery, id)).collect();
-        // The group redelivers messages in the order of their nacks.
+        // The group redelivers messages in the order of their nacks, so nack them in the order of their arrival.
         ids.sort_unstable_by_key(|(delivery, _)| *delivery);
         self.unsent.extend(ids.into_iter().map(|(_, id)| settlement(id, SettleKind::Nack, Duration::ZERO)));
     }

@@ -33,8 +33,8 @@ pub(super) struct Settled {
 #[derive(Default)]
 pub(super) struct Recent {
     all: VecDeque<Settled>,
-    /// The highest settled offset of each vbucket. Nearly all messages that arrive have higher offsets, so `kinds` is
-    /// seldom needed.
+    /// The highest settled offset of each vbucket. A message above that offset cannot be in `all`, so most messages
+    /// need no lookup.
     highest: FxHashMap<VBucketId, Offset>,
     /// An index of `all` by message id. It is built only when a message arrives at or below the offset in `highest`.
     kinds: Option<FxHashMap<MessageId, SettleKind>>,

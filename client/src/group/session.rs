@@ -45,7 +45,7 @@ enum Phase {
     Ended,
 }
 
-/// The progress of the member's last request, which has `Settle.leave`.
+/// The state of the final request, which tells the coordinator that the member leaves (`Settle.leave`).
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 enum LastRequest {
     #[default]
@@ -71,7 +71,7 @@ struct State {
     /// Gaps that wait until the application takes them: at most one for each vbucket.
     gaps: BTreeMap<VBucketId, Gap>,
     /// The latest gap of each vbucket that the application has taken. The next request confirms these gaps. When that
-    /// request is lost, the group resends the notices.
+    /// request is lost, the coordinator reports the gaps again.
     taken_gaps: BTreeMap<VBucketId, Gap>,
     failure: Option<GroupError>,
     /// Whether the membership has ended for the application, so that it gets no more messages.
@@ -208,7 +208,7 @@ impl Session {
         wake(reader);
     }
 
-    /// Changes the ledger, and wakes the request body.
+    /// Changes the held messages and settlements, and wakes the task that sends settlements to the coordinator.
     fn change(&self, change: impl FnOnce(&mut Ledger)) {
         let body = {
             let mut state = self.lock();
@@ -229,7 +229,7 @@ impl State {
         if let Some((epoch, cluster)) = response.joined {
             self.epoch = Some(epoch);
             if let Some(loss) = self.loss(cluster, response.lineage) {
-                // The member has joined a new group, to which its settlements do not apply.
+                // The group has lost its progress and started anew, so the member's settlements no longer apply.
                 self.ledger = Ledger::new(0);
                 self.taken_gaps.clear();
                 self.prepare_leave();
@@ -253,7 +253,8 @@ impl State {
                 self.messages.push_back(Delivered { delivery, attempt, coordinator, message });
             }
         }
-        // While the application takes no message, each missed deadline adds another delivery of the same message.
+        // While the application takes no message, each missed ack deadline queues the same message again. Drop the
+        // outdated deliveries, so that the queue stays bounded.
         if self.messages.len() > 2 * self.ledger.held() {
             self.messages.retain(|waiting| self.ledger.is_current(waiting.delivery));
         }
@@ -272,8 +273,8 @@ impl State {
         (self.lineage? != lineage?).then_some(GroupError::PositionLost)
     }
 
-    /// Makes the next request the last one. Forgets the deliveries that the application has not taken, so that they do
-    /// not count towards `max_attempts`.
+    /// Makes the next request leave the group. Messages that the application has not taken get no nack, so that their
+    /// deliveries do not count towards `max_attempts`.
     fn prepare_leave(&mut self) {
         if !self.is_over && self.last_request == LastRequest::NotDue {
             self.messages.iter().for_each(|waiting| self.ledger.forget(waiting.delivery));

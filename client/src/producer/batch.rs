@@ -42,8 +42,7 @@ impl Spare {
 
 #[derive(Debug)]
 enum Body {
-    /// Space for the gRPC prefix, then the encoded messages. The producer has never sent the batch, so the batch has no
-    /// sequence numbers.
+    /// The batch was never sent. The buffer holds space for the gRPC prefix, then the encoded messages.
     Open(Vec<u8>),
     /// The whole request with its gRPC prefix. A retry changes only its producer epoch.
     Framed(Bytes),
@@ -64,7 +63,7 @@ pub(crate) struct Batch {
     pub(super) charge: usize,
     pub(super) deadline: Instant,
     pub(super) outcomes: Arc<Outcomes>,
-    /// Whether an attempt without an answer may have stored messages of the batch.
+    /// Whether an earlier attempt may have stored messages of the batch: it got no answer, or an unknown outcome.
     pub(super) is_in_doubt: bool,
     /// The error that the messages report when the producer gives the batch up: the latest rejection. For a retryable
     /// `OUT_OF_SEQUENCE`, this field holds the earlier rejection that caused it.

@@ -32,11 +32,11 @@ use crate::transport::{CallError, Connection, Dialing, Lease, Method, Pool, Requ
 
 /// How long the node may take to end a stream that the client has ended.
 const END_WAIT: Duration = Duration::from_secs(1);
-/// After a stream broke, the driver avoids the lane's own node for a while, because a node can answer probes and still
-/// not serve pushes. With each broken stream this time doubles, from `RETURN_FIRST` to `RETURN_MAX`.
+/// After a stream broke, the producer waits before it returns to the leader, because a node can answer probes and still
+/// not serve pushes. With each broken stream the wait doubles, from `RETURN_FIRST` to `RETURN_MAX`.
 const RETURN_FIRST: Duration = Duration::from_millis(500);
 const RETURN_MAX: Duration = Duration::from_secs(30);
-/// When a stream lasts this long before it breaks, the driver resets `return_backoff` to `RETURN_FIRST`.
+/// When a stream lasts this long before it breaks, the wait starts again at `RETURN_FIRST`.
 const STREAM_OF_USE: Duration = Duration::from_secs(10);
 /// Minimum and maximum of the interval between two timeout checks.
 const TICK_MIN: Duration = Duration::from_millis(1);
@@ -52,12 +52,11 @@ pub(super) struct Driver {
     is_ticking: bool,
     /// Address of the node that serves the current stream. `None` without a stream.
     connected: Option<Arc<str>>,
-    /// A running attempt to reach the lane's own node, while another node serves the stream.
+    /// A running attempt to reach the target (the leader that this lane is for), while another node serves the stream.
     probe: Option<JoinHandle<Option<Connection>>>,
-    /// A tested connection to the lane's own node. The stream moves to this connection once every sent request is
-    /// answered.
+    /// The connection from a successful `probe`. The stream moves to it once every sent request is answered.
     found: Option<Connection>,
-    /// The earliest time to try the lane's own node again, after a stream to that node broke.
+    /// The earliest time for the next `probe`. Each lost stream postpones this time.
     return_at: Instant,
     return_backoff: Backoff,
     /// Number of lost streams. When the unsettled messages have several leaders, this counter selects the leader to
@@ -75,7 +74,7 @@ pub(super) struct Driver {
 enum Stop {
     /// The lane (the messages for one node) was removed, so its driver ends too.
     Done,
-    /// The stream can move to the lane's own node: that node answers, and every request on this stream is answered.
+    /// The stream can move to the leader that this lane is for: that node answers, and no request is unanswered.
     Move,
     /// The connected node rejects messages that it should forward to their leader. So the driver connects to that
     /// leader. Every request on this stream is answered.
@@ -94,8 +93,8 @@ impl From<CallError> for Stop {
 }
 
 impl Driver {
-    /// `patience` is the shortest timeout that the driver must notice. The driver (the task that keeps a stream open)
-    /// checks the timeouts every eighth of this period, clamped to `TICK_MIN..=TICK_MAX`.
+    /// `patience` is the shorter of the delivery timeout and the silence timeout. The task checks the timeouts every
+    /// eighth of this period, clamped to `TICK_MIN..=TICK_MAX`.
     pub(super) fn new(lane: LaneHandle, pool: Arc<Pool>, backoff: Backoff, patience: Duration) -> Self {
         Self {
             lane,
@@ -173,7 +172,7 @@ impl Driver {
         }
     }
 
-    /// Connects to the lane's own node, or else to another node. Returns `None` once the lane was removed.
+    /// Connects to a leader of the lane's messages, or else to any node. Returns `None` once the lane was removed.
     async fn connect(&mut self, avoid: Option<&str>) -> Option<(Connection, Lease)> {
         let pool = Arc::clone(&self.pool);
         loop {
@@ -290,7 +289,7 @@ impl Driver {
                 tick @ (Tick::Busy | Tick::Silent) => {
                     self.is_ticking = true;
                     self.sleep.as_mut().reset(now + self.tick);
-                    // Report a silent node to the pool once, not at every check.
+                    // The report makes the client ask other nodes for the cluster map. Send it once per silence.
                     let was_silent = std::mem::replace(&mut self.is_silent, tick == Tick::Silent);
                     if let Some(connected) = self.connected.as_ref().filter(|_| self.is_silent && !was_silent) {
                         self.pool.handle_silence(connected);
@@ -303,8 +302,8 @@ impl Driver {
         }
     }
 
-    /// While another node serves the stream: probes the lane's own node, and moves the stream to that node once it has
-    /// answered.
+    /// When the stream does not go to the leader that this lane is for, probes that leader. Once the leader answers,
+    /// moves the stream there.
     fn look_for_target(&mut self) -> Result<(), Stop> {
         let Some(connected) = &self.connected else { return Ok(()) };
         let Some(target) = self.lane.target().filter(|target| target != connected) else { return Ok(()) };

@@ -24,7 +24,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// short, because a silent node that has lost all its vbuckets is usually dead, or cut off from the other nodes.
 const DESERTED_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// How long a node may owe an answer before the client asks other nodes for the cluster map.
+/// How long a push may be unanswered before the client asks other nodes for the cluster map.
 const SILENCE_NOTED: Duration = Duration::from_millis(250);
 
 /// The access of a driver task to its lane: a stream to one node, with the unsettled messages.
@@ -43,7 +43,7 @@ pub(super) enum Tick {
     Idle(Option<Instant>),
     /// Some messages have no outcome yet. Check again soon.
     Busy,
-    /// The node has owed an answer for longer than `SILENCE_NOTED`. Check again soon.
+    /// A request is unanswered, and the node has sent nothing for `SILENCE_NOTED`. Check again soon.
     Silent,
     /// The driver must close the stream, for this reason.
     Leave(String),
@@ -95,7 +95,7 @@ impl LaneHandle {
         self.lanes.notify_progress();
     }
 
-    /// Records why there is no stream. Messages that the producer gives up report this reason.
+    /// Records why the producer cannot connect. Messages that reach the delivery timeout fail with this reason.
     pub(super) fn handle_error(&self, reason: String) {
         self.lanes.lock().port(self.slot).last_error = reason;
     }

@@ -28,12 +28,11 @@ use crate::topology::Topology;
 pub(crate) struct Lanes {
     state: Mutex<State>,
     pub(super) silence_timeout: Duration,
-    /// Notifies tasks that wait for settled messages, for room below `in_flight_bytes_max`, or for the end of the lanes.
+    /// Notifies tasks that wait for settled messages, for room below `in_flight_bytes_max`, or for the lanes to end.
     progress: Notify,
     /// Notifies the keeper (the task that starts drivers) when a lane needs a driver, a driver ends, or on close.
     pub(super) keeper: Notify,
-    /// Notifies drivers that wait before a retry, when a new cluster map arrives. The new map may have removed the
-    /// reason to wait.
+    /// Ends the wait before a retry when a new cluster map arrives, because the map may name a new leader.
     pub(super) map_changed: Notify,
 }
 
@@ -57,7 +56,7 @@ pub(super) struct Port {
     /// The start of the silence timeout. It is reset by each answer, by a new stream, and by a request that is sent
     /// while no other request is unanswered.
     pub(super) heard: Instant,
-    /// The latest error on this stream. Messages that the producer gives up report this error as their reason.
+    /// The latest error on this stream. Messages that reach the delivery timeout fail with this reason.
     pub(super) last_error: String,
     /// Whether the driver task checks the timeouts regularly. The driver stops its checks when every message has an
     /// outcome.
@@ -104,8 +103,7 @@ impl Lanes {
         let is_driver_asleep = !std::mem::replace(&mut port.is_ticking, true);
         let is_parked = port.parked.is_some();
         // Under load, a push wakes no task: the open batch is sent when it is full or the previous request is answered.
-        // A new lane has no driver yet, and counts as asleep. So its first push calls `wake_for`, which notifies the
-        // keeper task to start the driver.
+        // For a new lane, `is_driver_asleep` is true, and `wake_for` has the lane's driver task started.
         if is_driver_asleep || is_parked && state.router.window(slot).has_request() {
             self.wake_for(slot, state, is_driver_asleep);
         }
@@ -250,7 +248,7 @@ impl Lanes {
 }
 
 impl State {
-    /// Returns the [`Port`] of a lane: the wakers and times of this stream. Creates the port if the lane has none.
+    /// Returns the wakers and times of a lane (stream to a node). Creates them on first use.
     #[inline]
     #[expect(clippy::indexing_slicing, reason = "the port was made if there was none")]
     pub(super) fn port(&mut self, slot: Slot) -> &mut Port {

@@ -53,7 +53,7 @@ pub(crate) struct Outcomes(Mutex<Inner>);
 struct Inner {
     /// The common outcome of all messages without an outcome in `each`.
     all: Option<Settled>,
-    /// Outcomes by the message's index in the batch. Empty while no part of the batch was settled separately.
+    /// Outcomes by the message's index in the batch. Empty until an outcome covers only a part of the batch.
     each: Vec<Option<Settled>>,
     /// One list of positions for each answered attempt, sorted by message index.
     positions: Vec<Vec<v1::Position>>,
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn own_outcome_goes_before_that_of_the_rest() {
+    fn outcome_of_a_message_overrides_the_outcome_of_its_batch() {
         let outcomes = Arc::new(Outcomes::default());
         let rejected = Settled::Failed(PushError::Closed);
         assert_eq!(outcomes.settle(1, 1, 3, &rejected), 1);
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn ticket_polled_again_takes_one_place() {
+    fn ticket_polled_again_stores_one_waker() {
         let outcomes = Arc::new(Outcomes::default());
         let mut ticket = Ticket::new(&outcomes, 0);
         for _ in 0..10 {

@@ -62,7 +62,7 @@ enum Phase {
     Draining,
 }
 
-/// The driver's next step after an answer.
+/// The next step of the stream's background task, after an answer of the node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Next {
     /// Wait for the next answer.
@@ -71,8 +71,8 @@ pub(crate) enum Next {
     Wait,
     /// Leave this node, wait, and connect to another node.
     Leave,
-    /// The stream can move to another node. Every request is answered, and [`Window::handle_drain`] has stopped the
-    /// sending.
+    /// [`Window::handle_drain`] has stopped the sending, and the last answer has arrived. The stream can now move to
+    /// another node.
     Drained,
 }
 
@@ -101,7 +101,7 @@ pub(crate) struct Window {
     held_from: Option<u64>,
     /// Numbers of the batches sent on this stream and not answered, in the order they were sent.
     awaiting: VecDeque<u64>,
-    /// Whether a node that rejected messages also asked the client to use another node.
+    /// Whether the node rejected messages with `SHUTTING_DOWN`. The retry then goes to another node.
     is_leave_wanted: bool,
     /// The latest rejection other than a retryable `OUT_OF_SEQUENCE`. Messages that the node rejected only because of
     /// an earlier message report this error.
@@ -174,7 +174,7 @@ impl Window {
         self.mark()
     }
 
-    /// Closes the open batch, so that later messages go into later batches. Returns the current [`mark`](Window::mark).
+    /// Closes the open batch, so that later messages go into later batches. Returns the number of the next batch.
     pub(crate) fn split(&mut self) -> u64 {
         self.close_open();
         self.end()
@@ -202,7 +202,7 @@ impl Window {
         self.epoch
     }
 
-    /// Whether the window sends normally: it has a stream, and no retry or move is pending.
+    /// Whether the window has a stream, and waits neither for a retry nor for a move to another node.
     pub(crate) fn is_flowing(&self) -> bool {
         self.phase == Phase::Sending
     }
@@ -214,7 +214,7 @@ impl Window {
         self.end() + u64::from(self.open.is_some())
     }
 
-    /// Whether every message from before a [`mark`](Window::mark) has an outcome.
+    /// Whether all batches with numbers below `mark` have their outcomes.
     #[inline]
     pub(crate) fn is_settled(&self, mark: u64) -> bool {
         self.front >= mark
@@ -286,7 +286,7 @@ impl Window {
     /// Handles the end of the wait before a retry: the window resends from the oldest unsettled batch on.
     pub(crate) fn handle_retry(&mut self) {
         if self.phase == Phase::Holding {
-            // An earlier answer may already have settled the rejected messages.
+            // There may be nothing to resend: the rejected messages have timed out, or an earlier attempt settled them.
             self.phase = if self.is_empty() { Phase::Sending } else { Phase::Probing };
             self.rewind();
         }
@@ -309,7 +309,7 @@ impl Window {
     pub(crate) fn handle_response(&mut self, response: PushResponse) -> Result<Next, Violation> {
         let number = *self.awaiting.front().ok_or(Violation("no request is unanswered"))?;
         let mut wants_retry = false;
-        // A batch that the producer gave up has left the queue. The answer to such a batch changes nothing.
+        // A batch that has already failed, for example by a timeout, has left the queue. Ignore a late answer to it.
         if let Some(batch) = self.place(number).and_then(|at| self.queue.get_mut(at)) {
             check_coverage(&response, batch.messages)?;
             let answer = apply(batch, response, &mut self.cause, &mut self.summary);

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn epoch_is_raised_when_the_sending_goes_back() {
+fn resend_raises_the_epoch() {
     let mut bench = Bench::new(eager());
     bench.push("a");
     assert_eq!(told(bench.send()), Some((1, 1)));
@@ -43,7 +43,7 @@ fn epoch_is_raised_above_that_of_another_window_once_everything_is_answered() {
 }
 
 #[test]
-fn nobody_waits_for_what_was_given_up() {
+fn retry_skips_timed_out_batches_and_raises_the_epoch() {
     let mut bench = Bench::new(eager());
     bench.send_each(&["a"]);
     bench.pass(Duration::from_secs(20));
@@ -59,7 +59,7 @@ fn nobody_waits_for_what_was_given_up() {
 }
 
 #[test]
-fn after_a_break_the_node_is_told_what_came_elsewhere() {
+fn new_stream_continues_the_sequences_in_a_higher_epoch() {
     let mut bench = Bench::new(eager());
     bench.send_each(&["a", "b", "c"]);
     bench.answer(vec![committed(0, 1)]);
@@ -72,7 +72,7 @@ fn after_a_break_the_node_is_told_what_came_elsewhere() {
 }
 
 #[test]
-fn what_is_sent_again_does_not_change_under_the_transport() {
+fn resend_does_not_change_bytes_that_the_transport_holds() {
     let mut bench = Bench::new(eager());
     bench.push("a");
     bench.window.send_open();

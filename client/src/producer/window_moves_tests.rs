@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn held_batch_waits_and_so_does_what_is_behind_it() {
+fn held_batch_delays_later_batches() {
     let mut bench = Bench::new(eager());
     bench.send_each(&["a"]);
     bench.push("b");

@@ -167,7 +167,7 @@ fn break_sends_the_unanswered_again_in_order_before_anything_new() {
 }
 
 #[test]
-fn refused_message_is_probed_alone_before_what_is_behind_it() {
+fn rejected_batch_is_resent_alone_before_later_batches() {
     let mut bench = Bench::new(eager());
     bench.send_each(&["a", "b", "c"]);
     bench.push("d");
@@ -203,7 +203,7 @@ fn node_that_shuts_down_is_left() {
 }
 
 #[test]
-fn first_outcome_of_a_message_stands() {
+fn first_outcome_of_a_message_is_final() {
     let mut bench = Bench::new(eager());
     bench.push("a");
     bench.push("b");
@@ -219,7 +219,7 @@ fn first_outcome_of_a_message_stands() {
 }
 
 #[test]
-fn refusal_of_what_is_settled_changes_no_outcome_and_raises_the_epoch() {
+fn rejection_of_a_settled_message_changes_no_outcome_and_raises_the_epoch() {
     let mut bench = Bench::new(eager());
     bench.push("a");
     bench.push("b");
@@ -252,7 +252,7 @@ fn final_refusal_settles_at_once_and_alone() {
 }
 
 #[test]
-fn final_refusal_is_not_told_while_the_batch_has_to_go_again() {
+fn final_refusal_is_not_reported_while_the_batch_must_be_resent() {
     let mut bench = Bench::new(eager());
     ["a", "b"].iter().for_each(|payload| bench.push(payload));
     bench.send_all();
@@ -289,7 +289,7 @@ fn unknown_answer_is_retried() {
 }
 
 #[test]
-fn what_was_committed_and_is_in_doubt_again_is_not_waited_for() {
+fn unknown_outcome_of_a_committed_message_causes_no_resend() {
     let mut bench = Bench::new(ProducerOptions { unanswered_requests_max: 1, ..ProducerOptions::default() });
     bench.send_each(&["x"]);
     ["a", "b"].into_iter().for_each(|payload| bench.push(payload));
@@ -310,7 +310,7 @@ fn what_was_committed_and_is_in_doubt_again_is_not_waited_for() {
 }
 
 #[test]
-fn unknown_answer_that_a_retry_cannot_change_is_told() {
+fn unknown_answer_that_a_retry_cannot_change_is_reported() {
     let mut bench = Bench::new(eager());
     bench.send_each(&["a"]);
     assert_eq!(bench.answer(vec![outcome(0, 1, OutcomeKind::Unknown)]), Next::Continue);

@@ -25,7 +25,7 @@ use crate::transport::ConnectError;
 /// `!system`, so replies do not reach other subscriptions and groups.
 pub(super) const PREFIX: &str = "!system/inbox/";
 
-/// An open inbox.
+/// The subscription that receives the replies to all requests of one client.
 pub(super) struct Inbox {
     /// The key to which responders push their replies.
     pub(super) key: String,

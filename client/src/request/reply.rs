@@ -10,7 +10,7 @@ use crate::message::Message;
 use crate::subscription::MessageView;
 
 impl MessageView<'_> {
-    /// The key to which the sender wants the reply: an inbox. `None` when the message is not a request. `Client::reply`
+    /// The key at which the requester waits for the reply. `None` when the message is not a request. `Client::reply`
     /// sends a reply.
     #[must_use]
     pub fn reply_to(&self) -> Option<Bytes> {

@@ -30,8 +30,8 @@ pub(crate) trait Call: Send + Sync + 'static {
 pub(crate) struct Opened {
     pub(crate) stream: OpenStream,
     pub(crate) first: Bytes,
-    /// The wait before the next reconnect, which grows with each failure. The confirmation does not reset the wait;
-    /// only a second response does. So streams that break at once are retried ever more slowly.
+    /// The wait before the next reconnect, which grows with each failure. Only a response after `first` resets the
+    /// wait. So streams that break at once are retried ever more slowly.
     pub(crate) backoff: Backoff,
 }
 

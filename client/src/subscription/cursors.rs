@@ -279,7 +279,7 @@ impl Cursors {
         Some((news, before))
     }
 
-    /// Applies a cursor: the node has sent every matching message below this offset.
+    /// Applies a position that the node reports: the node has sent every matching message below this offset.
     pub(super) fn apply_cursor(&mut self, cursor: &v1::Cursor) {
         let Some(slot) = self.slots.get_mut(cursor.vbucket as usize) else { return };
         if slot.is_known && cursor.offset < slot.next {

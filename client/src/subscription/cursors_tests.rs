@@ -51,7 +51,7 @@ fn message_moves_the_position_behind_itself() {
 }
 
 #[test]
-fn message_that_was_given_out_is_a_duplicate() {
+fn message_below_the_position_is_a_duplicate() {
     let mut cursors = cursors();
     assert_eq!(cursors.admit(0, 2, 9), Admission::Duplicate);
     assert_eq!(cursors.admit(0, 2, 10), Admission::Fresh);
@@ -89,7 +89,7 @@ fn gap_moves_the_position_and_is_no_jump() {
 }
 
 #[test]
-fn gap_tells_only_what_is_news() {
+fn gap_reports_only_new_offsets() {
     let mut cursors = cursors();
     assert_eq!(cursors.apply_gap(&gap(0, 1, 2, 10)), None);
     let (news, _) = cursors.apply_gap(&gap(0, 1, 5, 15)).unwrap();
@@ -97,7 +97,7 @@ fn gap_tells_only_what_is_news() {
 }
 
 #[test]
-fn gap_of_another_lineage_is_always_news() {
+fn gap_of_another_lineage_is_always_reported() {
     let mut cursors = cursors();
     let (news, _) = cursors.apply_gap(&gap(0, 9, 10, 10)).unwrap();
     assert_eq!(news.lineage, Lineage(9));
@@ -134,7 +134,7 @@ fn another_cluster_is_refused() {
 }
 
 #[test]
-fn opens_where_wanted_until_there_is_a_position() {
+fn stream_opens_at_the_requested_start_until_a_position_is_known() {
     let mut cursors = Cursors::new(false, Vec::new());
     let earliest = || Start::Earliest(v1::Earliest {});
     assert_eq!(cursors.start(earliest()).start, Some(earliest()));
@@ -147,7 +147,7 @@ fn opens_where_wanted_until_there_is_a_position() {
 }
 
 #[test]
-fn narrowed_subscription_asks_only_for_what_it_reads() {
+fn subscription_with_key_partitions_requests_only_their_vbuckets() {
     let token = Token(3 << 30);
     let mut cursors = Cursors::new(false, vec![token]);
     cursors.handle_confirmed(&confirmed(4)).unwrap();
@@ -158,7 +158,7 @@ fn narrowed_subscription_asks_only_for_what_it_reads() {
 }
 
 #[test]
-fn loss_of_a_history_is_told_even_if_nothing_is_missed() {
+fn lost_history_is_reported_even_if_no_message_is_missed() {
     let mut cursors = cursors();
     let lost = v1::Gap { reason: GapReason::Lost.into(), ..gap(0, 1, 10, 10) };
     let (news, _) = cursors.apply_gap(&lost).unwrap();
@@ -166,7 +166,7 @@ fn loss_of_a_history_is_told_even_if_nothing_is_missed() {
 }
 
 #[test]
-fn restored_positions_decide_what_is_new() {
+fn restored_positions_identify_duplicates() {
     let mut cursors = Cursors::new(false, Vec::new());
     let resume =
         v1::Resume { cluster_id: CLUSTER.to_vec().into(), cursors: vec![cursor(1, 5)], ..v1::Resume::default() };
@@ -197,7 +197,7 @@ fn extreme_offsets_do_not_overflow() {
 }
 
 #[test]
-fn abandoned_positions_are_gaps_without_an_end_in_what_is_read() {
+fn lost_cluster_yields_an_endless_gap_for_each_subscribed_vbucket() {
     let token = Token::of(b"p", b"");
     let wanted = VBucketCount::new(4).unwrap().vbucket_of(token);
     for (narrowed, vbuckets) in [(Vec::new(), vec![0, 1, 2, 3]), (vec![token], vec![wanted.0])] {

@@ -72,7 +72,7 @@ impl Intake {
     pub(super) fn handle_delivery(&mut self, bytes: Bytes) -> Result<Taken, SubscribeError> {
         let mut entries = self.spare.take();
         let mut damaged = None;
-        // Create one hasher and clone it for each message, because each new hasher detects the CPU's features again.
+        // Each new hasher detects the CPU's features. So create one, and clone it for each message.
         let fresh = crc32fast::Hasher::new();
         let rest = scan_delivery(&bytes, |message, content, fields, part| {
             if damaged.is_none() {
@@ -124,8 +124,8 @@ impl Intake {
         batch.entries.retain(|Entry { fields, is_retained, .. }| {
             *is_retained || self.cursors.admit(fields.vbucket, fields.epoch, fields.offset) == Admission::Fresh
         });
-        // A cursor moves the position past all messages of its delivery. So do not apply it after a damaged message,
-        // because a resume must start at that message.
+        // The node's cursors are after all messages of the delivery. Ignore them when a message is damaged, because a
+        // resume must start at that message.
         if !is_damaged {
             rest.cursors.iter().for_each(|cursor| self.cursors.apply_cursor(cursor));
         }

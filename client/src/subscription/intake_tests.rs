@@ -45,7 +45,7 @@ fn cursor(offset: u64) -> Cursor {
     Cursor { vbucket: 0, lineage: 1, epoch: 2, offset }
 }
 
-/// The intake of a confirmed subscription with the position `offset` in vbucket 0.
+/// The receiving side of a confirmed subscription, at `offset` in vbucket 0.
 fn intake(offset: u64) -> Intake {
     let mut intake = Intake::new(Cursors::new(true, Vec::new()), false);
     let rest = Delivery { confirmed: Some(confirmed()), cursors: vec![cursor(offset)], ..Delivery::default() };
@@ -90,7 +90,7 @@ fn repeated_messages_are_dropped_and_counted_against_the_credit() {
 }
 
 #[test]
-fn damaged_message_ends_what_is_given_out() {
+fn batch_ends_before_a_damaged_message() {
     let mut intake = intake(0);
     let messages = [message(0, 0, false), message(0, 1, true), message(0, 2, false)];
     let rest = Delivery { cursors: vec![cursor(3)], ..Delivery::default() };
@@ -126,7 +126,7 @@ fn gaps_count_before_messages_and_cursors_after() {
 }
 
 #[test]
-fn position_within_a_batch_stands_before_what_is_left() {
+fn position_within_a_batch_is_before_the_first_untaken_event() {
     let mut intake = intake(0);
     let gap = v1::Gap { vbucket: 0, lineage: 1, from: 0, to: 10, reason: GapReason::Slow.into() };
     let rest = Delivery { gaps: vec![gap], ..Delivery::default() };

@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn token_survives_being_kept() {
+    fn token_is_restored_from_its_bytes() {
         let token = ResumeToken::new(v1::Resume {
             cluster_id: vec![7; 16].into(),
             cursors: Vec::new(),

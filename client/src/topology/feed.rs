@@ -133,8 +133,8 @@ impl Follower {
                 // Another stream of this client to the same node broke or went silent. So this stream may be silent
                 // too.
                 () = self.pool.distrusted(address) => return Err(format!("{address} cannot be relied on")),
-                // The node is late with an answer to another stream, and may be dead. Then only another node can send
-                // the next map.
+                // A push to this node is unanswered, so the node may be dead. Then only another node can send the next
+                // map.
                 found = async { silences.next().await; self.search_beside(address).await } => return Ok(found),
             };
         }

@@ -75,7 +75,7 @@ impl Topology {
         let leader = |(index, epoch): (u32, u64)| ((index as usize).checked_sub(1), Epoch(epoch));
         let mut leaders = response.leaders.into_iter().zip(response.epochs).map(leader);
         let leaders = VBucketMap::new(vbuckets, |_| leaders.next().unwrap_or_default());
-        // Nodes of older broky versions report no vbucket groups.
+        // Nodes of older broky versions send no group numbers. Then every vbucket gets number 0.
         let mut groups = response.groups.into_iter();
         let groups = VBucketMap::new(vbuckets, |_| groups.next().unwrap_or_default());
         let map_version = MapVersion(response.map_version);

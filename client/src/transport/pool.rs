@@ -37,7 +37,7 @@ pub(crate) struct Pool {
     dialing: tokio::sync::Mutex<()>,
     /// Wakes tasks when any address fails. Each woken task then checks whether its own address has failed.
     failed: Notify,
-    /// Announces the address of a node when that node owes an answer for too long.
+    /// Announces the address of a node that is late with its answer to a push.
     silent: broadcast::Sender<Arc<str>>,
 }
 
@@ -58,14 +58,14 @@ const STAGGER: Duration = Duration::from_millis(250);
 /// them was about its own address.
 const SILENCES_MAX: usize = 64;
 
-/// Notifies a task each time the node at one address owes an answer for too long.
+/// Notifies a task each time the node at one address is late with its answer to a push.
 pub(crate) struct Silences {
     address: Arc<str>,
     all: broadcast::Receiver<Arc<str>>,
 }
 
 impl Silences {
-    /// Waits until the node owes an answer for too long. Cancelling the call loses no notification.
+    /// Waits until the node is late with an answer. Cancelling the call loses no notification.
     pub(crate) async fn next(&mut self) {
         loop {
             match self.all.recv().await {
@@ -90,8 +90,8 @@ impl Pool {
         }
     }
 
-    /// Returns a connection, with a lease for one stream. Prefers the address `wanted`, unless that address failed
-    /// recently or does not answer. Then tries the other addresses, and `avoid` last.
+    /// Returns a connection, and reserves room for one stream on it. Prefers the address `wanted`, unless that address
+    /// failed recently or does not answer. Then tries the other addresses, and `avoid` last.
     pub(crate) async fn connection(
         &self,
         dialing: Dialing,
@@ -253,14 +253,14 @@ impl Pool {
         }
     }
 
-    /// Announces that the node at this address owes an answer for too long. The node may be slow, or dead.
+    /// Announces that the node at this address is late with its answer to a push. The node may be slow, or dead.
     pub(crate) fn handle_silence(&self, address: &Arc<str>) {
         // An error means that there is no receiver. Then the client does not follow the cluster map, and needs no
         // notice.
         let _ = self.silent.send(Arc::clone(address));
     }
 
-    /// Returns a receiver that is notified when the node at this address owes an answer for too long.
+    /// Returns a receiver that is notified when the node at this address is late with its answer to a push.
     pub(crate) fn silences(&self, address: &Arc<str>) -> Silences {
         Silences { address: Arc::clone(address), all: self.silent.subscribe() }
     }
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn silence_is_heard_of_when_others_are_noted_before_and_behind_it() {
+    async fn silence_of_one_node_does_not_hide_the_silence_of_another() {
         let pool = empty_pool();
         let addresses = ["a:1", "b:1", "c:1"].map(Arc::from);
         let mut silences = addresses.each_ref().map(|address| pool.silences(address));

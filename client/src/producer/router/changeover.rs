@@ -29,7 +29,7 @@ const WAIT: Duration = Duration::from_millis(500);
 /// of the next one.
 #[derive(Default, Debug)]
 pub(super) struct Changeover {
-    /// Counts pushes to vbuckets that still have unsettled messages in an old lane. Each check resets the count. While
+    /// Pushes since the last check whose vbucket still had unsettled messages in the stream to its old leader. While
     /// the count is zero, no changeover is needed.
     strays: u64,
     /// When to check next whether a changeover is needed. `None` before the first cluster map.
@@ -103,8 +103,8 @@ impl Router {
             let (over, waits_for): (Vec<Mark>, Vec<Mark>) =
                 waits_for.into_iter().partition(|wait| self.is_settled(wait));
             for wait in over {
-                // The former lane (stream to a node) may have raised its producer epoch since the changeover began. The
-                // new lane must continue above that epoch.
+                // The old lane (stream to a node) may have raised its producer epoch while this lane waited. Nodes
+                // reject lower epochs, so this lane must continue above that epoch.
                 let is_live = self.lane(wait.lane).is_live && self.lane(wait.lane).serial == wait.serial;
                 self.go_on_from(is_live.then_some(wait.lane), slot);
             }

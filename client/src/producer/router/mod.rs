@@ -61,15 +61,14 @@ struct Lane {
     serial: u64,
     /// The address of the node that this lane should connect to. `None` allows any node.
     target: Option<Arc<str>>,
-    /// The group of vbuckets whose messages this lane sends. Without meaning while `target` is `None`.
+    /// Identifies the followers that this lane's vbuckets share ([`Topology::group`]). Unused while `target` is `None`.
     group: u32,
     /// Address of the node that serves the current stream.
     connected: Option<Arc<str>>,
     is_live: bool,
     /// Whether the lane's node has left the cluster. The lane then ends once every message in it has an outcome.
     is_leaving: bool,
-    /// The value of [`Window::mark`] when the latest changeover (forced move of busy vbuckets) began. It separates
-    /// messages pushed before that moment from those pushed after it.
+    /// Number of the first batch that was opened after the latest changeover (forced move of busy vbuckets) began.
     split_mark: u64,
     /// For vbuckets that have moved to this lane: the end of their messages in the old lanes. To keep the order, this
     /// lane holds back its newest batches until all messages before these positions have an outcome.
@@ -232,8 +231,8 @@ impl Router {
         self.adopt(slot);
     }
 
-    /// For a lane without a target, makes the connected node its target. That node must lead a group of vbuckets that
-    /// has no lane yet. So the producer reuses the stream that it opened before it knew the leaders.
+    /// Reuses a stream that the producer opened before it knew the leaders. When the connected node leads vbuckets that
+    /// have no lane yet, this lane takes them.
     fn adopt(&mut self, slot: Slot) {
         let Some(routes) = &mut self.routes else { return };
         let Some(lane) = self.lanes.get_mut(slot.at()).filter(|lane| lane.is_live && lane.target.is_none()) else {
@@ -298,8 +297,8 @@ impl Router {
             && !routes.destinations.iter().any(|destination| destination.address == *connected)
     }
 
-    /// Sends every open batch at the next opportunity. Returns a mark for each lane (stream to a node). All messages
-    /// pushed so far are settled once [`Router::is_settled`] returns true for each mark.
+    /// Sends every open batch at the next opportunity. Returns the end position of each lane (stream to a node). All
+    /// messages pushed so far have an outcome once [`Router::is_settled`] returns true for each position.
     pub(crate) fn send_open(&mut self) -> Vec<Mark> {
         let live: Vec<Slot> = self.live().collect();
         let mark = |slot: Slot| {
@@ -309,7 +308,7 @@ impl Router {
         live.into_iter().map(mark).collect()
     }
 
-    /// Whether every message that was pushed to a lane before this mark has an outcome.
+    /// Whether every message before this position in a lane has an outcome.
     pub(crate) fn is_settled(&self, mark: &Mark) -> bool {
         let lane = self.lane(mark.lane);
         !lane.is_live || lane.serial != mark.serial || lane.window.is_settled(mark.mark)

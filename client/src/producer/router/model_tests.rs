@@ -31,7 +31,7 @@ const IN_FLIGHT_BYTES_MAX: usize = 600;
 enum Step {
     Push(u8),
     Send(usize),
-    /// The node of this lane handles the oldest request, with this fate.
+    /// The node of this lane handles the oldest request. `Fate` selects the fault, if any.
     Store(usize, Fate),
     /// The producer receives the oldest answer of this lane.
     Answer(usize),
@@ -41,9 +41,9 @@ enum Step {
     Break(usize, usize),
     /// A node handles the oldest request of this broken stream.
     Stray(usize),
-    /// Connects a lane to its own node if that node is up, or else to another node.
+    /// Connects a lane to the leader that it is for. When that node is down, connects to another node.
     Connect(usize, usize),
-    /// Moves the stream of a lane from another node to the lane's own node.
+    /// Moves the stream of a lane from another node to the leader that the lane is for.
     Move(usize),
     /// Removes a lane (stream to a node) without unsettled messages, as the driver does after a long idle time.
     Idle(usize),
@@ -271,7 +271,7 @@ impl World {
             nodes: listed.iter().map(|at| node(*at)).collect(),
             leaders: self.vbuckets.iter().map(|vbucket| u32::try_from(place(vbucket.leader)).unwrap()).collect(),
             epochs: vec![1; VBUCKETS.into()],
-            // Every map assigns other groups to the vbuckets, so that vbuckets change lanes (streams to nodes).
+            // Every map reports other sets of followers, so that vbuckets change lanes (streams to nodes).
             groups: (0..u64::from(VBUCKETS)).map(|at| u32::try_from((at + self.version) / 2 % 3).unwrap()).collect(),
             ..v1::TopologyResponse::default()
         });

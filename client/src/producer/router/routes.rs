@@ -23,7 +23,7 @@ use broky_proto::vbucket_map::VBucketMap;
 use super::Slot;
 use crate::topology::Topology;
 
-/// The node that leads some vbuckets, and the group of these vbuckets. Vbuckets of one group have the same followers.
+/// A leader, and one `group` of its vbuckets: those with the same followers. Each destination has its own stream.
 #[derive(Debug)]
 pub(super) struct Destination {
     /// `host:port`. The address identifies the node, because lanes connect to addresses.
@@ -55,8 +55,8 @@ pub(super) struct Routes {
 }
 
 impl Routes {
-    /// Creates routes without a destination, for use before the first cluster map. Every vbucket gets the same pin (the
-    /// lane that its latest messages took).
+    /// Creates routes without leaders; [`Routes::handle_map`] adds them. `pin` names the lane that all messages have
+    /// taken so far.
     pub(super) fn new(count: VBucketCount, pin: Pin) -> Self {
         Self {
             count,
@@ -96,7 +96,7 @@ impl Routes {
     /// Changes the number of vbuckets. The old and the new number are powers of two.
     fn resize(&mut self, count: VBucketCount) {
         self.pins = VBucketMap::new(count, |vbucket| match count.get() / self.count.get() {
-            // There are fewer vbuckets now. The router has given up all messages, so no message is unsettled.
+            // A new cluster has fewer vbuckets. `Router::handle_map` has already failed all unsettled messages.
             0 => Pin { lane: None, mark: 0 },
             factor => *self.pins.at(VBucketId(vbucket.0 / factor)),
         });
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn token_takes_the_way_to_its_leader() {
+    fn token_is_routed_to_its_leader() {
         let mut routes = Routes::new(VBucketCount::new(4).unwrap(), free());
         routes.handle_map(&map(&["a:1", "b:1", ""], &[2, 1, 0, 3]), |_, _| None);
         let address = |vbucket| {
@@ -187,14 +187,14 @@ mod tests {
     }
 
     #[test]
-    fn nodes_at_one_address_are_one_way() {
+    fn nodes_at_one_address_are_one_destination() {
         let mut routes = Routes::new(VBucketCount::new(2).unwrap(), free());
         routes.handle_map(&map(&["a:1", "a:1"], &[1, 2]), |_, _| None);
         assert_eq!(routes.destinations.len(), 1);
     }
 
     #[test]
-    fn pins_get_finer_or_are_let_go() {
+    fn pins_are_copied_for_more_vbuckets_and_cleared_for_fewer() {
         let pin = Pin { lane: Some(Slot::FIRST), mark: 7 };
         let mut routes = Routes::new(VBucketCount::new(2).unwrap(), free());
         let (upper, _) = routes.pin(token(1, 2));

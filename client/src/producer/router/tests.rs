@@ -108,7 +108,7 @@ fn partition(vbucket: u32) -> String {
 }
 
 #[test]
-fn way_out_leads_to_those_who_lead_what_the_oldest_batch_waits_for() {
+fn fallback_addresses_are_the_leaders_of_the_oldest_unsettled_messages() {
     let mut bench = Bench::new();
     bench.map("aaaa");
     let slot = bench.push(0);
@@ -177,7 +177,7 @@ fn first_lane_becomes_that_of_the_node_it_is_connected_to() {
 }
 
 #[test]
-fn what_was_pushed_before_the_first_map_pins_every_vbucket() {
+fn messages_pushed_before_the_first_map_pin_every_vbucket() {
     let mut bench = Bench::new();
     bench.connect(Slot::FIRST, "elsewhere");
     bench.push(3);
@@ -219,7 +219,7 @@ fn vbucket_without_a_leader_stays_where_it_was() {
 }
 
 #[test]
-fn room_is_that_of_all_lanes_together() {
+fn in_flight_limit_covers_all_lanes_together() {
     let mut bench = Bench::with(ProducerOptions { in_flight_bytes_max: 100, ..ProducerOptions::default() });
     bench.map("abca");
     let large = Message::new("k", vec![0; 1000]).key_partition(partition(0));
@@ -330,7 +330,7 @@ fn busy_vbucket_changes_over_and_does_not_overtake_itself() {
 }
 
 #[test]
-fn changeover_waits_until_every_lane_is_well() {
+fn changeover_waits_until_every_lane_sends_normally() {
     let mut bench = Bench::new();
     bench.map("aabb");
     let (old, new) = (bench.push(1), bench.push(2));
@@ -412,7 +412,7 @@ fn vbuckets_that_change_back_meanwhile_do_not_wait_for_each_other() {
 }
 
 #[test]
-fn lane_goes_on_above_the_epoch_of_the_lane_that_a_vbucket_comes_from() {
+fn new_lane_of_a_vbucket_uses_a_higher_epoch_than_the_old_lane() {
     let mut bench = Bench::new();
     bench.map("abaa");
     let (a, b) = (bench.push(0), bench.push(1));
