@@ -1,6 +1,5 @@
 //! The flags of `broky bench`, as clap reads them. [`Plan`](super::plan::Plan) turns them into checked values.
 
-use std::fmt;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
@@ -120,16 +119,6 @@ pub(crate) enum Mode {
     OpenLoop,
 }
 
-impl fmt::Display for Mode {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Throughput => "throughput",
-            Self::OneInFlight => "one-in-flight",
-            Self::OpenLoop => "open-loop",
-        })
-    }
-}
-
 /// How the members of a JetStream consumer get messages.
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Consumer {
@@ -170,12 +159,7 @@ impl ReadFrom {
     }
 }
 
-impl fmt::Display for ReadFrom {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Any => "any",
-            Self::Leader => "leader",
-            Self::Follower => "follower",
-        })
-    }
+/// The name of a value on the command line, such as `open-loop`.
+pub(crate) fn name_of(value: impl ValueEnum) -> String {
+    value.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
 }

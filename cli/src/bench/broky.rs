@@ -12,7 +12,7 @@ use broky_client::{
 };
 
 use self::members::Members;
-use super::args::ReadFrom;
+use super::args::{ReadFrom, name_of};
 use super::check::STAMP_BYTES;
 use super::plan::{Group, Plan};
 use super::run::{Outgoing, Sink};
@@ -25,26 +25,11 @@ use crate::exit::{OrExit as _, UNAVAILABLE};
 const NAMES_MAX: u32 = 1_000;
 
 /// Opens broky publishers and subscribers for one worker thread of the benchmark.
-#[derive(Clone, Debug)]
 pub(crate) struct Broky {
-    addresses: Vec<String>,
-    read_from: ReadFrom,
-    size: usize,
-    keys: usize,
-    batch_bytes: Option<usize>,
+    plan: Plan,
 }
 
 impl Broky {
-    pub(crate) fn new(addresses: &[String], plan: &Plan) -> Self {
-        Self {
-            addresses: addresses.to_vec(),
-            read_from: plan.read_from,
-            size: plan.size,
-            keys: plan.keys,
-            batch_bytes: plan.asked_batch_bytes,
-        }
-    }
-
     async fn connect(&self, addresses: &[String], streams: usize) -> Result<Client> {
         let builder = builder(addresses).streams_per_connection(streams);
         let client = builder.connect().await.with_context(|| format!("connecting to {}", addresses.join(",")));
@@ -53,13 +38,13 @@ impl Broky {
 
     /// Addresses of the nodes that subscribers may read from.
     async fn sources(&self) -> Result<Vec<String>> {
-        if self.read_from == ReadFrom::Any {
-            return Ok(self.addresses.clone());
+        if self.plan.read_from == ReadFrom::Any {
+            return Ok(self.plan.addresses.clone());
         }
         let topology = self.topology().await?;
-        let leader = topology.vbucket_of(b"", Subject::new(self.keys).of(0));
+        let leader = topology.vbucket_of(b"", Subject::new(self.plan.keys).of(0));
         let (leader, _) = topology.leader(leader).context("the first key's vbucket has no leader")?;
-        let fits = |node: &&TopologyNode| self.read_from.fits(node.address == leader.address);
+        let fits = |node: &&TopologyNode| self.plan.read_from.fits(node.address == leader.address);
         let sources: Vec<_> = topology.nodes.iter().filter(fits).map(|node| node.address.clone()).collect();
         ensure!(!sources.is_empty(), "there is no node but the leader");
         Ok(sources)
@@ -70,17 +55,17 @@ impl Broky {
     async fn group_name(&self) -> Result<String> {
         let topology = self.topology().await?;
         let leader = |partition: &[u8], key: &[u8]| topology.leader(topology.vbucket_of(partition, key));
-        let (source, _) = leader(b"", Subject::new(self.keys).of(0)).context("the first key has no leader")?;
+        let (source, _) = leader(b"", Subject::new(self.plan.keys).of(0)).context("the first key has no leader")?;
         let names = (0..NAMES_MAX).map(|number| format!("bench-{}-{number}", std::process::id()));
         let mut fitting = names.filter(|name| {
             let coordinator = leader(format!("!system/group/{name}").as_bytes(), b"");
-            coordinator.is_some_and(|(node, _)| self.read_from.fits(node.address == source.address))
+            coordinator.is_some_and(|(node, _)| self.plan.read_from.fits(node.address == source.address))
         });
-        fitting.next().with_context(|| format!("no group has its coordinator at the {}", self.read_from))
+        fitting.next().with_context(|| format!("no group has its coordinator at the {}", name_of(self.plan.read_from)))
     }
 
     async fn topology(&self) -> Result<Topology> {
-        Ok(self.connect(&self.addresses, 1).await?.topology().await?)
+        Ok(self.connect(&self.plan.addresses, 1).await?.topology().await?)
     }
 }
 
@@ -89,22 +74,26 @@ impl Target for Broky {
     type Subscriber = Subscriber;
     type Members = Members;
 
+    fn new(plan: Plan) -> Self {
+        Self { plan }
+    }
+
     async fn publisher(&self) -> Result<Publisher> {
-        let client = self.connect(&self.addresses, 1).await?;
+        let client = self.connect(&self.plan.addresses, 1).await?;
         let mut options = ProducerOptions { message_bytes_max: usize::MAX, ..ProducerOptions::default() };
-        if let Some(bytes) = self.batch_bytes {
+        if let Some(bytes) = self.plan.asked_batch_bytes {
             options.batch_bytes_max = bytes;
         }
         let producer = client.producer_with(options)?;
-        let payload = vec![b'.'; self.size];
-        Ok(Publisher { producer, payload, subject: Subject::new(self.keys), _client: client })
+        let payload = vec![b'.'; self.plan.size];
+        Ok(Publisher { producer, payload, subject: Subject::new(self.plan.keys), _client: client })
     }
 
     async fn subscribers(&self, count: usize) -> Result<Vec<Subscriber>> {
         let client = self.connect(&self.sources().await?, count).await?;
         let mut subscribers = Vec::with_capacity(count);
         for _ in 0..count {
-            let options = SubscribeOptions::new([Subject::pattern(self.keys)]);
+            let options = SubscribeOptions::new([Subject::pattern(self.plan.keys)]);
             let subscription = client.subscribe(options).await?;
             subscribers.push(Subscriber { subscription, _client: client.clone() });
         }
@@ -115,9 +104,9 @@ impl Target for Broky {
         let name = self.group_name().await?;
         let mut clients = Vec::with_capacity(group.members.into());
         for _ in 0..group.members {
-            clients.push(self.connect(&self.addresses, 1).await?);
+            clients.push(self.connect(&self.plan.addresses, 1).await?);
         }
-        Members::join(clients, &name, &Subject::pattern(self.keys), group.credit).await
+        Members::join(clients, &name, &Subject::pattern(self.plan.keys), group.credit).await
     }
 
     async fn describe(&self) -> Result<String> {
@@ -163,10 +152,6 @@ pub(crate) struct Subscriber {
 }
 
 impl Receive for Subscriber {
-    fn subscribers(&self) -> usize {
-        1
-    }
-
     async fn receive(&mut self, sink: &mut Sink) -> Result<()> {
         let batch = self.subscription.next_batch().await.context("the subscription ended")??;
         sink.arrived();

@@ -228,21 +228,15 @@ impl Numbering {
     #[inline]
     pub(crate) fn stamp(&mut self, intended_ns: u64) -> Stamp {
         let key = self.key;
-        let sequence = match self.next.get_mut(usize::from(key)) {
-            Some(next) => {
-                let sequence = *next;
-                *next = next.wrapping_add(1);
-                sequence
-            }
-            None => 0,
-        };
+        let next = self.next.get_mut(usize::from(key));
+        let sequence = next.map_or(0, |next| std::mem::replace(next, next.wrapping_add(1)));
         self.key = if usize::from(key) + 1 < self.next.len() { key + 1 } else { 0 };
         Stamp { publisher: self.publisher, key, sequence, intended_ns }
     }
 }
 
 /// Errors in the messages of all subscribers together.
-#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug, serde::Serialize)]
 pub(crate) struct Losses {
     pub(crate) lost: u64,
     pub(crate) duplicated: u64,

@@ -7,7 +7,6 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, bail};
@@ -16,14 +15,16 @@ use hdrhistogram::Histogram;
 use super::check::Losses;
 use super::plan::{Length, Plan};
 use super::run::{Phase, Sample, Shared, new_latencies};
-use super::target::Target;
 use super::units::{narrow, wide};
-use super::worker::{Report, work};
+use super::worker::Report;
 
 /// How often the main thread checks the counters of the worker threads.
 const LOOK: Duration = Duration::from_millis(5);
 /// Time limit for opening all connections. 10,000 connections take many seconds.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(180);
+
+/// The main function of a worker thread: [`work`](super::worker::work) for one kind of broker.
+type Work = fn(usize, Arc<Shared>, Sender<Report>) -> Result<Histogram<u64>>;
 
 /// The result of a run.
 pub(crate) struct Outcome {
@@ -44,18 +45,19 @@ pub(crate) struct Outcome {
     pub(crate) failure: Option<String>,
 }
 
-/// Runs the benchmark of `plan`. Calls `build` once per worker thread, for its [`Target`].
+/// Runs the benchmark of `plan`. Each worker thread calls `work`.
 ///
 /// # Errors
 /// When connecting fails. [`Outcome::failure`] has later failures.
-pub(crate) fn drive<T, F>(plan: &Plan, build: F) -> Result<Outcome>
-where
-    T: Target,
-    F: Fn() -> T + Clone + Send + 'static,
-{
+pub(crate) fn drive(plan: &Plan, work: Work) -> Result<Outcome> {
     let shared = Arc::new(Shared::new(plan));
     let (sender, reports) = channel();
-    let threads = spawn(&shared, &build, &sender)?;
+    let mut threads = Vec::new();
+    for worker in 0..plan.threads {
+        let (shared, sender) = (shared.clone(), sender.clone());
+        let thread = std::thread::Builder::new().name(format!("bench-{worker}"));
+        threads.push(thread.spawn(move || work(worker, shared, sender)).context("starting a thread")?);
+    }
     let coordinator = Coordinator { shared: &shared, reports: &reports };
     let measured = coordinator.conduct();
     shared.window.close();
@@ -66,25 +68,6 @@ where
         latencies.add(&seen)?;
     }
     Ok(Outcome { latencies, ..measured? })
-}
-
-fn spawn<T, F>(
-    shared: &Arc<Shared>,
-    build: &F,
-    reports: &Sender<Report>,
-) -> Result<Vec<JoinHandle<Result<Histogram<u64>>>>>
-where
-    T: Target,
-    F: Fn() -> T + Clone + Send + 'static,
-{
-    let start = |worker: usize| {
-        let (shared, build, reports) = (shared.clone(), build.clone(), reports.clone());
-        std::thread::Builder::new()
-            .name(format!("bench-{worker}"))
-            .spawn(move || work(worker, &shared, build(), reports))
-            .context("starting a thread")
-    };
-    (0..shared.plan.threads).map(start).collect()
 }
 
 struct Coordinator<'a> {
@@ -99,18 +82,14 @@ impl Coordinator<'_> {
         let connecting = begun.elapsed();
         self.shared.phase.send_replace(Phase::Running);
 
-        let mut failure = self.warm_up().err();
+        let result = self.warm_up();
         let first = self.shared.sample();
         self.shared.begin_recording();
-        if failure.is_none() {
-            failure = self.measure(first).err();
-        }
+        let result = result.and_then(|()| self.measure(first));
         let last = self.shared.sample();
         self.shared.end_recording();
         self.shared.window.close();
-        if failure.is_none() {
-            failure = self.drain().err();
-        }
+        let result = result.and_then(|()| self.drain());
         let end = self.shared.sample();
         Ok(Outcome {
             description,
@@ -121,7 +100,7 @@ impl Coordinator<'_> {
             sent_total: end.published,
             losses: Losses::judge(end.published, self.shared.plan.subscribers, end.found),
             latencies: new_latencies()?,
-            failure: failure.map(|error| format!("{error:#}")),
+            failure: result.err().map(|error| format!("{error:#}")),
         })
     }
 

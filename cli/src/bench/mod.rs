@@ -53,20 +53,12 @@ use self::plan::{Broker, Plan};
 pub(crate) fn run(args: &BenchArgs) -> Result<()> {
     let plan = Plan::new(args)?;
     let machine = machine::Machine::probe();
-    let outcome = match &plan.broker {
-        Broker::Nats(address) => {
-            let config = nats::Config::new(address, &plan);
-            drive::drive(&plan, move || nats::Nats::new(config.clone()))?
-        }
-        Broker::JetStream(addresses) => {
-            let config = nats::jetstream::Config::new(addresses, &plan);
-            drive::drive(&plan, move || nats::jetstream::JetStream::new(config.clone()))?
-        }
-        Broker::Broky(addresses) => {
-            let target = broky::Broky::new(addresses, &plan);
-            drive::drive(&plan, move || target.clone())?
-        }
+    let work = match plan.broker {
+        Broker::Broky => worker::work::<broky::Broky>,
+        Broker::Nats => worker::work::<nats::Nats>,
+        Broker::JetStream => worker::work::<nats::jetstream::JetStream>,
     };
+    let outcome = drive::drive(&plan, work)?;
     report::print(&plan, &machine, &outcome, args.json)?;
     judge(&plan, &outcome)
 }
@@ -76,7 +68,7 @@ fn judge(plan: &Plan, outcome: &Outcome) -> Result<()> {
         bail!("{failure}");
     }
     let losses = &outcome.losses;
-    if losses.is_clean() || matches!(plan.broker, Broker::Nats(_)) {
+    if losses.is_clean() || plan.broker == Broker::Nats {
         return Ok(());
     }
     bail!("{} lost, {} repeated, {} out of order", losses.lost, losses.duplicated, losses.reordered)

@@ -13,89 +13,61 @@ pub(crate) mod jetstream;
 mod parse;
 mod reader;
 
-use std::convert::Infallible;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::Poll;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use broky_tls::Stream;
-use tokio::io::{AsyncRead as _, AsyncWriteExt as _, ReadBuf};
+use tokio::io::{AsyncRead as _, ReadBuf};
 
-use self::connection::connect;
+use self::connection::{connect, send};
 use self::frame::Frame;
 use self::parse::Parser;
 use self::reader::{Buffer, Reader, Subscriber};
 use super::plan::{Group, Plan};
-use super::run::{Outgoing, Sink};
+use super::run::Outgoing;
 use super::subject::Subject;
-use super::target::{Publish, Receive, Target};
-
-/// The settings of a run that matter for NATS core.
-#[derive(Clone, Debug)]
-pub(crate) struct Config {
-    address: String,
-    size: usize,
-    keys: usize,
-}
-
-impl Config {
-    pub(crate) fn new(address: &str, plan: &Plan) -> Self {
-        Self { address: address.to_owned(), size: plan.size, keys: plan.keys }
-    }
-}
+use super::target::{Publish, Target};
 
 /// Opens NATS publishers and subscribers for one worker thread of the benchmark.
 pub(crate) struct Nats {
-    config: Config,
+    address: String,
+    plan: Plan,
     buffer: Buffer,
-}
-
-impl Nats {
-    pub(crate) fn new(config: Config) -> Self {
-        Self { buffer: reader::buffer(config.size), config }
-    }
 }
 
 impl Target for Nats {
     type Publisher = Publisher;
     type Subscriber = Subscriber;
-    type Members = NoMembers;
+    type Members = Subscriber;
+
+    fn new(plan: Plan) -> Self {
+        let address = plan.addresses.first().cloned().unwrap_or_default();
+        Self { address, buffer: reader::buffer(plan.size), plan }
+    }
 
     async fn publisher(&self) -> Result<Publisher> {
-        let (stream, _) = connect(&self.config.address, b"").await?;
-        let frame = Frame::new(self.config.size, self.config.keys, None);
+        let (stream, _) = connect(&self.address, b"").await?;
+        let frame = Frame::new(self.plan.size, self.plan.keys, None);
         Ok(Publisher { stream, frame, buffer: Vec::new() })
     }
 
     async fn subscribers(&self, count: usize) -> Result<Vec<Subscriber>> {
-        let subject = Subject::pattern(self.config.keys);
+        let subject = Subject::pattern(self.plan.keys);
         let requests: String = (0..count).map(|sid| format!("SUB {subject} {sid}\r\n")).collect();
-        let (stream, _) = connect(&self.config.address, requests.as_bytes()).await?;
-        let parser = Parser::new(frame::subject_len(self.config.keys));
+        let (stream, _) = connect(&self.address, requests.as_bytes()).await?;
+        let parser = Parser::new(frame::subject_len(self.plan.keys));
         Ok(vec![Subscriber::new(stream, Reader::new(parser, self.buffer.clone()), count)])
     }
 
-    async fn members(&self, _: Group) -> Result<NoMembers> {
+    async fn members(&self, _: Group) -> Result<Self::Members> {
         bail!("NATS core has no acknowledgements: use --jetstream")
     }
 
     async fn describe(&self) -> Result<String> {
-        let (_, greeting) = connect(&self.config.address, b"").await?;
-        Ok(format!("nats-server {}", greeting.version()))
-    }
-}
-
-/// NATS core has no consumer groups with acknowledgements.
-pub(crate) struct NoMembers(Infallible);
-
-impl Receive for NoMembers {
-    fn subscribers(&self) -> usize {
-        match self.0 {}
-    }
-
-    async fn receive(&mut self, _: &mut Sink) -> Result<()> {
-        match self.0 {}
+        let (_, greeting) = connect(&self.address, b"").await?;
+        Ok(format!("nats-server {}", greeting.version))
     }
 }
 
@@ -120,8 +92,7 @@ impl Publisher {
                 let said = read.filled();
                 ensure!(!contains(said, b"-ERR"), "the server says {}", String::from_utf8_lossy(said));
                 if contains(said, b"PING\r\n") {
-                    self.stream.write_all(b"PONG\r\n").await?;
-                    self.stream.flush().await?;
+                    send(&mut self.stream, b"PONG\r\n").await?;
                 }
                 Ok(())
             }
@@ -142,8 +113,7 @@ impl Publish for Publisher {
             self.frame.append(stamp, &mut self.buffer);
         }
         // Send all messages in one write. `Plan::run_messages` limits their number, so the write has a good size.
-        self.stream.write_all(&self.buffer).await.context("writing")?;
-        self.stream.flush().await.context("writing")?;
+        send(&mut self.stream, &self.buffer).await.context("writing")?;
         self.look_for_ping().await
     }
 

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use serde::Serialize;
 
 use super::args::{BenchArgs, Consumer, Mode, Pacing, ReadFrom};
 use super::check::STAMP_BYTES;
@@ -23,31 +24,14 @@ const WINDOW_BYTES_MIN: usize = 64 << 10;
 const SEQUENCES_MAX: u64 = 512 << 20;
 
 /// The broker under test.
-#[derive(Clone, Debug)]
+#[derive(Serialize, Clone, Copy, PartialEq, Eq, Debug)]
+#[serde(rename_all = "lowercase")]
 pub(crate) enum Broker {
-    /// broky, with the addresses of its nodes.
-    Broky(Vec<String>),
-    /// NATS core, with the address of the server. It neither stores nor replicates messages.
-    Nats(String),
-    /// JetStream, with the addresses of its servers. Each server has every message in memory.
-    JetStream(Vec<String>),
-}
-
-impl Broker {
-    pub(crate) fn name(&self) -> &'static str {
-        match self {
-            Self::Broky(_) => "broky",
-            Self::Nats(_) => "nats",
-            Self::JetStream(_) => "jetstream",
-        }
-    }
-
-    pub(crate) fn address(&self) -> String {
-        match self {
-            Self::Nats(address) => address.clone(),
-            Self::Broky(addresses) | Self::JetStream(addresses) => addresses.join(","),
-        }
-    }
+    Broky,
+    /// NATS core, with one server. It neither stores nor replicates messages.
+    Nats,
+    /// JetStream. Each server has every message in memory.
+    JetStream,
 }
 
 /// How long a run measures, after the warm-up.
@@ -74,6 +58,7 @@ pub(crate) struct Plan {
     pub(crate) mode: Mode,
     pub(crate) pacing: Pacing,
     pub(crate) broker: Broker,
+    pub(crate) addresses: Vec<String>,
     pub(crate) read_from: ReadFrom,
     pub(crate) publishers: usize,
     /// Number of subscribers that get every message. The members of a group count as one, because they share the
@@ -126,15 +111,16 @@ impl Plan {
                 (wide(batch_bytes / args.size.max(1)).clamp(1, window / 4), window)
             }
         };
-        let broker = match (&args.nats, &args.jetstream) {
-            (Some(address), _) => Broker::Nats(address.clone()),
-            (None, Some(addresses)) => Broker::JetStream(addresses.clone()),
-            (None, None) => Broker::Broky(args.server.clone()),
+        let (broker, addresses) = match (&args.nats, &args.jetstream) {
+            (Some(address), _) => (Broker::Nats, vec![address.clone()]),
+            (None, Some(addresses)) => (Broker::JetStream, addresses.clone()),
+            (None, None) => (Broker::Broky, args.server.clone()),
         };
         Ok(Self {
             mode: args.mode,
             pacing: args.pacing,
             broker,
+            addresses,
             read_from: args.read_from,
             publishers,
             subscribers,

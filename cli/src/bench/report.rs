@@ -4,10 +4,11 @@ use anyhow::Result;
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
-use super::args::Mode;
+use super::args::{Mode, name_of};
+use super::check::Losses;
 use super::drive::Outcome;
 use super::machine::Machine;
-use super::plan::{Length, Plan};
+use super::plan::{Broker, Length, Plan};
 use super::units::human;
 
 /// Latencies of the measured messages, in microseconds.
@@ -69,9 +70,9 @@ impl Parameters {
             Length::Messages(messages) => (None, Some(messages)),
         };
         Self {
-            mode: plan.mode.to_string(),
-            address: plan.broker.address(),
-            read_from: plan.read_from.to_string(),
+            mode: name_of(plan.mode),
+            address: plan.addresses.join(","),
+            read_from: name_of(plan.read_from),
             publishers: plan.publishers,
             subscribers: plan.subscribers,
             members: plan.group.map(|group| group.members),
@@ -93,7 +94,7 @@ impl Parameters {
 
 #[derive(Serialize, Debug)]
 struct Report<'a> {
-    broker: &'static str,
+    broker: Broker,
     broker_version: &'a str,
     bench_version: &'static str,
     parameters: Parameters,
@@ -106,10 +107,8 @@ struct Report<'a> {
     megabytes_per_second: f64,
     latency_us: Option<LatencyUs>,
     sent: u64,
-    lost: u64,
-    duplicated: u64,
-    reordered: u64,
-    foreign: u64,
+    #[serde(flatten)]
+    losses: Losses,
     failure: Option<&'a str>,
 }
 
@@ -119,7 +118,7 @@ impl<'a> Report<'a> {
         let per_second = |count: u64| if seconds > 0.0 { count as f64 / seconds } else { 0.0 };
         let delivered_per_second = per_second(outcome.delivered);
         Self {
-            broker: plan.broker.name(),
+            broker: plan.broker,
             broker_version: &outcome.description,
             bench_version: env!("CARGO_PKG_VERSION"),
             parameters: Parameters::of(plan),
@@ -131,10 +130,7 @@ impl<'a> Report<'a> {
             megabytes_per_second: delivered_per_second * plan.size as f64 / 1e6,
             latency_us: LatencyUs::of(&outcome.latencies),
             sent: outcome.sent_total,
-            lost: outcome.losses.lost,
-            duplicated: outcome.losses.duplicated,
-            reordered: outcome.losses.reordered,
-            foreign: outcome.losses.foreign,
+            losses: outcome.losses,
             failure: outcome.failure.as_deref(),
         }
     }
@@ -160,7 +156,8 @@ impl<'a> Report<'a> {
             );
             rows.push(("latency us", text));
         }
-        let losses = format!("{} lost, {} repeated, {} out of order", self.lost, self.duplicated, self.reordered);
+        let Losses { lost, duplicated, reordered, .. } = self.losses;
+        let losses = format!("{lost} lost, {duplicated} repeated, {reordered} out of order");
         rows.push(("checked", format!("{} sent: {losses}", human(self.sent as f64))));
         rows.iter().map(|(name, value)| format!("{name:<12} {value}\n")).collect()
     }

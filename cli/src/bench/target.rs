@@ -4,7 +4,7 @@
 
 use anyhow::Result;
 
-use super::plan::Group;
+use super::plan::{Group, Plan};
 use super::run::{Outgoing, Sink};
 
 /// Opens connections to a broker, for one worker thread.
@@ -13,6 +13,8 @@ pub(crate) trait Target: 'static {
     type Subscriber: Receive + 'static;
     /// All members of a consumer group.
     type Members: Receive + 'static;
+
+    fn new(plan: Plan) -> Self;
 
     /// A publisher with its own connection.
     async fn publisher(&self) -> Result<Self::Publisher>;
@@ -42,7 +44,9 @@ pub(crate) trait Publish {
 pub(crate) trait Receive {
     /// Number of subscribers that receive through this value. [`Sink::message`] identifies each subscriber by its
     /// index.
-    fn subscribers(&self) -> usize;
+    fn subscribers(&self) -> usize {
+        1
+    }
 
     /// Waits for messages. Then calls [`Sink::arrived`] once, and [`Sink::message`] for each message. Returns after
     /// each read, so that the caller can update the counters.

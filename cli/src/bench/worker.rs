@@ -53,15 +53,10 @@ impl Share {
 ///
 /// # Errors
 /// When the runtime cannot be built. Errors of connections go to `reports`.
-pub(crate) fn work<T: Target>(
-    worker: usize,
-    shared: &Arc<Shared>,
-    target: T,
-    reports: Sender<Report>,
-) -> Result<Histogram<u64>> {
+pub(crate) fn work<T: Target>(worker: usize, shared: Arc<Shared>, reports: Sender<Report>) -> Result<Histogram<u64>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("starting a runtime")?;
     let latencies: Latencies = Rc::new(RefCell::new(new_latencies()?));
-    let crew = Crew { worker, shared: shared.clone(), latencies: latencies.clone(), target, reports };
+    let crew = Crew { worker, target: T::new(shared.plan.clone()), shared, latencies: latencies.clone(), reports };
     let tasks = LocalSet::new();
     runtime.block_on(tasks.run_until(crew.serve()));
     drop(tasks);

@@ -57,10 +57,6 @@ impl Members {
 }
 
 impl Receive for Members {
-    fn subscribers(&self) -> usize {
-        1
-    }
-
     async fn receive(&mut self, sink: &mut Sink) -> Result<()> {
         poll_fn(|cx| self.poll_receive(cx, sink)).await
     }

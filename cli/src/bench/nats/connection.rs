@@ -21,26 +21,17 @@ const INBOX: &str = "_INBOX.bench";
 /// The server's greeting to a new connection.
 #[derive(Debug)]
 pub(super) struct Greeting {
-    info: Value,
+    pub(super) version: String,
+    /// The server's name in responses of the JetStream API.
+    pub(super) server_name: String,
 }
 
 impl Greeting {
     fn parse(said: &str) -> Result<Self> {
         let info = said.strip_prefix("INFO ").and_then(|rest| rest.lines().next()).context("no greeting")?;
-        Ok(Self { info: serde_json::from_str(info).context("nats-server's greeting")? })
-    }
-
-    pub(super) fn version(&self) -> &str {
-        self.text("version").unwrap_or("of unknown version")
-    }
-
-    /// The server's name in responses of the JetStream API.
-    pub(super) fn server_name(&self) -> &str {
-        self.text("server_name").unwrap_or_default()
-    }
-
-    fn text(&self, field: &str) -> Option<&str> {
-        self.info.get(field).and_then(Value::as_str)
+        let info: Value = serde_json::from_str(info).context("nats-server's greeting")?;
+        let text = |field, default| info.get(field).and_then(Value::as_str).unwrap_or(default).to_owned();
+        Ok(Self { version: text("version", "of unknown version"), server_name: text("server_name", "") })
     }
 }
 
@@ -63,8 +54,7 @@ pub(super) async fn connect(address: &str, more: &[u8]) -> Result<(Stream, Greet
             tls.connect(address, socket).await.with_context(|| format!("TLS with {address}"))?
         }
     };
-    stream.write_all(&[CONNECT, more, b"PING\r\n"].concat()).await?;
-    stream.flush().await?;
+    send(&mut stream, &[CONNECT, more, b"PING\r\n"].concat()).await?;
     while !said.ends_with(b"PONG\r\n") {
         read_more(&mut stream, &mut said).await.with_context(|| format!("nats-server at {address}"))?;
     }
@@ -83,14 +73,19 @@ pub(super) async fn request(address: &str, subject: &str, question: &Value) -> R
     let body = if question.is_null() { String::new() } else { question.to_string() };
     let (mut stream, _) = connect(address, format!("SUB {INBOX} 0\r\n").as_bytes()).await?;
     let asked = format!("PUB {subject} {INBOX} {}\r\n{body}\r\n", body.len());
-    stream.write_all(asked.as_bytes()).await?;
-    stream.flush().await?;
+    send(&mut stream, asked.as_bytes()).await?;
     let (mut said, mut answer) = (Vec::new(), None);
     while answer.is_none() {
         read_more(&mut stream, &mut said).await.with_context(|| format!("nats-server at {address}"))?;
         Parser::new(INBOX.len()).parse(&said, |message| answer = Some(message.payload.to_vec()))?;
     }
     serde_json::from_slice(&answer.unwrap_or_default()).with_context(|| format!("the answer to {subject}"))
+}
+
+/// Writes all bytes, and leaves none in the TLS buffer.
+pub(super) async fn send(stream: &mut Stream, bytes: &[u8]) -> std::io::Result<()> {
+    stream.write_all(bytes).await?;
+    stream.flush().await
 }
 
 async fn read_more(stream: &mut (impl AsyncRead + Unpin), into: &mut Vec<u8>) -> Result<()> {
@@ -110,7 +105,7 @@ mod tests {
     fn a_greeting_names_the_server_and_its_version() {
         let said = "INFO {\"server_name\":\"n1\",\"version\":\"2.9.10\"} \r\nPONG\r\n";
         let greeting = Greeting::parse(said).unwrap();
-        assert_eq!((greeting.server_name(), greeting.version()), ("n1", "2.9.10"));
+        assert_eq!([greeting.server_name, greeting.version], ["n1", "2.9.10"]);
         assert!(Greeting::parse("HTTP/1.1 400 Bad Request\r\n").is_err());
     }
 }

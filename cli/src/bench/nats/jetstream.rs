@@ -22,16 +22,14 @@ use std::task::{Context, Poll};
 
 use anyhow::{Context as _, Result, ensure};
 use broky_tls::Stream;
-use tokio::io::AsyncWriteExt as _;
 use tokio::sync::OnceCell;
 
 use self::cluster::{Cluster, subscriber_config};
 use self::members::Members;
-use super::super::args::ReadFrom;
 use super::super::plan::{Group, Plan};
 use super::super::run::Outgoing;
 use super::super::target::{Publish, Target};
-use super::connection::connect;
+use super::connection::{connect, send};
 use super::frame::{self, Frame};
 use super::parse::{Event, Parser};
 use super::reader::{self, Buffer, Reader, Subscriber};
@@ -39,44 +37,16 @@ use super::reader::{self, Buffer, Reader, Subscriber};
 /// Number of inboxes (reply subjects) so far. It makes each inbox of this process unique.
 static INBOXES: AtomicU64 = AtomicU64::new(0);
 
-/// The settings of a run that matter for JetStream.
-#[derive(Clone, Debug)]
-pub(crate) struct Config {
-    addresses: Vec<String>,
-    read_from: ReadFrom,
-    size: usize,
-    keys: usize,
-    unanswered_max: u64,
-    burst: Option<u64>,
-}
-
-impl Config {
-    pub(crate) fn new(addresses: &[String], plan: &Plan) -> Self {
-        Self {
-            addresses: addresses.to_vec(),
-            read_from: plan.read_from,
-            size: plan.size,
-            keys: plan.keys,
-            unanswered_max: plan.window_messages,
-            burst: plan.burst_messages,
-        }
-    }
-}
-
 /// Opens JetStream publishers and subscribers for one worker thread of the benchmark.
 pub(crate) struct JetStream {
-    config: Config,
+    plan: Plan,
     buffer: Buffer,
     cluster: OnceCell<Cluster>,
 }
 
 impl JetStream {
-    pub(crate) fn new(config: Config) -> Self {
-        Self { buffer: reader::buffer(config.size), config, cluster: OnceCell::new() }
-    }
-
     async fn cluster(&self) -> Result<&Cluster> {
-        self.cluster.get_or_try_init(|| Cluster::open(&self.config.addresses)).await
+        self.cluster.get_or_try_init(|| Cluster::open(&self.plan.addresses)).await
     }
 }
 
@@ -85,29 +55,33 @@ impl Target for JetStream {
     type Subscriber = Subscriber;
     type Members = Members;
 
+    fn new(plan: Plan) -> Self {
+        Self { buffer: reader::buffer(plan.size), plan, cluster: OnceCell::new() }
+    }
+
     async fn publisher(&self) -> Result<Publisher> {
         let leader = self.cluster().await?.leader()?;
         let inbox = inbox();
         let (stream, _) = connect(leader, format!("SUB {inbox} 0\r\n").as_bytes()).await?;
         Ok(Publisher {
             stream,
-            frame: Frame::new(self.config.size, self.config.keys, Some(&inbox)),
+            frame: Frame::new(self.plan.size, self.plan.keys, Some(&inbox)),
             buffer: Vec::new(),
             answers: Reader::new(Parser::new(inbox.len()), self.buffer.clone()),
             sent: 0,
             tally: Tally::default(),
-            pacing: Pacing { unanswered_max: self.config.unanswered_max, burst: self.config.burst, of_burst: 0 },
+            pacing: Pacing { unanswered_max: self.plan.window_messages, burst: self.plan.burst_messages, of_burst: 0 },
         })
     }
 
     /// Opens one connection per subscriber, because their consumers may be at different servers.
     async fn subscribers(&self, count: usize) -> Result<Vec<Subscriber>> {
-        let parser = Parser::new(frame::subject_len(self.config.keys)).with_reply();
+        let parser = Parser::new(frame::subject_len(self.plan.keys)).with_reply();
         let mut subscribers = Vec::with_capacity(count);
         for _ in 0..count {
             let inbox = inbox();
             let consumer = subscriber_config(&inbox);
-            let (address, _) = self.cluster().await?.consume(&consumer, self.config.read_from).await?;
+            let (address, _) = self.cluster().await?.consume(&consumer, self.plan.read_from).await?;
             // The consumer exists already. So it delivers all messages from now on, even if the subscription starts a
             // moment later.
             let (stream, _) = connect(address, format!("SUB {inbox} 0\r\n").as_bytes()).await?;
@@ -117,18 +91,14 @@ impl Target for JetStream {
     }
 
     async fn members(&self, group: Group) -> Result<Members> {
-        let parser = Parser::new(frame::subject_len(self.config.keys)).with_reply();
+        let parser = Parser::new(frame::subject_len(self.plan.keys)).with_reply();
         let reader = || Reader::new(parser, self.buffer.clone());
-        Members::open(self.cluster().await?, group, self.config.read_from, &inbox(), reader).await
+        Members::open(self.cluster().await?, group, self.plan.read_from, &inbox(), reader).await
     }
 
     async fn describe(&self) -> Result<String> {
         let cluster = self.cluster().await?;
-        Ok(format!(
-            "nats-server {}, JetStream in memory, {} replica(s)",
-            cluster.version(),
-            self.config.addresses.len()
-        ))
+        Ok(format!("nats-server {}, JetStream in memory, {} replica(s)", cluster.version, cluster.replicas()))
     }
 }
 
@@ -207,8 +177,7 @@ impl Publisher {
             });
             let Some(event) = read.await else { return Ok(()) };
             if event? == Event::Ping {
-                self.stream.write_all(b"PONG\r\n").await?;
-                self.stream.flush().await?;
+                send(&mut self.stream, b"PONG\r\n").await?;
             }
             if let Some(refused) = &self.tally.refused {
                 anyhow::bail!("JetStream does not store a message: {refused}");
@@ -228,8 +197,7 @@ impl Publish for Publisher {
             self.frame.append(stamp, &mut self.buffer);
         }
         self.sent += run;
-        self.stream.write_all(&self.buffer).await.context("writing")?;
-        self.stream.flush().await.context("writing")
+        send(&mut self.stream, &self.buffer).await.context("writing")
     }
 
     async fn finish(&mut self) -> Result<()> {

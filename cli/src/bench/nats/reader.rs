@@ -11,10 +11,11 @@ use std::task::{Context, Poll, ready};
 
 use anyhow::{Context as _, Result, bail};
 use broky_tls::Stream;
-use tokio::io::{AsyncRead as _, AsyncWriteExt as _, ReadBuf};
+use tokio::io::{AsyncRead as _, ReadBuf};
 
 use super::super::run::Sink;
 use super::super::target::Receive;
+use super::connection::send;
 use super::parse::{Event, Message, Parser};
 
 /// Size of a thread's read buffer. A larger buffer would not stay in the CPU cache.
@@ -85,11 +86,6 @@ impl Subscriber {
     pub(super) fn new(stream: Stream, reader: Reader, count: usize) -> Self {
         Self { stream, reader, count }
     }
-
-    fn poll_receive(&mut self, cx: &mut Context<'_>, sink: &mut Sink) -> Poll<Result<Event>> {
-        let each = |sink: &mut Sink, message: Message<'_>| sink.message(message.sid, message.payload);
-        self.reader.poll_read(&mut self.stream, cx, sink, Sink::arrived, each)
-    }
 }
 
 impl Receive for Subscriber {
@@ -98,12 +94,10 @@ impl Receive for Subscriber {
     }
 
     async fn receive(&mut self, sink: &mut Sink) -> Result<()> {
-        match poll_fn(|cx| self.poll_receive(cx, sink)).await? {
+        let each = |sink: &mut Sink, message: Message<'_>| sink.message(message.sid, message.payload);
+        match poll_fn(|cx| self.reader.poll_read(&mut self.stream, cx, sink, Sink::arrived, each)).await? {
             Event::Messages => Ok(()),
-            Event::Ping => {
-                self.stream.write_all(b"PONG\r\n").await.context("answering a ping")?;
-                self.stream.flush().await.context("answering a ping")
-            }
+            Event::Ping => send(&mut self.stream, b"PONG\r\n").await.context("answering a ping"),
         }
     }
 }

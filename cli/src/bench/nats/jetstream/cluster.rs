@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::{Value, json};
 
-use super::super::super::args::ReadFrom;
+use super::super::super::args::{ReadFrom, name_of};
 use super::super::super::units::nanos;
 use super::super::connection::{connect, request};
 
@@ -45,7 +45,7 @@ struct Server {
 /// The servers of a JetStream cluster that has the stream.
 pub(super) struct Cluster {
     servers: Vec<Server>,
-    version: String,
+    pub(super) version: String,
     /// Name of the server that leads the stream. Empty when there is only one server.
     leader: String,
 }
@@ -59,17 +59,13 @@ impl Cluster {
         let (mut servers, mut version) = (Vec::new(), String::new());
         for address in addresses {
             let (_, greeting) = connect(address, b"").await?;
-            version = greeting.version().to_owned();
-            servers.push(Server { name: greeting.server_name().to_owned(), address: address.clone() });
+            version = greeting.version;
+            servers.push(Server { name: greeting.server_name, address: address.clone() });
         }
         let address = addresses.first().context("no address")?;
         let stream = ask(address, &format!("STREAM.CREATE.{STREAM}"), &stream_config(addresses.len())).await?;
         ask(address, &format!("STREAM.PURGE.{STREAM}"), &Value::Null).await?;
         Ok(Self { servers, version, leader: leader(&stream).to_owned() })
-    }
-
-    pub(super) fn version(&self) -> &str {
-        &self.version
     }
 
     /// Address of the server that leads the stream.
@@ -95,7 +91,7 @@ impl Cluster {
             }
             ask(self.leader()?, &format!("CONSUMER.DELETE.{STREAM}.{name}"), &Value::Null).await?;
         }
-        bail!("none of {PLACEMENTS_MAX} consumers came to be at the {read_from}")
+        bail!("none of {PLACEMENTS_MAX} consumers came to be at the {}", name_of(read_from))
     }
 
     fn address(&self, name: &str) -> Result<&str> {

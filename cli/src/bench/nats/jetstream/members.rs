@@ -13,13 +13,12 @@ use std::task::{Context, Poll};
 
 use anyhow::{Context as _, Result};
 use broky_tls::Stream;
-use tokio::io::AsyncWriteExt as _;
 
 use super::super::super::args::{Consumer, ReadFrom};
 use super::super::super::plan::Group;
 use super::super::super::run::Sink;
 use super::super::super::target::Receive;
-use super::super::connection::connect;
+use super::super::connection::{connect, send};
 use super::super::parse::{Event, Message};
 use super::super::reader::Reader;
 use super::cluster::{Cluster, QUEUE, group_config, next_subject};
@@ -89,15 +88,10 @@ impl Members {
 }
 
 impl Receive for Members {
-    fn subscribers(&self) -> usize {
-        1
-    }
-
     async fn receive(&mut self, sink: &mut Sink) -> Result<()> {
         poll_fn(|cx| self.poll_receive(cx, sink)).await?;
         for member in self.0.iter_mut().filter(|member| !member.outgoing.is_empty()) {
-            member.stream.write_all(&member.outgoing).await.context("acknowledging")?;
-            member.stream.flush().await.context("acknowledging")?;
+            send(&mut member.stream, &member.outgoing).await.context("acknowledging")?;
             member.outgoing.clear();
         }
         Ok(())
