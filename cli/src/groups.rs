@@ -10,7 +10,7 @@ use crate::args::{GroupsAction, GroupsArgs, ListArgs};
 use crate::exit::{FAILED, IO_ERROR, OrExit as _, UNAVAILABLE, fail};
 use crate::say::say;
 use crate::stdio::print;
-use crate::table::{Align, printable, table};
+use crate::table::{Align, Column, printable, table};
 
 /// A consumer group, as its coordinator reports it.
 #[derive(Deserialize)]
@@ -51,25 +51,25 @@ struct Answer {
     silent: Vec<String>,
 }
 
-const HEADER: [(&str, Align); 10] = [
-    ("group", Align::Left),
-    ("node", Align::Left),
-    ("lag", Align::Right),
-    ("held", Align::Right),
-    ("acked", Align::Right),
-    ("again", Align::Right),
-    ("dead", Align::Right),
-    ("lost", Align::Right),
-    ("patterns", Align::Left),
-    ("members", Align::Left),
+const COLUMNS: [Column<Group>; 10] = [
+    ("group", Align::Left, |group| printable(&group.name)),
+    ("node", Align::Left, |group| group.node.clone()),
+    ("lag", Align::Right, Group::lag),
+    ("held", Align::Right, |group| group.outstanding_messages.to_string()),
+    ("acked", Align::Right, |group| group.acked_messages.to_string()),
+    ("again", Align::Right, |group| group.redelivered_messages.to_string()),
+    ("dead", Align::Right, |group| group.dead_letters.to_string()),
+    ("lost", Align::Right, |group| group.lost_messages.to_string()),
+    ("patterns", Align::Left, |group| printable(&group.patterns.join(" "))),
+    ("members", Align::Left, Group::show_members),
 ];
 
-const MEMBERS_HEADER: [(&str, Align); 5] = [
-    ("member", Align::Left),
-    ("weight", Align::Right),
-    ("credit", Align::Right),
-    ("held", Align::Right),
-    ("state", Align::Left),
+const MEMBER_COLUMNS: [Column<Member>; 5] = [
+    ("member", Align::Left, |member| printable(&member.name)),
+    ("weight", Align::Right, |member| member.weight.to_string()),
+    ("credit", Align::Right, |member| member.credit.to_string()),
+    ("held", Align::Right, |member| member.outstanding_messages.to_string()),
+    ("state", Align::Left, |member| String::from(if member.is_silent { "silent" } else { "active" })),
 ];
 
 pub(crate) fn run(args: &GroupsArgs) -> anyhow::Result<()> {
@@ -86,8 +86,7 @@ fn list(args: &ListArgs) -> anyhow::Result<()> {
         return print(&body).or_exit(IO_ERROR);
     }
     let answer = parse(&body)?;
-    let rows: Vec<_> = answer.groups.iter().map(Group::row).collect();
-    print(&table(&HEADER, &rows, usize::MAX)).or_exit(IO_ERROR)?;
+    print(&table(&COLUMNS, &answer.groups, usize::MAX)).or_exit(IO_ERROR)?;
     if !answer.silent.is_empty() {
         say!("broky: {} did not answer; their groups are missing", answer.silent.join(", "));
     }
@@ -126,19 +125,9 @@ fn parse(body: &str) -> anyhow::Result<Answer> {
 }
 
 impl Group {
-    fn row(&self) -> Vec<String> {
-        let counts = [
-            self.outstanding_messages,
-            self.acked_messages,
-            self.redelivered_messages,
-            self.dead_letters,
-            self.lost_messages,
-        ];
+    fn show_members(&self) -> String {
         let members: Vec<String> = self.members.iter().map(Member::show).collect();
-        let names = [printable(&self.name), self.node.clone(), self.lag()];
-        let members = if members.is_empty() { "none".to_owned() } else { members.join(" ") };
-        let lists = [printable(&self.patterns.join(" ")), members];
-        names.into_iter().chain(counts.iter().map(u64::to_string)).chain(lists).collect()
+        if members.is_empty() { "none".to_owned() } else { members.join(" ") }
     }
 
     fn lag(&self) -> String {
@@ -159,7 +148,6 @@ impl Group {
             ("lost", self.lost_messages.to_string()),
             ("expired", self.expired_messages.to_string()),
         ];
-        let rows: Vec<_> = self.members.iter().map(Member::row).collect();
         format!(
             "group {} at node {}\npatterns      {}\noptions       {}\nmessages      {}\nignored acks  {}\n\n{}",
             printable(&self.name),
@@ -168,18 +156,12 @@ impl Group {
             pairs(&mut self.options.iter().map(|(name, value)| (name.as_str(), value.clone()))),
             pairs(&mut counts.into_iter()),
             pairs(&mut self.ignored_acks.iter().map(|(name, count)| (name.as_str(), count.to_string()))),
-            table(&MEMBERS_HEADER, &rows, usize::MAX),
+            table(&MEMBER_COLUMNS, &self.members, usize::MAX),
         )
     }
 }
 
 impl Member {
-    fn row(&self) -> Vec<String> {
-        let state = if self.is_silent { "silent" } else { "active" };
-        let counts = [u64::from(self.weight), self.credit, self.outstanding_messages].map(|count| count.to_string());
-        std::iter::once(printable(&self.name)).chain(counts).chain([state.to_owned()]).collect()
-    }
-
     /// The member's name, and the number of messages that it holds.
     fn show(&self) -> String {
         let silent = if self.is_silent { ", silent" } else { "" };

@@ -8,7 +8,7 @@ use crate::args::ListArgs;
 use crate::exit::{IO_ERROR, OrExit as _, UNAVAILABLE};
 use crate::say::say;
 use crate::stdio::print;
-use crate::table::{Align, printable, table};
+use crate::table::{Align, Column, printable, table};
 use crate::time::show_age;
 
 /// A subscriber, as a node reports it.
@@ -34,15 +34,25 @@ struct Answer {
     silent: Vec<String>,
 }
 
-const HEADER: [(&str, Align); 8] = [
-    ("name", Align::Left),
-    ("address", Align::Left),
-    ("node", Align::Left),
-    ("lag", Align::Right),
-    ("behind", Align::Right),
-    ("delivered", Align::Right),
-    ("missed", Align::Right),
-    ("patterns", Align::Left),
+const COLUMNS: [Column<Subscriber>; 8] = [
+    ("name", Align::Left, Subscriber::show_name),
+    ("address", Align::Left, |it| it.address.clone().unwrap_or_default()),
+    ("node", Align::Left, |it| it.node.clone()),
+    ("lag", Align::Right, |it| it.lag_messages.to_string()),
+    ("behind", Align::Right, |it| show_age(it.lag_seconds)),
+    ("delivered", Align::Right, |it| it.delivered_messages.to_string()),
+    ("missed", Align::Right, |it| it.missed_messages.to_string()),
+    ("patterns", Align::Left, Subscriber::show_patterns),
+];
+
+/// The columns for a narrow terminal.
+pub(crate) const SHORT_COLUMNS: [Column<Subscriber>; 6] = [
+    ("subscriber", Align::Left, |it| it.show_name().chars().take(24).collect()),
+    ("node", Align::Left, |it| it.node.clone()),
+    ("lag", Align::Right, |it| it.lag_messages.to_string()),
+    ("behind", Align::Right, |it| show_age(it.lag_seconds)),
+    ("missed", Align::Right, |it| it.missed_messages.to_string()),
+    ("patterns", Align::Left, Subscriber::show_patterns),
 ];
 
 /// Lists the subscribers of all nodes.
@@ -52,8 +62,7 @@ pub(crate) fn run(args: &ListArgs) -> anyhow::Result<()> {
         return print(&body).or_exit(IO_ERROR);
     }
     let answer: Answer = serde_json::from_str(&body).context("the node's answer is no list of subscribers")?;
-    let rows: Vec<_> = answer.subscribers.iter().map(Subscriber::row).collect();
-    print(&table(&HEADER, &rows, usize::MAX)).or_exit(IO_ERROR)?;
+    print(&table(&COLUMNS, &answer.subscribers, usize::MAX)).or_exit(IO_ERROR)?;
     warn_of_silent(&answer.silent);
     Ok(())
 }
@@ -66,26 +75,6 @@ pub(crate) fn warn_of_silent(silent: &[String]) {
 }
 
 impl Subscriber {
-    fn row(&self) -> Vec<String> {
-        vec![
-            self.show_name(),
-            self.address.clone().unwrap_or_default(),
-            self.node.clone(),
-            self.lag_messages.to_string(),
-            show_age(self.lag_seconds),
-            self.delivered_messages.to_string(),
-            self.missed_messages.to_string(),
-            self.show_patterns(),
-        ]
-    }
-
-    /// Columns for a narrow terminal: name, node, lag, behind, missed, patterns.
-    pub(crate) fn short_row(&self) -> Vec<String> {
-        let lag = [self.lag_messages.to_string(), show_age(self.lag_seconds), self.missed_messages.to_string()];
-        let name: String = self.show_name().chars().take(24).collect();
-        [name, self.node.clone()].into_iter().chain(lag).chain([self.show_patterns()]).collect()
-    }
-
     pub(crate) fn show_name(&self) -> String {
         if self.name.is_empty() { "?".to_owned() } else { printable(&self.name) }
     }

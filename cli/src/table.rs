@@ -11,16 +11,19 @@ pub(crate) enum Align {
     Right,
 }
 
+/// A column of a table: its heading, its alignment, and the function that returns the cell of a row.
+pub(crate) type Column<T> = (&'static str, Align, fn(&T) -> String);
+
 /// Formats rows below a header. Cuts lines that are longer than `width`.
-pub(crate) fn table(header: &[(&str, Align)], rows: &[Vec<String>], width: usize) -> String {
-    let names: Vec<String> = header.iter().map(|(name, _)| (*name).to_owned()).collect();
-    let lines = || std::iter::once(&names).chain(rows);
-    let column = |at: usize| lines().filter_map(|line| line.get(at)).map(|cell| cell.chars().count()).max();
-    let widths: Vec<_> = (0..header.len()).map(|at| column(at).unwrap_or_default()).collect();
+pub(crate) fn table<T>(columns: &[Column<T>], rows: &[T], width: usize) -> String {
+    let mut lines: Vec<Vec<String>> = vec![columns.iter().map(|(name, ..)| (*name).to_owned()).collect()];
+    lines.extend(rows.iter().map(|row| columns.iter().map(|(.., cell)| cell(row)).collect()));
+    let column = |at: usize| lines.iter().filter_map(|line| line.get(at)).map(|cell| cell.chars().count()).max();
+    let widths: Vec<_> = (0..columns.len()).map(|at| column(at).unwrap_or_default()).collect();
     let mut text = String::new();
-    for line in lines() {
+    for line in &lines {
         let mut shown = String::new();
-        for ((cell, (_, align)), width) in line.iter().zip(header).zip(&widths) {
+        for ((cell, (_, align, _)), width) in line.iter().zip(columns).zip(&widths) {
             // Writing to a string cannot fail.
             let _ = match align {
                 Align::Left => write!(shown, "{cell:width$}  "),
@@ -31,6 +34,11 @@ pub(crate) fn table(header: &[(&str, Align)], rows: &[Vec<String>], width: usize
         text.push('\n');
     }
     text
+}
+
+/// Formats a number with `show`, or returns `?` when the number is unknown.
+pub(crate) fn or_unknown(number: Option<u64>, show: fn(u64) -> String) -> String {
+    number.map_or_else(|| "?".to_owned(), show)
 }
 
 /// Replaces control characters. Names come from users, and such a character could move the terminal's cursor.
@@ -44,12 +52,11 @@ mod tests {
 
     #[test]
     fn columns_line_up_and_long_lines_are_cut() {
-        let rows = [vec!["a".to_owned(), "1000".to_owned()], vec!["long".to_owned(), "7".to_owned()]];
-        let shown = table(&[("name", Align::Left), ("n", Align::Right)], &rows, 9);
+        let columns: [Column<(&str, u32)>; 2] =
+            [("name", Align::Left, |row| row.0.to_owned()), ("n", Align::Right, |row| row.1.to_string())];
+        let rows = [("a", 1000), ("long", 7)];
+        let shown = table(&columns, &rows, 9);
         assert_eq!(shown, "name     \na     100\nlong     \n");
-        assert_eq!(
-            table(&[("name", Align::Left), ("n", Align::Right)], &rows, 80),
-            "name     n\na     1000\nlong     7\n"
-        );
+        assert_eq!(table(&columns, &rows, 80), "name     n\na     1000\nlong     7\n");
     }
 }

@@ -1,6 +1,5 @@
 //! `broky top`: shows the cluster on one screen, and updates it each second.
 
-use std::collections::HashMap;
 use std::fmt::Write as _;
 use std::io::{self, IsTerminal as _};
 use std::time::Duration;
@@ -15,8 +14,8 @@ use crate::exit::{IO_ERROR, OrExit as _, UNAVAILABLE};
 use crate::signals::{Ending, Signals};
 use crate::status::{Cluster, Node};
 use crate::stdio::print;
-use crate::subscribers::Subscriber;
-use crate::table::{Align, table};
+use crate::subscribers::{SHORT_COLUMNS, Subscriber};
+use crate::table::{Align, Column, or_unknown, table};
 use crate::units::{show_bytes, show_count};
 
 /// Timeout of a request. It must exceed the two seconds that the node at `--admin` waits for the other nodes' reports.
@@ -56,27 +55,13 @@ struct Report {
     memory_used_bytes: u64,
 }
 
-/// The time of the previous answer, and its counts for each node. `broky top` computes rates from the difference.
-type Before = (f64, HashMap<String, Report>);
-
-const NODES: [(&str, Align); 8] = [
-    ("node", Align::Left),
-    ("state", Align::Left),
-    ("leads", Align::Right),
-    ("in sync", Align::Right),
-    ("pushed/s", Align::Right),
-    ("delivered/s", Align::Right),
-    ("memory", Align::Right),
-    ("clients", Align::Right),
-];
-const SUBSCRIBERS: [(&str, Align); 6] = [
-    ("subscriber", Align::Left),
-    ("node", Align::Left),
-    ("lag", Align::Right),
-    ("behind", Align::Right),
-    ("missed", Align::Right),
-    ("patterns", Align::Left),
-];
+/// One node in the table of nodes.
+struct Row<'a> {
+    node: &'a Node,
+    report: Option<Report>,
+    /// The seconds since the previous overview, and the node's report in that overview.
+    before: Option<(f64, Report)>,
+}
 
 /// Shows the cluster until the user ends the command. With `--once`, or when stdout is no terminal, shows it only once.
 pub(crate) fn run(args: &TopArgs) -> anyhow::Result<()> {
@@ -84,7 +69,7 @@ pub(crate) fn run(args: &TopArgs) -> anyhow::Result<()> {
         let first = fetch(&args.admin)?;
         std::thread::sleep(EVERY);
         let second = fetch(&args.admin)?;
-        return print(&second.show(Some(&first.counts()), SIZE.0)).or_exit(IO_ERROR);
+        return print(&second.show(Some(&first), SIZE.0)).or_exit(IO_ERROR);
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     print(ENTER).or_exit(IO_ERROR)?;
@@ -96,7 +81,7 @@ pub(crate) fn run(args: &TopArgs) -> anyhow::Result<()> {
 
 async fn keep_showing(admin: &str) -> anyhow::Result<Ending> {
     let mut signals = Signals::of_command()?;
-    let mut before: Option<Before> = None;
+    let mut before: Option<Overview> = None;
     let mut last = String::new();
     loop {
         let asked = admin.to_owned();
@@ -110,7 +95,7 @@ async fn keep_showing(admin: &str) -> anyhow::Result<Ending> {
         let text = match answer {
             Ok(overview) => {
                 last = overview.show(before.as_ref(), columns);
-                before = Some(overview.counts());
+                before = Some(overview);
                 last.clone()
             }
             Err(error) => format!("{error:#}; retrying. The last answer:\n\n{last}"),
@@ -137,12 +122,12 @@ fn fetch(admin: &str) -> anyhow::Result<Overview> {
 }
 
 impl Overview {
-    fn counts(&self) -> Before {
-        let counts = self.nodes.iter().filter_map(|node| Some((node.name.clone(), node.report?)));
-        (self.time, counts.collect())
+    fn report(&self, node: &Node) -> Option<Report> {
+        self.nodes.iter().find(|other| other.name == node.name)?.report
     }
 
-    fn show(&self, before: Option<&Before>, width: usize) -> String {
+    /// Formats the overview. Rates come from the difference to the previous overview, `before`.
+    fn show(&self, before: Option<&Self>, width: usize) -> String {
         let Cluster { is_current, leaderless, frozen, under_replicated, moving, misplaced, raft, .. } = &self.cluster;
         // Writing to a string cannot fail.
         let mut text = String::new();
@@ -156,35 +141,41 @@ impl Overview {
             "vbuckets: {under_replicated} under-replicated, {frozen} frozen, {leaderless} without a leader"
         );
         let _ = writeln!(text, "moves: {moving} vbuckets being copied, {misplaced} not where they belong\n");
-        let rows: Vec<_> = self.cluster.nodes.iter().map(|node| self.row(node, before)).collect();
-        text += &table(&NODES, &rows, width);
+        text += &self.show_nodes(before, width);
         text.push('\n');
         if self.slowest.is_empty() {
             text += "no subscriber is behind\n";
         } else {
-            let rows: Vec<_> = self.slowest.iter().map(Subscriber::short_row).collect();
-            text += &table(&SUBSCRIBERS, &rows, width);
+            text += &table(&SHORT_COLUMNS, &self.slowest, width);
         }
         text
     }
 
-    fn row(&self, node: &Node, before: Option<&Before>) -> Vec<String> {
-        let report = self.nodes.iter().find(|other| other.name == node.name).and_then(|other| other.report);
-        let then = before.and_then(|(time, counts)| Some((self.time - time, counts.get(&node.name)?)));
-        let rate = |of: fn(&Report) -> u64| match (&report, then) {
+    fn show_nodes(&self, before: Option<&Self>, width: usize) -> String {
+        let columns: [Column<Row<'_>>; 8] = [
+            ("node", Align::Left, |row| row.node.name.clone()),
+            ("state", Align::Left, |row| row.node.state().to_owned()),
+            ("leads", Align::Right, |row| row.node.leads.to_string()),
+            ("in sync", Align::Right, |row| row.node.in_sync.to_string()),
+            ("pushed/s", Align::Right, |row| row.rate(|report| report.pushed_messages)),
+            ("delivered/s", Align::Right, |row| row.rate(|report| report.delivered_messages)),
+            ("memory", Align::Right, |row| or_unknown(row.report.map(|it| it.memory_used_bytes), show_bytes)),
+            ("clients", Align::Right, |row| or_unknown(row.report.map(|it| it.connections), |count| count.to_string())),
+        ];
+        let rows = self.cluster.nodes.iter().map(|node| {
+            let before = before.and_then(|before| Some((self.time - before.time, before.report(node)?)));
+            Row { node, report: self.report(node), before }
+        });
+        table(&columns, &rows.collect::<Vec<_>>(), width)
+    }
+}
+
+impl Row<'_> {
+    fn rate(&self, of: fn(Report) -> u64) -> String {
+        match (self.report, self.before) {
             (Some(now), Some((seconds, then))) if seconds > 0.0 => show_rate(of(now).saturating_sub(of(then)), seconds),
             _ => "?".to_owned(),
-        };
-        vec![
-            node.name.clone(),
-            node.state().to_owned(),
-            node.leads.to_string(),
-            node.in_sync.to_string(),
-            rate(|report| report.pushed_messages),
-            rate(|report| report.delivered_messages),
-            report.map_or_else(|| "?".to_owned(), |report| show_bytes(report.memory_used_bytes)),
-            report.map_or_else(|| "?".to_owned(), |report| report.connections.to_string()),
-        ]
+        }
     }
 }
 

@@ -6,7 +6,7 @@ use chrono::{DateTime, Utc};
 
 use super::gather::Facts;
 use super::model::{Cluster, NO_ACCESS, Node, Status};
-use crate::table::{Align, table};
+use crate::table::{Align, Column, or_unknown, table};
 use crate::units::{show_bytes, show_count};
 
 pub(super) fn show(out: &mut impl Write, status: &Status, facts: &[Facts]) -> Result<()> {
@@ -74,29 +74,28 @@ fn show_cluster(out: &mut impl Write, cluster: &Cluster) -> Result<()> {
     )
 }
 
-const HEADER: [(&str, Align); 13] = [
-    ("  node", Align::Left),
-    ("id", Align::Right),
-    ("incarnation", Align::Right),
-    ("zone", Align::Left),
-    ("state", Align::Left),
-    ("leads", Align::Right),
-    ("copies", Align::Right),
-    ("in sync", Align::Right),
-    ("copying", Align::Right),
-    ("to copy", Align::Right),
-    ("pushed", Align::Right),
-    ("memory", Align::Right),
-    ("clients", Align::Left),
-];
-
 fn show_nodes(out: &mut impl Write, nodes: &[Node], facts: &[Facts]) -> Result<()> {
-    let rows: Vec<_> = nodes.iter().zip(facts).map(|(node, facts)| row(node, facts)).collect();
-    write!(out, "{}", table(&HEADER, &rows, usize::MAX))?;
-    for (node, _) in nodes.iter().zip(facts).filter(|(node, facts)| node.may_answer() && !facts.answers) {
+    let columns: [Column<(&Node, &Facts)>; 13] = [
+        ("  node", Align::Left, |(node, _)| format!("{} {}", if node.is_me { '*' } else { ' ' }, node.name)),
+        ("id", Align::Right, |(node, _)| node.id.to_string()),
+        ("incarnation", Align::Right, |(node, _)| node.incarnation.to_string()),
+        ("zone", Align::Left, |(node, _)| if node.zone.is_empty() { "-".to_owned() } else { node.zone.clone() }),
+        ("state", Align::Left, |(node, _)| node.state().to_owned()),
+        ("leads", Align::Right, |(node, _)| node.leads.to_string()),
+        ("copies", Align::Right, |(node, _)| node.copies.to_string()),
+        ("in sync", Align::Right, |(node, _)| node.in_sync.to_string()),
+        ("copying", Align::Right, |(node, _)| node.learning.to_string()),
+        ("to copy", Align::Right, |(_, facts)| or_unknown(facts.lag_messages, show_count)),
+        ("pushed", Align::Right, |(_, facts)| or_unknown(facts.pushed_messages, show_count)),
+        ("memory", Align::Right, |(_, facts)| or_unknown(facts.memory_used_bytes, show_bytes)),
+        ("clients", Align::Left, |(node, _)| node.client.clone()),
+    ];
+    let rows: Vec<_> = nodes.iter().zip(facts).collect();
+    write!(out, "{}", table(&columns, &rows, usize::MAX))?;
+    for (node, _) in rows.iter().filter(|(node, facts)| node.may_answer() && !facts.answers) {
         writeln!(out, "\n{} does not answer on {}, its admin address", node.name, node.admin)?;
     }
-    for (node, facts) in nodes.iter().zip(facts).filter(|(_, facts)| facts.access_differs) {
+    for (node, facts) in rows.iter().filter(|(_, facts)| facts.access_differs) {
         let difference = match facts.access_hash.as_deref() {
             Some(NO_ACCESS) => "no access file, unlike other nodes",
             Some(_) | None => "another access file than other nodes",
@@ -104,26 +103,6 @@ fn show_nodes(out: &mut impl Write, nodes: &[Node], facts: &[Facts]) -> Result<(
         writeln!(out, "\n{} has {difference}: give all nodes the same file (--access)", node.name)?;
     }
     Ok(())
-}
-
-fn row(node: &Node, facts: &Facts) -> Vec<String> {
-    let count = |count: Option<u64>| count.map_or_else(|| "?".to_owned(), show_count);
-    let me = if node.is_me { '*' } else { ' ' };
-    vec![
-        format!("{me} {}", node.name),
-        node.id.to_string(),
-        node.incarnation.to_string(),
-        if node.zone.is_empty() { "-".to_owned() } else { node.zone.clone() },
-        node.state().to_owned(),
-        node.leads.to_string(),
-        node.copies.to_string(),
-        node.in_sync.to_string(),
-        node.learning.to_string(),
-        count(facts.lag_messages),
-        count(facts.pushed_messages),
-        facts.memory_used_bytes.map_or_else(|| "?".to_owned(), show_bytes),
-        node.client.clone(),
-    ]
 }
 
 fn list(names: &[String]) -> String {
