@@ -29,15 +29,11 @@ impl Template {
     /// When the template has an unknown field or escape. The error is a text for the user.
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
         let mut parts = Vec::new();
-        let mut literal = String::new();
         let mut characters = text.chars();
         while let Some(character) = characters.next() {
-            let field = match character {
+            let part = match character {
                 '%' => match characters.next() {
-                    Some('%') => {
-                        literal.push('%');
-                        continue;
-                    }
+                    Some('%') => Part::Text('%'.into()),
                     Some('k') => Part::Key,
                     Some('p') => Part::Payload,
                     Some('P') => Part::Partition,
@@ -48,30 +44,21 @@ impl Template {
                     Some(other) => return Err(format!("there is no field %{other}; for a percent sign, write %%")),
                     None => return Err("a % at the end names no field; for a percent sign, write %%".to_owned()),
                 },
-                '\\' => {
-                    literal.push(match characters.next() {
-                        Some('n') => '\n',
-                        Some('t') => '\t',
-                        Some('r') => '\r',
-                        Some('0') => '\0',
-                        Some('\\') => '\\',
-                        Some(other) => return Err(format!("there is no escape \\{other}")),
-                        None => return Err("a \\ at the end escapes nothing".to_owned()),
-                    });
-                    continue;
-                }
-                other => {
-                    literal.push(other);
-                    continue;
-                }
+                '\\' => Part::Text(match characters.next() {
+                    Some('n') => '\n'.into(),
+                    Some('t') => '\t'.into(),
+                    Some('r') => '\r'.into(),
+                    Some('0') => '\0'.into(),
+                    Some('\\') => '\\'.into(),
+                    Some(other) => return Err(format!("there is no escape \\{other}")),
+                    None => return Err("a \\ at the end escapes nothing".to_owned()),
+                }),
+                other => Part::Text(other.into()),
             };
-            if !literal.is_empty() {
-                parts.push(Part::Text(std::mem::take(&mut literal)));
+            match (parts.last_mut(), part) {
+                (Some(Part::Text(text)), Part::Text(more)) => text.push_str(&more),
+                (_, part) => parts.push(part),
             }
-            parts.push(field);
-        }
-        if !literal.is_empty() {
-            parts.push(Part::Text(literal));
         }
         Ok(Self(parts))
     }
