@@ -13,6 +13,7 @@ mod nodes;
 mod push;
 mod reply;
 mod request;
+mod runtime;
 mod serve;
 mod settings;
 mod status;

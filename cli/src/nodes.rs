@@ -7,6 +7,7 @@ use anyhow::Context as _;
 use crate::admin::{encode, post};
 use crate::args::{DrainArgs, ForgetArgs};
 use crate::exit::{FAILED, INTERRUPTED, NO_NODE, NOT_IN_TIME, OrExit as _, UNAVAILABLE, fail};
+use crate::runtime::block_on;
 use crate::say::say;
 use crate::signals::Signals;
 use crate::status::{Node, Raft, fetch};
@@ -23,17 +24,13 @@ pub(crate) fn drain(args: &DrainArgs) -> anyhow::Result<()> {
     let force = if args.force { "?force=true" } else { "" };
     let path = format!("/nodes/{}/drain{force}", encode(&args.node));
     decide(&args.admin, &path, &args.node, "is not drained")?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let outcome = runtime.block_on(async {
+    block_on(async {
         let mut signals = Signals::of_command()?;
         tokio::select! {
             emptied = until_empty(args) => emptied,
             _ = signals.next() => Err(interrupted(&args.node)),
         }
-    });
-    // Do not wait for a running request, because it may get no answer.
-    runtime.shutdown_background();
-    outcome
+    })
 }
 
 /// Removes a node from the cluster.
@@ -67,8 +64,7 @@ async fn until_empty(args: &DrainArgs) -> anyhow::Result<()> {
     let mut progress = Progress::default();
     let mut heard = Instant::now();
     loop {
-        let admin = args.admin.clone();
-        match tokio::task::spawn_blocking(move || fetch(&admin)).await? {
+        match fetch(&args.admin).await {
             Ok(status) => {
                 heard = Instant::now();
                 let Some(node) = status.cluster.nodes.iter().find(|node| node.name == args.node) else {

@@ -20,8 +20,9 @@ use futures_util::future::LocalBoxFuture;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::MissedTickBehavior;
 
-use crate::connect::{Reach, connect};
+use crate::connect::Reach;
 use crate::exit::{FAILED, fail};
+use crate::runtime::block_on;
 use crate::say::say;
 use crate::signals::{Ending, Signals};
 use crate::sub::{Connected, Gaps, LOOK_EVERY, Notices, bytes};
@@ -61,11 +62,7 @@ pub(crate) struct ReplyArgs {
 
 /// Replies to requests until the user interrupts the command.
 pub(crate) fn run(args: &ReplyArgs) -> anyhow::Result<()> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let outcome = runtime.block_on(reply_until_signal(args));
-    // After a second signal, do not wait for commands that still run.
-    runtime.shutdown_background();
-    outcome
+    block_on(reply_until_signal(args))
 }
 
 async fn reply_until_signal(args: &ReplyArgs) -> anyhow::Result<()> {
@@ -125,17 +122,14 @@ impl Work<'_> {
 
 async fn open(args: &ReplyArgs) -> anyhow::Result<(Client, Requests)> {
     let reach = Reach { servers: &args.server, timeout: args.timeout, is_quiet: args.quiet };
-    reach
-        .retry(async || {
-            let client = connect(&args.server).await?;
-            let patterns = bytes(&args.pattern);
-            let requests = match &args.group {
-                None => Requests::All(Box::new(client.subscribe(SubscribeOptions::new(patterns)).await?)),
-                Some(group) => Requests::Shared(client.group(group, patterns).credit(args.jobs.into()).await?),
-            };
-            Ok((client, requests))
+    let opened = reach.open(async |client| {
+        let patterns = bytes(&args.pattern);
+        Ok(match &args.group {
+            None => Requests::All(Box::new(client.subscribe(SubscribeOptions::new(patterns)).await?)),
+            Some(group) => Requests::Shared(client.group(group, patterns).credit(args.jobs.into()).await?),
         })
-        .await
+    });
+    opened.await
 }
 
 /// Replies to requests until a signal arrives. Returns `None` when the responder must subscribe or join again.

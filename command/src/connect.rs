@@ -130,6 +130,15 @@ impl Reach<'_> {
         self.retry(async || connect(self.servers).await.map_err(Refusal::from)).await
     }
 
+    /// Connects, and calls `open` to subscribe or to join a group. Retries both steps as [`Reach::retry`] does.
+    pub async fn open<T>(self, open: impl AsyncFn(&Client) -> Result<T, Refusal>) -> anyhow::Result<(Client, T)> {
+        let attempt = async || {
+            let client = connect(self.servers).await?;
+            open(&client).await.map(|opened| (client, opened))
+        };
+        self.retry(attempt).await
+    }
+
     /// Repeats `attempt` until it succeeds or returns [`Refusal::Final`]. Fails with [`UNAVAILABLE`] after the timeout.
     pub async fn retry<T>(self, mut attempt: impl AsyncFnMut() -> Result<T, Refusal>) -> anyhow::Result<T> {
         let Self { servers, timeout, is_quiet } = self;

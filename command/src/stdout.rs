@@ -84,9 +84,9 @@ pub fn closed() -> std::pin::Pin<Box<dyn Future<Output = ()>>> {
         let _ = closed.send(());
     };
     // If the thread cannot be started, the next write notices the missing reader.
-    let is_watched = std::thread::Builder::new().name("broky-stdout".to_owned()).spawn(watch).is_ok();
+    let _ = std::thread::Builder::new().name("broky-stdout".to_owned()).spawn(watch);
     Box::pin(async move {
-        if !is_watched || is_closed.await.is_err() {
+        if is_closed.await.is_err() {
             std::future::pending::<()>().await;
         }
     })

@@ -19,16 +19,15 @@ const UID_BYTES: usize = 20;
 const RUN_BYTES: usize = UID_BYTES - size_of::<u64>();
 
 /// Prefix of all unique ids in one run of the demo: the time and a part of the random bytes of a KSUID.
-pub(super) type Run = [u8; RUN_BYTES];
+type Run = [u8; RUN_BYTES];
 
 /// The lines to push, and the key_partition and id of each.
 pub(super) struct Input {
-    name: String,
-    text: Bytes,
-    /// Start and end of each line in `text`.
-    lines: Vec<(usize, usize)>,
-    partitions: Vec<String>,
-    total: u64,
+    pub(super) name: String,
+    lines: Vec<Bytes>,
+    /// The names of the key_partitions that the lines are spread over.
+    pub(super) partitions: Vec<String>,
+    pub(super) total: u64,
     run: Run,
 }
 
@@ -49,38 +48,19 @@ impl Input {
                 (name, text.into())
             }
         };
-        let mut lines = Vec::new();
-        let mut start = 0;
-        for line in text.split(|byte| *byte == b'\n') {
-            let end = start + line.len();
-            if !line.is_empty() {
-                lines.push((start, end.min(start + LINE_BYTES_MAX)));
-            }
-            start = end + 1;
-        }
+        let lines = text.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
+        let lines: Vec<_> = lines.map(|line| text.slice_ref(line.get(..LINE_BYTES_MAX).unwrap_or(line))).collect();
         if lines.is_empty() {
             return Err(fail(NO_INPUT, format!("{name} has no lines")));
         }
         let partitions = (0..PARTITIONS).map(|number| format!("part-{number}")).collect();
-        Ok(Self { name, text, lines, partitions, total: args.lines, run: new_run() })
+        Ok(Self { name, lines, partitions, total: args.lines, run: new_run() })
     }
 
     /// Returns the default input, with this many lines.
     #[cfg(test)]
     pub(super) fn of_own(lines: u64) -> Self {
         Self::open(&DemoArgs { file: None, lines }).unwrap()
-    }
-
-    pub(super) fn name(&self) -> &str {
-        &self.name
-    }
-
-    pub(super) fn total(&self) -> u64 {
-        self.total
-    }
-
-    pub(super) fn run(&self) -> &Run {
-        &self.run
     }
 
     /// The uid of the message with this number.
@@ -92,13 +72,9 @@ impl Input {
         uid
     }
 
-    /// The number of key_partitions that the lines are spread over.
-    pub(super) fn partitions(&self) -> usize {
-        self.partitions.len()
-    }
-
-    pub(super) fn partition_names(&self) -> impl Iterator<Item = &[u8]> {
-        self.partitions.iter().map(String::as_bytes)
+    /// The message number in a uid. `None` when the uid does not come from this run.
+    pub(super) fn number_of(&self, uid: &[u8]) -> Option<u64> {
+        Some(u64::from_be_bytes(uid.strip_prefix(&self.run)?.try_into().ok()?))
     }
 
     /// Index of the message's key_partition.
@@ -109,8 +85,7 @@ impl Input {
     /// The message with this number.
     pub(super) fn line(&self, number: u64) -> Line<'_> {
         let at = usize::try_from(number % self.lines.len() as u64).unwrap_or(0);
-        let (start, end) = self.lines.get(at).copied().unwrap_or_default();
-        let payload = self.text.get(start..end).unwrap_or_default();
+        let payload = self.lines.get(at).map(Bytes::as_ref).unwrap_or_default();
         let partition = self.partitions.get(self.partition_of(number));
         let key: &[u8] = match payload.len() {
             0..20 => b"line.short",
@@ -126,11 +101,4 @@ fn new_run() -> Run {
     let ksuid = Ksuid::new(None::<std::time::SystemTime>, None);
     run.iter_mut().zip(ksuid.bytes()).for_each(|(to, from)| *to = *from);
     run
-}
-
-/// The message number in a unique id. `None` when the id does not come from this run.
-pub(super) fn number_of(uid: &[u8], run: &Run) -> Option<u64> {
-    let (run_of_uid, number) = uid.split_at_checked(RUN_BYTES)?;
-    let number = u64::from_be_bytes(number.try_into().ok()?);
-    (run_of_uid == run).then_some(number)
 }

@@ -37,8 +37,9 @@ use self::tally::Verdict;
 use self::teller::{Teller, show_time};
 use crate::args::DemoArgs;
 use crate::exit::{FAILED, INTERRUPTED, fail};
+use crate::runtime::block_on;
 use crate::signals::Signals;
-use crate::status::Status;
+use crate::status::{Status, fetch};
 use crate::units::show_count;
 
 /// A pattern, and a function that selects the keys that the pattern must match.
@@ -63,8 +64,7 @@ const FULL_WITHIN: Duration = Duration::from_secs(30);
 
 pub(crate) fn run(args: &DemoArgs) -> anyhow::Result<()> {
     let input = Arc::new(Input::open(args)?);
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let outcome = runtime.block_on(async {
+    block_on(async {
         // Handle signals before the first node starts, so that a signal leaves no node behind.
         let mut signals = Signals::of_command()?;
         let teller = Teller::new();
@@ -72,10 +72,7 @@ pub(crate) fn run(args: &DemoArgs) -> anyhow::Result<()> {
             outcome = demo(&input, teller) => outcome,
             _ = signals.next() => Err(interrupted(teller)),
         }
-    });
-    // Do not wait for requests to a dead node, because they may never end.
-    runtime.shutdown_background();
-    outcome
+    })
 }
 
 fn interrupted(teller: Teller) -> anyhow::Error {
@@ -86,11 +83,7 @@ fn interrupted(teller: Teller) -> anyhow::Error {
 async fn demo(input: &Arc<Input>, teller: Teller) -> anyhow::Result<()> {
     teller.say(format_args!("starting three nodes on this machine, {MEMORY_MIB} MiB for messages each"));
     let mut nodes = Nodes::start(&NAMES).await?;
-    let outcome = Demo::start(input, teller, &nodes).await;
-    let outcome = match outcome {
-        Ok(demo) => demo.run(&mut nodes).await,
-        Err(error) => Err(error),
-    };
+    let outcome = async { Demo::start(input, teller, &nodes).await?.run(&mut nodes).await }.await;
     if outcome.is_err() {
         teller.say(format_args!("what the nodes said is in {}", nodes.keep_logs().display()));
     }
@@ -121,7 +114,7 @@ impl Demo {
     async fn start(input: &Arc<Input>, teller: Teller, nodes: &Nodes) -> anyhow::Result<Self> {
         let addresses: Vec<_> = nodes.iter().map(|node| node.client.to_string()).collect();
         for node in nodes.iter().take(1) {
-            let cluster = watch::status(&node.admin).await?.cluster;
+            let cluster = fetch(&node.admin).await?.cluster;
             teller.say(format_args!(
                 "they are a cluster: {} vbuckets, {} copies of each, {} of which must hold a message",
                 cluster.vbuckets, cluster.replicas, cluster.min_isr
@@ -134,13 +127,13 @@ impl Demo {
     }
 
     async fn run(mut self, nodes: &mut Nodes) -> anyhow::Result<()> {
-        let (total, teller) = (self.input.total(), self.teller);
+        let (total, teller) = (self.input.total, self.teller);
         let at = |percent: u64| total / 100 * percent + total % 100 * percent / 100;
         teller.say(format_args!(
             "{} subscribers listen; pushing {} lines from {}",
             SUBSCRIBERS.len(),
             show_count(total),
-            self.input.name()
+            self.input.name
         ));
         self.pusher.push(0..at(CHOICE_PERCENT), &mut self.readers).await?;
         // Continue to push while the demo chooses the node to kill. So some pushes are unanswered when that node is
@@ -181,7 +174,7 @@ impl Demo {
 
     fn kill(&self, victim: &Victim, nodes: &mut Nodes) {
         let Victim { name, status, .. } = victim;
-        let pid = nodes.get(victim.at).map_or(0, nodes::DemoNode::pid);
+        let pid = nodes.pid(victim.at);
         let partitions = victim.leads.iter().filter(|is_led| **is_led).count();
         let leads_raft = status.cluster.raft.leader.as_ref() == Some(name);
         self.teller.say(format_args!(
@@ -216,7 +209,7 @@ impl Demo {
 async fn choose(admins: Vec<String>, client: Client, input: Arc<Input>) -> anyhow::Result<Victim> {
     let mut statuses = Vec::new();
     for admin in &admins {
-        statuses.push(watch::status(admin).await?);
+        statuses.push(fetch(admin).await?);
     }
     let busiest = statuses.into_iter().enumerate().max_by_key(|(_, s)| (s.pushed_messages, s.vbuckets_led));
     let (at, status) = busiest.ok_or_else(|| fail(FAILED, "there are no nodes"))?;
@@ -226,7 +219,7 @@ async fn choose(admins: Vec<String>, client: Client, input: Arc<Input>) -> anyho
     Ok(Victim {
         at,
         name: status.name.clone(),
-        leads: input.partition_names().map(is_led).collect(),
+        leads: input.partitions.iter().map(String::as_bytes).map(is_led).collect(),
         survivor: survivor.map(|(_, admin)| admin).unwrap_or_default(),
         status,
     })

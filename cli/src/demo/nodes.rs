@@ -63,17 +63,16 @@ impl Nodes {
     /// Starts nodes with these names, and waits until they have formed a cluster and accept requests.
     pub(super) async fn start(names: &[&str]) -> anyhow::Result<Self> {
         let mut ports = Ports::of_this_process();
-        for _ in 1..ATTEMPTS {
+        let mut attempts = 0;
+        loop {
+            attempts += 1;
             let mut nodes = Self::spawn(names, &mut ports)?;
             match nodes.until_ready().await {
                 Ok(()) => return Ok(nodes),
-                Err(Failure::Ended(_, status)) if status.code() == Some(i32::from(CONFIG)) => {}
+                Err(Failure::Ended(_, status)) if status.code() == Some(CONFIG.into()) && attempts < ATTEMPTS => {}
                 Err(failure) => return Err(nodes.describe(failure)),
             }
         }
-        let mut nodes = Self::spawn(names, &mut ports)?;
-        let ready = nodes.until_ready().await;
-        ready.map_err(|failure| nodes.describe(failure)).map(|()| nodes)
     }
 
     fn spawn(names: &[&str], ports: &mut Ports) -> anyhow::Result<Self> {
@@ -158,8 +157,8 @@ impl Nodes {
         }
     }
 
-    pub(super) fn get(&self, at: usize) -> Option<&DemoNode> {
-        self.nodes.get(at)
+    pub(super) fn pid(&self, at: usize) -> u32 {
+        self.nodes.get(at).and_then(|node| node.process.as_ref()).map_or(0, Child::id)
     }
 
     pub(super) fn iter(&self) -> impl ExactSizeIterator<Item = &DemoNode> {
@@ -184,11 +183,6 @@ impl Drop for Nodes {
 }
 
 impl DemoNode {
-    /// The id of the node's process.
-    pub(super) fn pid(&self) -> u32 {
-        self.process.as_ref().map_or(0, Child::id)
-    }
-
     fn command(&self, join: &str, expect: &str) -> io::Result<Command> {
         let mut command = Command::new(std::env::current_exe()?);
         // Remove the user's `BROKY_*` variables. They are for the user's own nodes, not for the nodes of the demo.

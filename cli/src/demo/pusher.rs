@@ -55,14 +55,14 @@ pub(super) struct Pushed {
 impl Pusher {
     pub(super) fn start(client: &Client, input: &Arc<Input>) -> anyhow::Result<Self> {
         let journal = Journal {
-            clock: AckClock::new(input.partitions(), Instant::now()),
+            clock: AckClock::new(input.partitions.len(), Instant::now()),
             settled: 0,
-            unacked: Numbers::new(input.total()),
+            unacked: Numbers::new(input.total),
             failure: None,
         };
         let journal = Arc::new(Mutex::new(journal));
         let (mut tickets, mut tasks) = (Vec::new(), Vec::new());
-        for partition in 0..input.partitions() {
+        for partition in 0..input.partitions.len() {
             let (sender, receiver) = mpsc::unbounded_channel();
             tickets.push(sender);
             tasks.push(tokio::spawn(settle(partition, receiver, journal.clone())));
@@ -114,7 +114,7 @@ impl Pusher {
             task.await?;
         }
         self.producer.close().await;
-        let (pushed, mut journal) = (self.input.total(), lock(&self.journal));
+        let (pushed, mut journal) = (self.input.total, lock(&self.journal));
         let unacked = std::mem::replace(&mut journal.unacked, Numbers::new(0));
         let (failure, interruption) = (journal.failure.take(), journal.clock.longest());
         Ok(Pushed { pushed, acked: pushed - unacked.len(), unacked, failure, interruption })

@@ -3,7 +3,7 @@
 //! Each message carries its number in its uid, and the number leads to the pushed line in the input. So the check does
 //! not rely on any data that the broker adds, such as offsets.
 
-use super::input::{Input, number_of};
+use super::input::Input;
 use super::numbers::Numbers;
 
 /// The result of the check for one subscriber.
@@ -61,11 +61,16 @@ pub(super) struct Delivered<'a> {
 
 impl Tally {
     pub(super) fn new(input: &Input, wants: fn(&[u8]) -> bool) -> Self {
-        Self { wants, seen: Numbers::new(input.total()), next: vec![0; input.partitions()], counts: Verdict::default() }
+        Self {
+            wants,
+            seen: Numbers::new(input.total),
+            next: vec![0; input.partitions.len()],
+            counts: Verdict::default(),
+        }
     }
 
     pub(super) fn add(&mut self, input: &Input, message: Delivered<'_>) {
-        let pushed = number_of(message.uid, input.run()).filter(|number| *number < input.total());
+        let pushed = input.number_of(message.uid).filter(|number| *number < input.total);
         let Some((number, line)) = pushed.map(|number| (number, input.line(number))) else {
             self.counts.wrong += 1;
             return;
@@ -87,7 +92,7 @@ impl Tally {
 
     /// Compares the received messages with the input. Messages in `unacked` do not count as lost.
     pub(super) fn judge(&self, input: &Input, unacked: &Numbers) -> Verdict {
-        let wanted = || (0..input.total()).filter(|number| (self.wants)(input.line(*number).key));
+        let wanted = || (0..input.total).filter(|number| (self.wants)(input.line(*number).key));
         let is_lost = |number: &u64| !self.seen.contains(*number) && !unacked.contains(*number);
         Verdict { expected: wanted().count() as u64, lost: wanted().filter(is_lost).count() as u64, ..self.counts }
     }

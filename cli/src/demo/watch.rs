@@ -15,12 +15,6 @@ pub(super) async fn is_ready(admin: &str) -> bool {
     tokio::task::spawn_blocking(move || get(&admin, "/readyz")).await.is_ok_and(|answer| answer.is_ok())
 }
 
-/// Requests the status of a node.
-pub(super) async fn status(admin: &str) -> anyhow::Result<Status> {
-    let admin = admin.to_owned();
-    tokio::task::spawn_blocking(move || fetch(&admin)).await?
-}
-
 /// Waits until the restarted node `name` has copied all messages. The node at `admin` must report that `name` is alive,
 /// with a higher incarnation (number of the process) than `before`, and that every vbucket has all its copies in sync.
 pub(super) async fn until_full_isr(
@@ -31,7 +25,7 @@ pub(super) async fn until_full_isr(
 ) -> anyhow::Result<Duration> {
     let started = Instant::now();
     loop {
-        let status = status(admin).await;
+        let status = fetch(admin).await;
         if status.as_ref().is_ok_and(|status| is_full(status, name, before)) {
             return Ok(started.elapsed());
         }

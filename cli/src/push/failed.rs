@@ -9,6 +9,7 @@ use bytes::Bytes;
 
 use crate::args::Chunk;
 use crate::exit::{IO_ERROR, OrExit as _};
+use crate::say::say;
 
 /// The file of failed messages. It has a temporary name until the end, because stdin may be the `--failed` file of the
 /// previous push.
@@ -23,13 +24,6 @@ pub(super) struct FailedFile {
     too_long: u64,
     /// The error of the first failed write.
     error: Option<io::Error>,
-}
-
-/// A summary of the finished file: its path, its number of messages, and the number of messages that are missing.
-pub(super) struct Kept {
-    pub(super) path: PathBuf,
-    pub(super) messages: u64,
-    pub(super) too_long: u64,
 }
 
 impl FailedFile {
@@ -58,15 +52,25 @@ impl FailedFile {
         self.error = self.error.take().or(written.err());
     }
 
-    /// Renames the complete file to the name that the user gave.
+    /// Renames the complete file to the name that the user gave, and reports its contents. `unknown` is the number of
+    /// messages without an outcome.
     ///
     /// # Errors
     /// When a message could not be written, or the file could not be renamed.
-    pub(super) fn finish(mut self) -> anyhow::Result<Kept> {
+    pub(super) fn finish(mut self, unknown: u64, is_quiet: bool) -> anyhow::Result<()> {
         let written = self.error.take().map_or(Ok(()), Err).and_then(|()| self.out.flush());
         let named = written.and_then(|()| fs::rename(&self.temporary, &self.path));
         named.with_context(|| format!("cannot write {}", self.path.display())).or_exit(IO_ERROR)?;
-        Ok(Kept { path: std::mem::take(&mut self.path), messages: self.messages, too_long: self.too_long })
+        let (path, messages, too_long) = (self.path.display(), self.messages, self.too_long);
+        if is_quiet && messages + too_long == 0 {
+            return Ok(());
+        }
+        let perhaps =
+            if unknown > 0 { format!("; {unknown} of them may be committed all the same") } else { String::new() };
+        let missing =
+            if too_long > 0 { format!("; left out because they are too long: {too_long}") } else { String::new() };
+        say!("broky: {path} has the {messages} messages that were read and not committed{perhaps}{missing}");
+        Ok(())
     }
 }
 

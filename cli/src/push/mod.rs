@@ -20,9 +20,10 @@ use tokio::time::Instant;
 use crate::args::{Chunk, PushArgs};
 use crate::connect::Reach;
 use crate::exit::{FAILED, INTERRUPTED, IO_ERROR, NO_INPUT, OrExit as _, UNAVAILABLE, USAGE, fail};
+use crate::runtime::block_on;
 use crate::say::say;
 use crate::signals::{Ending, Signals};
-use failed::{FailedFile, Kept};
+use failed::FailedFile;
 use outcomes::Outcomes;
 use pace::Pace;
 use source::{Content, Input, Lines};
@@ -44,11 +45,7 @@ pub(crate) fn run(args: &PushArgs) -> anyhow::Result<()> {
     if args.ttl.is_some_and(|ttl| u32::try_from(ttl.as_millis()).is_err()) {
         return Err(fail(USAGE, "--ttl must be at most 49 days 17 hours"));
     }
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let outcome = runtime.block_on(push(args));
-    // Do not wait for the thread that reads stdin, because its read may never return.
-    runtime.shutdown_background();
-    outcome
+    block_on(push(args))
 }
 
 /// Why the push reads no more input.
@@ -69,7 +66,7 @@ async fn push(args: &PushArgs) -> anyhow::Result<()> {
     let failed = args.failed.as_deref().map(|path| FailedFile::create(path, args.chunk)).transpose()?;
     let input = Input::open(args.chunk, args.block_size, message_bytes_max);
     let mut input = input.context("cannot read stdin").or_exit(NO_INPUT)?;
-    let progress = progress(args, input.bytes());
+    let progress = progress(args, input.bytes);
     let outcomes = Outcomes::new(&producer, args.timeout, args.quiet, failed);
     let mut pusher = Pusher::new(args, &producer, &outcomes, message_bytes_max);
     let started = Instant::now();
@@ -85,16 +82,13 @@ async fn push(args: &PushArgs) -> anyhow::Result<()> {
     let is_interrupted = matches!(end, End::Interrupted);
     let settled = see_through(args, &producer, &outcomes, &mut signals, is_interrupted).await;
     outcomes.settle();
-    let counts = match &settled {
+    let FlushSummary { committed, rejected, unknown, .. } = match &settled {
         Settled::All(settled) => outcomes.report(settled, None),
         Settled::Interrupted | Settled::Unreachable => outcomes.report(&producer.summary(), Some(pushed)),
     };
     if !args.quiet {
         say!(
-            "{} committed, {} rejected, {} unknown in {:.1} s",
-            counts.committed,
-            counts.rejected,
-            counts.unknown,
+            "{committed} committed, {rejected} rejected, {unknown} unknown in {:.1} s",
             started.elapsed().as_secs_f64()
         );
     }
@@ -104,9 +98,7 @@ async fn push(args: &PushArgs) -> anyhow::Result<()> {
         say!("broky: stdin was read up to message {}{unpushed}", pushed + left);
     }
     let unreachable = outcomes.unreachable();
-    if let Some(kept) = outcomes.finish()? {
-        report_kept(args, &kept, counts.unknown);
-    }
+    outcomes.finish(unknown)?;
     match settled {
         Settled::All(_) => {
             producer.close().await;
@@ -115,7 +107,7 @@ async fn push(args: &PushArgs) -> anyhow::Result<()> {
         // Do not close the producer, because closing waits for the messages that `push` has just given up.
         Settled::Unreachable => {}
     }
-    let failed = counts.rejected + counts.unknown;
+    let failed = rejected + unknown;
     match (end, unreachable) {
         (End::Failed(error), _) => Err(error),
         (End::Interrupted, _) => Err(fail(INTERRUPTED, "interrupted")),
@@ -125,18 +117,6 @@ async fn push(args: &PushArgs) -> anyhow::Result<()> {
         (End::Input, None) if failed > 0 => Err(fail(FAILED, format!("{failed} messages were not committed"))),
         (End::Input, None) => Ok(()),
     }
-}
-
-fn report_kept(args: &PushArgs, kept: &Kept, unknown: u64) {
-    let Kept { path, messages, too_long } = kept;
-    if args.quiet && messages + too_long == 0 {
-        return;
-    }
-    let perhaps =
-        if unknown > 0 { format!("; {unknown} of them may be committed all the same") } else { String::new() };
-    let missing =
-        if *too_long > 0 { format!("; left out because they are too long: {too_long}") } else { String::new() };
-    say!("broky: {} has the {messages} messages that were read and not committed{perhaps}{missing}", path.display());
 }
 
 /// The size limit for a message in this cluster. Older nodes do not report the limit. Then this function returns the
@@ -312,17 +292,13 @@ impl<'a> Pusher<'a> {
             }
         };
         self.offered.take().map(Content::Bytes).into_iter().for_each(&mut leave);
-        while let Some(line) = self.lines.next() {
-            leave(line);
-        }
-        while let Some(Ok(content)) = input.next().await {
+        loop {
+            while let Some(line) = self.lines.next() {
+                leave(line);
+            }
+            let Some(Ok(content)) = input.next().await else { break };
             match (self.chunk, content) {
-                (Chunk::Lines, Content::Bytes(chunk)) => {
-                    self.lines.add(chunk);
-                    while let Some(line) = self.lines.next() {
-                        leave(line);
-                    }
-                }
+                (Chunk::Lines, Content::Bytes(chunk)) => self.lines.add(chunk),
                 (_, content) => leave(content),
             }
         }

@@ -15,7 +15,7 @@ use broky_client::{FlushSummary, Producer, PushError, Ticket};
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::failed::{FailedFile, Kept};
+use super::failed::FailedFile;
 use crate::say::say;
 
 /// When `Inner::waiting` has grown by this many bytes, `push` also removes committed messages from the middle of this
@@ -85,13 +85,6 @@ struct Run {
     first: u64,
     last: u64,
     reason: String,
-}
-
-/// The number of messages with each outcome.
-pub(super) struct Counts {
-    pub(super) committed: u64,
-    pub(super) rejected: u64,
-    pub(super) unknown: u64,
 }
 
 impl<'a> Outcomes<'a> {
@@ -174,7 +167,7 @@ impl<'a> Outcomes<'a> {
     /// Returns the final counts, and reports how many failures were not shown. `pushed` is the total number of
     /// messages, and is `Some` only if `push` stopped waiting for outcomes. Messages without an outcome then count as
     /// unknown.
-    pub(super) fn report(&self, settled: &FlushSummary, pushed: Option<u64>) -> Counts {
+    pub(super) fn report(&self, settled: &FlushSummary, pushed: Option<u64>) -> FlushSummary {
         let mut inner = self.inner.borrow_mut();
         while let Some(waiting) = inner.waiting.pop_front() {
             if let Some(waiting) = inner.take_outcome(waiting) {
@@ -189,12 +182,12 @@ impl<'a> Outcomes<'a> {
         let rejected = settled.rejected + inner.refused;
         let known = settled.committed + rejected;
         let unknown = pushed.map_or(settled.unknown, |pushed| pushed.saturating_sub(known));
-        Counts { committed: settled.committed, rejected, unknown }
+        FlushSummary { rejected, unknown, ..*settled }
     }
 
     /// Completes the file of messages that were not committed.
-    pub(super) fn finish(self) -> anyhow::Result<Option<Kept>> {
-        self.inner.into_inner().file.map(FailedFile::finish).transpose()
+    pub(super) fn finish(self, unknown: u64) -> anyhow::Result<()> {
+        self.inner.into_inner().file.map_or(Ok(()), |file| file.finish(unknown, self.is_quiet))
     }
 }
 

@@ -28,7 +28,8 @@ pub(super) enum Content {
 /// The chunks that the thread reads from stdin.
 pub(super) struct Input {
     chunks: mpsc::Receiver<io::Result<Content>>,
-    bytes: Option<u64>,
+    /// The size of stdin, if stdin is a file.
+    pub(super) bytes: Option<u64>,
     /// A pipe to the thread. Closing it stops the thread.
     running: Option<PipeWriter>,
 }
@@ -53,11 +54,6 @@ impl Input {
             Chunk::Whole => Ok(None),
         })?;
         Ok(Self { chunks, bytes, running: Some(running) })
-    }
-
-    /// The size of stdin in bytes, if stdin is a file.
-    pub(super) fn bytes(&self) -> Option<u64> {
-        self.bytes
     }
 
     /// The next chunk of stdin. `None` at the end of the input.

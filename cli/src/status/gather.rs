@@ -82,9 +82,7 @@ fn ask(address: &str) -> Answers {
 impl Facts {
     fn of(status: Status) -> Self {
         Self {
-            state: "",
             answers: true,
-            lag_messages: None,
             uptime_seconds: Some(status.uptime_seconds),
             connections: Some(status.connections),
             subscriptions: Some(status.subscriptions),
@@ -93,7 +91,7 @@ impl Facts {
             memory_used_bytes: Some(status.memory_used_bytes),
             memory_max_bytes: Some(status.memory_max_bytes),
             access_hash: status.access_hash,
-            access_differs: false,
+            ..Self::default()
         }
     }
 }

@@ -74,6 +74,8 @@ fn can_stop(args: &StatusArgs, node: &str) -> anyhow::Result<()> {
 }
 
 /// Requests the status of a node and its cluster.
-pub(crate) fn fetch(admin: &str) -> anyhow::Result<Status> {
-    serde_json::from_str(&get(admin, "/status")?).context(NO_STATUS)
+pub(crate) async fn fetch(admin: &str) -> anyhow::Result<Status> {
+    let admin = admin.to_owned();
+    let body = tokio::task::spawn_blocking(move || get(&admin, "/status")).await??;
+    serde_json::from_str(&body).context(NO_STATUS)
 }

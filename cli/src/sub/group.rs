@@ -20,7 +20,7 @@ use super::session::{DRAIN_WAIT, LOOK_EVERY};
 use super::settle::Settlements;
 use super::then::Then;
 use crate::args::{Ack, Begin, Format, SubArgs};
-use crate::connect::{Reach, connect};
+use crate::connect::Reach;
 use crate::exit::{FAILED, INTERRUPTED, IO_ERROR, OrExit as _, PIPE_CLOSED, USAGE, fail};
 use crate::say::say;
 use crate::signals::{Ending, Signals};
@@ -55,14 +55,8 @@ pub(super) async fn consume(args: &SubArgs, group: &str) -> anyhow::Result<()> {
         let words = "--ack manual needs the id of each message in the output: use --format '%v:%o %p\\n', or json";
         return Err(fail(USAGE, words));
     }
-    let prepare = |client: &Client| prepare(args, group, start, client);
     let reach = Reach { servers: &args.server, timeout: args.timeout, is_quiet: args.quiet };
-    let joined = reach.retry(async || {
-        let client = connect(&args.server).await?;
-        let member = prepare(&client).await?;
-        Ok((client, member))
-    });
-    let (client, member) = joined.await?;
+    let (client, member) = reach.open(async |client| Ok(prepare(args, group, start, client).await?)).await?;
     let mut session = Session {
         args,
         member,
@@ -75,7 +69,7 @@ pub(super) async fn consume(args: &SubArgs, group: &str) -> anyhow::Result<()> {
         failure: None,
         gaps: Gaps::default(),
     };
-    let code = session.run(&client, prepare).await?;
+    let code = session.run(&client, || prepare(args, group, start, &client)).await?;
     session.member.leave().await;
     client.close().await;
     if code == 0 { Ok(()) } else { Err(fail(code, "interrupted")) }
@@ -129,7 +123,7 @@ struct Session<'a> {
 
 impl Session<'_> {
     /// Runs until the count is reached, the membership ends, or a signal arrives. Returns the exit code.
-    async fn run(&mut self, client: &Client, prepare: impl Fn(&Client) -> GroupBuilder) -> anyhow::Result<u8> {
+    async fn run(&mut self, client: &Client, prepare: impl Fn() -> GroupBuilder) -> anyhow::Result<u8> {
         let mut signals = Signals::of_command()?;
         let args = self.args;
         let notices = Notices::start(client, &self.member, args.quiet, &args.pattern, args.group.as_deref()).await?;
@@ -140,7 +134,7 @@ impl Session<'_> {
             Some(command) => Then::start(command, &args.server, stdin)?,
             None => Then::default(),
         };
-        let outcome = self.deliver(client, prepare, notices, &mut then, &mut signals).await;
+        let outcome = self.deliver(prepare, notices, &mut then, &mut signals).await;
         if args.exclusive {
             // The membership is the lock for the `--then` command, so stop that command before leaving the group.
             let ending = if matches!(outcome, Ok(INTERRUPTED)) { Ending::Interrupt } else { Ending::Terminate };
@@ -152,8 +146,7 @@ impl Session<'_> {
     /// Writes messages to stdout until `sub` must end. Returns the exit code.
     async fn deliver(
         &mut self,
-        client: &Client,
-        prepare: impl Fn(&Client) -> GroupBuilder,
+        prepare: impl Fn() -> GroupBuilder,
         mut notices: Notices,
         then: &mut Then,
         signals: &mut Signals<Ending>,
@@ -161,7 +154,7 @@ impl Session<'_> {
         let mut reader_gone = stdout::closed();
         let mut look = tokio::time::interval(LOOK_EVERY);
         look.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut joining = Box::pin(join_after(Duration::ZERO, prepare(client)));
+        let mut joining = Box::pin(join_after(Duration::ZERO, prepare()));
         let code = loop {
             let is_busy = then.is_running() || self.settlements.has_open();
             if self.is_over && self.output.is_drained() && (self.failure.is_some() || !is_busy) {
@@ -196,7 +189,7 @@ impl Session<'_> {
                 }
                 joined = &mut joining, if self.must_rejoin => {
                     let pause = if joined.is_ok() { Duration::ZERO } else { JOIN_PAUSE };
-                    joining.set(join_after(pause, prepare(client)));
+                    joining.set(join_after(pause, prepare()));
                     self.handle_joined(joined);
                 }
                 event = self.member.next(), if may_read => self.take_all(event),

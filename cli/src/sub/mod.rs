@@ -22,7 +22,7 @@ use broky_client::{Client, OnSlow, Opener, ResumeToken, Start, SubscribeError, S
 use bytes::Bytes;
 
 use crate::args::{Begin, SubArgs};
-use crate::connect::{Reach, Refusal, connect};
+use crate::connect::{Reach, Refusal};
 use crate::exit::{FAILED, fail};
 use crate::say::say;
 pub(crate) use gaps::Gaps;
@@ -53,12 +53,8 @@ async fn subscribe(args: &SubArgs) -> anyhow::Result<()> {
     let options = options(args);
     let file = position_file(args)?;
     let start = match (file.as_ref().and_then(PositionFile::start), &args.from) {
-        (Some(token), _) => {
-            if !token.covers(&options) {
-                return Err(narrower(args, &token));
-            }
-            Start::Resume(token)
-        }
+        (Some(token), _) if token.covers(&options) => Start::Resume(token),
+        (Some(token), _) => return Err(narrower(args, &token)),
         (None, Begin::Live | Begin::Latest | Begin::File(_)) => Start::Live,
         (None, Begin::Earliest | Begin::Since(_)) => Start::Earliest,
     };
@@ -70,7 +66,7 @@ async fn subscribe(args: &SubArgs) -> anyhow::Result<()> {
             let recent =
                 open(args, async |client| Recent::read(opener(args, client, &options), count, &args.format).await);
             let (_, recent) = recent.await?;
-            let start = recent.end().map_or(Start::Live, Start::Resume);
+            let start = recent.end.clone().map_or(Start::Live, Start::Resume);
             (Some(recent), options.start(start))
         }
     };
@@ -102,11 +98,8 @@ pub(crate) fn bytes(texts: &[OsString]) -> Vec<Bytes> {
 }
 
 fn options(args: &SubArgs) -> SubscribeOptions {
-    SubscribeOptions::new(bytes(&args.pattern)).key_partitions(bytes(&args.partition)).on_slow(if args.no_skip {
-        OnSlow::Disconnect
-    } else {
-        OnSlow::DropOldest
-    })
+    let on_slow = if args.no_skip { OnSlow::Disconnect } else { OnSlow::DropOldest };
+    SubscribeOptions::new(bytes(&args.pattern)).key_partitions(bytes(&args.partition)).on_slow(on_slow)
 }
 
 fn opener(args: &SubArgs, client: &Client, options: &SubscribeOptions) -> Opener {
@@ -119,16 +112,10 @@ fn opener(args: &SubArgs, client: &Client, options: &SubscribeOptions) -> Opener
 
 /// The file that keeps the position, if there is one.
 fn position_file(args: &SubArgs) -> anyhow::Result<Option<PositionFile>> {
-    let path: &Path = match (&args.position, &args.from) {
-        (Some(path), _) => path,
-        (None, Begin::File(path)) => {
-            if !args.quiet {
-                say!("broky: the position is kept in the file {}", path.display());
-            }
-            path
-        }
-        (None, Begin::Live | Begin::Earliest | Begin::Latest | Begin::Since(_)) => return Ok(None),
-    };
+    let Some(path) = position_path(args) else { return Ok(None) };
+    if args.position.is_none() && !args.quiet {
+        say!("broky: the position is kept in the file {}", path.display());
+    }
     PositionFile::open(path).map(Some)
 }
 
@@ -143,7 +130,7 @@ fn narrower(args: &SubArgs, token: &ResumeToken) -> anyhow::Error {
         [] => String::new(),
         partitions => format!(" with --partition {}", list(partitions)),
     };
-    let (file, patterns) = (file_name(args), list(token.patterns()));
+    let (file, patterns) = (position_path(args).unwrap_or(Path::new("")).display(), list(token.patterns()));
     let words = format!(
         "the position in {file} is that of a subscription to {patterns}{partitions}, which has passed messages that this one \
          asks for. Use another file, or delete {file} to start over with new messages"
@@ -151,27 +138,20 @@ fn narrower(args: &SubArgs, token: &ResumeToken) -> anyhow::Error {
     fail(FAILED, words)
 }
 
-fn file_name(args: &SubArgs) -> String {
-    let path = match (&args.position, &args.from) {
+fn position_path(args: &SubArgs) -> Option<&Path> {
+    match (&args.position, &args.from) {
         (Some(path), _) | (None, Begin::File(path)) => Some(path),
         (None, Begin::Live | Begin::Earliest | Begin::Latest | Begin::Since(_)) => None,
-    };
-    path.map(|path| path.display().to_string()).unwrap_or_default()
+    }
 }
 
 /// Connects and subscribes. Retries until a node accepts the subscription, at most for `--timeout`.
 async fn open<T>(
     args: &SubArgs,
-    mut subscribe: impl AsyncFnMut(&Client) -> Result<T, SubscribeError>,
+    subscribe: impl AsyncFn(&Client) -> Result<T, SubscribeError>,
 ) -> anyhow::Result<(Client, T)> {
     let reach = Reach { servers: &args.server, timeout: args.timeout, is_quiet: args.quiet };
-    reach
-        .retry(async || {
-            let client = connect(&args.server).await?;
-            let subscription = subscribe(&client).await.map_err(|error| refusal(args, error))?;
-            Ok((client, subscription))
-        })
-        .await
+    reach.open(async |client| subscribe(client).await.map_err(|error| refusal(args, error))).await
 }
 
 fn refusal(args: &SubArgs, error: SubscribeError) -> Refusal {
@@ -183,8 +163,8 @@ fn refusal(args: &SubArgs, error: SubscribeError) -> Refusal {
 
 /// Explains to the user why the subscription has ended.
 fn failure(args: &SubArgs, error: &SubscribeError) -> anyhow::Error {
-    match (file_name(args), error) {
-        (file, SubscribeError::ForeignCluster(_)) if !file.is_empty() => {
+    match (position_path(args).map(Path::display), error) {
+        (Some(file), SubscribeError::ForeignCluster(_)) => {
             let words = format!(
                 "the position in {file} belongs to another cluster: the broker was started anew and has lost its messages, \
                  or --server names another one. To start over with new messages, delete {file}"

@@ -12,8 +12,8 @@ use crate::args::Format;
 
 /// The last messages, each in its output format, and the position after them.
 pub(super) struct Recent {
-    messages: VecDeque<Vec<u8>>,
-    end: Option<ResumeToken>,
+    pub(super) messages: VecDeque<Vec<u8>>,
+    pub(super) end: Option<ResumeToken>,
 }
 
 impl Recent {
@@ -37,14 +37,5 @@ impl Recent {
         }
         messages.truncate(count);
         Ok(Self { messages, end: subscription.resume_token() })
-    }
-
-    /// The position after these messages.
-    pub(super) fn end(&self) -> Option<ResumeToken> {
-        self.end.clone()
-    }
-
-    pub(super) fn into_messages(self) -> impl Iterator<Item = Vec<u8>> {
-        self.messages.into_iter()
     }
 }

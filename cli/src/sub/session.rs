@@ -89,7 +89,7 @@ impl<'a> Session<'a> {
 
     /// Writes the messages of `--last` first. If `is_over` is true, the session writes no further messages.
     pub(super) fn begin_with(&mut self, recent: Recent, is_over: bool) {
-        for message in recent.into_messages() {
+        for message in recent.messages {
             if !self.is_over {
                 self.output.buffer().extend_from_slice(&message);
                 self.count_message();
@@ -180,16 +180,6 @@ impl<'a> Session<'a> {
     /// Handles an event, and all further events that are available now, until the output buffer is full. Then reports
     /// gaps.
     fn take_all(&mut self, first: Option<Next>, notices: &mut Notices) {
-        self.gather(first);
-        if self.gaps.is_cluster_lost() {
-            notices.handle_new_cluster(&self.subscription);
-        }
-        for line in self.gaps.tell().lines() {
-            say!("{line}");
-        }
-    }
-
-    fn gather(&mut self, first: Option<Next>) {
         let mut next = Some(first);
         while let Some(event) = next {
             match event {
@@ -210,9 +200,15 @@ impl<'a> Session<'a> {
                 }
             }
             if self.is_over || self.output.is_full() {
-                return;
+                break;
             }
             next = self.subscription.next().now_or_never();
+        }
+        if self.gaps.is_cluster_lost() {
+            notices.handle_new_cluster(&self.subscription);
+        }
+        for line in self.gaps.tell().lines() {
+            say!("{line}");
         }
     }
 
