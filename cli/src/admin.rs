@@ -9,14 +9,12 @@ use broky_tls::{ClientTls, explain_certificate, is_without_tls};
 
 use crate::connect::{tls, token};
 
-/// Timeout of a request. The slowest requests are decisions such as a drain, because a majority of the nodes must
-/// agree.
+/// Timeout of a request. A drain or a similar change takes longest, because a majority of the nodes must agree to it.
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of an answer. No node sends a larger answer.
 const ANSWER_BYTES_MAX: u64 = 16 << 20;
 const NO_ADMIN: &str = "this is not the admin port of a node";
 
-/// The answer of a node.
 pub(crate) struct Answer {
     pub(crate) status: u16,
     pub(crate) body: String,
@@ -39,7 +37,7 @@ pub(crate) fn probe(address: &str, path: &str) -> anyhow::Result<Answer> {
     ask(address, "GET", path, TIMEOUT)
 }
 
-/// Sends a POST request, which asks the cluster for a decision.
+/// Sends a POST request, which changes the cluster: for example, it drains a node or deletes a group.
 pub(crate) fn post(address: &str, path: &str) -> anyhow::Result<Answer> {
     ask(address, "POST", path, TIMEOUT)
 }

@@ -30,7 +30,7 @@ struct Group {
     lost_messages: u64,
     #[serde(default)]
     expired_messages: u64,
-    /// Number of acknowledgements and other settlements that the group ignored, by cause.
+    /// Number of acks, nacks and similar requests of members that the group ignored, by cause.
     ignored_acks: BTreeMap<String, u64>,
 }
 
@@ -40,7 +40,7 @@ struct Member {
     weight: u32,
     credit: u64,
     outstanding_messages: u64,
-    /// Whether the member has let a deadline pass, and has settled nothing since.
+    /// Whether the member has missed an ack deadline, and has not acknowledged or rejected a message since.
     is_silent: bool,
 }
 
@@ -162,7 +162,7 @@ impl Group {
 }
 
 impl Member {
-    /// The member's name, and the number of messages that it holds.
+    /// The member's name, and the number of its unacknowledged messages.
     fn show(&self) -> String {
         let silent = if self.is_silent { ", silent" } else { "" };
         format!("{}({}{silent})", printable(&self.name), self.outstanding_messages)

@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_of_the_library_appear_once_and_those_of_the_node_each_time() {
+    fn only_repeated_errors_of_openraft_are_dropped() {
         let count = |is_on: bool| {
             let lines = Lines::default();
             let writer = lines.clone();

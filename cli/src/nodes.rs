@@ -92,8 +92,8 @@ async fn until_empty(args: &DrainArgs) -> anyhow::Result<()> {
     }
 }
 
-/// The progress of a drain. `seen` has the copies and roles that the node had in its latest status. `said` has those of
-/// the latest report to the user.
+/// The replicas and roles that a draining node still has: `seen` in the latest status, and `said` in the latest report
+/// to the user.
 #[derive(Default)]
 struct Progress {
     seen: Option<Left>,
@@ -104,8 +104,7 @@ struct Progress {
 struct Left {
     copies: u64,
     leads: u64,
-    /// Whether the node has a vote in the raft group of the control plane. The node must not stop before another node
-    /// has replaced its vote.
+    /// Whether the node is a voter in the raft group. It must not stop before another voter has replaced it.
     votes: bool,
     is_alive: bool,
 }

@@ -89,7 +89,7 @@ async fn reply_until_signal(args: &ReplyArgs) -> anyhow::Result<()> {
     work.finish(args, &mut signals).await.map_or(outcome, Ending::outcome)
 }
 
-/// The requests that have no reply yet. The responder keeps them when it subscribes or joins again.
+/// The requests that have no reply yet. `broky reply` keeps them when it subscribes or joins its group again.
 #[derive(Default)]
 struct Work<'a> {
     running: FuturesUnordered<LocalBoxFuture<'a, ()>>,
@@ -132,7 +132,7 @@ async fn open(args: &ReplyArgs) -> anyhow::Result<(Client, Requests)> {
     opened.await
 }
 
-/// Replies to requests until a signal arrives. Returns `None` when the responder must subscribe or join again.
+/// Replies to requests until a signal arrives. Returns `None` when the caller must subscribe or join the group again.
 async fn serve<'a>(
     args: &'a ReplyArgs,
     client: &Client,
@@ -217,14 +217,14 @@ async fn reply(args: &ReplyArgs, client: Client, request: Request) {
 enum Requests {
     /// A subscription, which gets all requests.
     All(Box<Subscription>),
-    /// A member of a group, which gets a share of them.
+    /// A member of a group, which gets a share of the requests.
     Shared(GroupMember),
 }
 
 enum Item {
     Request(Request),
     Gap(Gap),
-    /// The source has ended for this reason. The responder must open a new one.
+    /// The subscription or membership has ended for this reason. `broky reply` must open a new one.
     Lost(&'static str),
 }
 
@@ -234,7 +234,8 @@ enum Request {
 }
 
 impl Requests {
-    /// The next request or gap, or [`Item::Lost`] when the source has ended. Cancelling the call loses nothing.
+    /// The next request or gap, or [`Item::Lost`] when the subscription or membership has ended. Cancelling the call
+    /// loses nothing.
     async fn next(&mut self) -> anyhow::Result<Item> {
         const NEW_CLUSTER: &str = "the broker was started anew";
         let item = match self {

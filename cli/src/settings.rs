@@ -157,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_lose_blanks_and_empty_ones_vanish() {
+    fn addresses_are_trimmed_and_empty_ones_removed() {
         let tidied = |list: &str| {
             let mut addresses = list.split(',').map(str::to_owned).collect();
             tidy(&mut addresses);

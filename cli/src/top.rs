@@ -23,7 +23,7 @@ const TIMEOUT: Duration = Duration::from_secs(4);
 const EVERY: Duration = Duration::from_secs(1);
 /// Columns and lines to assume when the size of the terminal is unknown.
 const SIZE: (usize, usize) = (80, 24);
-/// `ENTER` switches to the terminal's second screen, and `LEAVE` back to the first. So the user's earlier output stays.
+/// `ENTER` switches to the terminal's alternate screen, and `LEAVE` back. So the user's earlier output stays.
 const ENTER: &str = "\x1b[?1049h\x1b[?25l";
 const LEAVE: &str = "\x1b[?25h\x1b[?1049l";
 /// Terminal codes. `HOME` moves to the first line. `CLEAR_LINE` clears the rest of a line and ends it. `CLEAR_REST`

@@ -28,10 +28,10 @@ pub fn use_tls(tls: ClientTls) {
     let _ = TLS.set(tls);
 }
 
-/// The token of this process ([`use_token`]).
+/// The authentication token of this process ([`use_token`]).
 static TOKEN: OnceLock<String> = OnceLock::new();
 
-/// Sends this token with all later calls of this process. Only the first call has an effect.
+/// Authenticates all later requests of this process with this token. Only the first call has an effect.
 ///
 /// # Errors
 /// When the text is not a valid token.
@@ -42,7 +42,7 @@ pub fn use_token(token: String) -> Result<(), InvalidToken> {
     Ok(())
 }
 
-/// The token of this process, if it has one.
+/// The authentication token of this process, if it has one.
 pub fn token() -> Option<&'static str> {
     TOKEN.get().map(String::as_str)
 }

@@ -178,7 +178,7 @@ impl Lines {
     }
 }
 
-/// Writes whole lines, and counts the missing ones.
+/// Writes whole lines, and counts the dropped ones.
 struct Writer<W> {
     out: W,
     /// Number of lines that were dropped since a line was last written.
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn full_queue_drops_new_lines_and_says_where() {
+    fn full_queue_drops_new_lines_and_marks_their_place() {
         let lines = Lines::new();
         let half = format!("{}\n", "x".repeat(WAITING_BYTES_MAX / 2));
         assert!(lines.add(half.clone().into_bytes()));

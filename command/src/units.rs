@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn seconds_are_more_than_none_and_finite() {
+    fn seconds_must_be_positive_and_finite() {
         assert_eq!(parse_seconds("1.5"), Ok(Duration::from_millis(1500)));
         for bad in ["0", "-1", "nan", "inf", "1e10", "", "1s"] {
             assert!(parse_seconds(bad).is_err(), "{bad}");
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn host_and_port_are_both_wanted() {
+    fn address_needs_host_and_port() {
         for good in ["127.0.0.1:1", "[::1]:7400", "node-1.example.org:7400"] {
             assert_eq!(parse_host_port(good), Ok(good.to_owned()));
         }

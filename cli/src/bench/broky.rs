@@ -1,8 +1,7 @@
 //! Measures broky, through the Rust client as any program would use it.
 //!
-//! The client sends messages to their leader by itself. `--read-from` decides which node subscribers read from. The
-//! benchmark uses the same message keys and pattern as for NATS. So with several keys, both brokers must match a
-//! wildcard.
+//! The client sends each message to its vbucket's leader. `--read-from` decides which node subscribers read from. The
+//! keys and the pattern are the same as for NATS. So with several keys, both brokers must match a wildcard.
 
 mod members;
 
@@ -132,7 +131,7 @@ impl Publish for Publisher {
                 place.copy_from_slice(encoded);
             }
             let message = MessageRef::new(self.subject.of(stamp.key), &self.payload);
-            // No ticket is needed: the producer counts failures, and `finish` checks the counts.
+            // Do not await each message's outcome: the producer counts failures, and `finish` checks the counts.
             self.producer.push_detached(message).await?;
         }
         Ok(())
@@ -145,7 +144,6 @@ impl Publish for Publisher {
     }
 }
 
-/// One subscription of the benchmark.
 pub(crate) struct Subscriber {
     subscription: Subscription,
     _client: Client,

@@ -80,8 +80,8 @@ const AHEAD_MAX: u32 = 1 << 26;
 struct AnyOrder {
     /// The first sequence number that is missing.
     missing: u32,
-    /// For `missing` and each later sequence number, whether the message has arrived. The [`Window`](super::window)
-    /// limits the length.
+    /// For `missing` and each later sequence number, whether the message has arrived. The flow control
+    /// ([`window`](super::window)) limits the length.
     later: VecDeque<bool>,
 }
 
@@ -140,7 +140,7 @@ impl Checker {
         self.passed
     }
 
-    /// Counts a message whose payload is too short for a [`Stamp`].
+    /// Counts a message without checking it, because its payload is too short for a sequence number.
     #[inline]
     pub(crate) fn count(&mut self, findings: &mut Findings) {
         self.passed += 1;
@@ -235,7 +235,7 @@ impl Numbering {
     }
 }
 
-/// Errors in the messages of all subscribers together.
+/// Delivery errors, summed over all subscribers.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug, serde::Serialize)]
 pub(crate) struct Losses {
     pub(crate) lost: u64,
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn a_skipped_message_is_lost_and_passed() {
+    fn skipped_message_counts_as_lost_and_as_progress() {
         let (findings, passed) = found(&[0, 3]);
         assert_eq!((findings, passed), (Findings { delivered: 2, ..Findings::default() }, 4));
         assert_eq!(Losses::judge(4, 1, findings), Losses { lost: 2, ..Losses::default() });
@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_taken_in_turn_and_numbered_each() {
+    fn keys_rotate_and_each_has_its_own_sequence() {
         let mut numbering = Numbering::new(3, 2);
         let seen: Vec<_> = (0..5).map(|_| numbering.stamp(0)).map(|stamp| (stamp.key, stamp.sequence)).collect();
         assert_eq!(seen, [(0, 0), (1, 0), (0, 1), (1, 1), (0, 2)]);

@@ -135,7 +135,8 @@ impl Coordinator<'_> {
         }
     }
 
-    /// Waits until all sent messages have arrived. A missing message is a loss, not a failure.
+    /// Waits until all sent messages have arrived. Missing messages cause no error here: the caller counts them as
+    /// lost.
     fn drain(&self) -> Result<()> {
         let subscribers = wide(self.shared.plan.subscribers);
         let drained = |now: Sample| {

@@ -135,8 +135,8 @@ pub(crate) struct Outgoing<'a> {
 }
 
 impl Outgoing<'_> {
-    /// Returns the stamp of the next message. The payload begins with the stamp, and the stamp contains the number of
-    /// the message's key. Returns `None` after the last message.
+    /// Returns the stamp of the next message: its key's number, its sequence number and its send time. The payload must
+    /// begin with the stamp. Returns `None` after the last message.
     #[inline]
     pub(crate) fn take(&mut self) -> Option<Stamp> {
         self.remaining = self.remaining.checked_sub(1)?;
@@ -159,9 +159,8 @@ pub(crate) fn new_latencies() -> anyhow::Result<Histogram<u64>> {
 struct Reader {
     checker: Checker,
     segments: u64,
-    /// The subscriber completes its current segment of the [`Window`] (flow control) when it has received or skipped
-    /// this many messages. The value is stored, because a division for each message would cost more than all other
-    /// steps.
+    /// When the subscriber has received or skipped this many messages, it reports its progress to the flow control
+    /// ([`Window::pass`]). Storing this number saves a costly division for each message.
     segment_end: u64,
 }
 

@@ -15,7 +15,7 @@ use super::units::{narrow, wide};
 /// of an eighth of the window.
 const SEGMENTS: u64 = 8;
 
-/// The limit that all publishers and subscribers of a run share.
+/// Limits how far the publishers of a run may be ahead of the slowest subscriber.
 pub(crate) struct Window {
     capacity: u64,
     segment: u64,
@@ -86,7 +86,7 @@ impl Window {
         self.reserved.load(Ordering::Acquire)
     }
 
-    /// Number of messages that every subscriber has received or skipped, rounded down to whole segments.
+    /// Number of messages that every subscriber has received or skipped, rounded down to a multiple of `segment`.
     pub(crate) fn settled(&self) -> u64 {
         self.settled.load(Ordering::Acquire)
     }
@@ -105,8 +105,7 @@ impl Window {
         if passed.fetch_add(1, Ordering::AcqRel) + 1 < self.readers {
             return;
         }
-        // Reset the counter before the limit rises. Until then, no subscriber can reach the next segment that uses the
-        // same counter.
+        // A later segment reuses this counter. So reset the counter first, and only then let the publishers send more.
         passed.store(0, Ordering::Relaxed);
         self.settled.store((segment + 1) * self.segment, Ordering::Release);
         self.room.notify_waiters();

@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn span_under_way_when_watching_begins_anew_counts_as_a_whole() {
+    fn interruption_that_spans_a_new_measurement_counts_in_full() {
         let start = Instant::now();
         let mut clock = AckClock::new(1, start);
         clock.watch(vec![true]);

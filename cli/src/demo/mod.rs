@@ -90,7 +90,6 @@ async fn demo(input: &Arc<Input>, teller: Teller) -> anyhow::Result<()> {
     outcome
 }
 
-/// The state of a running demo.
 struct Demo {
     input: Arc<Input>,
     teller: Teller,

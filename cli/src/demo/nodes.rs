@@ -35,7 +35,6 @@ pub(super) struct Nodes {
     logs: Logs,
 }
 
-/// One node of the demo.
 pub(super) struct DemoNode {
     pub(super) name: String,
     pub(super) client: SocketAddr,

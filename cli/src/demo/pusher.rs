@@ -1,7 +1,7 @@
 //! The demo's producer. It pushes the lines in order, and records for each one whether and when it was acked.
 //!
-//! The outcomes of one key_partition arrive in order. So one task per key_partition awaits the tickets one after the
-//! other, and notices each ack when it arrives.
+//! The outcomes of one key_partition arrive in order. So one task per key_partition awaits them one after the other,
+//! and notices each ack when it arrives.
 
 use std::ops::{Range, RangeTo};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -26,8 +26,8 @@ pub(super) struct Pusher {
     input: Arc<Input>,
     producer: Producer,
     journal: Arc<Mutex<Journal>>,
-    /// For each key_partition, the channel to the task that awaits its tickets. The producer limits the number of
-    /// messages without an outcome, so the channels do not grow without limit.
+    /// For each key_partition, the channel to the task that awaits its outcomes. The producer limits the number of
+    /// messages without an outcome, which bounds the channels.
     tickets: Vec<mpsc::UnboundedSender<(u64, Ticket)>>,
     tasks: Vec<JoinHandle<()>>,
 }
@@ -86,7 +86,7 @@ impl Pusher {
             let ticket = self.producer.push(message).await?;
             readers.note_pushed(line.key, line.payload);
             if let Some(tickets) = self.tickets.get(self.input.partition_of(number)) {
-                // The task that receives the tickets runs until [`Pusher::finish`], so this cannot fail.
+                // The receiving task runs until [`Pusher::finish`], so this cannot fail.
                 let _ = tickets.send((number, ticket));
             }
         }

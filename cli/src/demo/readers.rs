@@ -115,7 +115,7 @@ impl Readers {
         self.readers.iter().map(|reader| reader.progress.messages.load(Ordering::Relaxed)).sum()
     }
 
-    /// Ends the subscriptions. Returns the [`Tally`] of each subscriber, in the order of [`SUBSCRIBERS`].
+    /// Ends the subscriptions. Returns each subscriber's record of received messages, in the order of [`SUBSCRIBERS`].
     pub(super) async fn stop(self) -> anyhow::Result<Vec<Tally>> {
         self.stop.send_replace(true);
         let mut tallies = Vec::new();

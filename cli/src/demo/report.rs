@@ -16,7 +16,7 @@ pub(super) struct Report {
     /// The name of the node that was killed.
     pub(super) victim: String,
     pub(super) pushed: Pushed,
-    /// One verdict for each subscriber, in the order of [`SUBSCRIBERS`].
+    /// Each subscriber's counts of delivered, lost and repeated messages, in the order of [`SUBSCRIBERS`].
     pub(super) verdicts: Vec<Verdict>,
     /// The longest time without an ack, measured from the death of the node until its restart.
     pub(super) interruption: Interruption,

@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_once_and_in_order_is_good() {
+    fn complete_ordered_delivery_passes_the_check() {
         let verdict = verdict_of(0..TOTAL);
         assert_eq!(verdict, Verdict { expected: TOTAL, delivered: TOTAL, ..Verdict::default() });
         assert!(verdict.is_good());
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn message_that_comes_again_is_duplicated_and_not_reordered() {
+    fn repeated_message_is_duplicated_and_not_reordered() {
         let verdict = verdict_of((0..TOTAL).chain([70]));
         assert_eq!((verdict.duplicated, verdict.reordered, verdict.delivered), (1, 0, TOTAL));
     }

@@ -249,7 +249,7 @@ impl<'a> Pusher<'a> {
                 return Ok(());
             }
         };
-        // When this future is cancelled, [`Self::leave`] counts the message in `offered` as not pushed.
+        // A signal can cancel this future. [`Self::leave`] then counts the message in `offered` as not pushed.
         self.offered = Some(bytes.clone());
         self.pace.wait().await;
         let (key, payload) = match self.delimiter {

@@ -18,14 +18,14 @@ use tokio::time::Instant;
 use super::failed::FailedFile;
 use crate::say::say;
 
-/// When `Inner::waiting` has grown by this many bytes, `push` also removes committed messages from the middle of this
-/// queue.
+/// Each time that this many bytes are added to the queue of pushed messages, `push` removes the committed ones, even
+/// behind a message without an outcome.
 const QUEUED_BYTES_MAX: usize = 32 << 20;
 /// Number of failure lines to show. Consecutive messages that failed for the same reason share a line.
 const SHOWN_MAX: u64 = 10;
 /// How often to check for new outcomes.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// Time without an answer after which stderr shows the reason.
+/// When no node answers for this long, stderr shows the reason.
 const NOTICE_AFTER: Duration = Duration::from_secs(1);
 
 /// The outcomes of one `broky push`. Two futures on the same thread share this value: one pushes messages, the other
@@ -242,9 +242,8 @@ impl Inner {
         None
     }
 
-    /// Records that a node has answered since the last check. The exact time is unknown, so this function assumes the
-    /// time of the last check. With a later time, the first messages could time out before `push` notices that no node
-    /// answers.
+    /// Records that a node has answered since the last check. The exact time is unknown, so this assumes the earliest
+    /// possible one. Otherwise a message could time out while the nodes still count as reachable.
     fn handle_answer(&mut self) {
         self.answered = self.looked;
         self.unanswered = None;

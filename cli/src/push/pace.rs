@@ -15,7 +15,7 @@ pub(super) struct Pace {
 }
 
 impl Pace {
-    /// Creates the pace for `--rate`. `rate` is the maximum number of messages per second. `None` means no limit.
+    /// `rate` is the maximum number of messages per second. `None` means no limit.
     pub(super) fn new(rate: Option<u64>) -> Self {
         #[expect(clippy::cast_precision_loss, reason = "off by less than a nanosecond")]
         let interval = rate.map(|rate| Duration::from_secs_f64(1.0 / rate as f64));
@@ -55,7 +55,7 @@ mod tests {
     }
 
     #[test]
-    fn pause_is_not_made_up_for() {
+    fn no_burst_follows_a_pause() {
         let mut pace = Pace::new(Some(100));
         let start = Instant::now();
         assert!((99..=103).contains(&within_a_second(&mut pace, start)));

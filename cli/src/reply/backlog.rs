@@ -1,14 +1,14 @@
-//! The requests that wait in a responder until it can start another command.
+//! The requests that wait in `broky reply` until it can start another command.
 //!
-//! The responder skips a request that waits here beyond its time to live. The wait counts from the request's arrival,
-//! because the clocks of nodes can differ from the local one.
+//! A request that waits here beyond its time to live is skipped. The wait counts from the request's arrival, because
+//! the clocks of nodes can differ from the local one.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use super::Request;
 
-/// At either limit, the responder stops reading requests.
+/// When the waiting requests reach either limit, `broky reply` stops reading more.
 const REQUESTS_MAX: usize = 4_096;
 const PAYLOAD_BYTES_MAX: usize = 64 << 20;
 

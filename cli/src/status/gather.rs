@@ -31,7 +31,7 @@ pub(super) struct Facts {
     pub(super) memory_used_bytes: Option<u64>,
     pub(super) memory_max_bytes: Option<u64>,
     pub(super) access_hash: Option<String>,
-    /// Whether this node's `access_hash` differs from that of the majority, or no hash has a majority.
+    /// Whether this node's `--access` file differs from that of most nodes, or no version of the file has a majority.
     pub(super) access_differs: bool,
 }
 
@@ -40,7 +40,6 @@ pub(super) struct Facts {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Deserialize)]
 struct HeldLog(u16, u64, u64, u64);
 
-/// The answers of one node.
 struct Answers {
     logs: Option<Vec<HeldLog>>,
     status: Option<Status>,
@@ -133,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lag_is_what_the_copies_lack_of_whoever_has_come_furthest() {
+    fn lag_counts_from_the_most_advanced_replica() {
         let logs = [
             Some(vec![HeldLog(0, 1, 0, 100), HeldLog(1, 1, 0, 40)]),
             Some(vec![HeldLog(0, 1, 0, 90), HeldLog(1, 1, 0, 50)]),
@@ -143,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_evicted_is_no_lag() {
+    fn evicted_messages_do_not_count_as_lag() {
         let logs = [Some(vec![HeldLog(0, 1, 70, 100)]), Some(vec![HeldLog(0, 1, 0, 10)])];
         assert_eq!(lags(&logs), [Some(0), Some(30)]);
     }

@@ -2,7 +2,7 @@
 
 use serde::Deserialize;
 
-/// The `access_hash` of a node without an access file.
+/// The `access_hash` of a node without `--access`, the file of users and permissions.
 pub(super) const NO_ACCESS: &str = "none";
 
 /// The state of the node that answers.

@@ -13,7 +13,7 @@ const SINGLE_MAX: usize = 4;
 #[derive(Debug, Default)]
 pub(crate) struct Gaps {
     by_reason: BTreeMap<String, Vec<Gap>>,
-    /// Whether the cluster was founded anew, so that every vbucket has a gap.
+    /// Whether a new cluster has replaced the old one, so that every vbucket has a gap.
     is_cluster_lost: bool,
 }
 
@@ -27,7 +27,7 @@ impl Gaps {
         self.by_reason.entry(reason).or_default().push(gap);
     }
 
-    /// Whether the cluster was founded anew since the last report.
+    /// Whether a new cluster has replaced the old one since the last report.
     pub(super) fn is_cluster_lost(&self) -> bool {
         self.is_cluster_lost
     }
@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn few_gaps_are_told_one_by_one_and_many_as_one() {
+    fn few_gaps_are_listed_and_many_are_summed() {
         let mut gaps = Gaps::default();
         assert_eq!(gaps.tell(), "");
         gaps.add(gap(3, 5, 7, GapReason::Slow));
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn lost_cluster_is_told_in_one_line() {
+    fn lost_cluster_is_reported_in_one_line() {
         let mut gaps = Gaps::default();
         (0..9).for_each(|vbucket| gaps.add(gap(vbucket, 5, u64::MAX, GapReason::Lost)));
         assert!(gaps.is_cluster_lost());

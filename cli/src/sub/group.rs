@@ -26,8 +26,8 @@ use crate::say::say;
 use crate::signals::{Ending, Signals};
 use crate::stdout;
 
-/// The default for the maximum number of messages that this member holds. With a higher number, messages would wait for
-/// a slow stdout while other members are idle.
+/// The default limit for this member's unacknowledged messages. With a higher limit, messages would wait for a slow
+/// stdout while other members are idle.
 const CREDIT: u64 = 256;
 /// The pause after a failed attempt to join again.
 const JOIN_PAUSE: Duration = Duration::from_millis(100);
@@ -115,7 +115,7 @@ struct Session<'a> {
     left: Option<u64>,
     /// Whether to read no more messages: `--count` is reached, or the membership has ended.
     is_over: bool,
-    /// Whether the cluster was founded anew, or the group has lost its position. Then the command joins again.
+    /// Whether to join again, because a new cluster has replaced the old one, or the group has lost its position.
     must_rejoin: bool,
     failure: Option<anyhow::Error>,
     gaps: Gaps,
@@ -136,7 +136,7 @@ impl Session<'_> {
         };
         let outcome = self.deliver(prepare, notices, &mut then, &mut signals).await;
         if args.exclusive {
-            // The membership is the lock for the `--then` command, so stop that command before leaving the group.
+            // The `--then` command may run only while this process is the group's sole member. Stop it before leaving.
             let ending = if matches!(outcome, Ok(INTERRUPTED)) { Ending::Interrupt } else { Ending::Terminate };
             then.stop(ending, &mut signals).await;
         }
@@ -160,11 +160,11 @@ impl Session<'_> {
             if self.is_over && self.output.is_drained() && (self.failure.is_some() || !is_busy) {
                 break 0;
             }
-            // The exclusive membership is the lock for the `--then` command. When the membership ends while that
-            // command runs, read the member's error, even after `--count` is reached.
+            // With `--exclusive`, the `--then` command must stop when the membership ends. So while that command runs,
+            // read the member's error, even after `--count` is reached.
             let needs_lock = self.args.exclusive && then.is_running();
             if needs_lock && self.failure.is_some() {
-                // The command must stop, even when stdout blocks.
+                // The `--then` command must stop, even when stdout blocks.
                 break 0;
             }
             let is_lock_lost = needs_lock && self.member.has_ended();

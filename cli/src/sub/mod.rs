@@ -78,8 +78,8 @@ async fn subscribe(args: &SubArgs) -> anyhow::Result<()> {
         if args.until_end { opener.until_now().await?.await } else { opener.await }
     });
     let (client, mut subscription) = opened.await?;
-    // With a position file, the user wants to know about every loss. So when the cluster is founded anew, such a
-    // subscription ends with an error. A subscription without a position file continues in the new cluster.
+    // With a position file, the user wants to know about every loss. So when a new cluster replaces the old one, such a
+    // subscription fails. A subscription without a position file continues in the new cluster.
     if file.is_none() {
         subscription.follow_new_clusters();
     }

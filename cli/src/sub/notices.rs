@@ -102,8 +102,8 @@ impl Notices {
         }
     }
 
-    /// Call this when the cluster was founded anew. The command then reports the end of the outage, even if the outage
-    /// was short.
+    /// Call this when a new cluster has replaced the old one. The command then reports the reconnect, even after a
+    /// short outage.
     pub(super) fn handle_new_cluster(&mut self, subscription: &impl Connected) {
         let since = subscription.outage().map_or_else(Instant::now, |outage| outage.since);
         self.lost_since.get_or_insert(since);

@@ -12,12 +12,12 @@ use crate::stdout::Writer;
 /// When the buffer for new messages has this size, it is full. The last message in it may exceed this size.
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// The buffers between the subscription and stdout. `R` is the receipt that the writing thread returns with each
-/// written buffer.
+/// The buffers between the subscription and stdout. Each buffer carries a receipt `R`: the position to store, or the
+/// messages to acknowledge, once the buffer is written.
 pub(super) struct Output<R> {
     gathered: Vec<u8>,
-    /// Whether a message was added since the last write. An empty payload may leave `gathered` empty, but the caller
-    /// still needs the receipt from [`Output::written`].
+    /// Whether a message was added since the last write. An empty payload may leave `gathered` empty, but
+    /// [`Output::written`] must still report that message as written.
     has_messages: bool,
     writer: Writer<Chunk<R>>,
     /// An empty buffer for reuse.
@@ -55,7 +55,6 @@ impl<R: Send + 'static> Output<R> {
         self.gathered.len() >= CHUNK_BYTES
     }
 
-    /// Whether the thread is writing.
     pub(super) fn is_writing(&self) -> bool {
         self.writer.is_writing()
     }
@@ -65,8 +64,8 @@ impl<R: Send + 'static> Output<R> {
         !self.writer.is_writing() && !self.has_messages
     }
 
-    /// Passes the collected messages to the thread that writes to stdout, unless it is still writing. `receipt` returns
-    /// the receipt for these messages, which [`Output::written`] returns later.
+    /// Passes the collected messages to the thread that writes to stdout, unless it is still writing. Once they are
+    /// written, [`Output::written`] returns the result of `receipt`.
     pub(super) fn send(&mut self, receipt: impl FnOnce() -> R) {
         if self.writer.is_writing() || !self.has_messages {
             return;

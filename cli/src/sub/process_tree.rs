@@ -7,7 +7,7 @@ use std::{fs, io};
 
 use rustix::process::{Pid, Signal, getpid, kill_process, set_child_subreaper};
 
-/// The descendants of this process, except those that are older than the tree.
+/// The descendants of this process, except those that already ran before [`ProcessTree::new`].
 pub(super) struct ProcessTree {
     /// The known processes, parents first.
     known: Vec<Pid>,

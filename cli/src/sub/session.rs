@@ -52,7 +52,7 @@ pub(super) struct Session<'a> {
     gaps: Gaps,
     /// When the subscription became active, in nanoseconds since the Unix epoch.
     active_since: i64,
-    /// Whether the cluster was founded anew since the start.
+    /// Whether a new cluster has replaced the old one since the command started.
     is_new_cluster: bool,
     /// Whether the subscription continues at a stored position. Then `--from` does not apply.
     is_resumed: bool,
@@ -98,7 +98,7 @@ impl<'a> Session<'a> {
         self.is_over |= is_over;
     }
 
-    /// Counts a written message.
+    /// Counts a message towards `--count`.
     fn count_message(&mut self) {
         if let Some(left) = &mut self.left {
             *left = left.saturating_sub(1);
@@ -214,9 +214,8 @@ impl<'a> Session<'a> {
 
     /// Whether a message is older than the requested start.
     ///
-    /// When the cluster was founded anew, the subscription continues with the oldest message of the new cluster, so
-    /// that it misses nothing. But `--server` may now lead to another cluster, with messages from before the start of
-    /// this command. A live subscription does not want these older messages.
+    /// When a new cluster replaces the old one, the subscription continues at its oldest message, to miss nothing. But
+    /// the cluster at `--server` may have messages from before this command started. `--from live` must skip those.
     fn is_too_old(&self, message: &Received) -> bool {
         let oldest = match self.args.from {
             Begin::Since(moment) if !self.is_resumed => moment,

@@ -33,14 +33,14 @@ const READ_AHEAD: usize = 256;
 
 type MessageId = (VBucketId, Offset);
 
-/// The messages that the program has not settled, and its decisions. Empty without `--ack manual`.
+/// The messages that wait for a decision such as `ack`, and the decisions from stdin. Empty without `--ack manual`.
 #[derive(Default)]
 pub(super) struct Settlements {
     lines: Option<mpsc::Receiver<io::Result<String>>>,
     open: HashMap<MessageId, GroupMessage>,
 }
 
-/// A decision of the program about a message.
+/// The action that a line on stdin requests for a message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Decision {
     Ack,
@@ -60,14 +60,14 @@ impl Settlements {
         Ok(Self { lines: Some(lines), open: HashMap::new() })
     }
 
-    /// Adds a message that the program will settle. Call this before the message is written to stdout, because the
-    /// program may answer at once.
+    /// Adds a message that needs a decision on stdin. Call this before the message is written to stdout, because the
+    /// reader of stdout may answer at once.
     pub(super) fn add(&mut self, message: GroupMessage) {
-        // When the group delivers a message again, this drops the earlier delivery, which has no effect any more.
+        // A redelivered message replaces its earlier, outdated delivery.
         self.open.insert((message.vbucket(), message.offset()), message);
     }
 
-    /// Whether the program still has to settle a message.
+    /// Whether a message still waits for a decision on stdin.
     pub(super) fn has_open(&self) -> bool {
         !self.open.is_empty()
     }

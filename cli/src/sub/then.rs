@@ -27,7 +27,7 @@ const CHECK_EVERY: Duration = Duration::from_millis(50);
 pub(super) struct Then {
     /// The result of the command, once it has ended. `None` when there is no running command.
     ended: Option<oneshot::Receiver<io::Result<ExitStatus>>>,
-    /// The processes that [`Then::stop`] ends. `None` without a lock, and after the command has succeeded.
+    /// The processes that [`Then::stop`] ends. `None` without `--exclusive`, and after the command has succeeded.
     processes: Option<ProcessTree>,
 }
 
@@ -44,7 +44,7 @@ impl Then {
             let wait = move || {
                 // An error means that `sub` has already ended.
                 let _ = tell.send(reap_until(shell));
-                // Adopted orphans can outlive the shell.
+                // This process can adopt the shell's orphans, which may end later. Reap them too.
                 while retry_on_intr(|| wait(WaitOptions::empty())).is_ok() {}
             };
             std::thread::Builder::new().name("broky-then".to_owned()).spawn(wait)?;
@@ -71,7 +71,7 @@ impl Then {
             Ending::Interrupt => Signal::INT,
             Ending::Terminate => Signal::TERM,
         };
-        // The second step is SIGTERM even after SIGTERM, because programs such as `timeout` send their signal twice.
+        // Only the third signal causes SIGKILL, because programs such as `timeout` send their signal twice.
         for (signal, next) in [(first, "SIGTERM"), (Signal::TERM, "SIGKILL")] {
             if self.is_gone(&mut processes) {
                 return;

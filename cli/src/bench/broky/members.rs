@@ -10,7 +10,7 @@ use futures_util::StreamExt as _;
 use super::super::run::Sink;
 use super::super::target::Receive;
 
-/// After this many messages of a member, the other members and the publishers have their turn.
+/// Maximum number of messages to take from a member in one poll, so that other members and the publishers can run.
 const MESSAGES_MAX: usize = 1_024;
 
 /// All members of a group.

@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_says_where_to_reply() {
+    fn frame_carries_the_reply_subject() {
         let stamp = Stamp { publisher: 0, key: 427, sequence: 5, intended_ns: 6 };
         let mut buffer = Vec::new();
         Frame::new(16, 1000, Some("_INBOX.7")).append(stamp, &mut buffer);

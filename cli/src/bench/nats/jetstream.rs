@@ -74,7 +74,7 @@ impl Target for JetStream {
         })
     }
 
-    /// Opens one connection per subscriber, because their consumers may be at different servers.
+    /// Opens one connection per subscriber, because each has its own JetStream consumer, which may be at any server.
     async fn subscribers(&self, count: usize) -> Result<Vec<Subscriber>> {
         let parser = Parser::new(frame::subject_len(self.plan.keys)).with_reply();
         let mut subscribers = Vec::with_capacity(count);
@@ -210,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_was_stored_counts() {
+    fn only_stored_messages_count() {
         let mut tally = Tally::default();
         tally.take(b"{\"stream\":\"BROKY_BENCH\", \"seq\":1}");
         assert_eq!((tally.stored, &tally.refused), (1, &None));
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn a_burst_ends_with_all_answers() {
+    fn publisher_waits_for_all_answers_after_a_burst() {
         let mut pacing = Pacing { unanswered_max: 4096, burst: Some(1024), of_burst: 0 };
         let missing = [512, 512, 512, 512, 100, 512].map(|messages| pacing.begin(messages));
         assert_eq!(missing, [3584, 3584, 0, 3584, 0, 3584]);

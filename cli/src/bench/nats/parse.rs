@@ -154,13 +154,13 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_reply_subject_is_no_reply_subject() {
+    fn empty_reply_subject_is_skipped() {
         let header = Parser::new(1).header(b"MSG b 1  33\r\n").unwrap();
         assert_eq!((header.sid, header.size, header.len), (1, 33, 13));
     }
 
     #[test]
-    fn messages_are_handed_over_and_the_incomplete_end_is_left() {
+    fn parser_passes_complete_messages_and_returns_the_rest() {
         let mut seen = Vec::new();
         let bytes = b"MSG b 3 2\r\nxy\r\nPING\r\nMSG b 4 0\r\n\r\nMSG b 5 2\r\nx";
         let (event, rest) = Parser::new(1).parse(bytes, |m| seen.push((m.sid, m.payload.to_vec()))).unwrap();
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_of_the_server_ends_it() {
+    fn server_error_fails_the_parse() {
         let error = Parser::new(1).parse(b"-ERR 'Slow Consumer'\r\n", |_| {}).unwrap_err();
         assert_eq!(error.to_string(), "the server says -ERR 'Slow Consumer'");
     }

@@ -21,7 +21,7 @@ use super::super::connection::{connect, request};
 /// Name of the JetStream stream. Every run uses the same name, so that repeated runs leave only one stream in a
 /// cluster.
 const STREAM: &str = "BROKY_BENCH";
-/// The queue group of the members. The server sends each message to one subscription of the group.
+/// Name of the NATS queue group that the members join. The server sends each message to one member.
 pub(super) const QUEUE: &str = "members";
 /// Maximum size of the stream. It has room for the messages of some seconds. In a full stream, JetStream would remove
 /// an old message for each new one, which costs time.
@@ -121,7 +121,7 @@ fn stream_config(replicas: usize) -> Value {
     })
 }
 
-/// The settings of a consumer that sends all messages to this inbox, and needs no acknowledgements.
+/// The settings of a consumer that sends all messages to the subject `inbox`, and needs no acknowledgements.
 pub(super) fn subscriber_config(inbox: &str) -> Value {
     json!({
         "deliver_subject": inbox,

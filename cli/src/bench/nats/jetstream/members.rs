@@ -23,7 +23,7 @@ use super::super::parse::{Event, Message};
 use super::super::reader::Reader;
 use super::cluster::{Cluster, QUEUE, group_config, next_subject};
 
-/// All members of a consumer.
+/// The connections that share one JetStream consumer, like the members of a consumer group.
 pub(crate) struct Members(Vec<Member>);
 
 struct Member {
