@@ -40,7 +40,7 @@ struct Member {
     weight: u32,
     credit: u64,
     outstanding_messages: u64,
-    /// Whether the member has missed an ack deadline, and has not acknowledged or rejected a message since.
+    /// Whether the member has stalled: it missed an ack deadline or, with `--affinity`, gave no credit for that long.
     is_silent: bool,
 }
 
