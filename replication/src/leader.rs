@@ -5,6 +5,9 @@
 //! not commit alone. While the committed ISR has fewer than `min_isr` members, the high watermark does not move. So at
 //! least `min_isr` members hold every committed message. On a single node, the ISR is the leader alone.
 //!
+//! A follower joins the ISR when it holds all committed messages. Under constant load, a follower that answers later
+//! than the ISR never reaches that state by itself. So the high watermark first waits for it ([`Leader::wait_for`]).
+//!
 //! Members are (node, incarnation) pairs. An acknowledgement from another incarnation of the same node does not count
 //! for the member, because a restarted process has an empty log. A new leader knows nothing about a follower's log
 //! until the follower reports its log end in this epoch.
@@ -54,6 +57,8 @@ pub struct Leader {
     isr: Isr,
     /// The ISR that the leader has proposed, until the control plane decides.
     proposed: Option<Vec<Member>>,
+    /// Followers outside the ISR for which the high watermark waits, so that they can join.
+    awaited: Vec<Member>,
     peers: Vec<Peer>,
     /// The leader may assign only offsets below this one. The control plane has reserved them for the current lineage.
     limit: Offset,
@@ -68,7 +73,7 @@ impl Leader {
     pub fn new(epoch: Epoch, me: Member, start: Offset, isr: Isr) -> Self {
         assert!(isr.min > 0, "min_isr is at least one");
         assert!(isr.members.contains(&me), "the ISR {:?} lacks its leader {me}", isr.members);
-        Self { epoch, me, start, isr, proposed: None, peers: Vec::new(), limit: Offset(u64::MAX) }
+        Self { epoch, me, start, isr, proposed: None, awaited: Vec::new(), peers: Vec::new(), limit: Offset(u64::MAX) }
     }
 
     /// The epoch this leader was elected for.
@@ -166,7 +171,7 @@ impl Leader {
             return Some(log_end);
         }
         // The ISR contains the leader, so a lone leader need not read the list.
-        if self.isr.members.len() == 1 && self.proposed.is_none() {
+        if self.isr.members.len() == 1 && self.proposed.is_none() && self.awaited.is_empty() {
             return Some(log_end);
         }
         self.least_log_end(log_end)
@@ -180,7 +185,7 @@ impl Leader {
                 least = least.min(self.log_end_of(member)?);
             }
         }
-        Some(least)
+        Some(self.awaited.iter().filter_map(|member| self.log_end_of(*member)).fold(least, Offset::min))
     }
 
     /// The members that count for the high watermark: the committed ISR, and the members that a pending proposal adds.
@@ -195,6 +200,13 @@ impl Leader {
     pub fn may_join(&self, member: Member, high_watermark: Offset) -> bool {
         let enough = high_watermark.max(self.start);
         !self.isr.members.contains(&member) && self.log_end_of(member).is_some_and(|log_end| log_end >= enough)
+    }
+
+    /// Makes the high watermark wait for these followers outside the ISR, instead of those of the previous call.
+    ///
+    /// Returns whether the list has changed. The high watermark may then be able to advance.
+    pub fn wait_for(&mut self, members: Vec<Member>) -> bool {
+        std::mem::replace(&mut self.awaited, members) != self.awaited
     }
 
     /// Proposes the committed ISR with `joins` added and `leaves` removed. The added and the removed members all count
@@ -251,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn lone_leader_commits_what_it_holds() {
+    fn lone_leader_commits_its_whole_log() {
         assert_eq!(leader(&[], 1).committable(Offset(7)), Some(Offset(7)));
     }
 
@@ -286,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn who_leaves_counts_until_that_is_committed() {
+    fn leaving_member_counts_until_the_change_is_committed() {
         let mut leader = leader(&[(1, 5), (2, 3)], 2);
         let proposal = leader.propose(&[], &[member(2, 1)]).unwrap();
         assert_eq!((proposal.expected, proposal.isr.len()), (IsrVersion(1), 2));
@@ -296,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn who_joins_counts_before_that_is_committed() {
+    fn joining_member_counts_before_the_change_is_committed() {
         let mut leader = leader(&[(1, 7)], 2);
         assert!(!leader.may_join(member(2, 1), Offset(6)), "nothing is known of it");
         leader.handle_ack(member(2, 1), Offset(6));
@@ -308,12 +320,22 @@ mod tests {
     }
 
     #[test]
-    fn who_joins_holds_all_that_the_leader_began_with() {
+    fn joining_member_holds_all_messages_of_earlier_epochs() {
         let mut leader = Leader::new(Epoch(1), member(0, 1), Offset(9), isr(&[0], 1, 1));
         leader.handle_ack(member(1, 1), Offset(8));
         assert!(!leader.may_join(member(1, 1), Offset(4)));
         leader.handle_ack(member(1, 1), Offset(9));
         assert!(leader.may_join(member(1, 1), Offset(4)));
+    }
+
+    #[test]
+    fn awaited_follower_limits_commits_until_the_wait_ends() {
+        let mut leader = leader(&[], 1);
+        leader.handle_ack(member(1, 1), Offset(5));
+        assert!(leader.wait_for(vec![member(1, 1)]));
+        assert_eq!(leader.committable(Offset(7)), Some(Offset(5)));
+        assert!(leader.wait_for(Vec::new()));
+        assert_eq!(leader.committable(Offset(7)), Some(Offset(7)));
     }
 
     #[test]

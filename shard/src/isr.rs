@@ -11,7 +11,8 @@
 //!
 //! A follower is in sync or out of sync for all vbuckets on its link. It joins an ISR when it holds three things: all
 //! committed messages, all messages that the leader's epoch began with, and the state of the producers. A new leader
-//! needs this state to recognise retries.
+//! needs this state to recognise retries. When a follower lacks only the blocks that are on their way to it, commits
+//! wait for it until the next round of proposals. Otherwise constant load could keep it outside the ISR for ever.
 //!
 //! A leader never proposes an ISR below `min_isr`. Otherwise it could end up alone and unable to commit, although the
 //! other replicas may reach one another. It offers to resign instead. The control plane removes dead processes from the
@@ -55,6 +56,15 @@ const MOVE_PER_TICK: usize = 1 << 20;
 /// A leader without a link to any other replica waits at least this long before it offers to resign. The time starts
 /// anew when the vbucket changes or a dead or drained node returns, because links take a while to open.
 const ALONE_MIN: Duration = Duration::from_millis(1_500);
+
+/// The results of one round of proposals, besides the proposals themselves.
+#[derive(Default)]
+struct Findings {
+    /// The links whose followers are still outside an ISR.
+    joining: Vec<SessionId>,
+    /// The vbuckets whose high watermark may have stopped waiting for a follower outside the ISR.
+    released: Vec<VBucketId>,
+}
 
 impl Shard {
     /// The pause before the next [`Shard::handle_tick`]. It is longer while every link keeps its follower in sync and
@@ -161,6 +171,8 @@ impl Shard {
     fn propose(&mut self, out: &mut Outbox) {
         let has_joiners = self.leading.sessions.values().any(|session| session.has_joiners);
         let Some(round) = self.leading.followers.begin_round(self.now, has_joiners) else { return };
+        // This round may advance high watermarks, and a high watermark must not include messages of an open block.
+        self.flush(out);
         let considered =
             self.leading.sessions.iter().filter(|(_, s)| round.is_again || round.may_join && s.has_joiners);
         let sessions: Vec<(SessionId, Member)> = considered.map(|(id, s)| (*id, s.member)).collect();
@@ -168,13 +180,19 @@ impl Shard {
             self.leading.followers.note_joiners(self.now);
         }
         let led: Vec<VBucketId> = self.cluster.led().map(|(vbucket, _)| vbucket).collect();
-        let mut still_joining = Vec::new();
+        let mut findings = Findings::default();
         for vbucket in led {
-            self.propose_one(vbucket, &round, &sessions, &mut still_joining, out);
+            self.propose_one(vbucket, &round, &sessions, &mut findings, out);
+        }
+        // Advance only after the proposals, because from then on each joining follower counts for the high watermark.
+        for vbucket in findings.released {
+            if let Some(replica) = self.replica_mut(vbucket) {
+                replica.advance_high_watermark();
+            }
         }
         for (id, _) in sessions {
             if let Some(session) = self.leading.sessions.get_mut(&id) {
-                session.has_joiners = still_joining.contains(&id);
+                session.has_joiners = findings.joining.contains(&id);
             }
         }
     }
@@ -184,7 +202,7 @@ impl Shard {
         vbucket: VBucketId,
         round: &Round,
         sessions: &[(SessionId, Member)],
-        still_joining: &mut Vec<SessionId>,
+        findings: &mut Findings,
         out: &mut Outbox,
     ) {
         if out.proposals.isr_changes.len() >= BATCH_MAX {
@@ -201,23 +219,21 @@ impl Shard {
         let Some(replica) = self.replicas.at_mut(vbucket) else { return };
         let high_watermark = replica.log().high_watermark();
         let Some(leader) = replica.leader_mut() else { return };
+        let is_outside = |(_, member): &&(SessionId, Member)| !leader.isr().members.contains(member);
+        let is_synced = |id| self.leading.sessions.get(id).is_some_and(|session| session.is_synced(vbucket));
+        findings.joining.extend(candidates.iter().filter(is_outside).map(|(id, _)| *id));
+        let synced = candidates.iter().filter(is_outside).filter(|(id, _)| is_synced(id)).map(|(_, member)| *member);
+        let (joins, awaited): (Vec<Member>, Vec<Member>) =
+            synced.partition(|member| leader.may_join(*member, high_watermark));
+        if leader.wait_for(awaited) {
+            findings.released.push(vbucket);
+        }
         if let Some(proposal) = leader.proposed() {
             if *is_again {
                 out.proposals.isr_changes.push(change(vbucket, proposal));
             }
-            still_joining.extend(candidates.iter().map(|(id, _)| *id));
+            findings.joining.extend(candidates.iter().map(|(id, _)| *id));
             return;
-        }
-        let mut joins = Vec::new();
-        for (id, member) in candidates {
-            if leader.isr().members.contains(&member) {
-                continue;
-            }
-            still_joining.push(id);
-            let is_synced = self.leading.sessions.get(&id).is_some_and(|session| session.is_synced(vbucket));
-            if is_synced && leader.may_join(member, high_watermark) {
-                joins.push(member);
-            }
         }
         let isr = leader.isr();
         let leaves: Vec<Member> = isr.members.iter().copied().filter(|member| leaving.contains(member)).collect();

@@ -232,3 +232,25 @@ fn group_continues_when_its_coordinator_dies() {
     processes_all(&mut world);
     assert_eq!(world.checks.coverage.redelivered, 0);
 }
+
+#[test]
+fn distant_follower_joins_the_isr_under_constant_load() {
+    let (delay_min_us, delay_mean_us, stalls_per_mille, lost_per_mille) = (20_000, 20_000, 0, 0);
+    let (nodes, vbuckets, replicas, min_isr, producers, readers, groups) = (2, 1, 2, 1, 1, 0, 0);
+    let options = Options { nodes, vbuckets, replicas, min_isr, producers, readers, groups, ..Options::of(1) };
+    let mut world =
+        World::at_rest(&Options { delay_min_us, delay_mean_us, stalls_per_mille, lost_per_mille, ..options });
+    let [leader, ..] = world.roles();
+    let push_until = |world: &mut World, in_sync| {
+        world.until(PATIENCE, |world| {
+            world.push();
+            world.run_until(world.now().plus(Duration::from_millis(10)));
+            world.vbucket().isr.len() == in_sync
+        });
+    };
+    world.pause_node(1 - leader);
+    push_until(&mut world, 1);
+    // The lone leader commits each message at once, long before the follower's acknowledgement arrives.
+    world.resume_node(1 - leader);
+    push_until(&mut world, 2);
+}
