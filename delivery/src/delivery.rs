@@ -99,6 +99,12 @@ impl Delivery {
         RelayHandler { relays, feeds, interests, stats }
     }
 
+    /// Whether another node reads messages here for its own clients.
+    #[must_use]
+    pub fn has_relays(&self) -> bool {
+        !self.relays.is_empty()
+    }
+
     /// The retained values: for each key and key_partition, the last committed message with `retain`.
     #[must_use]
     pub fn retained(&self) -> &Retained {

@@ -99,6 +99,10 @@ pub(crate) struct Relays {
 }
 
 impl Relays {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.table.is_empty()
+    }
+
     /// Wakes the waiting relays that may want messages of a committed block.
     pub(crate) fn note_block(&mut self, block: &Block, matches: &Matches) {
         for (at, relay) in &mut self.table {

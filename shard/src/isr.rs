@@ -35,9 +35,13 @@ use crate::outbox::{Outbox, SessionId};
 use crate::sessions::{Session, Stage};
 use crate::shard::Shard;
 
-/// When the leader has sent no frame for this long, it pings the follower. This is shorter than the interval of the
-/// HTTP/2 pings between nodes, so the link needs no HTTP/2 pings.
+/// When the leader has sent no frame for this long, it pings the follower.
 pub(crate) const PING_PERIOD: Duration = Duration::from_millis(750);
+/// A shard is *idle* when it has had no work on its links for this long, except pings.
+const IDLE_AFTER: Duration = Duration::from_secs(2);
+/// The pause between the pings of an idle shard. A broken link delays no message while the shard is idle, and the first
+/// block reveals it as quickly as a ping would.
+pub const IDLE_PERIOD: Duration = Duration::from_secs(8);
 /// Pause between two calls of [`Shard::handle_tick`] while a link needs attention.
 pub const TICK: Duration = Duration::from_millis(50);
 /// How often this shard reports its current offsets to the nodes to which it relays messages, while no message matches
@@ -67,36 +71,66 @@ struct Findings {
 }
 
 impl Shard {
-    /// The pause before the next [`Shard::handle_tick`]. It is longer while every link keeps its follower in sync and
-    /// carries only pings, so that an idle node rarely wakes. The caller has to ask again when a link opens or closes,
-    /// when a follower is absent, and when the cluster map changes.
+    /// The pause before the next [`Shard::handle_tick`]. It is longer while every link keeps its follower in sync. The
+    /// caller has to ask again when a link opens or closes, when a follower is absent, and when the cluster map changes.
+    /// During a pause of [`IDLE_PERIOD`], it has to ask again after every change of the shard.
     #[must_use]
     pub fn tick_pause(&self) -> Duration {
-        // If a frame waits for its acknowledgement longer than [`TICK`], the follower may be silent.
+        if !self.is_calm() {
+            TICK
+        } else if self.periodic.is_idle && !self.has_traffic() {
+            IDLE_PERIOD
+        } else {
+            PING_PERIOD
+        }
+    }
+
+    /// Advances the shard's clock. Without ticks the clock is outdated, so call this before each change of the shard
+    /// during a pause of [`IDLE_PERIOD`].
+    pub fn handle_time(&mut self, now: Timestamp) {
+        self.now = self.now.max(now);
+    }
+
+    /// Whether every follower is in sync and answers quickly, and this shard reads from no other node.
+    fn is_calm(&self) -> bool {
+        // If a frame waits for its acknowledgement longer than `TICK`, the follower may be silent.
         let is_calm = |session: &Session| {
             let is_answered = session.waits_since().is_none_or(|since| self.now.since(since) < TICK);
             session.is_synced_throughout() && !session.has_joiners && is_answered
         };
-        let is_calm = self.leading.followers.is_calm()
+        self.leading.followers.is_calm()
             && self.leading.sessions.values().all(is_calm)
             && self.upstreams.is_unused()
-            && !self.has_histories();
-        if is_calm { PING_PERIOD } else { TICK }
+            && !self.has_histories()
+    }
+
+    /// Whether a follower got messages since the last tick, another node reads from this shard, or a subscription waits
+    /// for a vbucket.
+    fn has_traffic(&self) -> bool {
+        self.leading.sessions.values().any(|session| session.has_sent_messages)
+            || self.delivery.has_relays()
+            || self.upstreams.lacks_vbuckets
     }
 
     /// Does the periodic work on links and ISRs: pings, time-outs, catching up, and proposals. In a cluster of several
     /// nodes, call it after each [`Shard::tick_pause`]. `due` is the time for which the caller planned this call.
     pub fn handle_tick(&mut self, now: Timestamp, due: Timestamp, out: &mut Outbox) {
-        self.now = self.now.max(now);
-        if self.leading.followers.handle_tick(self.now, due) {
+        self.handle_time(now);
+        if !self.is_calm() || self.has_traffic() {
+            self.periodic.busy_at = self.now;
+        }
+        let is_idle = self.now.since(self.periodic.busy_at) >= IDLE_AFTER;
+        // A push does not advance the clock. So a block that an idle shard has sent seems older than it is.
+        if self.leading.followers.handle_tick(self.now, due) || self.periodic.is_idle {
             self.leading.sessions.values_mut().for_each(|session| session.restart_timeouts(self.now));
         }
-        self.note_who_is_absent();
+        self.note_absent_followers();
         for id in self.leading.sessions.keys().copied().collect::<Vec<SessionId>>() {
             let is_urgent = self.lacks_copies(id);
             let Some(session) = self.leading.sessions.get_mut(&id) else { continue };
             session.allowance = if is_urgent { CATCH_UP_PER_TICK } else { MOVE_PER_TICK };
-            if self.now.since(session.last_sent) >= PING_PERIOD {
+            session.has_sent_messages = false;
+            if self.now.since(session.last_sent) >= if is_idle { IDLE_PERIOD } else { PING_PERIOD } {
                 self.ping(id, out);
             }
             self.ask(id, out);
@@ -114,10 +148,12 @@ impl Shard {
             self.delivery.relays().pass();
             self.wake_relays(out);
         }
+        self.periodic.is_idle =
+            is_idle && self.leading.sessions.values().all(|session| session.waits_since().is_none());
     }
 
     /// Records which followers have a link that keeps them in sync, and which have none.
-    fn note_who_is_absent(&mut self) {
+    fn note_absent_followers(&mut self) {
         let is_current = |member: &Member| {
             self.leading.sessions.values().any(|session| session.member == *member && self.keeps_in_sync(session))
         };

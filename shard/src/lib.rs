@@ -57,7 +57,7 @@ mod writers;
 pub use config::{ConfigError, ShardConfig, ShardId};
 pub use followers::LAG_MAX;
 pub use following::InboundError;
-pub use isr::TICK;
+pub use isr::{IDLE_PERIOD, TICK};
 pub use leading::NOTICE_DELAY;
 pub use outbox::{
     Frame, HistoryId, InboundId, Mirror, MirrorBlock, Outbox, Proposals, Reply, SessionId, Ticket, UpstreamId, Waits,

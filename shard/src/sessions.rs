@@ -194,6 +194,8 @@ pub(crate) struct Session {
     synced: u64,
     in_flight: InFlight,
     pub(crate) last_sent: Timestamp,
+    /// Whether a frame has changed the follower's logs since the last tick.
+    pub(crate) has_sent_messages: bool,
     pub(crate) notices: Notices,
     /// Whether the follower's node has subscribers, which wait for commits.
     pub(crate) is_read: bool,
@@ -218,6 +220,7 @@ impl Session {
             synced: 0,
             in_flight: InFlight::default(),
             last_sent: now,
+            has_sent_messages: false,
             notices: Notices::default(),
             is_read: false,
             pass: None,
@@ -302,6 +305,7 @@ impl Session {
     pub(crate) fn send(&mut self, now: Timestamp, bytes: usize, is_catch_up: bool, ends: Ends) -> u64 {
         let seq = self.next_seq;
         self.next_seq += 1;
+        self.has_sent_messages |= !matches!(ends, Ends::Nothing);
         self.in_flight.push(SentFrame { seq, sent_at: now, bytes, is_catch_up, ends });
         self.last_sent = now;
         seq

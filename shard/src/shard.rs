@@ -81,6 +81,10 @@ pub(crate) struct Periodic {
     pub(crate) extended_at: Timestamp,
     /// When the shard last reported its current offsets to the nodes to which it relays messages.
     pub(crate) passed_at: Timestamp,
+    /// The latest tick that found work on the links to other nodes, except pings.
+    pub(crate) busy_at: Timestamp,
+    /// Whether the latest tick found the shard idle, with all frames acknowledged.
+    pub(crate) is_idle: bool,
 }
 
 impl Shard {

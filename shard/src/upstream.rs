@@ -89,6 +89,8 @@ pub(crate) struct Upstreams {
     /// When readers began to wait for the vbucket, because no node relays it and this node has no in-sync copy. `None`
     /// while no reader waits.
     missing_since: VBucketMap<Option<Timestamp>>,
+    /// Whether a subscription waits for a vbucket that this node can neither read locally nor from its leader.
+    pub(crate) lacks_vbuckets: bool,
     pub(crate) histories: Histories,
 }
 
@@ -103,6 +105,7 @@ impl Upstreams {
             narrow: VBucketMap::new(vbuckets, |_| 0),
             sources: VBucketMap::new(vbuckets, |_| Source::None),
             missing_since: VBucketMap::new(vbuckets, |_| None),
+            lacks_vbuckets: false,
             histories: Histories::default(),
         }
     }
@@ -272,6 +275,7 @@ impl Shard {
     /// Asks the current leader of each needed vbucket to relay it (*watches* the vbucket there). Ends outdated
     /// requests.
     pub(crate) fn rewatch(&mut self, out: &mut Outbox) {
+        self.upstreams.lacks_vbuckets = false;
         if self.upstreams.asked.is_empty() && self.upstreams.links.is_empty() {
             return;
         }
@@ -321,6 +325,7 @@ impl Shard {
             view.end_relayed();
             self.mirror(Mirror::EndRelayed { vbucket }, out);
         }
+        self.upstreams.lacks_vbuckets |= is_missing;
         let now = self.now;
         let since = self.upstreams.missing_since.at_mut(vbucket);
         if !is_missing {

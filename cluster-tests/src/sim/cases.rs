@@ -10,7 +10,7 @@ use broky_proto::id::{MapVersion, Member, VBucketId};
 use broky_ring::command::{Command, Step};
 use broky_ring::map::VBucket;
 use broky_ring::placement::Placement;
-use broky_shard::{LAG_MAX, NOTICE_DELAY};
+use broky_shard::{IDLE_PERIOD, LAG_MAX, NOTICE_DELAY, TICK};
 
 use super::How;
 use super::faults::Fault;
@@ -253,4 +253,30 @@ fn distant_follower_joins_the_isr_under_constant_load() {
     // The lone leader commits each message at once, long before the follower's acknowledgement arrives.
     world.resume_node(1 - leader);
     push_until(&mut world, 2);
+}
+
+/// A cluster of three nodes whose leader has been idle for more than a second, and the indices of its nodes.
+fn idle_cluster() -> (World, [usize; 3]) {
+    let mut world = World::small(3);
+    let roles @ [leader, ..] = world.roles();
+    world.until(PATIENCE, |world| world.nodes[leader].process.as_ref().unwrap().shard.tick_pause() == IDLE_PERIOD);
+    world.run_until(world.now().plus(LAG_MAX + TICK));
+    (world, roles)
+}
+
+#[test]
+fn first_push_to_an_idle_leader_reveals_a_broken_link_after_the_usual_timeout() {
+    let (mut world, [leader, follower, _]) = idle_cluster();
+    world.network.cut(Place::Node(follower), Place::Node(leader));
+    world.push();
+    world.run_until(world.now().plus(LAG_MAX - TICK));
+    assert_eq!((world.vbucket().isr.len(), world.checks.coverage.acked), (3, 0));
+    world.until(LAG_MAX, |world| world.checks.coverage.acked == 1);
+}
+
+#[test]
+fn idle_leader_finds_a_broken_link_without_a_push() {
+    let (mut world, [leader, follower, _]) = idle_cluster();
+    world.network.cut(Place::Node(follower), Place::Node(leader));
+    world.until(IDLE_PERIOD + LAG_MAX, |world| world.vbucket().isr.len() == 2);
 }

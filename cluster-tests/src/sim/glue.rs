@@ -99,6 +99,9 @@ impl World {
         let now = self.nodes[at].clock.shows(self.now());
         let process = self.nodes[at].process.as_mut()?;
         let mut out = Outbox::default();
+        if process.shard.tick_pause() == broky_shard::IDLE_PERIOD {
+            process.shard.handle_time(now);
+        }
         let done = act(&mut process.shard, &mut out, now);
         self.look_at(at);
         self.record_node(at);

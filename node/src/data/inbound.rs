@@ -14,15 +14,13 @@ use http::{HeaderValue, Request, Response, StatusCode};
 use hyper::body::Incoming;
 use hyper::server::conn::http2;
 use hyper::service::Service;
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::rt::TokioIo;
 
 use super::consume::MemberBody;
+use super::keep_alive::{PingTimer, SERVED_KEEP_ALIVE, SERVED_KEEP_ALIVE_TIMEOUT};
 use super::outbound::poll_message;
 use super::relay::{HistoryBody, RelayBody};
-use super::{
-    FRAME_BYTES_MAX, FrameQueue, Frames, Method, SERIAL, SERVED_KEEP_ALIVE, SERVED_KEEP_ALIVE_TIMEOUT,
-    STREAM_WINDOW_BYTES,
-};
+use super::{FRAME_BYTES_MAX, FrameQueue, Frames, Method, SERIAL, STREAM_WINDOW_BYTES};
 use crate::worker::{ForwardLink, LocalExecutor, Worker};
 
 /// Serves the streams of one connection.
@@ -30,6 +28,7 @@ struct DataService {
     worker: Rc<Worker>,
     /// The process that has opened the connection.
     from: Member,
+    timer: PingTimer,
 }
 
 impl Service<Request<Incoming>> for DataService {
@@ -46,6 +45,7 @@ impl Service<Request<Incoming>> for DataService {
         let body = request.into_body();
         match method {
             Some(Method::Replicate) => {
+                self.timer.adapt(Method::Replicate);
                 tokio::task::spawn_local(follow(worker, from, body, queue));
             }
             Some(Method::Forward) => {
@@ -113,15 +113,16 @@ async fn take_forwards(worker: Rc<Worker>, link: ForwardLink, mut body: Incoming
 
 /// Serves another process' connection until it ends.
 pub(crate) async fn serve(worker: Rc<Worker>, from: Member, stream: Stream) {
+    let timer = PingTimer::default();
     let connection = http2::Builder::new(LocalExecutor)
-        .timer(TokioTimer::new())
+        .timer(timer.clone())
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(STREAM_WINDOW_BYTES)
         .max_frame_size(FRAME_BYTES_MAX)
         .keep_alive_interval(SERVED_KEEP_ALIVE)
         .keep_alive_timeout(SERVED_KEEP_ALIVE_TIMEOUT)
         .auto_date_header(false)
-        .serve_connection(TokioIo::new(stream), DataService { worker, from });
+        .serve_connection(TokioIo::new(stream), DataService { worker, from, timer });
     if let Err(error) = connection.await {
         tracing::debug!(%from, %error, "a peer's connection broke");
     }

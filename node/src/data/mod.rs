@@ -11,10 +11,9 @@
 mod consume;
 mod frames;
 mod inbound;
+mod keep_alive;
 mod outbound;
 mod relay;
-
-use std::time::Duration;
 
 pub(crate) use consume::{decode_response, encode_request};
 pub(crate) use frames::FrameQueue;
@@ -72,12 +71,3 @@ const FRAME_BYTES_MAX: u32 = 4 << 20;
 /// several blocks. So when a follower has read one block, the next block has already arrived.
 const STREAM_WINDOW_BYTES: u32 = 32 << 20;
 const HISTORY_WINDOW_BYTES: u32 = 256 << 10;
-/// Interval of the HTTP/2 pings that the dialling node sends. On links for pushes and relayed deliveries, only these
-/// pings show that the peer lives. Leaders and followers also exchange pings of their own, far more often.
-const KEEP_ALIVE: Duration = Duration::from_secs(1);
-/// When a ping has no answer for this long, the link ends.
-const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Interval and timeout of the pings that the accepting node sends. When a ping times out, the node closes the link.
-/// Pushes that are still under way are then not stored: their sender has most likely stopped waiting for the outcome.
-const SERVED_KEEP_ALIVE: Duration = Duration::from_secs(2);
-const SERVED_KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(3);

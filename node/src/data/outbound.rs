@@ -15,9 +15,10 @@ use http::{HeaderValue, Request, StatusCode};
 use http_body::Body as _;
 use hyper::body::Incoming;
 use hyper::client::conn::http2;
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::rt::TokioIo;
 
-use super::{FRAME_BYTES_MAX, FrameQueue, KEEP_ALIVE, KEEP_ALIVE_TIMEOUT, Method, SERIAL};
+use super::keep_alive::{KEEP_ALIVE, KEEP_ALIVE_TIMEOUT, PingTimer};
+use super::{FRAME_BYTES_MAX, FrameQueue, Method, SERIAL};
 use crate::process::AbortOnDrop;
 use crate::worker::LocalExecutor;
 
@@ -43,8 +44,10 @@ pub(crate) async fn open(
 ) -> Result<Outbound, DialError> {
     let dialling = async {
         let stream = greet(address, hello, tls).await?;
+        let timer = PingTimer::default();
+        timer.adapt(method);
         let (mut sender, connection) = http2::Builder::new(LocalExecutor)
-            .timer(TokioTimer::new())
+            .timer(timer)
             .initial_stream_window_size(method.window())
             .initial_connection_window_size(method.window())
             .max_frame_size(FRAME_BYTES_MAX)
@@ -159,7 +162,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn peer_that_takes_a_request_and_does_not_answer_may_have_taken_what_came_with_it() {
+    async fn frames_count_as_sent_before_the_peer_answers_the_request() {
         let member = Member { node: NodeId(1), incarnation: Incarnation(1) };
         let hello = Hello { purpose: Purpose::Data, shard: 0, cluster: None, from: Some(member), to: Some(member) };
         let scene = async {

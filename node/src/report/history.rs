@@ -10,7 +10,7 @@ use broky_delivery::SubscriptionId;
 
 use super::events::{self, Event, Kind};
 use crate::admin::{Admin, ask};
-use crate::worker::{ToWorker, WorkerStats};
+use crate::worker::ToWorker;
 
 /// How often a point is added to the history.
 const EVERY: Duration = Duration::from_secs(2);
@@ -45,12 +45,12 @@ pub(crate) async fn keep_history(admin: Arc<Admin>) {
     let (mut gaps, mut missed) = (0, Missed::new());
     loop {
         rest(EVERY).await;
-        let workers = admin.ask_workers(ToWorker::Stats).await;
+        let workers = admin.ask_workers(ToWorker::Counts).await;
         let Some(workers) = workers.filter(|workers| !workers.is_empty()) else { continue };
-        let sum = |of: fn(&WorkerStats) -> u64| workers.iter().map(of).sum::<u64>();
-        let (pushed, delivered) = (sum(|w| w.shard.pushed_messages), sum(|w| w.delivery.delivered_messages));
+        let pushed = workers.iter().map(|(shard, _)| shard.pushed_messages).sum();
+        let delivered = workers.iter().map(|(_, delivery)| delivery.delivered_messages).sum();
         admin.journal.history.lock().unwrap_or_else(PoisonError::into_inner).note(pushed, delivered);
-        let gaps_now = sum(|w| w.delivery.gaps);
+        let gaps_now: u64 = workers.iter().map(|(_, delivery)| delivery.gaps).sum();
         if std::mem::replace(&mut gaps, gaps_now) != gaps_now {
             admin.report_missed(&mut missed).await;
         }

@@ -39,6 +39,8 @@ pub(crate) enum ToWorker {
     Member(MemberCall),
     /// Report the counters of this worker.
     Stats(oneshot::Sender<WorkerStats>),
+    /// Report only the counters that need no scan of the vbuckets or readers.
+    Counts(oneshot::Sender<(ShardStats, DeliveryStats)>),
     /// Report the logs that this worker holds.
     Logs(oneshot::Sender<Vec<HeldLog>>),
     /// Report all subscribers, or only those that get messages with this key and key_partition.
@@ -101,6 +103,10 @@ impl Worker {
                 ToWorker::Member(call) => self.serve_member(call),
                 // Sending an answer fails only when the asking task has timed out.
                 ToWorker::Stats(answer) => drop(answer.send(self.stats())),
+                ToWorker::Counts(answer) => {
+                    let shard = self.shard.read();
+                    let _ = answer.send((shard.stats(), shard.delivery_stats()));
+                }
                 ToWorker::Logs(answer) => drop(answer.send(self.logs())),
                 ToWorker::Readers(asked, answer) => {
                     let report = self.readers.report(&self.shard.read(), &self.clients, asked.as_ref());

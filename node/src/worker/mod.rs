@@ -87,6 +87,9 @@ impl Worker {
 
     /// Changes the shard, and carries out the actions that it requests.
     fn act<T>(self: &Rc<Self>, change: impl FnOnce(&mut Shard, &mut Outbox) -> T) -> T {
+        if self.peers.is_idle.get() {
+            self.shard.write().handle_time(self.peers.now());
+        }
         let done = self.shard.change(change);
         self.dispatch();
         self.shard.request_flush();
@@ -130,6 +133,7 @@ impl Worker {
                 self.reply(reply.ticket, reply.outcome);
             }
         });
+        self.resume_ticks();
     }
 
     fn mirror(&self, outbox: &mut Outbox) {

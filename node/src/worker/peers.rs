@@ -14,7 +14,7 @@ use broky_proto::replicate::{decode_to_follower, decode_to_leader};
 use broky_proto::time::Timestamp;
 use broky_ring::command::Command;
 use broky_ring::map::ClusterMap;
-use broky_shard::{InboundId, NOTICE_DELAY, Outbox, SessionId, ShardId, TICK};
+use broky_shard::{IDLE_PERIOD, InboundId, NOTICE_DELAY, Outbox, SessionId, ShardId, TICK};
 use broky_tls::NodeTls;
 use bytes::Bytes;
 use tokio::sync::{Notify, mpsc, oneshot};
@@ -57,6 +57,8 @@ pub(crate) struct Peers {
     next_id: Cell<u64>,
     /// Wakes [`Worker::keep_ticking`] when a link has opened or closed, or when the shard may want other links.
     pub(super) links_changed: Notify,
+    /// Whether [`Worker::keep_ticking`] takes the long pause of an idle shard.
+    pub(super) is_idle: Cell<bool>,
     /// Wakes [`Worker::keep_noticing`] when the high watermark has moved.
     has_late_notices: Notify,
     /// The certificate of this node. `None` without TLS.
@@ -81,6 +83,7 @@ impl Peers {
             // header as 0. So the ids start at 1.
             next_id: Cell::new(1),
             links_changed: Notify::new(),
+            is_idle: Cell::new(false),
             has_late_notices: Notify::new(),
         }
     }
@@ -282,6 +285,15 @@ impl Worker {
         }
     }
 
+    /// Ends the long pause between the ticks of an idle shard, if the shard has work again.
+    pub(super) fn resume_ticks(&self) {
+        if self.peers.is_idle.get() && self.shard.read().tick_pause() < IDLE_PERIOD {
+            self.peers.is_idle.set(false);
+            self.shard.write().handle_time(self.peers.now());
+            self.peers.links_changed.notify_one();
+        }
+    }
+
     /// Lets the shard check its links to other nodes at intervals, while there are any. The checks time out links and
     /// update ISRs.
     pub(super) async fn keep_ticking(self: Rc<Self>) {
@@ -296,6 +308,7 @@ impl Worker {
                 continue;
             }
             let pause = self.shard.read().tick_pause();
+            self.peers.is_idle.set(pause == IDLE_PERIOD);
             let mut due = self.peers.now().plus(pause);
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
@@ -304,6 +317,7 @@ impl Worker {
                     tokio::time::sleep(TICK).await;
                 }
             }
+            self.peers.is_idle.set(false);
             let now = self.peers.now();
             self.act(|shard, out| shard.handle_tick(now, due, out));
         }

@@ -1,0 +1,57 @@
+//! The HTTP/2 pings that find dead links between nodes.
+//!
+//! On links for pushes and relayed deliveries, only these pings show that the peer lives. On a replication link, the
+//! leader's shard times out its own frames. So there the pings only free abandoned connections, and they can be rare.
+//! Frequent pings would wake an idle node.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use hyper::rt::{Sleep, Timer};
+use hyper_util::rt::TokioTimer;
+
+use super::Method;
+
+/// Interval of the pings that the dialling node sends.
+pub(super) const KEEP_ALIVE: Duration = Duration::from_secs(1);
+/// When a ping has no answer for this long, the link ends.
+pub(super) const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Interval and timeout of the pings that the accepting node sends. When a ping times out, the node closes the link.
+/// Pushes that are still under way are then not stored: their sender has most likely stopped waiting for the outcome.
+pub(super) const SERVED_KEEP_ALIVE: Duration = Duration::from_secs(2);
+pub(super) const SERVED_KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(3);
+/// On a replication link, the interval and the timeout of HTTP/2 pings are longer by this time.
+const REPLICATION_DELAY: Duration = Duration::from_secs(30);
+
+/// The timer for the pings of one connection.
+///
+/// hyper fixes the interval when the connection begins, but only the first request shows the connection's purpose. So
+/// this timer delays hyper's deadlines instead.
+#[derive(Clone, Default)]
+pub(super) struct PingTimer {
+    is_replication: Arc<AtomicBool>,
+}
+
+impl PingTimer {
+    /// Adapts all later deadlines to the purpose of the connection.
+    pub(super) fn adapt(&self, method: Method) {
+        self.is_replication.store(method == Method::Replicate, Ordering::Relaxed);
+    }
+}
+
+impl Timer for PingTimer {
+    fn sleep(&self, duration: Duration) -> Pin<Box<dyn Sleep>> {
+        self.sleep_until(self.now() + duration)
+    }
+
+    fn sleep_until(&self, deadline: Instant) -> Pin<Box<dyn Sleep>> {
+        let delay = if self.is_replication.load(Ordering::Relaxed) { REPLICATION_DELAY } else { Duration::ZERO };
+        TokioTimer::new().sleep_until(deadline + delay)
+    }
+
+    fn now(&self) -> Instant {
+        TokioTimer::new().now()
+    }
+}
