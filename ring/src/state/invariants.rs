@@ -71,9 +71,9 @@ impl ClusterState {
                 (now.isr == before.isr || now.isr_version > before.isr_version, "a new isr has a new version"),
                 (now.lineage_end >= before.lineage_end, "reserved offsets stay reserved"),
                 (!lost || now.lineage >= before.lineage_end, "a lost history is followed by one above it"),
-                (lost || now.lineage == before.lineage, "a history ends only when nobody can hold it"),
+                (lost || now.lineage == before.lineage, "a lineage ends only when no replica can hold it"),
                 (now.lineage == before.lineage || now.epoch > before.epoch, "a new lineage has a new epoch"),
-                (now == before || now.version > before.version, "what changes is stamped"),
+                (now == before || now.version > before.version, "a changed vbucket has a new version"),
             ]);
             rules.map_err(|rule| Violation { rule, vbucket: Some(Box::new((id, now.clone()))) })?;
         }
@@ -92,7 +92,7 @@ impl ClusterState {
             (nodes.iter().all(|(_, node)| node.version <= self.map.version), "no node is newer than the map"),
             (nodes.iter().all(|(id, _)| self.boots.contains_key(id)), "nodes have boot ids"),
             (self.boots.len() == nodes.len(), "boot ids are of registered nodes"),
-            (self.map.version.0 <= self.applied.0, "the map is no newer than what is applied"),
+            (self.map.version.0 <= self.applied.0, "the map is no newer than the last applied entry"),
         ])
     }
 
@@ -128,7 +128,7 @@ impl ClusterState {
             (vbucket.leader.is_none_or(|leader| vbucket.isr.contains(&leader)), "the leader is in the isr"),
             (vbucket.leader.is_some() || vbucket.isr.is_empty(), "an isr has a leader"),
             (vbucket.leader.is_some() || !vbucket.eligible.iter().any(is_alive), "an eligible one alive leads"),
-            (vbucket.has_holders() || !is_room || nobody_can_open, "an empty vbucket is opened by who can"),
+            (vbucket.has_holders() || !is_room || nobody_can_open, "a vbucket has holders when a node can hold it"),
         ])
     }
 
@@ -139,7 +139,7 @@ impl ClusterState {
             (vbucket.epoch <= Epoch(applied), "epochs are applied entries"),
             (vbucket.isr_version <= IsrVersion(applied), "isr versions are applied entries"),
             (vbucket.min_isr >= 1, "min_isr is at least one"),
-            (vbucket.min_isr <= self.goal().min_isr, "min_isr is no more than can be had"),
+            (vbucket.min_isr <= self.goal().min_isr, "min_isr does not exceed the cluster's goal"),
             (vbucket.lineage <= vbucket.lineage_end, "the current lineage is reserved"),
         ])
     }
