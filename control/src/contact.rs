@@ -95,6 +95,11 @@ impl Followed {
         self.quorum = self.quorum.max(quorum);
     }
 
+    /// Records that all members have answered a request that this process sent at `asked`, as the raft leader.
+    pub(super) fn note_all(&mut self, asked: Instant) {
+        self.quorum = self.quorum.max(Some(asked));
+    }
+
     /// The latest moment at which this process was certainly the raft leader: a quorum has answered requests that this
     /// process sent then or later.
     pub(super) fn by_quorum(&self) -> Option<Instant> {
@@ -134,14 +139,14 @@ impl Shared {
         }
         for pause in PAUSES {
             tokio::time::sleep(pause).await;
-            self.note_who_is_gone(&group).await;
+            self.note_dead_voters(&group).await;
         }
         self.losses.is_looking_around.store(false, Ordering::Release);
     }
 
     /// Probes each of the other voters once, and records the dead ones. A voter is dead when its port refuses
     /// connections or another process answers there.
-    async fn note_who_is_gone(self: &Arc<Self>, group: &Group) {
+    async fn note_dead_voters(self: &Arc<Self>, group: &Group) {
         let membership = group.metrics().membership_config.membership().clone();
         let mut probes = JoinSet::new();
         for peer in membership.voter_ids().filter(|id| *id != group.raft_id).filter_map(|id| membership.get_node(&id)) {

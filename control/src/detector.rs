@@ -44,13 +44,13 @@ pub(super) async fn keep_watch(shared: Arc<Shared>, group: Arc<Group>) {
             tokio::select! {
                 _ = metrics.changed() => {}
                 _ = maps.changed() => {}
-                () = timing::rest(timing::SILENCE) => {}
+                () = shared.quiet.rest(timing::SILENCE) => {}
             }
             last = Instant::now();
             continue;
         };
         let now = Instant::now();
-        let was_paused = now.duration_since(last) > timing::PAUSED;
+        let was_paused = shared.quiet.elapsed(last) > timing::PAUSED;
         let lost = shared.evidence.take_lost_leader();
         {
             let mut heard = shared.evidence.heard();
@@ -73,7 +73,7 @@ pub(super) async fn keep_watch(shared: Arc<Shared>, group: Arc<Group>) {
         // process.
         last = Instant::now();
         let next = shared.evidence.heard().next_look(me, last);
-        timing::rest(next - last).await;
+        shared.quiet.rest(next - last).await;
     }
 }
 

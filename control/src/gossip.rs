@@ -19,7 +19,6 @@ use tokio::sync::watch;
 
 use super::ids::random;
 use super::shared::Shared;
-use super::timing;
 
 /// One in this many map comparisons may choose a peer that this node's map lists as dead. The map may be outdated, and
 /// the peer alive.
@@ -48,7 +47,7 @@ pub(super) async fn keep_gossiping(shared: Arc<Shared>, mut ahead: watch::Receiv
     while !shared.node.has_ended() {
         let mut newer = None;
         tokio::select! {
-            () = timing::rest(rounds.next_wait()) => {}
+            () = shared.quiet.rest(rounds.next_wait()) => {}
             // This cannot fail, because the sender lives as long as `shared`.
             _ = map.changed() => {
                 rounds.handle_news();

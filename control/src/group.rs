@@ -21,7 +21,7 @@ use super::propose::ProposeError;
 use super::shared::{Shared, lock};
 use super::store::{Header, LogStore, MachineStore, Replicated, Store, StoreError};
 use super::types::{Answer, GroupId, Machine, Metrics, Peer, Raft, RaftId, Request, Vote};
-use super::{detector, steward, timing};
+use super::{detector, pulse, steward, timing};
 
 /// Raft stores a snapshot after this many new log entries. Then it deletes the log before the snapshot, except the last
 /// [`KEPT_ENTRIES`].
@@ -123,6 +123,7 @@ impl Group {
         *lock(&group.tasks) = vec![
             tokio::spawn(steward::keep_in_order(shared.clone(), group.clone())).abort_handle(),
             tokio::spawn(detector::keep_watch(shared.clone(), group.clone())).abort_handle(),
+            tokio::spawn(pulse::keep_pulsing(shared.clone(), group.clone())).abort_handle(),
             tokio::spawn(follow(shared.clone(), group.clone())).abort_handle(),
         ];
         Ok(group)
@@ -192,7 +193,9 @@ impl Group {
         let limit = timing::LEADERLESS;
         let lives = if leader == self.raft_id {
             let is_alone = metrics.membership_config.voter_ids().count() == 1;
-            is_alone || metrics.millis_since_quorum_ack.is_some_and(|millis| Duration::from_millis(millis) < limit)
+            let is_acked = metrics.millis_since_quorum_ack.is_some_and(|millis| Duration::from_millis(millis) < limit);
+            // Raft's metrics do not include the answers to pulses.
+            is_alone || is_acked || lock(&self.followed).by_quorum().is_some_and(|at| at.elapsed() < limit)
         } else {
             lock(&self.led).is_some_and(|at| at.elapsed() < limit)
         };
@@ -222,6 +225,11 @@ impl Group {
     pub(super) fn note_followed(&self, vote: Vote, by: RaftId, asked: Instant) {
         let membership = self.raft.metrics().borrow().membership_config.membership().clone();
         lock(&self.followed).note(vote, by, asked, self.raft_id, &membership);
+    }
+
+    /// Records that all members have answered the pulse that this process sent at `asked`.
+    pub(super) fn note_followed_by_all(&self, asked: Instant) {
+        lock(&self.followed).note_all(asked);
     }
 
     /// How long ago this process, the raft leader, was last in contact with a quorum, in milliseconds. `None` when this
@@ -293,7 +301,7 @@ async fn follow(shared: Arc<Shared>, group: Arc<Group>) {
         }
         tokio::select! {
             changed = map.changed() => if changed.is_err() { return },
-            () = timing::rest(HEALTH) => {}
+            () = shared.quiet.rest(HEALTH) => {}
         }
         if shared.node.me().is_some() && !group.is_seeded() {
             // The raft leader has sent no entry to this process yet. If the process was replaced or forgotten in the

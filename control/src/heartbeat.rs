@@ -52,11 +52,11 @@ pub(super) async fn keep_beating(shared: Arc<Shared>) {
             _ => None,
         };
         let is_broken = tokio::select! {
-            () = timing::rest(timing::HEARTBEAT) => false,
+            () = shared.quiet.rest(timing::HEARTBEAT) => false,
             () = shared.evidence.heartbeat_due.notified() => false,
             () = async { match &mut link { Some(link) => link.reached().await, None => std::future::pending().await } } => true,
         };
-        let was_paused = last.elapsed() > timing::PAUSED + timing::HEARTBEAT;
+        let was_paused = shared.quiet.elapsed(last) > timing::PAUSED + timing::HEARTBEAT;
         last = Instant::now();
         let (Some(group), Some(me)) = (shared.groups.joined(), shared.node.me()) else { continue };
         let Some((raft, peer)) = group.leader().filter(|_| !group.is_leader()) else {

@@ -6,6 +6,7 @@
 //! - [`seek`], [`founding`]: processes find one another and found exactly one cluster.
 //! - [`refound`]: a new raft group replaces one that has lost its majority for good.
 //! - [`detector`], [`heartbeat`]: the raft leader detects dead members, and the voters detect a dead leader.
+//! - [`pulse`], [`quiet`]: while there is nothing to decide, heartbeats of one byte replace all periodic work.
 //! - [`gossip`]: maps spread without the raft leader.
 //! - [`voters`], [`steward`]: the members and voters of the raft group follow the registered nodes.
 //! - [`propose`]: any node can append an entry to the log.
@@ -44,8 +45,11 @@ mod peer;
 mod port;
 mod propose;
 mod pull;
+mod pulse;
+mod quiet;
 mod refound;
 mod reports;
+mod runtime;
 mod seek;
 mod seldom;
 mod server;

@@ -170,14 +170,18 @@ impl Shared {
         match &answer {
             Ok(_) => self.links.path(address, how).trust(link),
             Err(CallError::Silent(_)) => {
-                let path = self.links.path(address, how);
-                path.note_asked();
-                path.doubt(link);
-                self.seek_way(address, how);
+                self.links.path(address, how).doubt(link);
+                self.note_silence(address, how);
             }
             Err(CallError::Dial(_) | CallError::Status(_)) => {}
         }
         answer
+    }
+
+    /// Starts a search for another path to a peer that did not answer in time.
+    pub(super) fn note_silence(self: &Arc<Self>, address: &str, how: Use) {
+        self.links.path(address, how).note_asked();
+        self.seek_way(address, how);
     }
 
     /// The certificate of this node. `None` when the connections between nodes use no TLS.

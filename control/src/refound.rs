@@ -38,7 +38,7 @@ const PATIENCE: Duration = Duration::from_millis(500);
 pub(super) async fn keep_ready(shared: Arc<Shared>) {
     let mut leaderless: Option<Instant> = None;
     while !shared.node.has_ended() {
-        timing::rest(timing::HEARTBEAT).await;
+        shared.quiet.rest(timing::HEARTBEAT).await;
         let group = shared.groups.joined().filter(|group| group.is_seeded() && group.living_leader().is_none());
         let Some(group) = group.filter(|_| shared.groups.promised().is_none()) else {
             leaderless = None;

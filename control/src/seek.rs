@@ -54,10 +54,10 @@ pub(super) async fn keep_seeking(shared: Arc<Shared>) {
             }
         };
         shared.links.forget_unknown(&shared.known_addresses());
-        let pause = if is_settled { SETTLED } else { timing::MEET };
         tokio::select! {
             () = shared.groups.search.notified() => {}
-            () = timing::rest(pause) => {}
+            () = shared.quiet.rest(SETTLED), if is_settled => {}
+            () = timing::rest(timing::MEET), if !is_settled => {}
         }
     }
 }

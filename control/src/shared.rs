@@ -12,7 +12,7 @@ use broky_proto::id::{Member, VBucketCount};
 use broky_proto::peer::{Hello, Purpose, Reply};
 use broky_proto::peer_v1 as pb;
 use broky_ring::member::{Addresses, BootId, Copies, Zone};
-use broky_tls::NodeTls;
+use broky_tls::{NodeTls, Stream};
 use tokio::sync::mpsc;
 
 use super::acquaintances::Acquaintances;
@@ -21,9 +21,10 @@ use super::evidence::{Evidence, Suspicion};
 use super::groups::Groups;
 use super::links::Links;
 use super::local_node::{LocalNode, standing};
+use super::quiet::Quiet;
 use super::reports::Reporter;
 use super::store::DataDirectory;
-use super::{settings, timing};
+use super::{pulse, settings, timing};
 use crate::audit::Audit;
 use crate::peer::{Gate, PeerStats};
 
@@ -69,6 +70,7 @@ pub(crate) struct Shared {
     pub(super) links: Links,
     pub(super) evidence: Evidence,
     pub(super) losses: Losses,
+    pub(super) quiet: Quiet,
     pub(super) peers: Arc<PeerStats>,
     /// Answers the questions of peers about this node.
     pub(super) reporter: OnceLock<Reporter>,
@@ -95,6 +97,7 @@ impl Shared {
             links: Links::default(),
             evidence: Evidence::new(suspicions),
             losses: Losses::default(),
+            quiet: Quiet::default(),
             peers: Arc::default(),
             reporter: OnceLock::new(),
         }
@@ -135,14 +138,14 @@ impl Gate for Shared {
         let map = self.node.map();
         let is_possible = match (hello.purpose, hello.to) {
             (Purpose::Control | Purpose::Data, None) => true,
-            (Purpose::Control | Purpose::Data, to) => to == self.node.me(),
+            (Purpose::Control | Purpose::Data | Purpose::Pulse, to) => to == self.node.me(),
             (Purpose::Detour, to) => to.is_some_and(|to| map.is_current(to)),
         };
         if !is_possible {
             return Reply::NotMe;
         }
         let Some(from) = hello.from.filter(|_| ours.is_some()) else {
-            // Only registered processes have data to replicate, or may ask for a detour.
+            // Only registered processes may replicate data, send pulses, or ask for a detour.
             return if hello.purpose == Purpose::Control { Reply::Ok } else { Reply::OtherCluster };
         };
         match standing(&map, from) {
@@ -152,6 +155,10 @@ impl Gate for Shared {
             pb::Standing::Forgotten => Reply::Forgotten,
             pb::Standing::Ok | pb::Standing::NotLeader | pb::Standing::Unspecified => Reply::Ok,
         }
+    }
+
+    async fn answer_pulses(self: Arc<Self>, stream: Stream) {
+        pulse::answer_pulses(self, stream).await;
     }
 
     fn place_of(&self, member: Member) -> Option<String> {

@@ -34,7 +34,7 @@ pub(super) async fn keep_in_order(shared: Arc<Shared>, group: Arc<Group>) {
             _ = metrics.changed() => {}
             () = group.steward_due.notified() => {}
             // Raft does not notify the steward of every change, so the steward also checks at intervals.
-            () = timing::rest(timing::HEARTBEAT) => {}
+            () = steward.rest() => {}
         }
         if !group.is_leader() {
             steward = Steward::new(steward.shared, steward.group);
@@ -81,6 +81,17 @@ impl Steward {
             registered: BTreeSet::new(),
             settled: None,
             epochs: BTreeMap::new(),
+        }
+    }
+
+    /// Waits until the next check is due. A steward with unfinished work continues even when other periodic tasks sleep.
+    async fn rest(&mut self) {
+        let is_done =
+            !self.group.is_leader() || self.settled == Some(self.version()) && matches!(self.next_step(), Next::Move);
+        if is_done {
+            self.shared.quiet.rest(timing::HEARTBEAT).await;
+        } else {
+            timing::rest(timing::HEARTBEAT).await;
         }
     }
 

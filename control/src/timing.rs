@@ -17,16 +17,35 @@ use tokio::time::{Instant, Sleep, sleep_until};
 pub static FIRST_BEAT: LazyLock<Instant> = LazyLock::new(Instant::now);
 
 /// Waits for `pause`. A pause of at least one [`HEARTBEAT`] may end early: at the last common beat ([`FIRST_BEAT`])
-/// before its end.
+/// before its end. A pause of two seconds or more ends together with a pulse instead, because an idle node wakes then.
 pub fn rest(pause: Duration) -> Sleep {
     let end = Instant::now() + pause;
-    let since_beat = end.duration_since(*FIRST_BEAT).as_nanos() % HEARTBEAT.as_nanos();
-    let early = if pause < HEARTBEAT { 0 } else { u64::try_from(since_beat).unwrap_or_default() };
-    sleep_until(end - Duration::from_nanos(early))
+    if pause >= Duration::from_secs(2) {
+        return until_pulse(end);
+    }
+    sleep_until(if pause < HEARTBEAT { end } else { round_down(end, HEARTBEAT) })
+}
+
+/// Waits until the last moment up to `end` at which this process would send a pulse, if it were the raft leader.
+pub(crate) fn until_pulse(end: Instant) -> Sleep {
+    sleep_until(round_down(end, PULSE))
+}
+
+/// The latest moment up to `at` that lies a whole number of periods after [`FIRST_BEAT`].
+fn round_down(at: Instant, period: Duration) -> Instant {
+    let excess = at.duration_since(*FIRST_BEAT).as_nanos() % period.as_nanos();
+    at - Duration::from_nanos(u64::try_from(excess).unwrap_or_default())
 }
 
 /// Interval of the heartbeats to the raft leader. It is a multiple of 64 ms, see [`FIRST_BEAT`].
 pub(crate) const HEARTBEAT: Duration = Duration::from_millis(256);
+/// Interval of the pulses, the heartbeats of a raft group that has nothing to decide. A follower's latest proven contact
+/// with the leader can be two intervals old, and that must be well below [`SILENCE`]. It is a multiple of 64 ms.
+pub(crate) const PULSE: Duration = Duration::from_millis(320);
+/// When a pulse or its answer is late by this much, the usual heartbeats resume.
+pub(crate) const PULSE_LATE: Duration = Duration::from_millis(192);
+/// Interval of gossip and of all other periodic tasks, while pulses show that nothing changes.
+pub(crate) const QUIET_CHECK: Duration = Duration::from_secs(60);
 /// A node that is silent for this long counts as dead. That is about four heartbeats.
 pub(crate) const SILENCE: Duration = Duration::from_millis(1000);
 /// The shortest pause between two checks of the raft leader for silent members.
@@ -70,8 +89,10 @@ pub(crate) const RETURN: Duration = Duration::from_secs(3);
 /// When a node has been dead for this long, the cluster rebuilds its replicas on other nodes.
 pub const DEAD_AFTER: Duration = Duration::from_secs(300);
 
-/// Interval of raft's heartbeats.
+/// The shortest interval of raft's heartbeats, and their timeout. Raft sends them at its ticks, once per [`PULSE`].
 pub(crate) const RAFT_HEARTBEAT: Duration = HEARTBEAT;
+// openraft asks for a tick after 1.5 intervals. Rounded down to a pulse, that moment must still lie in the future.
+const _: () = assert!(RAFT_HEARTBEAT.as_millis() * 3 / 2 > PULSE.as_millis());
 /// Raft's election timeouts. A busy machine can delay a heartbeat by 500 ms, and such a delay must cause no election.
 pub(crate) const RAFT_ELECTION_MIN: Duration = Duration::from_millis(1000);
 pub(crate) const RAFT_ELECTION_MAX: Duration = Duration::from_millis(2000);
@@ -88,11 +109,11 @@ mod tests {
 
     #[tokio::test]
     async fn long_pauses_end_at_a_beat_and_short_ones_in_time() {
-        for pause in [HEARTBEAT, SILENCE, HEARTBEAT * 8] {
+        for (pause, period) in [(HEARTBEAT, HEARTBEAT), (SILENCE, HEARTBEAT), (QUIET_CHECK, PULSE)] {
             let before = Instant::now();
             let end = rest(pause).deadline();
             assert!(end > before && end <= Instant::now() + pause);
-            assert_eq!(end.duration_since(*FIRST_BEAT).as_nanos() % HEARTBEAT.as_nanos(), 0);
+            assert_eq!(end.duration_since(*FIRST_BEAT).as_nanos() % period.as_nanos(), 0);
         }
         let before = Instant::now();
         assert!(rest(WATCH).deadline() >= before + WATCH);

@@ -18,6 +18,7 @@ openraft::declare_raft_types!(
         NodeId = RaftId,
         Node = Peer,
         SnapshotData = Cursor<Vec<u8>>,
+        AsyncRuntime = super::runtime::RaftRuntime,
 );
 
 pub(crate) type Raft = openraft::Raft<TypeConfig>;

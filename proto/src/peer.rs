@@ -35,6 +35,8 @@ pub enum Purpose {
     /// A connection to a third process, [`Hello::to`], that the dialing node cannot reach directly. The listener relays
     /// all later bytes between both.
     Detour,
+    /// The raft leader's one-byte heartbeats, while the raft group has nothing to decide. No HTTP/2 follows the hello.
+    Pulse,
 }
 
 /// The first message of the dialing node.
@@ -188,6 +190,7 @@ impl Purpose {
             Self::Control => 1,
             Self::Data => 2,
             Self::Detour => 3,
+            Self::Pulse => 4,
         }
     }
 
@@ -196,6 +199,7 @@ impl Purpose {
             1 => Ok(Self::Control),
             2 => Ok(Self::Data),
             3 => Ok(Self::Detour),
+            4 => Ok(Self::Pulse),
             code => Err(PeerError::Code(code)),
         }
     }

@@ -86,6 +86,9 @@ pub(crate) trait Gate: Send + Sync + 'static {
     /// The answer to a hello.
     fn admit(&self, hello: &Hello) -> Reply;
 
+    /// Serves a connection of the purpose [`Purpose::Pulse`] until it ends.
+    fn answer_pulses(self: Arc<Self>, stream: Stream) -> impl Future<Output = ()> + Send;
+
     /// The peer address of a process of the cluster.
     fn place_of(&self, member: Member) -> Option<String>;
 }
@@ -123,6 +126,7 @@ pub(crate) async fn accept_peers<G, S>(
             match hello.purpose {
                 Purpose::Control => serve(stream, hello, service).await,
                 Purpose::Data => hand_on(stream, hello, permit, &data),
+                Purpose::Pulse => gate.answer_pulses(stream).await,
                 Purpose::Detour => {
                     let place = hello.to.and_then(|to| gate.place_of(to));
                     // When the target is unknown or too many detours are open, the connection closes. The node that

@@ -1,0 +1,63 @@
+//! A raft follower's side of pulses: it answers them, and is in quiet mode while they arrive in time.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use broky_tls::Stream;
+use openraft::raft::AppendEntriesRequest;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::{Offer, receive, send};
+use crate::group::Group;
+use crate::links::Use;
+use crate::shared::Shared;
+use crate::timing;
+
+/// The time from the hello to the leader's first message. The leader connects to all other nodes in between.
+const OFFER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Serves a connection on which the raft leader sends pulses.
+pub(crate) async fn answer_pulses(shared: Arc<Shared>, mut stream: Stream) {
+    let Ok(Ok(offer)) = timeout(OFFER_TIMEOUT, Offer::read(&mut stream)).await else { return };
+    let Some(group) = shared.groups.joined().filter(|group| group.id == offer.group) else { return };
+    // The usual heartbeats continue until the first pulse shows that all nodes have accepted the offer.
+    let Ok(mut received) = exchange(&shared, &group, &offer, &mut stream).await else { return };
+    let Some(quiet) = shared.quiet.begin(&group.raft) else { return };
+    let error = loop {
+        quiet.note_pulse(received);
+        match exchange(&shared, &group, &offer, &mut stream).await {
+            Ok(at) => received = at,
+            Err(error) => break error,
+        }
+    };
+    tracing::debug!(%error, "the pulses of the raft leader have ended");
+    drop(stream);
+    // Raft has seen no heartbeat during quiet mode, and would begin an election at once. So pass the last pulse to raft
+    // as a heartbeat. To raft, that is a delayed message of the leader: it rejects it if the term has ended.
+    let (vote, last) = (offer.vote, Some(offer.last));
+    let heartbeat = AppendEntriesRequest { vote, prev_log_id: last, entries: Vec::new(), leader_commit: last };
+    // This fails only when raft has stopped.
+    let _ = group.raft.append_entries(heartbeat).await;
+}
+
+/// Confirms that this process has the offered state, and waits for the next pulse. Returns the time of its arrival.
+async fn exchange(shared: &Arc<Shared>, group: &Group, offer: &Offer, stream: &mut Stream) -> io::Result<Instant> {
+    if shared.node.has_ended() || !offer.matches(&group.raft.metrics().borrow()) {
+        return Err(io::Error::other("this process does not have the leader's state"));
+    }
+    let answered = Instant::now();
+    send(stream, &[0]).await?;
+    let Ok(pulse) = timeout_at(answered + timing::PULSE + timing::PULSE_LATE, receive(stream)).await else {
+        // Only the direct path may be broken, so look for another one without delay.
+        if let Some((_, leader)) = group.leader() {
+            shared.note_silence(&leader.address, Use::Other);
+        }
+        return Err(io::ErrorKind::TimedOut.into());
+    };
+    // The pulse says how long the leader waited for all answers. So the leader had a quorum at most that long before
+    // this process answered.
+    group.note_answer(answered, u64::from(pulse?), offer.map);
+    group.note_led();
+    Ok(Instant::now())
+}

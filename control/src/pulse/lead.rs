@@ -1,0 +1,120 @@
+//! The raft leader's side of pulses: it decides when quiet mode begins, and sends the pulses.
+
+use std::convert::Infallible;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use broky_proto::id::Member;
+use broky_proto::peer::{Hello, Purpose};
+use broky_tls::Stream;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::{Offer, receive, send};
+use crate::group::Group;
+use crate::links::Use;
+use crate::peer::greet;
+use crate::shared::Shared;
+use crate::timing;
+
+/// The leader's state must be the same before and after a pause of this length. Only then the leader begins to send
+/// pulses.
+const STABLE: Duration = Duration::from_secs(1);
+/// When pulses fail soon after their start, the pause before the next attempt doubles, up to this length.
+const PAUSE_MAX: Duration = Duration::from_secs(16);
+
+/// The leader's connection for pulses to one node.
+struct Follower {
+    member: Member,
+    address: String,
+    stream: Stream,
+}
+
+/// Sends pulses whenever this process leads a group that has nothing to decide. Never returns.
+pub(crate) async fn keep_pulsing(shared: Arc<Shared>, group: Arc<Group>) {
+    let mut pause = STABLE;
+    loop {
+        let before = offer(&shared, &group);
+        shared.quiet.rest(pause).await;
+        let Some(offer) = offer(&shared, &group).filter(|offer| before == Some(*offer)) else {
+            pause = STABLE;
+            continue;
+        };
+        let (begun, mut metrics) = (Instant::now(), group.raft.metrics());
+        pause = tokio::select! {
+            // Check the state first, so that no pulse confirms an outdated offer.
+            biased;
+            _ = metrics.wait_for(|metrics| !offer.matches(metrics)) => STABLE,
+            Err(error) = pulse(&shared, &group, offer) => {
+                tracing::debug!(%error, "the raft leader stops its pulses");
+                if begun.elapsed() > PAUSE_MAX { STABLE } else { (pause * 2).min(PAUSE_MAX) }
+            }
+        };
+        // This fails only when raft has stopped.
+        let _ = group.raft.trigger().heartbeat().await;
+    }
+}
+
+/// The state of this process, if it leads the group and every node is alive and has the whole log.
+fn offer(shared: &Shared, group: &Group) -> Option<Offer> {
+    let (metrics, map) = (group.metrics(), shared.node.map());
+    let offer = Offer { group: group.id, vote: metrics.vote, last: metrics.last_applied?, map: map.version() };
+    // Only a raft leader has these metrics. They list every member of the group.
+    let logs = metrics.replication.as_ref()?;
+    let has_log = |node| {
+        let raft = group.replicated.with(|machine| machine.raft_id(node));
+        raft.is_some_and(|raft| logs.get(&raft) == Some(&Some(offer.last)))
+    };
+    let is_whole =
+        logs.len() == map.nodes().count() && map.nodes().all(|(id, _)| map.alive(id).is_some() && has_log(id));
+    // A leader that has lost its vote needs raft's timer to step down.
+    let is_voter = group.voters().contains(&group.raft_id);
+    (is_whole && is_voter && shared.node.me().is_some() && offer.matches(&metrics)).then_some(offer)
+}
+
+/// Connects to all other nodes, and keeps this process in quiet mode until one of them fails to answer a pulse.
+async fn pulse(shared: &Arc<Shared>, group: &Group, offer: Offer) -> io::Result<Infallible> {
+    let mut followers = connect(shared).await?;
+    let mut sent = Instant::now();
+    exchange(shared, &mut followers, &offer.encode()?, sent).await?;
+    let quiet = shared.quiet.begin(&group.raft).ok_or(io::ErrorKind::ResourceBusy)?;
+    while !shared.node.has_ended() {
+        // A pulse carries the duration of the previous exchange, in milliseconds and rounded up.
+        let millis = u8::try_from(sent.elapsed().as_millis() + 1).map_err(|_| io::ErrorKind::TimedOut)?;
+        group.note_followed_by_all(sent);
+        quiet.note_pulse(sent);
+        timing::until_pulse(sent + timing::PULSE).await;
+        sent = Instant::now();
+        exchange(shared, &mut followers, &[millis], sent).await?;
+    }
+    Err(io::Error::other("this process has to end"))
+}
+
+/// Opens a direct connection to each other node.
+async fn connect(shared: &Shared) -> io::Result<Vec<Follower>> {
+    let mut followers = Vec::new();
+    for (id, node) in shared.node.map().nodes() {
+        let (member, address) = (Member { node: id, incarnation: node.incarnation }, node.addresses.peer.clone());
+        if shared.node.me() != Some(member) {
+            let hello = Hello { purpose: Purpose::Pulse, ..shared.hello(Some(member)) };
+            let stream = timeout(timing::DIAL, greet(&address, &hello, shared.tls())).await?;
+            followers.push(Follower { member, address, stream: stream.map_err(io::Error::other)? });
+        }
+    }
+    Ok(followers)
+}
+
+/// Sends `bytes` to all followers, and waits for all answers. Each answer counts as a heartbeat.
+async fn exchange(shared: &Arc<Shared>, followers: &mut [Follower], bytes: &[u8], now: Instant) -> io::Result<()> {
+    // These writes cannot block: the follower has read all earlier bytes.
+    for follower in followers.iter_mut() {
+        send(&mut follower.stream, bytes).await?;
+    }
+    for follower in followers {
+        let answer = timeout_at(now + timing::PULSE_LATE, receive(&mut follower.stream)).await;
+        // Only the direct path may be broken, so look for another one without delay.
+        answer.inspect_err(|_| shared.note_silence(&follower.address, Use::Raft))??;
+        shared.evidence.note_heard(follower.member);
+    }
+    Ok(())
+}

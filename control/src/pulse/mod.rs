@@ -1,0 +1,79 @@
+//! Pulses: cheap heartbeats for a raft group that has nothing to decide.
+//!
+//! Raft's heartbeats, the members' heartbeats and gossip are gRPC calls. In a stable cluster they only repeat that
+//! nothing has changed, and they cost most of an idle node's CPU time. A *pulse* says the same in one byte.
+//!
+//! When every node is alive and has the whole log, the raft leader opens a plain connection to each node and sends an
+//! [`Offer`]. Then it sends pulses, and each node answers them. Meanwhile all nodes are in quiet mode
+//! ([`super::quiet`]).
+//!
+//! **Invariant:** pulses decide nothing. A late pulse or answer, a broken connection, a log entry or an election only
+//! ends quiet mode. The usual heartbeats then resume at once, and silence counts from the last pulse.
+//!
+//! The leader sends a pulse only when all nodes have answered the previous one. So each pulse proves to its receiver
+//! that a leader with a quorum got the receiver's previous answer. [`super::contact`] needs that proof.
+//!
+//! Source: the quiescence of raft groups in CockroachDB and TiKV.
+
+mod follow;
+mod lead;
+
+use std::io;
+
+use broky_proto::id::MapVersion;
+use broky_tls::Stream;
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+use super::types::{GroupId, LogId, Metrics, Vote};
+pub(super) use follow::answer_pulses;
+pub(super) use lead::keep_pulsing;
+
+/// The first message on a connection for pulses: the raft leader's state. Each pulse confirms that it is unchanged.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+struct Offer {
+    group: GroupId,
+    vote: Vote,
+    /// The last entry of the log. It is committed and applied.
+    last: LogId,
+    map: MapVersion,
+}
+
+impl Offer {
+    /// Whether the raft member with these metrics runs, and has the offered vote and log.
+    fn matches(&self, metrics: &Metrics) -> bool {
+        metrics.running_state.is_ok()
+            && metrics.vote == self.vote
+            && metrics.last_log_index == Some(self.last.index)
+            && metrics.last_applied == Some(self.last)
+    }
+
+    /// The length of the offer in one byte, and then the offer.
+    fn encode(&self) -> io::Result<Vec<u8>> {
+        let mut bytes = postcard::to_stdvec(self).map_err(io::Error::other)?;
+        bytes.insert(0, u8::try_from(bytes.len()).map_err(io::Error::other)?);
+        Ok(bytes)
+    }
+
+    async fn read(stream: &mut Stream) -> io::Result<Self> {
+        let mut bytes = vec![0; usize::from(stream.read_u8().await?)];
+        stream.read_exact(&mut bytes).await?;
+        postcard::from_bytes(&bytes).map_err(io::Error::other)
+    }
+}
+
+async fn send(stream: &mut Stream, bytes: &[u8]) -> io::Result<()> {
+    stream.write_all(bytes).await?;
+    stream.flush().await
+}
+
+/// Reads a pulse or an answer. Each is one byte, and both sides take turns.
+async fn receive(stream: &mut Stream) -> io::Result<u8> {
+    // A buffer that is not filled shows tokio that the socket is empty. That saves a system call at the next read.
+    let mut bytes = [0; 2];
+    match stream.read(&mut bytes).await? {
+        0 => Err(io::ErrorKind::UnexpectedEof.into()),
+        1 => Ok(bytes[0]),
+        _ => Err(io::ErrorKind::InvalidData.into()),
+    }
+}

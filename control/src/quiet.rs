@@ -1,0 +1,76 @@
+//! Quiet mode: while the raft group has nothing to decide, the periodic tasks of the control plane sleep.
+//!
+//! [`super::pulse`] begins and ends this mode. While it lasts, raft neither sends heartbeats nor begins elections by
+//! timeout. Requests of peers and proposals work as usual.
+
+use std::sync::Mutex;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use super::shared::lock;
+use super::timing;
+use super::types::Raft;
+
+/// Whether this process is in quiet mode.
+#[derive(Default)]
+pub(super) struct Quiet {
+    is_on: watch::Sender<bool>,
+    /// When the next pulse is due. The value stays when quiet mode ends.
+    pulse_due: Mutex<Option<Instant>>,
+}
+
+/// Keeps the process in quiet mode until it is dropped.
+pub(super) struct QuietGuard<'a> {
+    quiet: &'a Quiet,
+    raft: &'a Raft,
+}
+
+impl Quiet {
+    /// Begins quiet mode. `None` when another task already keeps the process in this mode.
+    pub(super) fn begin<'a>(&'a self, raft: &'a Raft) -> Option<QuietGuard<'a>> {
+        if self.is_on.send_replace(true) {
+            return None;
+        }
+        raft.runtime_config().tick(false);
+        Some(QuietGuard { quiet: self, raft })
+    }
+
+    pub(super) fn is_on(&self) -> bool {
+        *self.is_on.borrow()
+    }
+
+    /// The pause of a periodic task. Waits for `pause`, and then until quiet mode ends, but at most for
+    /// [`timing::QUIET_CHECK`].
+    pub(super) async fn rest(&self, pause: Duration) {
+        timing::rest(pause).await;
+        if self.is_on() {
+            let mut is_on = self.is_on.subscribe();
+            tokio::select! {
+                _ = is_on.wait_for(|is_on| !is_on) => {}
+                () = timing::rest(timing::QUIET_CHECK) => {}
+            }
+        }
+    }
+
+    /// The time since `last`, without the time that regular pulses have covered. A task uses this to tell a pause of
+    /// the whole process from its own sleep in quiet mode.
+    pub(super) fn elapsed(&self, last: Instant) -> Duration {
+        lock(&self.pulse_due).map_or(last, |due| due.max(last)).elapsed()
+    }
+}
+
+impl QuietGuard<'_> {
+    /// Records that this process has sent or received a pulse in time, at `now`.
+    pub(super) fn note_pulse(&self, now: Instant) {
+        *lock(&self.quiet.pulse_due) = Some(now + timing::PULSE);
+    }
+}
+
+impl Drop for QuietGuard<'_> {
+    fn drop(&mut self) {
+        self.raft.runtime_config().tick(true);
+        self.quiet.is_on.send_replace(false);
+    }
+}
