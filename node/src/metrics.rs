@@ -164,8 +164,9 @@ fn record_ports(admin: &Admin) {
         "Connections carried between two nodes that do not reach each other. Rising: look at the network between \
          nodes.",
     );
-    counter("broky_gossip_comparisons_total", peers.comparisons.load(Ordering::Relaxed))
-        .help("Comparisons of the cluster map with that of another node. Flat in a cluster: the control thread hangs.");
+    counter("broky_gossip_comparisons_total", peers.comparisons.load(Ordering::Relaxed)).help(
+        "Comparisons of the cluster map with that of another node. Flat for minutes in a cluster: the node hangs.",
+    );
     counter("broky_gossip_newer_maps_total", peers.newer_maps.load(Ordering::Relaxed))
         .help("Comparisons that brought a newer cluster map. Rising fast: this node has no path to the raft leader.");
     for name in FORMER_COUNTERS {

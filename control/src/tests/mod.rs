@@ -8,6 +8,7 @@ mod comeback;
 mod death;
 mod forming;
 mod peers;
+mod quiet;
 mod quorum;
 
 use std::collections::BTreeSet;

@@ -39,7 +39,7 @@ fn knows(instance: &Instance) -> bool {
     instance.control().0.groups.joined().is_some_and(|group| group.last_contact().is_some())
 }
 
-fn lineages(instance: &Instance) -> Vec<Lineage> {
+pub(super) fn lineages(instance: &Instance) -> Vec<Lineage> {
     instance.map().vbuckets().map(|(_, vbucket)| vbucket.lineage).collect()
 }
 

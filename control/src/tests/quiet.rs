@@ -1,0 +1,82 @@
+//! Decisions and failures while the cluster is in quiet mode.
+
+use super::quorum::lineages;
+use super::*;
+
+fn group(instance: &Instance) -> Arc<Group> {
+    instance.control().0.groups.joined().unwrap()
+}
+
+/// Waits until all instances have been in quiet mode for `time`, without a break.
+fn until_quiet_for(instances: &[Instance], time: Duration) {
+    let mut since = Instant::now();
+    until("all nodes are quiet", || {
+        if !instances.iter().all(|instance| instance.control().0.quiet.is_on()) {
+            since = Instant::now();
+        }
+        (since.elapsed() > time).then_some(())
+    });
+}
+
+/// A cluster of three whose last usual heartbeat is older than the limit for silence. The first instance leads.
+fn quiet_three() -> Vec<Instance> {
+    let (_, mut instances, _) = three();
+    until_quiet_for(&instances, timing::SILENCE);
+    let first = leader(&instances);
+    instances.rotate_left(first);
+    instances
+}
+
+/// Kills and restarts the `others`. Returns whether the re-founded cluster has the survivor's lineages.
+fn keeps_lineages(survivor: Instance, others: Vec<Instance>) -> bool {
+    let before = lineages(&survivor);
+    let specs: Vec<Spec> = others.iter().map(|instance| instance.spec.clone()).collect();
+    drop(others);
+    let mut instances = start_all(&specs);
+    instances.push(survivor);
+    until_formed(&instances);
+    lineages(&instances[2]) == before
+}
+
+#[test]
+fn decision_after_a_long_quiet_time_causes_no_election_and_no_death() {
+    let instances = quiet_three();
+    // Without heartbeats, raft begins an election after the leader's lease and the election timeout.
+    until_quiet_for(&instances, timing::RAFT_ELECTION_MAX * 2);
+    assert!(instances.iter().all(|instance| group(instance).living_leader().is_some()));
+    let state = || (group(&instances[1]).metrics().vote, instances[1].map().version());
+    let before = state();
+    instances[1].propose(Command::Undrain { node: instances[1].me().node }).unwrap();
+    until_quiet_for(&instances, timing::PULSE);
+    assert_eq!(state(), before);
+}
+
+#[test]
+fn killed_node_is_fenced_and_quiet_mode_ends() {
+    for victim in [0, 1] {
+        let mut instances = quiet_three();
+        let node = instances.remove(victim).me().node;
+        let has_noticed = |it: &Instance| it.liveness(node) == Some(Liveness::Fenced) && !it.control().0.quiet.is_on();
+        until("the killed node is fenced", || instances.iter().all(has_noticed).then_some(()));
+    }
+}
+
+#[test]
+fn survivor_that_got_pulses_keeps_the_lineages() {
+    for survivor in [0, 1] {
+        let mut instances = quiet_three();
+        assert!(keeps_lineages(instances.remove(survivor), instances));
+    }
+}
+
+#[test]
+fn paused_node_is_fenced_and_takes_no_old_pulse_for_contact() {
+    for paused in [0, 1] {
+        let mut instances = quiet_three();
+        let paused = instances.remove(paused);
+        let node = paused.me().node;
+        paused.pause(Duration::from_secs(5));
+        until("the paused node is fenced", || (instances[0].liveness(node) == Some(Liveness::Fenced)).then_some(()));
+        assert!(!keeps_lineages(paused, instances));
+    }
+}
