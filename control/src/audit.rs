@@ -125,7 +125,7 @@ mod tests {
     use std::time::{Duration, Instant};
 
     #[test]
-    fn file_tells_whose_it_is_and_what_it_is_called() {
+    fn audit_file_names_its_process_and_member_id() {
         let folder = std::env::temp_dir().join(format!("broky-audit-{}", std::process::id()));
         std::fs::create_dir_all(&folder).unwrap();
         let path = folder.join("a.audit");

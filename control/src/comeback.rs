@@ -17,9 +17,9 @@ use super::group::Group;
 use super::shared::Shared;
 
 impl Shared {
-    /// Whether this process may register in the cluster of `group`. When another process already runs under the same
-    /// node name, this process ends. When no member of the cluster answers, the result is false, and the caller must
-    /// ask again later.
+    /// Whether this process may register in the cluster of `group`, after a restart with its data directory. When
+    /// another process already runs under the same node name, this process ends. When no member of the cluster answers,
+    /// the result is false, and the caller must ask again later.
     pub(super) async fn may_come_back(self: &Arc<Self>, group: &Group) -> bool {
         if !group.is_reopened.load(Ordering::Relaxed) {
             return true;

@@ -38,8 +38,8 @@ use super::shared::{Shared, lock};
 use super::timing;
 use super::types::{Membership, RaftId, Vote};
 
-/// How many answers of raft leaders this process remembers at most. The newest answer is not enough: it proves that
-/// this process was up to date only once this process has the map version that the answer names.
+/// How many answers of raft leaders this process remembers at most. Each answer names a map version, and counts as
+/// contact only when this process has that version. Until then, an older answer must serve.
 const ANSWERS_MAX: usize = 16;
 
 /// [`Shared::look_around`] probes the other voters once after each of these pauses.
@@ -64,8 +64,8 @@ impl Contacts {
     }
 }
 
-/// Records, while this process is the raft leader, when each member of the raft group last accepted it as the leader. A
-/// member does so when it accepts log entries, or rejects them only because its log conflicts.
+/// When each member of the raft group last accepted this process as the raft leader. Accepting log entries counts, and
+/// so does rejecting them only because of a log conflict.
 #[derive(Debug, Default)]
 pub(super) struct Followed {
     vote: Vote,
@@ -193,7 +193,7 @@ fn was_in_contact_at_loss(
     membership.get_joint_config().iter().all(|voters| {
         let others = voters.iter().filter(|id| **id != me);
         let majority = voters.len() / 2 + 1;
-        // The other voters still have a majority after `spare` deaths.
+        // `spare` is how many of the other voters can die while the rest of them are still a majority.
         let Some(spare) = others.clone().count().checked_sub(majority) else { return true };
         let mut deaths: Vec<Instant> = others.filter_map(&lost).filter(counts).collect();
         deaths.sort_unstable();
@@ -213,7 +213,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answer_counts_once_what_it_told_of_has_come() {
+    fn answer_counts_once_its_map_version_has_arrived() {
         let (mut contacts, start) = (Contacts::default(), Instant::now());
         let at = |millis| start + std::time::Duration::from_millis(millis);
         assert_eq!(contacts.latest(MapVersion(9)), None);
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_was_out_of_contact_for_as_long_as_it_takes_to_be_fenced_may_have_missed_something() {
+    fn process_out_of_contact_long_enough_to_be_fenced_may_miss_decisions() {
         let contact = Instant::now();
         assert!(knew_every_decision(Some(contact), Some(contact + timing::SILENCE / 2)));
         assert!(!knew_every_decision(Some(contact), Some(contact + timing::SILENCE)));

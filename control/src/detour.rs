@@ -49,7 +49,7 @@ struct Found {
     link: Link,
     is_detour: bool,
     /// Whether the latest request on this connection timed out. The peer may only be slow, so the connection stays in
-    /// use until the search finds another connection.
+    /// use until a better one is found, directly or through a third node.
     is_doubted: bool,
 }
 

@@ -161,7 +161,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_was_known_of_a_lost_leader_counts_for_a_moment_and_once() {
+    async fn record_of_a_lost_leader_expires_and_is_used_once() {
         let evidence = Evidence::new(mpsc::unbounded_channel().0);
         let (member, since) = (Member { node: NodeId(1), incarnation: Incarnation(1) }, Instant::now());
         evidence.note_lost_leader(member, since);

@@ -120,8 +120,8 @@ impl Shared {
                 None => return Err(FoundingError::Refused { name, reason: "no answer".to_owned() }),
             }
         }
-        // At first, all participants vote. Otherwise two foundings could both succeed, as the module header explains.
-        // Later the raft leader reduces the number of voters (`super::steward`).
+        // At first, all participants vote, so that only one of two competing new groups can get a majority. Later the
+        // raft leader reduces the number of voters (`super::steward`).
         voters.insert(mine, Peer { name: self.config.name.clone(), address: self.config.addresses.peer.clone() });
         let _changing = self.groups.changing.lock().await;
         let group = self.groups.by_id(&id.0).ok_or(FoundingError::Raft("the promise has expired".to_owned()))?;
@@ -188,8 +188,8 @@ impl Shared {
         let group = match Group::create(self, cluster, id, raft_id, Some(seed)).await {
             Ok(group) => group,
             Err(error) => {
-                // This process cannot store raft's state. If it is in no cluster, it ends, because it could not join
-                // one. If it is in a cluster, it keeps running: it may hold the last replica of some messages.
+                // This process cannot store raft's state. Without a cluster, the process ends, because it can never
+                // join one. In a cluster, the process keeps running: it may hold the last replica of some messages.
                 if self.groups.joined().is_none() {
                     self.node.end(super::End::storage(&error));
                 }

@@ -39,8 +39,8 @@ fn peers(map: &ClusterMap, me: Option<Member>, join: &[String], is_wide: bool) -
 /// peer that has shown a newer map.
 pub(super) async fn keep_gossiping(shared: Arc<Shared>, mut ahead: watch::Receiver<Option<String>>) {
     let seed = random().map(u64::from_be_bytes).unwrap_or_default();
-    // Comparisons that include dead nodes have a schedule of their own. So a dead node never takes the turn of a living
-    // one.
+    // `wide_rounds` also chooses among dead nodes. It is separate from `rounds`, so that a dead node never takes the
+    // turn of a living one.
     let (mut rounds, mut wide_rounds) = (Rounds::new(seed), Rounds::new(!seed));
     let mut comparisons = 0_u32;
     let mut map = shared.node.watch_map();

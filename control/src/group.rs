@@ -194,7 +194,7 @@ impl Group {
         let lives = if leader == self.raft_id {
             let is_alone = metrics.membership_config.voter_ids().count() == 1;
             let is_acked = metrics.millis_since_quorum_ack.is_some_and(|millis| Duration::from_millis(millis) < limit);
-            // Raft's metrics do not include the answers to pulses.
+            // In an idle group, one-byte heartbeats (pulses) replace raft's own. Only `followed` records their answers.
             is_alone || is_acked || lock(&self.followed).by_quorum().is_some_and(|at| at.elapsed() < limit)
         } else {
             lock(&self.led).is_some_and(|at| at.elapsed() < limit)
@@ -227,7 +227,7 @@ impl Group {
         lock(&self.followed).note(vote, by, asked, self.raft_id, &membership);
     }
 
-    /// Records that all members have answered the pulse that this process sent at `asked`.
+    /// Records that all members have answered the pulse (one-byte heartbeat) that this process sent at `asked`.
     pub(super) fn note_followed_by_all(&self, asked: Instant) {
         lock(&self.followed).note_all(asked);
     }
@@ -305,7 +305,7 @@ async fn follow(shared: Arc<Shared>, group: Arc<Group>) {
         }
         if shared.node.me().is_some() && !group.is_seeded() {
             // The raft leader has sent no entry to this process yet. If the process was replaced or forgotten in the
-            // meantime, the leader never sends one. Only the map of another node shows that.
+            // meantime, the leader never sends one. Pull another node's map to detect that case.
             shared.pull_led_map(&group).await;
         }
         let running = group.raft.metrics().borrow().running_state.clone();

@@ -11,11 +11,11 @@ use super::shared::lock;
 use super::timing;
 use super::types::GroupId;
 
-/// A promise of this process to take part in the founding of `group`.
+/// A promise of this process to help found the new raft group `group`, and no other group.
 #[derive(Clone)]
 pub(super) struct Promised {
     pub(super) group: Arc<Group>,
-    /// When the promise ends, unless the founding has begun by then.
+    /// When the promise ends, unless the new group's log has an entry by then.
     pub(super) expires: Instant,
 }
 
@@ -41,7 +41,7 @@ impl Groups {
         lock(&self.current).joined.clone()
     }
 
-    /// The founding that this process has promised to take part in ([`super::founding`]).
+    /// The new raft group that this process has promised to help found ([`super::founding`]).
     pub(super) fn promised(&self) -> Option<Promised> {
         lock(&self.current).promised.clone()
     }

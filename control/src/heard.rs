@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn next_look_is_when_the_first_may_be_silent_and_soon_when_somebody_is_fenced() {
+    async fn next_check_is_at_the_first_timeout_or_soon_while_a_member_is_fenced() {
         let (mut heard, start) = (Heard::default(), Instant::now());
         let late = start + timing::HEARTBEAT;
         heard.note(member(1), start);

@@ -79,8 +79,8 @@ pub(super) async fn keep_beating(shared: Arc<Shared>) {
                 shared.evidence.forget_lost_leader();
             }
             Err(CallError::Dial(error)) if error.is_gone() => {
-                // The heartbeat can fail before this loop sees that the connection broke. So probe the other voters
-                // here as well.
+                // The leader is dead, so check whether more voters have died. A broken connection starts the same
+                // check, but the heartbeat can fail before this loop sees the break.
                 tokio::spawn(shared.clone().look_around(group.clone()));
                 if !std::mem::replace(&mut leader.is_known_gone, true) {
                     tracing::warn!(node = peer.name, "the raft leader refuses connections");

@@ -146,8 +146,8 @@ impl From<GroupError> for ControlError {
                 Self::Ended(End::Retired { directory: path, reason })
             }
             GroupError::Store(error) if error.is_disk() => Self::Disk(error.into()),
-            // Raft reads the database when it starts. A check has just read the whole database without an error. So the
-            // disk has failed since that check.
+            // Raft failed to start from a database that has just passed a full check. So the disk has failed since
+            // then.
             error @ GroupError::Raft(_) => Self::Disk(error.into()),
             error @ (GroupError::Store(_) | GroupError::System(_)) => Self::Group(error.into()),
         }

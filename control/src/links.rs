@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn deadline_of_a_question_is_of_the_connection_as_well() {
+    async fn request_deadline_includes_the_time_to_connect() {
         let shared = Arc::new(lone_shared("n0"));
         // The system accepts connections, but no process answers on them.
         let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -87,7 +87,7 @@ pub(super) struct LocalNode {
     me: watch::Sender<Option<Member>>,
     map: watch::Sender<Arc<ClusterMap>>,
     ended: watch::Sender<Option<End>>,
-    /// Whether this process has ever held all replicas that were assigned to it.
+    /// Whether this process has held all its assigned replicas at least once.
     has_settled: AtomicBool,
     /// The reason why this process is not in a cluster yet.
     pub(super) waiting: Waiting,
@@ -158,8 +158,8 @@ impl LocalNode {
         }
     }
 
-    /// Whether this process has ever held all replicas that were assigned to it. Replicas that it gets later, because
-    /// nodes joined or died, do not change that.
+    /// Whether this process has held all its assigned replicas at least once. Stays true when the cluster assigns more
+    /// replicas later, because nodes joined or died.
     pub(super) fn has_settled(&self) -> bool {
         let is_settled = || self.me().is_some_and(|me| self.map.borrow().is_settled(me));
         if !self.has_settled.load(Ordering::Relaxed) && is_settled() {
@@ -224,8 +224,8 @@ impl LocalNode {
         });
     }
 
-    /// Handles a peer's `reply` to the hello of this process. Ends this process when the reply says that it was
-    /// replaced or forgotten.
+    /// Handles a peer's `reply` to the hello, the first message on a connection. Ends this process when the reply says
+    /// that it was replaced or forgotten.
     pub(super) fn note_reply(&self, reply: Reply) {
         match reply {
             Reply::Replaced(by) => self.end(End::Replaced { name: self.name.clone(), by }),

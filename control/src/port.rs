@@ -27,10 +27,10 @@ const FILES_RESERVED_MIN: usize = 128;
 const FILES_RESERVED_MAX: usize = 4096;
 /// How many connections the admin port may have. With few descriptors, the limit is lower.
 const ADMIN_MAX: usize = 64;
-/// How many connections to the peer port may be unused, which means that no hello has arrived on them.
+/// How many connections to the peer port may be waiting for their first message, the hello.
 const UNUSED_PEERS_MAX: usize = 64;
-/// When the port is full, the node closes an unused connection. The new connection waits at most this long until that
-/// connection is closed.
+/// When the port is full, the node closes a connection that has sent no request. The new connection waits at most this
+/// long until that connection is closed.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(200);
 /// Pause before the next attempt to accept a connection, when the system has no descriptor or memory for one.
 const EXHAUSTED_PAUSE: Duration = Duration::from_millis(50);

@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn dead_voter_is_accounted_for_by_its_node_s_newer_process_be_it_this_one() {
+    fn any_newer_process_of_its_node_proves_a_voter_dead() {
         let peer = |name: &str| Peer { name: name.to_owned(), address: String::new() };
         let [a, b, c] = ["a", "b", "c"].map(peer);
         let missing = [&a, &b, &c];

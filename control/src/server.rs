@@ -206,8 +206,8 @@ impl Shared {
         let promised = self.groups.promised().map(|promised| promised.group);
         let cluster = group.as_ref().map(|group| group.cluster.0.to_vec()).unwrap_or_default();
         let last = group.as_ref().and_then(|group| group.log.last());
-        // A process that has accepted an entry of a founding cannot take part in another founding. So the answer names
-        // the group of that founding.
+        // Once this process has a log entry of a group that is being founded, it cannot help found another group. So
+        // the answer already names that group.
         let bound = group.clone().or(promised.filter(|group| group.log.has_entries()));
         pb::MeetResponse {
             me: Some(self.process()),

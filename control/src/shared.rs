@@ -145,7 +145,7 @@ impl Gate for Shared {
             return Reply::NotMe;
         }
         let Some(from) = hello.from.filter(|_| ours.is_some()) else {
-            // Only registered processes may replicate data, send pulses, or ask for a detour.
+            // Only registered processes may replicate data, send one-byte heartbeats, or have a connection forwarded.
             return if hello.purpose == Purpose::Control { Reply::Ok } else { Reply::OtherCluster };
         };
         match standing(&map, from) {

@@ -84,7 +84,8 @@ impl Steward {
         }
     }
 
-    /// Waits until the next check is due. A steward with unfinished work continues even when other periodic tasks sleep.
+    /// Waits until the next check is due. `quiet.rest` sleeps longer while the raft group is idle, so use it only when
+    /// no work is left.
     async fn rest(&mut self) {
         let is_done =
             !self.group.is_leader() || self.settled == Some(self.version()) && matches!(self.next_step(), Next::Move);

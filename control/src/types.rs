@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn refounded_state_goes_on_above_every_index_used() {
+    fn refounded_state_continues_above_every_used_index() {
         let mut machine = founded();
         machine.apply(900, register("a", 1, 10));
         let incarnation = machine.state().map().node(NodeId(1)).unwrap().incarnation;

@@ -83,10 +83,10 @@ pub struct DataConnection {
 
 /// Decides which connections the peer port accepts.
 pub(crate) trait Gate: Send + Sync + 'static {
-    /// The answer to a hello.
+    /// Accepts or rejects a connection by its first message, the hello.
     fn admit(&self, hello: &Hello) -> Reply;
 
-    /// Serves a connection of the purpose [`Purpose::Pulse`] until it ends.
+    /// Answers the raft leader's one-byte heartbeats ([`Purpose::Pulse`]) until the connection ends.
     fn answer_pulses(self: Arc<Self>, stream: Stream) -> impl Future<Output = ()> + Send;
 
     /// The peer address of a process of the cluster.

@@ -105,7 +105,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn file_is_what_a_vector_would_be(steps in prop::collection::vec((0_u64..100_000, 0_usize..50_000, any::<u8>()), 1..30)) {
+        fn paged_file_behaves_like_a_vector(steps in prop::collection::vec((0_u64..100_000, 0_usize..50_000, any::<u8>()), 1..30)) {
             let (file, mut model) = (MemoryBackend::default(), Vec::new());
             for (offset, len, byte) in steps {
                 if byte % 4 == 0 {

@@ -68,7 +68,7 @@ fn create(directory: &Path) -> PathBuf {
 }
 
 #[test]
-fn reopened_database_knows_whose_it_is() {
+fn reopened_database_keeps_its_header() {
     let scratch = Scratch::new();
     let path = create(&scratch.0);
     assert_eq!(Store::open(&path).unwrap().1, header(7));

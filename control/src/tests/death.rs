@@ -61,7 +61,7 @@ fn process_that_was_started_in_the_raft_leaders_place_is_not_taken_for_it() {
 }
 
 #[test]
-fn paused_follower_is_fenced_and_returns_as_what_it_was() {
+fn paused_follower_is_fenced_and_returns_with_the_same_incarnation() {
     let (_, instances, leader) = three();
     let paused = &instances[(leader + 1) % 3];
     let me = paused.me();
@@ -100,7 +100,7 @@ fn paused_raft_leader_is_replaced_and_returns_as_a_follower() {
 }
 
 #[test]
-fn what_was_known_of_a_lost_leader_is_forgotten_once_a_leader_answers() {
+fn record_of_a_lost_leader_is_deleted_once_a_leader_answers() {
     let (_, mut instances, first) = three();
     let old = instances.remove(first);
     let long_ago = tokio::time::Instant::now() - timing::SILENCE * 2;
@@ -124,7 +124,7 @@ fn what_was_known_of_a_lost_leader_is_forgotten_once_a_leader_answers() {
 }
 
 #[test]
-fn member_that_somebody_else_cannot_reach_is_not_fenced_while_the_leader_can() {
+fn member_reported_as_unreachable_is_not_fenced_while_the_leader_reaches_it() {
     let (_, instances, leader) = three();
     let (reporter, about) = (&instances[(leader + 1) % 3], &instances[(leader + 2) % 3]);
     let me = about.me();

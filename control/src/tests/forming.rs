@@ -55,7 +55,7 @@ fn join_lists_may_differ() {
 }
 
 #[test]
-fn nobody_founds_before_everybody_has_come() {
+fn no_cluster_forms_before_all_expected_nodes_have_met() {
     let specs = Spec::many(3);
     let early: Vec<Instance> = specs[..2].iter().map(Spec::start).collect();
     for node in &early {
@@ -122,7 +122,7 @@ fn node_that_finds_a_cluster_joins_it_although_it_could_found_one() {
 }
 
 #[test]
-fn six_found_a_cluster_and_five_go_on_voting() {
+fn six_nodes_found_a_cluster_and_five_remain_voters() {
     let instances = start_all(&Spec::many(6));
     until_formed(&instances);
     until("one is a learner", || {

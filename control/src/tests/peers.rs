@@ -21,7 +21,7 @@ fn say(address: SocketAddr, bytes: &[u8]) -> Reply {
 }
 
 #[test]
-fn only_who_belongs_is_let_in() {
+fn peer_port_rejects_foreign_replaced_and_forgotten_processes() {
     let node = Spec::lone("a").start();
     let cluster = until_formed(std::slice::from_ref(&node));
     assert_eq!(node.control().0.groups.cluster(), Some(cluster));
@@ -40,7 +40,7 @@ fn only_who_belongs_is_let_in() {
         (Hello { to: Some(old), ..hello }, Reply::NotMe),
         (Hello { from: Some(old), ..hello }, Reply::Replaced(me.incarnation)),
         (Hello { from: Some(stranger), ..hello }, Reply::Forgotten),
-        // `newcomer` registered after this map was made, so its absence does not mean that it was forgotten.
+        // `newcomer` registered after this map was made, so its absence from the map does not mean that it was removed.
         (Hello { from: Some(newcomer), ..hello }, Reply::Ok),
         (data, Reply::Ok),
         (Hello { from: None, ..data }, Reply::OtherCluster),
@@ -58,7 +58,7 @@ fn only_who_belongs_is_let_in() {
 }
 
 #[test]
-fn data_connections_are_handed_on_with_what_they_said() {
+fn data_connections_are_handed_on_with_their_hello() {
     let mut node = Spec::lone("a").start();
     let cluster = until_formed(std::slice::from_ref(&node));
     let from = Some(node.me());
@@ -76,7 +76,7 @@ fn data_connections_are_handed_on_with_what_they_said() {
 }
 
 #[test]
-fn detour_leads_to_whom_it_names() {
+fn detour_leads_to_the_named_process() {
     let (_, instances, _) = three();
     let [near, via, far] = &instances[..] else { panic!() };
     let hello = |purpose, to| Hello {
@@ -131,7 +131,7 @@ fn process_to_which_there_is_no_way_is_silent() {
 }
 
 #[test]
-fn strangers_who_say_nothing_do_not_keep_peers_out_for_ever() {
+fn silent_connections_do_not_keep_peers_out_for_ever() {
     let node = Spec::lone("a").start();
     until_formed(std::slice::from_ref(&node));
     let silent: Vec<TcpStream> = (0..100).map(|_| TcpStream::connect(node.spec.address).unwrap()).collect();

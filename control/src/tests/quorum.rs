@@ -73,7 +73,7 @@ fn survivor_whose_workers_are_the_first_to_notice_knew_all() {
 }
 
 #[test]
-fn survivor_that_slept_while_the_others_went_on_begins_new_lineages() {
+fn paused_survivor_that_missed_decisions_begins_new_lineages() {
     for led in [false, true] {
         let (_, mut instances, leader) = three();
         let cluster = until_formed(&instances);
@@ -141,7 +141,7 @@ fn learner_that_slept_through_a_re_founding_follows_the_cluster() {
 }
 
 #[test]
-fn survivor_waits_for_everybody_and_keeps_its_map() {
+fn survivor_waits_for_all_voters_and_keeps_its_map() {
     let (_, mut instances, leader) = three();
     let cluster = until_formed(&instances);
     let survivor = instances.remove((leader + 1) % 3);
@@ -221,7 +221,7 @@ fn directory_in_use_is_refused() {
 }
 
 #[test]
-fn damaged_or_foreign_database_is_told_by_name() {
+fn error_names_the_damaged_or_foreign_database() {
     let scratch = Scratch::new();
     let spec = Spec::lone("a").with_data(&scratch.0);
     until_formed(&[spec.start()]);
