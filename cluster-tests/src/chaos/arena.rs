@@ -29,7 +29,7 @@ const FOUNDED_LIMIT: Duration = Duration::from_secs(60);
 /// After the kill of a node, the clients receive the last replies of the node within this time.
 const LAST_WORDS: Duration = Duration::from_millis(20);
 /// After the last fault, every vbucket must have a leader and all its copies in sync within this time. A scenario can
-/// set a longer limit, but no shorter one.
+/// set a longer limit, but not a shorter one.
 const REST_LIMIT: Duration = Duration::from_secs(120);
 
 /// A running cluster with its clients. Scenarios call the methods of this type to inject faults.

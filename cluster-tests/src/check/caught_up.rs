@@ -44,7 +44,7 @@ impl<'a> Stretch<'a> {
 
     pub(super) fn reach(&mut self, next: Offset, step: &Step) {
         self.origin = step.origin;
-        // Only `judge_lag` needs these times, and it judges only readers with the role `Plain`.
+        // Only `judge_lag` needs these times, and it judges only `Plain` readers, which read at full speed.
         let is_lag = self.session.role == ReaderRole::Plain;
         if is_lag && self.progress.last().is_none_or(|(known, _)| *known < next) {
             self.progress.push((next, step.at));

@@ -212,7 +212,7 @@ pub(crate) struct Entry {
     pub(crate) origin: Origin,
 }
 
-/// A position in the log of the message's vbucket, and what the history says about the message there.
+/// A position in the log of the message's vbucket, and the records that show the message there.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Place {
     pub(crate) cluster: ClusterNo,

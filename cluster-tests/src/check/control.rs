@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn emptying_the_isr_on_paper_is_no_death() {
+    fn empty_isr_in_the_control_log_is_not_a_death() {
         let log = log(&[(1, meta(1, 0, &[1, 2], &[])), (10, meta(2, 0, &[], &[])), (20, meta(3, 1, &[3], &[]))]);
         assert_eq!(voids(&log, 0, &lives(&[(1, None), (2, None), (3, None)])), NEVER);
         assert_eq!(voids(&log, 0, &lives(&[(1, Some(5)), (2, Some(6)), (3, None)])), [6], "once, not once per entry");
@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn entry_counts_from_the_first_who_applied_it() {
+    fn entry_counts_from_the_first_node_that_applied_it() {
         let log = log(&[(30, meta(1, 0, &[1], &[])), (20, meta(1, 0, &[1], &[]))]);
         assert_eq!(log.versions(CLUSTER, VBUCKET).len(), 1);
         assert_eq!(log.versions(CLUSTER, VBUCKET)[0].at, Nanos(20));

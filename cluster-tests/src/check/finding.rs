@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn earliest_are_kept_in_whatever_order_they_come() {
+    fn earliest_findings_are_kept_in_any_order_of_arrival() {
         let orders = [[1, 2, 3, 4, 5], [5, 4, 3, 2, 1], [3, 1, 5, 2, 4]];
         let kept = orders.map(|order| {
             let mut findings = Findings::new(3);

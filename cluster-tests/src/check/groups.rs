@@ -76,7 +76,7 @@ pub struct GroupFigures {
     pub memberships: u64,
     /// Number of memberships that ended because the client died.
     pub died: u64,
-    /// Number of memberships that the client ended before the group was drained.
+    /// Number of memberships that the client ended before the group ran out of messages.
     pub left: u64,
     /// Number of memberships that the broker ended with an error.
     pub refused: u64,
@@ -236,7 +236,7 @@ impl Judge<'_> {
     }
 
     /// Reports the messages that the group did not deliver, and those that no member settled. Ignores a message if the
-    /// broker acknowledged its push after the group was drained.
+    /// broker acknowledged its push after `drained`, when the members stopped waiting for messages.
     fn judge_missing(
         &self,
         drained: Nanos,
@@ -289,7 +289,7 @@ impl Judge<'_> {
         }
     }
 
-    /// Whether the group had to deliver the message before it was drained.
+    /// Whether the group had to deliver the message before `drained`, when the members stopped waiting for messages.
     fn is_due(&self, entry: &Entry, drained: Nanos) -> bool {
         let is_after_start = match self.group.start {
             GroupStart::Earliest => true,

@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn member_whose_process_nobody_knows_is_not_dead() {
+    fn member_with_an_unknown_process_is_not_dead() {
         let mut lives = three();
         lives.exit("a".to_owned(), Pid(1), Nanos(9), true);
         assert_eq!(lives.death(ClusterNo(0), member(7)), None);

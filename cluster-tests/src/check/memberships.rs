@@ -36,7 +36,7 @@ pub(crate) struct Group {
     /// When the group was drained: the first time that a member left because no more messages arrived. `None` if no
     /// member left for this reason.
     pub(crate) drained: Option<Nanos>,
-    /// Whether a membership ended before the group was drained.
+    /// Whether a membership ended before the group ran out of messages.
     pub(crate) has_lost_members: bool,
 }
 

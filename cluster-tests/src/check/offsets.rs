@@ -135,8 +135,8 @@ pub(super) fn judge_holes(log: &Log<'_>, told: &Told, findings: &mut Findings) -
         let ranges = unknown.entry(*cluster).or_default();
         told.unknown.iter().for_each(|pass| ranges.add(pass.from, pass.to));
     }
-    // Without deduplication (`is_plain`), the broker can store a retry at any number of offsets. So unknown offsets
-    // prove nothing.
+    // Without deduplication (`is_plain`), the broker can store a retry at any number of offsets. So an offset without a
+    // known message need not be empty.
     let is_plain = log.entries.iter().any(|entry| entry.is_plain);
     let count: u64 = unknown.values().map(Ranges::len).sum();
     let unplaced = log.unplaced() + retried(log);

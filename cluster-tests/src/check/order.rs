@@ -39,7 +39,7 @@ pub(super) fn judge_log(log: &Log<'_>, findings: &mut Findings) {
         let mut highest: Option<&(Spot, &Entry)> = None;
         for it in of_stream {
             match highest {
-                // One message with two offsets is no wrong order: `offsets` reports it as a duplicate.
+                // One message with two offsets is not an ordering error: `offsets` reports it as a duplicate.
                 Some((_, entry)) if entry.message == it.1.message => continue,
                 Some((spot, _)) if spot.offset > it.0.offset => {}
                 Some(_) | None => {

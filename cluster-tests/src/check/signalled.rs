@@ -26,7 +26,7 @@ use crate::history::Nanos;
 const BLOCK: usize = 256;
 
 /// Reports silent skips and false gap notices in one vbucket. With `has_unknown`, skipped offsets without a known
-/// message are not reported: they are holes, or may hold the records of a consumer group.
+/// message are not reported: they are empty, or may hold the records of a consumer group.
 pub(super) fn judge_log(log: &Log<'_>, told: &Told, has_unknown: bool, facts: &Facts, findings: &mut Findings) {
     for (cluster, told) in &told.by_cluster {
         for pass in &told.passes {

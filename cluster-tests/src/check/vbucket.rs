@@ -143,7 +143,7 @@ fn judge_log(log: &Log<'_>, told: &Told, facts: &Facts, coverage: &mut Coverage,
     order::judge_log(log, findings);
     offsets::judge_log(log, findings);
     // A consumer group stores its progress in a vbucket, at offsets that no recorded push explains. In that vbucket,
-    // offsets without a known message count neither as holes nor as skips.
+    // offsets without a known message count neither as empty nor as skipped by a reader.
     let has_unknown = facts.has_group_records(log.vbucket) || offsets::judge_holes(log, told, findings);
     signalled::judge_log(log, told, has_unknown, facts, findings);
     leaders::judge_log(log, facts, findings);

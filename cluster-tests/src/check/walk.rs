@@ -9,7 +9,7 @@
 //!
 //! The hard case is the confirmation of a resumed session. Its cursors can be ahead of the reader's position. The gap
 //! notices for the difference can be recorded before or after the confirmation. So the confirmed position only takes
-//! effect at the next record that is no gap notice.
+//! effect at the next record that is not a gap notice.
 
 use broky_proto::id::{Epoch, Lineage, Offset};
 use broky_ring::lineage::lineage_base;
@@ -58,7 +58,7 @@ struct Walk<'a> {
     /// The reader's position. `None` while the position is unknown.
     stand: Option<Stand<'a>>,
     /// A start position that the broker confirmed, if it is ahead of the reader's position. The confirmed position
-    /// takes effect at the next record that is no gap notice.
+    /// takes effect at the next record that is not a gap notice.
     claim: Option<(Step, Offset)>,
     views: Views,
 }

@@ -51,7 +51,7 @@ fn every_event_is_read_back_as_it_was_written() {
 }
 
 #[test]
-fn fields_that_nobody_knows_are_errors() {
+fn unknown_fields_are_errors() {
     let error = parse(r#"{"t_ns":1,"event":"spawn","node":"a","pid":3,"color":"red"}"#).unwrap_err();
     assert!(error.contains("unknown field `color`"), "{error}");
     let error = parse(r#"{"t_ns":1,"event":"heal","node":"a"}"#).unwrap_err();
@@ -59,7 +59,7 @@ fn fields_that_nobody_knows_are_errors() {
 }
 
 #[test]
-fn events_that_nobody_knows_are_errors() {
+fn unknown_events_are_errors() {
     let error = parse(r#"{"t_ns":1,"event":"explode"}"#).unwrap_err();
     assert!(error.contains("unknown variant `explode`"), "{error}");
 }

@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn faults_are_as_frequent_and_as_long_as_was_said() {
+    fn faults_have_the_configured_frequency_and_duration() {
         let (faults, fates) = (bad(), chunks(3, 0, &bad()));
         let (least, most) = (faults.delay - faults.jitter, faults.delay + faults.jitter);
         assert!(fates.iter().all(|fate| (least..=most).contains(&fate.delay)));

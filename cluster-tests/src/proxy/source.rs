@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn who_listens_is_seen() {
+    fn listening_socket_is_detected() {
         let listener = TcpListener::bind("127.1.0.9:0").unwrap();
         let address = listener.local_addr().unwrap();
         assert!(is_listening(address));

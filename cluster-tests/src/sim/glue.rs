@@ -57,7 +57,8 @@ impl World {
             Timer::Tick => {
                 let now = self.nodes[at].clock.shows(self.now());
                 let process = self.process(at);
-                // While the shard's links carry only pings, the shard needs fewer ticks, and `tick_pause` is longer.
+                // While the shard's links carry only pings, the shard needs fewer periodic checks (ticks), and
+                // `tick_pause` is longer.
                 let due = process.ticked_at.plus(process.shard.tick_pause());
                 if now >= due {
                     process.ticked_at = now;

@@ -154,7 +154,7 @@ pub fn current_seed() -> Option<u64> {
 }
 
 impl World {
-    /// Runs all phases. Returns the time from the end of the faults until the run was at rest.
+    /// Runs all phases. Returns the time from the end of the faults until no client or node had work left.
     fn live(&mut self) -> Duration {
         let is_placed = self.run_while(PLACED, |world| world.unrest_of_nodes().is_some());
         if !is_placed && self.failure.is_none() {
@@ -172,7 +172,7 @@ impl World {
         self.now().since(healed)
     }
 
-    /// Waits until the run is at rest. Then a final reader reads the whole log from the beginning.
+    /// Waits until no client or node has work left. Then a final reader reads the whole log from the beginning.
     fn come_to_rest(&mut self) {
         self.rest("");
         if self.failure.is_some() {
@@ -186,7 +186,7 @@ impl World {
         }
     }
 
-    /// Waits until the run is at rest. The run fails if clients make no progress for the time `REST`.
+    /// Waits until no client or node has work left. The run fails if clients make no progress for the time `REST`.
     fn rest(&mut self, what: &str) {
         for _ in 0..REST_MAX {
             let before = self.progress();

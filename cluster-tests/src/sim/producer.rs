@@ -102,7 +102,7 @@ impl World {
         self.schedule.after(Duration::from_millis(at as u64), Event::Producer(at));
     }
 
-    /// Runs at each turn of a producer. The producer checks its timeouts, creates new messages, and sends them.
+    /// Runs a producer's periodic step. The producer checks its timeouts, creates new messages, and sends them.
     pub(super) fn produce(&mut self, at: usize) {
         let every = Duration::from_millis(self.options.push_every_ms);
         let wait = self.work.around(every);

@@ -86,7 +86,7 @@ impl World {
         at
     }
 
-    /// Runs at each turn of a reader. The reader checks its connection, and subscribes again if necessary.
+    /// Runs a reader's periodic step. The reader checks its connection, and subscribes again if necessary.
     pub(super) fn read(&mut self, at: usize) {
         let now = self.now();
         let wait = self.work.around(PERIOD);

@@ -44,7 +44,7 @@ pub(super) enum Item {
     /// process.
     Refused,
     Frame(Bytes),
-    /// The dialler took a frame, so the listener may send another frame.
+    /// The side that opened the connection took a frame, so the other side may send another frame.
     Room,
     /// The listener has sent all past messages that the dialler requested for a subscriber, and ends the connection.
     Done,

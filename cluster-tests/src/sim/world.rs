@@ -37,7 +37,7 @@ pub(super) enum Event {
     DialTimeout(StreamId),
     /// A connection times out: this side closes the connection if a network partition still blocks the link.
     Starve(StreamId, Side),
-    /// The listener of a connection sends the frames that are ready.
+    /// The side that accepted a connection sends the frames that are ready.
     Pump(StreamId),
     /// A timer of a node fires.
     Node(usize, u64, Timer),
@@ -55,9 +55,9 @@ pub(super) enum Event {
     /// A producer connects, or sends its waiting messages.
     PushOn(usize),
     Reader(usize),
-    /// A node's coordinator of a consumer group has its turn.
+    /// A node's coordinator of a consumer group runs.
     Group(usize, u64, usize),
-    /// A member of a consumer group has its turn.
+    /// A member of a consumer group runs its periodic step.
     Member(usize),
     Fault(Fault),
     Mend(Fault),

@@ -42,7 +42,7 @@ async fn end_does_not_come_through_a_cut() {
 }
 
 #[tokio::test]
-async fn connection_dialled_into_a_cut_is_heard_of_after_it() {
+async fn connection_dialled_during_a_cut_arrives_after_the_cut() {
     let stand = Stand::new(22).await;
     stand.proxy.cut(LINK.0, LINK.1);
     let mut client = TcpStream::connect(stand.address()).await.unwrap();

@@ -84,7 +84,7 @@ async fn reset_is_a_reset_at_the_other_end() {
 }
 
 #[tokio::test]
-async fn whoever_writes_to_one_that_is_gone_is_reset() {
+async fn sender_is_reset_when_the_receiver_is_gone() {
     let stand = Stand::new(4).await;
     let (mut client, node) = stand.connect().await;
     drop(node);

@@ -224,7 +224,7 @@ impl World {
         self.say(|| format!("{member} at node {at} is dead"));
     }
 
-    /// Checks the rules for the end of a run, when all clients and nodes are at rest.
+    /// Checks the rules for the end of a run, when no client or node has work left.
     pub(super) fn look_at_the_end(&mut self) {
         let sound = self.checks.no_silent_skip.finish(&self.checks.offsets);
         self.judge(sound);

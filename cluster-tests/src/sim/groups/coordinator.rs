@@ -49,7 +49,7 @@ pub(in crate::sim) struct Coordinators {
     pub(super) sources: BTreeMap<SubscriptionId, usize>,
     /// The pushes of the groups, by the number of the request.
     pub(super) pushes: BTreeMap<usize, Push>,
-    /// The time of each coordinator's next turn.
+    /// When each coordinator runs next.
     turns: BTreeMap<usize, Timestamp>,
 }
 
@@ -179,7 +179,7 @@ impl World {
         self.nodes[at].clock.shows(self.now())
     }
 
-    /// Schedules a turn of a coordinator after `wait`, unless an earlier turn is already scheduled.
+    /// Schedules a run of a coordinator after `wait`, unless an earlier run is already scheduled.
     pub(in crate::sim) fn give_turn(&mut self, at: usize, group: usize, wait: Duration) {
         let (turn, life) = (self.now().plus(wait), self.nodes[at].life);
         let Some(process) = &mut self.nodes[at].process else { return };
@@ -260,7 +260,7 @@ impl World {
         streams.into_iter().for_each(|id| self.close(id, Side::Listener, false));
     }
 
-    /// Runs at each turn of a coordinator.
+    /// Runs a coordinator, after an input or a timeout.
     pub(in crate::sim) fn coordinate(&mut self, at: usize, group: usize) {
         let now = self.now();
         let Some(process) = &mut self.nodes[at].process else { return };
@@ -281,7 +281,7 @@ impl World {
         }
     }
 
-    /// Does everything that a coordinator can do now. Returns the time of its next turn by the node's clock, or `None`
+    /// Does everything that a coordinator can do now. Returns the time of its next run by the node's clock, or `None`
     /// when the group ends.
     fn turn(&mut self, at: usize, group: usize, coordinator: &mut Coordinator) -> Option<Timestamp> {
         let now = self.clock(at);

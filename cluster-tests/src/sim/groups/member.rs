@@ -114,7 +114,7 @@ impl Member {
 }
 
 impl World {
-    /// Runs at each turn of a member.
+    /// Runs a member's periodic step, in which it connects or settles messages.
     pub(in crate::sim) fn take_part(&mut self, at: usize) {
         let now = self.now();
         let wait = self.groups.rng.around(self.groups.members[at].period);

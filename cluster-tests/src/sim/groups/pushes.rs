@@ -108,7 +108,7 @@ impl World {
         self.act(at, |shard, out, _| shard.push_with(ValueLimit::Ignored, wall, &request, &scanned, ticket, out));
     }
 
-    /// Adds an outcome to a group's push. When all outcomes are known, the coordinator gets a turn.
+    /// Adds an outcome to a group's push. When all outcomes are known, schedules a run of the coordinator.
     pub(in crate::sim) fn take_group_outcome(&mut self, at: usize, number: usize, outcome: PartOutcome) {
         let process = self.nodes[at].process.as_mut().unwrap();
         let push = process.coordinators.pushes.get_mut(&number).unwrap();

@@ -42,14 +42,15 @@ pub(in crate::sim) struct Facts {
     records_end: u64,
     /// The newest committed position in each vbucket.
     stored: BTreeMap<VBucketId, Progress>,
-    /// For each vbucket: the records declare all messages below this offset as settled, and [`records`] has checked
-    /// these messages.
+    /// For each vbucket: the group's stored progress declares all messages below this offset as settled, and
+    /// [`records`] has checked these messages.
     checked: BTreeMap<VBucketId, u64>,
     /// The messages that a member has processed, or that have a committed dead letter.
     settled: BTreeSet<(VBucketId, u64)>,
     /// The gaps of the coordinators' subscriptions: vbucket, first offset, and the offset after the last one.
     lost: Vec<(VBucketId, u64, u64)>,
-    /// The lost messages that a committed record declares as settled. A member must receive a gap notice for each.
+    /// The lost messages that the group's stored progress declares as settled. A member must receive a gap notice for
+    /// each.
     skipped: BTreeSet<(VBucketId, u64)>,
     /// The gap notices that the applications of members have received.
     notices: Vec<(VBucketId, Range<u64>)>,

@@ -62,7 +62,7 @@ pub(super) struct Position {
     gaps: Vec<(u64, u64)>,
     /// The number of lost offsets that the group has not reported to a member.
     pub(super) lost: u64,
-    /// Whether postponed messages may be among the lost ones. Then `lost` is not exact.
+    /// Whether postponed messages may be among the lost ones. Then the count in `lost` is not exact.
     pub(super) is_lost_inexact: bool,
     /// The gap that this coordinator has reported, until a member confirms it.
     pub(super) unconfirmed: Option<Gap>,
