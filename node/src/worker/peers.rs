@@ -57,7 +57,7 @@ pub(crate) struct Peers {
     next_id: Cell<u64>,
     /// Wakes [`Worker::keep_ticking`] when a link has opened or closed, or when the shard may want other links.
     pub(super) links_changed: Notify,
-    /// Whether [`Worker::keep_ticking`] takes the long pause of an idle shard.
+    /// Whether [`Worker::keep_ticking`] sleeps longer than usual, because the shard is idle.
     pub(super) is_idle: Cell<bool>,
     /// Wakes [`Worker::keep_noticing`] when the high watermark has moved.
     has_late_notices: Notify,
@@ -285,7 +285,7 @@ impl Worker {
         }
     }
 
-    /// Ends the long pause between the ticks of an idle shard, if the shard has work again.
+    /// Wakes [`Worker::keep_ticking`] from its long sleep when an idle shard has work again.
     pub(super) fn resume_ticks(&self) {
         if self.peers.is_idle.get() && self.shard.read().tick_pause() < IDLE_PERIOD {
             self.peers.is_idle.set(false);
