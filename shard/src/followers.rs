@@ -17,7 +17,7 @@ pub(crate) const PROPOSE_AGAIN: Duration = Duration::from_secs(1);
 /// Minimum time between two proposals that add followers to an ISR. Each proposal means a new map for every node. With
 /// this pause, followers that catch up at nearly the same time share one map.
 const JOIN_PACE: Duration = Duration::from_millis(250);
-/// When a tick is late by this much, the worker itself was stalled. Then the silence of followers means nothing.
+/// When the periodic check (tick) is this late, the worker itself was stalled. Its followers then only seem silent.
 const STALLED: Duration = Duration::from_millis(500);
 
 /// A follower without a link, or with a link on which it is not in sync yet. `is_refused` means that the follower
@@ -61,7 +61,8 @@ impl Followers {
     /// Notes a tick that was due at `due`. Returns whether the tick is so late that the worker itself was stalled. Then
     /// all time-outs start anew, because the worker may not have read the followers' frames yet.
     pub(crate) fn handle_tick(&mut self, now: Timestamp, due: Timestamp) -> bool {
-        // Without links, the worker plans no ticks.
+        // A worker without links does not tick, and `due` does not show that pause. So also check the time since the
+        // previous tick.
         let stood_still = now.since(due) >= STALLED || now.since(self.ticked_at) >= PING_PERIOD + STALLED;
         self.ticked_at = now;
         if stood_still {
@@ -105,7 +106,7 @@ impl Followers {
         self.absent.remove(&member);
     }
 
-    /// Whether no follower is absent and no round of proposals is due.
+    /// Whether every follower has a link that keeps it in sync, and no round of proposals is due.
     pub(crate) fn is_calm(&self) -> bool {
         self.absent.is_empty() && !self.is_due
     }
@@ -176,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn silence_does_not_count_while_the_worker_stood_still() {
+    fn silence_does_not_count_while_the_worker_is_stalled() {
         let mut followers = Followers::default();
         let (begun, late) = (at(Duration::from_secs(60)), at(Duration::from_secs(70)));
         followers.handle_tick(begun, begun);
