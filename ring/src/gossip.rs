@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn every_peer_comes_before_any_comes_again() {
+    fn every_peer_is_chosen_once_per_round() {
         let mut rounds = Rounds::new(7);
         for _ in 0..20 {
             let round: BTreeSet<_> = (0..9).filter_map(|_| rounds.next_peer(&first(9))).collect();
