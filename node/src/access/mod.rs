@@ -51,6 +51,8 @@ pub(crate) enum Credential {
 #[derive(Debug)]
 pub struct Access {
     file: Option<PathBuf>,
+    /// The version of the access file just before the node read it at its start.
+    first_version: Option<[i128; 4]>,
     rules: RwLock<(u64, Arc<Rules>)>,
     /// The number of rejected calls: without an identity, or with a wrong one.
     refused: AtomicU64,
@@ -66,7 +68,8 @@ impl Access {
     /// # Errors
     /// When the file cannot be read or is wrong; see [`AccessError`].
     pub fn new(file: PathBuf) -> Result<Self, AccessError> {
-        Ok(Self::with(Rules::read(&file, &Rules::default())?, Some(file)))
+        let first_version = version_of(&file);
+        Ok(Self { first_version, ..Self::with(Rules::read(&file, &Rules::default())?, Some(file)) })
     }
 
     /// The permissions without an access file: all clients with a certificate, and all clients of a port without TLS,
@@ -78,7 +81,14 @@ impl Access {
 
     fn with(rules: Rules, file: Option<PathBuf>) -> Self {
         let (refused, denied) = (AtomicU64::new(0), AtomicU64::new(0));
-        Self { file, rules: RwLock::new((0, Arc::new(rules))), refused, denied, complaints: Seldom::default() }
+        Self {
+            file,
+            first_version: None,
+            rules: RwLock::new((0, Arc::new(rules))),
+            refused,
+            denied,
+            complaints: Seldom::default(),
+        }
     }
 
     /// The credentials of a call. `certificate` is the name in the client's certificate. Without an access file, no
@@ -186,7 +196,7 @@ impl Access {
 /// Reads the permissions again whenever their file changes. Never returns.
 pub(crate) async fn keep_fresh(access: Arc<Access>) {
     let Some(file) = access.file.clone() else { return std::future::pending().await };
-    let mut seen = version_of(&file);
+    let mut seen = access.first_version;
     loop {
         tokio::time::sleep(PERIOD).await;
         let version = version_of(&file);
@@ -222,6 +232,23 @@ fn bearer_token(value: &[u8]) -> Option<&[u8]> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn change_of_the_file_during_the_start_is_applied() {
+        let file = std::env::temp_dir().join(format!("broky-access-at-start-{}.toml", std::process::id()));
+        std::fs::write(&file, "[users.old]\ncertificate = 'old'\n").unwrap();
+        let access = Arc::new(Access::new(file.clone()).unwrap());
+        std::fs::write(&file, "[users.newer]\ncertificate = 'newer'\n").unwrap();
+        tokio::spawn(keep_fresh(access.clone()));
+        let reloaded = async {
+            while access.version() == 0 {
+                tokio::time::sleep(PERIOD / 10).await;
+            }
+        };
+        let reloaded = tokio::time::timeout(PERIOD * 30, reloaded).await;
+        std::fs::remove_file(file).unwrap();
+        assert!(reloaded.is_ok(), "the old permissions stay");
+    }
 
     #[test]
     fn bearer_scheme_ignores_case() {
