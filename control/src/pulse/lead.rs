@@ -110,11 +110,20 @@ async fn exchange(shared: &Arc<Shared>, followers: &mut [Follower], bytes: &[u8]
     for follower in followers.iter_mut() {
         send(&mut follower.stream, bytes).await?;
     }
+    let mut outcome = Ok(());
     for follower in followers {
-        let answer = timeout_at(now + timing::PULSE_LATE, receive(&mut follower.stream)).await;
-        // Only the direct path may be broken, so look for another one without delay.
-        answer.inspect_err(|_| shared.note_silence(&follower.address, Use::Raft))??;
-        shared.evidence.note_heard(follower.member);
+        match timeout_at(now + timing::PULSE_LATE, receive(&mut follower.stream)).await {
+            Ok(Ok(_)) => shared.evidence.note_heard(follower.member),
+            Ok(Err(error)) => return Err(error),
+            Err(late) => {
+                // Only the direct path may be broken. In quiet mode, no other request would start the search for a
+                // path through a third node.
+                if shared.quiet.is_on() {
+                    shared.note_silence(&follower.address, Use::Raft);
+                }
+                outcome = Err(late.into());
+            }
+        }
     }
-    Ok(())
+    outcome
 }
