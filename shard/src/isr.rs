@@ -130,7 +130,7 @@ impl Shard {
             let Some(session) = self.leading.sessions.get_mut(&id) else { continue };
             session.allowance = if is_urgent { CATCH_UP_PER_TICK } else { MOVE_PER_TICK };
             session.has_sent_messages = false;
-            if self.now.since(session.last_sent) >= if is_idle { IDLE_PERIOD } else { PING_PERIOD } {
+            if self.now.since(session.last_sent) >= if is_idle { IDLE_AFTER } else { PING_PERIOD } {
                 self.ping(id, out);
             }
             self.ask(id, out);
@@ -209,10 +209,9 @@ impl Shard {
         let Some(round) = self.leading.followers.begin_round(self.now, has_joiners) else { return };
         // This round may advance high watermarks, and a high watermark must not include messages of an open block.
         self.flush(out);
-        let considered =
-            self.leading.sessions.iter().filter(|(_, s)| round.is_again || round.may_join && s.has_joiners);
+        let considered = self.leading.sessions.iter().filter(|(_, s)| round.is_again || s.has_joiners);
         let sessions: Vec<(SessionId, Member)> = considered.map(|(id, s)| (*id, s.member)).collect();
-        if !sessions.is_empty() {
+        if round.may_join && !sessions.is_empty() {
             self.leading.followers.note_joiners(self.now);
         }
         let led: Vec<VBucketId> = self.cluster.led().map(|(vbucket, _)| vbucket).collect();
@@ -260,7 +259,7 @@ impl Shard {
         findings.joining.extend(candidates.iter().filter(is_outside).map(|(id, _)| *id));
         let synced = candidates.iter().filter(is_outside).filter(|(id, _)| is_synced(id)).map(|(_, member)| *member);
         let (joins, awaited): (Vec<Member>, Vec<Member>) =
-            synced.partition(|member| leader.may_join(*member, high_watermark));
+            synced.partition(|member| round.may_join && leader.may_join(*member, high_watermark));
         if leader.wait_for(awaited) {
             findings.released.push(vbucket);
         }

@@ -47,6 +47,10 @@ impl Shard {
     pub fn handle_session_closed(&mut self, now: Timestamp, id: SessionId, is_refused: bool) {
         self.now = self.now.max(now);
         let Some(session) = self.leading.sessions.remove(&id) else { return };
+        if session.has_joiners {
+            // Commits may wait for this follower, although it is outside the ISR. A round of proposals ends that wait.
+            self.leading.followers.request_round();
+        }
         self.note_absent(session.member, is_refused);
     }
 

@@ -278,5 +278,5 @@ fn first_push_to_an_idle_leader_reveals_a_broken_link_after_the_usual_timeout() 
 fn idle_leader_finds_a_broken_link_without_a_push() {
     let (mut world, [leader, follower, _]) = idle_cluster();
     world.network.cut(Place::Node(follower), Place::Node(leader));
-    world.until(IDLE_PERIOD + LAG_MAX, |world| world.vbucket().isr.len() == 2);
+    world.until(IDLE_PERIOD + 2 * LAG_MAX, |world| world.vbucket().isr.len() == 2);
 }
