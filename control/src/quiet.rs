@@ -21,7 +21,7 @@ pub(super) struct Quiet {
     pulse_due: Mutex<Option<Instant>>,
 }
 
-/// Keeps the process in quiet mode until it is dropped.
+/// The process stays in quiet mode until this guard is dropped.
 pub(super) struct QuietGuard<'a> {
     quiet: &'a Quiet,
     raft: &'a Raft,
@@ -41,8 +41,8 @@ impl Quiet {
         *self.is_on.borrow()
     }
 
-    /// The pause of a periodic task. Waits for `pause`, and then until quiet mode ends, but at most for
-    /// [`timing::QUIET_CHECK`].
+    /// Sleeps for `pause` between two runs of a periodic task. In quiet mode, keeps sleeping until the mode ends, for
+    /// at most another [`timing::QUIET_CHECK`].
     pub(super) async fn rest(&self, pause: Duration) {
         timing::rest(pause).await;
         if self.is_on() {
@@ -54,8 +54,8 @@ impl Quiet {
         }
     }
 
-    /// The time since `last`, without the time that regular pulses have covered. A task uses this to tell a pause of
-    /// the whole process from its own sleep in quiet mode.
+    /// The time since `last`, or since the next pulse was due if that is later. Periodic tasks use the result to detect
+    /// that the whole process was paused. Their sleep in quiet mode does not count while the pulses are on time.
     pub(super) fn elapsed(&self, last: Instant) -> Duration {
         lock(&self.pulse_due).map_or(last, |due| due.max(last)).elapsed()
     }

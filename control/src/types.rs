@@ -49,7 +49,8 @@ impl From<u64> for RaftId {
     }
 }
 
-/// Identifies a raft group. Its founder draws it at random. A re-founded group has a new id.
+/// Identifies a raft group. The founding node picks the id at random. A group that replaces a lost raft group gets a
+/// new id.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub(crate) struct GroupId(pub(crate) [u8; 16]);
 
@@ -77,7 +78,7 @@ pub(crate) struct Peer {
 /// An entry of the control log.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum Request {
-    /// The initial state of the group. When the log has several `Seed` entries, only the first has an effect.
+    /// The initial state of the raft group. When the log has several `Seed` entries, only the first has an effect.
     Seed(Box<Machine>),
     /// A command for the cluster state.
     Command(Command),
@@ -88,7 +89,7 @@ pub(crate) enum Request {
 /// The outcome of a log entry.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum Answer {
-    /// The answer to raft's own entries.
+    /// The answer to an entry that openraft writes itself, such as a membership change.
     None,
     /// The answer to [`Request::Seed`].
     Seeded,
@@ -96,8 +97,8 @@ pub(crate) enum Answer {
     Outcome(Outcome),
 }
 
-/// The gap between the newest log index of a lost group and the first one of the re-founded group. It keeps indices
-/// unique, because the lost group may have committed entries that no survivor has.
+/// Number of log indices to skip when a new raft group replaces a lost one. The lost group may have committed entries
+/// that no surviving node has. The new group must not reuse the indices of those entries.
 const REFOUNDING_GAP: u64 = 1 << 20;
 
 /// The replicated state: the cluster state, and the raft ids of the registered processes.
@@ -119,8 +120,9 @@ impl Machine {
         state.is_founded().then(|| Self { base: 1, state, raft_ids: BTreeMap::new() })
     }
 
-    /// The initial state of a re-founded group. It has no members yet: each process registers again, under its new raft
-    /// id. `is_in_doubt` is true when the old group may have made decisions that this state does not have.
+    /// The initial state of a raft group that replaces a lost raft group. The new group has no members yet: each
+    /// process registers again, under a new raft id. `is_in_doubt` means that `self` may lack decisions of the lost
+    /// group.
     pub(crate) fn refounded(&self, is_in_doubt: bool) -> Self {
         let base = self.state.applied().0 + REFOUNDING_GAP;
         let mut state = self.state.clone();

@@ -51,7 +51,7 @@ pub struct PatternIndex<V> {
     /// For pairs that were inserted several times: the number of insertions after the first. These counts are separate,
     /// so that the lists that a lookup reads contain each value once.
     repeats: BTreeMap<Pattern, BTreeMap<V, usize>>,
-    /// For each number of leading key bytes: how many (pattern, value) pairs examine exactly these bytes.
+    /// The number of (pattern, value) pairs for each result of `deciding_bytes(pattern)`.
     deciding: BTreeMap<usize, usize>,
     len: usize,
 }
@@ -121,7 +121,7 @@ impl<V: Copy + Ord> PatternIndex<V> {
     }
 
     /// The number of leading key bytes that the patterns examine. Two keys that agree in these bytes match the same
-    /// patterns, unless one is a system key.
+    /// patterns, unless one key begins with `!system`.
     #[must_use]
     pub fn deciding_bytes(&self) -> usize {
         self.deciding.last_key_value().map_or(0, |(bytes, _)| *bytes)
@@ -214,7 +214,7 @@ impl<V: Copy + Ord> Slot for Branch<V> {
     }
 }
 
-/// How many first bytes of a key decide whether the key matches a pattern.
+/// The number of leading key bytes that decide whether a key matches `pattern`.
 fn deciding_bytes(pattern: &Pattern) -> usize {
     match pattern.kind() {
         PatternKind::Prefix | PatternKind::MatchAll => pattern.literal_prefix().len(),

@@ -36,7 +36,7 @@ pub(crate) enum Position {
     /// The reader has read the whole feed. `at` is its index in `Interest::live`, the list of all such readers with the
     /// same interest.
     Live { at: u32 },
-    /// The reader reads block `next` next. It was already sent the first `skip` messages that it wants of this block.
+    /// The reader continues at block `next`. It has already received the first `skip` wanted messages of this block.
     Behind { next: BlockSeq, skip: u32 },
     /// The feed evicted the block that the reader would read next. Per vbucket, `from` is the first offset that the
     /// reader was not sent.
@@ -56,11 +56,11 @@ pub(crate) struct Resuming {
     pub(crate) to: Option<VBucketMap<Offset>>,
     /// By feed: the first block after the subscription was opened. All earlier blocks are its history.
     opened_at: FeedMap<BlockSeq>,
-    /// By vbucket: the block at which the current log began. Earlier blocks may belong to a replaced log. The highest
-    /// number ([`AWAITED`]) for a relayed vbucket, whose older messages come from its leader.
+    /// By vbucket: the block at which this node's current log began. Earlier blocks may belong to a replaced log. A
+    /// relayed vbucket has the value [`AWAITED`], because its history comes from the leader and not from local blocks.
     pub(crate) since: VBucketMap<BlockSeq>,
-    /// By feed: the reader checks offsets against `from` and `to` in all blocks below this one. [`AWAITED`] if this
-    /// block has not arrived yet. Zero if the reader no longer checks offsets.
+    /// By feed: the first block in which the reader need not check offsets against `from` and `to`. [`AWAITED`] while
+    /// that block is unknown. Zero after the reader has reached that block.
     until: FeedMap<BlockSeq>,
 }
 
@@ -101,7 +101,8 @@ impl Resuming {
         self.to.as_ref().map_or(Offset(u64::MAX), |to| *to.at(vbucket))
     }
 
-    /// If block `seq` is older than this subscription, returns the first block of each vbucket's log (`since`).
+    /// Returns `since` if the reader reads block `seq` as history, that is, if the block is older than the
+    /// subscription.
     pub(crate) fn history_at(&self, feed: FeedId, seq: BlockSeq) -> Option<&VBucketMap<BlockSeq>> {
         (self.applies(feed) && seq < *self.opened_at.at(feed)).then_some(&self.since)
     }
@@ -110,8 +111,8 @@ impl Resuming {
         WantsAt { resuming: self, seq, is_history: seq < *self.opened_at.at(feed) }
     }
 
-    /// Stops checking offsets against `from` and `to` in a feed, once the reader has passed all blocks that need the
-    /// check. `next` is the reader's next block.
+    /// Notes that the reader's next block in `feed` is `next`. Once the reader reaches `until`, it stops checking
+    /// offsets against `from` and `to` in this feed.
     fn note_read(&mut self, feed: FeedId, next: BlockSeq, feeds: &Feeds) {
         let is_reached = match *self.until.at(feed) {
             AWAITED => next >= feeds.tail(feed) && feeds.has_reached(feed, self.to.as_ref().unwrap_or(&self.from)),
@@ -168,7 +169,8 @@ pub(crate) struct Subscription {
 #[derive(Default, Debug)]
 pub(crate) struct Heartbeats {
     pub(crate) is_due: bool,
-    /// Total bytes of the feeds when the cursors were last sent.
+    /// The value of `Feeds::bytes_total` when the reader last got its cursors. After `cursor_interval_bytes` more
+    /// bytes, a heartbeat carries the cursors again.
     pub(crate) cursors_at_bytes: u64,
     /// Heartbeats since the cursors were last sent.
     pub(crate) since_cursors: u32,
@@ -185,7 +187,7 @@ pub(crate) struct Transport {
     /// Whether the subscription was ended because its transport holds evicted blocks. The transport keeps these blocks
     /// until the subscription is closed.
     pub(crate) is_cut: bool,
-    /// Whether the last frame for the transport may hold expired messages.
+    /// Whether the frame from the latest poll may hold messages whose TTL has expired.
     pub(crate) may_expire: bool,
 }
 
@@ -195,11 +197,11 @@ pub(crate) struct Progress {
     pub(crate) sent_messages: u64,
     /// Messages that the reader missed, according to its gaps. Gaps of unknown length do not count.
     pub(crate) missed_messages: u64,
-    /// The counts at the last time when the reader had caught up. `None` if it never had.
+    /// The message counters from the moment when the reader last caught up. `None` if the reader has never caught up.
     complete: Option<Complete>,
 }
 
-/// Counts at the moment when a reader had caught up with all feeds.
+/// A snapshot of two message counters, taken when a reader catches up with all feeds.
 #[derive(Clone, Copy, Debug)]
 struct Complete {
     /// Messages that had matched the reader's interest.
@@ -209,7 +211,8 @@ struct Complete {
 }
 
 impl Progress {
-    /// Messages that matched and were not sent since the reader last caught up; `None` if it never did.
+    /// Number of matching messages that the reader has not received, counted since it last caught up. `None` if the
+    /// reader has never caught up.
     pub(crate) fn unread_of(&self, matched_messages: u64) -> Option<u64> {
         let Complete { matched_messages: matched_then, sent_messages: sent_then } = self.complete?;
         Some((matched_messages - matched_then).saturating_sub(self.sent_messages - sent_then))
@@ -217,7 +220,8 @@ impl Progress {
 }
 
 impl Subscription {
-    /// A subscription without a position. `bytes_total` is the number of bytes that the feeds have carried.
+    /// Creates a subscription that has no position in any feed yet. `bytes_total` is the number of bytes that all feeds
+    /// have received so far.
     pub(crate) fn new(interest: InterestId, open: &Open, is_local: bool, bytes_total: u64) -> Self {
         Self {
             interest,
@@ -274,7 +278,7 @@ impl Subscription {
         *self.positions.at_mut(feed) = Position::Behind { next, skip };
     }
 
-    /// Notes that the reader has read a whole feed. The next block that matches its interest wakes it.
+    /// Notes that the reader has read a whole feed. The reader wakes when the next block matches its interest.
     pub(crate) fn join_live(&mut self, id: SubscriptionId, feed: FeedId, interest: &mut Interest) {
         *self.positions.at_mut(feed) = Position::Live { at: interest.join_live(feed, id) };
         if self.is_live() {

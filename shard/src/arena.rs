@@ -33,7 +33,7 @@ pub(crate) struct Arenas {
     next: ArenaId,
     /// Buffers that the shard still writes to, or that hold blocks in memory. Oldest first.
     in_use: VecDeque<Arena>,
-    /// Buffers whose blocks are all evicted, but that a transport may still hold. Oldest first.
+    /// Buffers with only evicted blocks, oldest first. The shard cannot reuse a buffer while a transport references it.
     pinned: VecDeque<Arena>,
     spare: Vec<BytesMut>,
     bytes: usize,
@@ -59,12 +59,13 @@ impl Arenas {
         self.bytes
     }
 
-    /// Bytes of buffers whose blocks are all evicted, but that a transport may still hold.
+    /// Total size of the pinned buffers. A buffer is *pinned* when all its blocks are evicted, but a transport may
+    /// still reference its memory.
     pub(crate) fn pinned_bytes(&self) -> usize {
         self.pinned_bytes
     }
 
-    /// The last block of the oldest buffer that is *pinned*: its blocks are evicted, but a transport may still hold it.
+    /// The last block of the oldest pinned buffer (see [`Arenas::pinned_bytes`]).
     pub(crate) fn oldest_pinned(&self) -> Option<BlockSeq> {
         self.pinned.front().and_then(|arena| arena.last)
     }
@@ -99,8 +100,7 @@ impl Arenas {
         self.standard_bytes.max(need + 1)
     }
 
-    /// Whether the shard has finished writing to any buffer that holds blocks. Evicting blocks can free only such
-    /// buffers.
+    /// Whether any buffer with blocks is closed for writing. Eviction can free only closed buffers.
     pub(crate) fn has_closed(&self) -> bool {
         self.in_use.iter().any(|arena| !arena.is_open)
     }
@@ -118,14 +118,14 @@ impl Arenas {
         self.retire(id);
     }
 
-    /// Counts a block that the shard has written to a buffer.
+    /// Notes that the shard has written one more block to the buffer `id`.
     pub(crate) fn note_cut(&mut self, id: ArenaId) {
         if let Some(arena) = self.find(id) {
             arena.blocks += 1;
         }
     }
 
-    /// Records the newest block of a buffer that readers can get. `seq` is the block's number in the feed.
+    /// Notes that readers can now get block `seq` of the feed. This block is in the buffer `id`.
     pub(crate) fn note_delivered(&mut self, id: ArenaId, seq: BlockSeq) {
         if let Some(arena) = self.find(id) {
             arena.last = Some(seq);

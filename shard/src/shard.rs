@@ -26,8 +26,8 @@ pub struct ShardStats {
     pub pushed_messages: u64,
     /// Messages that this shard copied from leaders, as a follower.
     pub replicated_messages: u64,
-    /// Messages that other nodes relayed for subscriptions at this node. When readers switch from a relay to this
-    /// node's replica, the shard copies the messages in between from its log. These messages count too.
+    /// Messages that other nodes relayed for subscriptions at this node. Also includes messages that the shard copies
+    /// from its log, so that readers miss nothing when they switch from a relay to the local replica.
     pub relayed_messages: u64,
     /// Pushed messages that were not stored again, because an earlier attempt had stored them.
     pub duplicate_messages: u64,
@@ -77,11 +77,12 @@ pub(crate) struct Leading {
 /// The times at which the shard last did its periodic work.
 #[derive(Default, Debug)]
 pub(crate) struct Periodic {
-    /// When the shard last proposed to reserve more offsets for the vbuckets that it leads.
+    /// When the shard last checked whether the vbuckets that it leads need more offsets. A leader reserves offsets in
+    /// the cluster state before it assigns them to messages.
     pub(crate) extended_at: Timestamp,
     /// When the shard last reported its current offsets to the nodes to which it relays messages.
     pub(crate) passed_at: Timestamp,
-    /// The latest tick that found work on the links to other nodes, except pings.
+    /// The time of the latest tick that found work on the links to other nodes. Pings do not count as work.
     pub(crate) busy_at: Timestamp,
     /// Whether the latest tick found the shard idle, with all frames acknowledged.
     pub(crate) is_idle: bool,
@@ -137,7 +138,8 @@ impl Shard {
         self.replicas.get_mut(vbucket).and_then(Option::as_mut)
     }
 
-    /// Sends a change to the node's other shards, which apply it to their readers.
+    /// Sends `mirror`, for example a committed block, to the node's other shards. So all readers of the node see the
+    /// same messages.
     pub(crate) fn mirror(&self, mirror: Mirror, out: &mut Outbox) {
         if self.config.shards > 1 {
             out.mirror.push(mirror);
@@ -155,7 +157,7 @@ impl Shard {
         &self.delivery
     }
 
-    /// The subscriptions that this shard serves, to read from them.
+    /// Mutable access to this shard's subscriptions, for example to poll them.
     pub fn delivery_mut(&mut self) -> &mut Delivery {
         &mut self.delivery
     }
@@ -166,7 +168,8 @@ impl Shard {
         &self.config
     }
 
-    /// Whether the caller has to call [`Shard::flush`], because of pushed messages or frames from leaders.
+    /// Whether the caller must call [`Shard::flush`]. True when producers have pushed messages, or leaders have sent
+    /// frames, since the last flush.
     #[must_use]
     pub fn needs_flush(&self) -> bool {
         self.from_leaders.is_turn_due || !self.writers.is_empty()
@@ -215,7 +218,8 @@ impl Shard {
         led.map(|replica| replica.log().end().since(replica.log().high_watermark())).sum()
     }
 
-    /// Bytes of arenas whose blocks are all evicted, but that the transports of readers still hold.
+    /// Total size of the arenas that hold only evicted blocks. The shard cannot reuse these arenas yet, because the
+    /// transports of readers still reference them.
     #[must_use]
     pub fn pinned_bytes(&self) -> usize {
         self.memory.arenas.pinned_bytes()
@@ -228,8 +232,8 @@ impl Shard {
             replica.check_invariants();
             let (log, readable) = (replica.log(), self.delivery.feeds().view(vbucket).log());
             let (start, end) = (readable.start(), readable.end());
-            // A follower that lacks evicted messages restarts its log at a higher offset. So the offsets that readers
-            // can read may start below the log.
+            // A follower restarts its log at a higher offset when the leader has evicted messages that the follower
+            // lacks. Readers can still read the follower's older blocks, so `start` may be below the log start.
             assert!(
                 start <= log.start(),
                 "readers of vbucket {vbucket} can read all of its log, from {}, not only from {start} to {end}",

@@ -74,7 +74,7 @@ impl NodeTls {
         self.loaded().expires
     }
 
-    /// Whether clients that connect to this address, `host:port`, accept the node's certificate.
+    /// Whether the node's certificate is valid for the host in `address`, which has the form `host:port`.
     #[must_use]
     pub fn is_valid_for(&self, address: &str) -> bool {
         let loaded = self.loaded();
@@ -84,7 +84,8 @@ impl NodeTls {
         certificate.is_ok_and(|it| name.is_ok_and(|name| it.verify_is_valid_for_subject_name(&name).is_ok()))
     }
 
-    /// Accepts a client on the port for clients. A client certificate is optional, and must be signed by the CA.
+    /// Accepts a client on the port for clients. The client needs no certificate. If it presents one, the CA must have
+    /// signed that certificate.
     ///
     /// # Errors
     /// When the client does not speak TLS, shows a wrong certificate, or breaks the connection.
@@ -92,7 +93,8 @@ impl NodeTls {
         accept(Arc::clone(&self.loaded().clients), socket)
     }
 
-    /// Accepts a client on the admin port. A client certificate is optional, and must be signed by the CA.
+    /// Accepts a client on the admin port. The client needs no certificate. If it presents one, the CA must have signed
+    /// that certificate.
     ///
     /// # Errors
     /// See [`NodeTls::accept_client`].

@@ -1,7 +1,7 @@
-//! Measures broky, through the Rust client as any program would use it.
+//! Measures broky through the Rust client, as any program would use it.
 //!
 //! The client sends each message to its vbucket's leader. `--read-from` decides which node subscribers read from. The
-//! keys and the pattern are the same as for NATS. So with several keys, both brokers must match a wildcard.
+//! keys and the pattern are the same as in the NATS benchmark. With several keys, the pattern has a wildcard.
 
 mod members;
 
@@ -20,7 +20,7 @@ use super::target::{Publish, Receive, Target};
 use crate::connect::builder;
 use crate::exit::{OrExit as _, UNAVAILABLE};
 
-/// Number of group names to try until the group's coordinator fits `--read-from`.
+/// Maximum number of group names that `group_name` tries, to get a coordinator on a node that `--read-from` allows.
 const NAMES_MAX: u32 = 1_000;
 
 /// Opens broky publishers and subscribers for one worker thread of the benchmark.
@@ -49,8 +49,8 @@ impl Broky {
         Ok(sources)
     }
 
-    /// A name for a new group. The name determines the node that coordinates the group and reads its messages. So this
-    /// function tries names until that node fits `--read-from`.
+    /// Picks the name of a new consumer group. The name determines which node coordinates the group. Tries names until
+    /// the coordinator is a node that `--read-from` allows.
     async fn group_name(&self) -> Result<String> {
         let topology = self.topology().await?;
         let leader = |partition: &[u8], key: &[u8]| topology.leader(topology.vbucket_of(partition, key));
@@ -131,7 +131,7 @@ impl Publish for Publisher {
                 place.copy_from_slice(encoded);
             }
             let message = MessageRef::new(self.subject.of(stamp.key), &self.payload);
-            // Do not await each message's outcome: the producer counts failures, and `finish` checks the counts.
+            // Do not await each message's outcome. `finish` returns an error if any push has failed.
             self.producer.push_detached(message).await?;
         }
         Ok(())

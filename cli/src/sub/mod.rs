@@ -35,7 +35,7 @@ pub(crate) use template::Template;
 
 /// Writes messages to stdout until `--count` is reached, the subscription ends, or the user interrupts the command.
 pub(crate) fn run(args: &SubArgs) -> anyhow::Result<()> {
-    // This thread is busy with formatting messages, so the runtime needs a second one for the connection.
+    // Formatting messages keeps this thread busy, so a second thread drives the connection.
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     let outcome = runtime.block_on(subscribe(args));
     runtime.shutdown_background();
@@ -70,7 +70,7 @@ async fn subscribe(args: &SubArgs) -> anyhow::Result<()> {
             (Some(recent), options.start(start))
         }
     };
-    // With `--last` and `--until-end`, the messages that were already read are the whole output.
+    // For `--last`, `recent` already holds the newest messages. With `--until-end`, the command prints only these.
     let is_over = args.until_end && recent.is_some();
     let opened = open(args, async |client| {
         let opener = opener(args, client, &options);
@@ -78,8 +78,8 @@ async fn subscribe(args: &SubArgs) -> anyhow::Result<()> {
         if args.until_end { opener.until_now().await?.await } else { opener.await }
     });
     let (client, mut subscription) = opened.await?;
-    // With a position file, the user wants to know about every loss. So when a new cluster replaces the old one, such a
-    // subscription fails. A subscription without a position file continues in the new cluster.
+    // When a new cluster replaces the old one, the old messages are lost. With a position file, the subscription then
+    // fails, so that the user notices the loss. Without a position file, it continues in the new cluster.
     if file.is_none() {
         subscription.follow_new_clusters();
     }
@@ -92,7 +92,7 @@ async fn subscribe(args: &SubArgs) -> anyhow::Result<()> {
     if code == 0 { Ok(()) } else { Err(fail(code, "interrupted")) }
 }
 
-/// Converts texts of the command line, such as patterns, to the form that the client expects.
+/// Converts command-line arguments, such as patterns, to `Bytes`.
 pub(crate) fn bytes(texts: &[OsString]) -> Vec<Bytes> {
     texts.iter().map(|text| Bytes::copy_from_slice(text.as_bytes())).collect()
 }
@@ -110,7 +110,7 @@ fn opener(args: &SubArgs, client: &Client, options: &SubscribeOptions) -> Opener
     }
 }
 
-/// The file that keeps the position, if there is one.
+/// Opens the file that stores the subscription's resume token. `None` when the command line names no such file.
 fn position_file(args: &SubArgs) -> anyhow::Result<Option<PositionFile>> {
     let Some(path) = position_path(args) else { return Ok(None) };
     if args.position.is_none() && !args.quiet {
@@ -119,8 +119,8 @@ fn position_file(args: &SubArgs) -> anyhow::Result<Option<PositionFile>> {
     PositionFile::open(path).map(Some)
 }
 
-/// The error when the stored position comes from a subscription with fewer patterns or key_partitions. The stored
-/// position may already be after messages that this subscription wants.
+/// The error for a position file from a subscription with fewer patterns or key_partitions. Resuming from that position
+/// could skip messages that the new subscription wants.
 fn narrower(args: &SubArgs, token: &ResumeToken) -> anyhow::Error {
     let list = |texts: &[Bytes]| {
         let texts: Vec<_> = texts.iter().map(|text| format!("'{}'", String::from_utf8_lossy(text))).collect();

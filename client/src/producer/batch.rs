@@ -17,8 +17,8 @@ use crate::encode::{Encoder, OPTIONS_BYTES_MAX, Options, finish_request, set_epo
 /// Maximum number of buffers that the producer keeps for later batches.
 const SPARE_MAX: usize = 8;
 
-/// Buffers of settled batches, which later batches reuse. So most batches allocate no buffer, and their memory is in
-/// the CPU cache.
+/// Buffers that settled batches have released. New batches reuse these buffers. That saves an allocation, and the
+/// memory is usually still in the CPU cache.
 #[derive(Default, Debug)]
 pub(crate) struct Spare(Vec<Vec<u8>>);
 
@@ -63,10 +63,11 @@ pub(crate) struct Batch {
     pub(super) charge: usize,
     pub(super) deadline: Instant,
     pub(super) outcomes: Arc<Outcomes>,
-    /// Whether an earlier attempt may have stored messages of the batch: it got no answer, or an unknown outcome.
+    /// Whether the broker may already have stored messages of the batch. True after an attempt ended without an answer,
+    /// or with an unknown outcome.
     pub(super) is_in_doubt: bool,
-    /// The error that the messages report when the producer gives the batch up: the latest rejection. For a retryable
-    /// `OUT_OF_SEQUENCE`, this field holds the earlier rejection that caused it.
+    /// The latest rejection of the batch. The producer reports this error if it stops retrying. A retryable
+    /// `OUT_OF_SEQUENCE` only results from an earlier rejection, so this field then holds the earlier rejection.
     pub(super) refusal: Option<PushError>,
 }
 

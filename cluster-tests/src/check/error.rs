@@ -1,4 +1,4 @@
-//! Errors because of which the checker cannot judge a history.
+//! Errors that prevent the checker from judging a history.
 
 use std::io;
 use std::path::PathBuf;
@@ -34,7 +34,7 @@ pub enum CheckError {
     TooManyFiles {
         /// The number of files.
         count: usize,
-        /// The largest number of files.
+        /// The maximum number of files that the checker accepts.
         count_max: usize,
     },
     /// No file has a `run` record, which is the header of the history. Also pass the file that contains this record.
@@ -115,8 +115,8 @@ pub enum Fault {
         /// The number of the session.
         session: u32,
     },
-    /// The record's session belongs to an unknown cluster. The session has no earlier `confirmed` record, and did not
-    /// resume from a position.
+    /// The checker cannot tell which cluster a session reads from. The session has no earlier `confirmed` record, and
+    /// did not resume from a position.
     #[error("session {session} of reader {reader:?} is not confirmed")]
     NotConfirmed {
         /// The name of the reader.
@@ -124,16 +124,16 @@ pub enum Fault {
         /// The number of the session.
         session: u32,
     },
-    /// The membership in a group has two `group_join` records.
+    /// Two `group_join` records have the same member name. Each join needs a name that is unique within the run.
     #[error("member {member:?} joins twice")]
     SecondJoin {
-        /// The name of the membership.
+        /// The member name in both records.
         member: String,
     },
     /// A record names a member of a group, but the file has no earlier `group_join` record of this member.
     #[error("member {member:?} has no group_join before this in this file")]
     NoJoin {
-        /// The name of the membership.
+        /// The member name in the record.
         member: String,
     },
     /// A delivered message has a producer and no sequence, or a sequence and no producer.

@@ -29,7 +29,7 @@ pub enum Invariant {
     I11Available,
     /// After the faults, every reader catches up with the log within a time limit.
     I12CaughtUp,
-    /// Versions of the cluster map, epochs and high watermarks never go back.
+    /// Epochs, high watermarks and the version of the cluster map never decrease.
     I13Monotonic,
     /// The run had the planned faults and enough traffic.
     I14Covered,
@@ -147,7 +147,7 @@ pub enum Kind {
     NotConverged,
     /// Two copies of a vbucket hold different messages.
     Diverged,
-    /// Pushes to a vbucket were interrupted for longer than the limit.
+    /// The broker acknowledged no waiting push to a vbucket for longer than the run allows.
     Unavailable,
     /// After the faults, a reader did not catch up with the log within the time limit.
     NotCaughtUp,

@@ -80,7 +80,8 @@ pub use self::options::CheckOptions;
 pub use self::report::{Judgement, Report, Status, Verdict};
 use crate::history::Record;
 
-/// Takes the records of one run, and judges the run. The order of the sources does not matter.
+/// Collects the records of one test run, and checks them against the invariants. The verdict does not depend on which
+/// [`Source`] is added first.
 #[derive(Debug)]
 pub struct Checker {
     intake: Intake,
@@ -131,7 +132,7 @@ impl Checker {
         self.intake.counts.cut_files += 1;
     }
 
-    /// Judges the run. Findings name the source and the line of each record, without its text.
+    /// Judges the run. A finding refers to records by source and line number, and does not quote them.
     ///
     /// # Errors
     /// When there is no `run` record, when records contradict one another, or when a temporary file cannot be written

@@ -15,7 +15,7 @@ pub(super) const RECORDS: &str = "!system/group/g";
 /// The key of a group's dead letters: this text, followed by the group's number.
 pub(super) const DEAD_LETTERS: &str = "dead";
 
-/// This bit of the producer's number marks a record of a group.
+/// This bit of the producer's number marks a message with the stored state of a consumer group.
 const IS_RECORD: u64 = 1 << 63;
 /// This bit of the producer's number marks a dead letter.
 const IS_DEAD_LETTER: u64 = 1 << 62;

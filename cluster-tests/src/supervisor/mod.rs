@@ -49,8 +49,8 @@ pub struct Supervisor {
 pub struct Lifetime {
     /// The process id on this machine. A process in a container sees another id.
     pub pid: u32,
-    /// The file to which the process writes the decisions of the control log. The file does not exist when the process
-    /// ended right after its start.
+    /// The audit file, in which the process records the decisions of the control plane. The file does not exist if the
+    /// process ended right after its start.
     pub audit: PathBuf,
 }
 
@@ -249,7 +249,7 @@ impl Supervisor {
         Ok(processes::data_of(self.directory(), self.node(at)?))
     }
 
-    /// The file to which a node's current process writes the decisions of the control log.
+    /// The audit file, in which a node's current process records the decisions of the control plane.
     ///
     /// # Errors
     /// When there is no such node.

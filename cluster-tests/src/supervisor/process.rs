@@ -32,7 +32,8 @@ impl Process {
     /// # Errors
     /// When the process cannot be created. A missing `binary` causes no error here, but the process ends early.
     pub(super) fn start(binary: &Path, arguments: &[String], log: File) -> io::Result<Self> {
-        // Do not start the harness by its path: a new build may have replaced the file at this path.
+        // Start a copy of the harness, which becomes the node (see `leash`). Use `/proc/self/exe`, because a new build
+        // may have replaced the harness's file.
         let mut command = Command::new("/proc/self/exe");
         command.arg(LEASH).arg(std::process::id().to_string()).arg(binary).args(arguments);
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);

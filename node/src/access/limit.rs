@@ -1,12 +1,12 @@
 //! Limits of a user: how fast it may push, and how many connections it may have.
 //!
-//! All connections of a user to this node share one [`Meter`]. For the rate, the meter keeps a single number: the time
-//! at which all bytes so far would have arrived at exactly the allowed rate. Each request moves this time forward. The
-//! request's call then waits until the new time before it reads again. Later requests of other calls do not prolong the
-//! wait, so the calls of a user take turns.
+//! All connections of a user to this node share one [`Meter`]. For the rate, the meter keeps a single time: when the
+//! user would finish sending all its pushed bytes at exactly the allowed rate. Each push request moves this time
+//! forward. The gRPC call that carried the request waits until the new time before it reads its next request. Later
+//! requests of other calls do not prolong the wait, so the calls of a user take turns.
 //!
-//! When a node answers no request for some seconds, clients consider the node dead. So a wait has a maximum, and a user
-//! with many calls and large requests can exceed a low rate.
+//! The wait is at most [`WAIT_MAX`], because clients consider a silent node dead after some seconds. As a result, a
+//! user with many calls and large requests can exceed a low rate.
 //!
 //! Source: the generic cell rate algorithm, <https://en.wikipedia.org/wiki/Generic_cell_rate_algorithm>.
 
@@ -18,11 +18,11 @@ use std::time::{Duration, Instant};
 use broky_proto::units::parse_bytes;
 use toml::Value;
 
-/// A user may push a burst of this much time at its allowed rate without a delay. Timers are too coarse to delay each
-/// small request.
+/// The size of a burst that the node does not delay: the allowed rate times this duration. Bursts are allowed because
+/// timers are too coarse to delay each small request.
 const AHEAD_MAX: Duration = Duration::from_millis(100);
-/// The longest time that a call waits before it reads its next request. It is below the 3 s after which the Rust client
-/// disconnects from a node that does not answer.
+/// The longest time for which the rate limit delays a push request. It must stay below 3 s, because the Rust client
+/// then disconnects from a node that does not answer.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// The limits of a user, from the access file. `None` means no limit.
@@ -66,7 +66,7 @@ impl Limit {
 pub(crate) struct Meter {
     pub(super) limit: Limit,
     start: Instant,
-    /// The time at which the bytes pushed so far would all have arrived at exactly the allowed rate, in nanoseconds
+    /// When the user would finish sending all its pushed bytes, if it sent at exactly the allowed rate. In nanoseconds
     /// since `start`.
     sent_at_ns: AtomicU64,
     connections: AtomicUsize,
@@ -83,8 +83,8 @@ impl Meter {
         self.limit.bytes.is_some()
     }
 
-    /// Counts a pushed request. Returns how long the same call must wait before it reads its next request. With 0
-    /// bytes, returns how long a new call must wait.
+    /// Charges a push request of `bytes` to the user's rate. Returns how long the gRPC call must wait before it reads
+    /// its next request. A new call passes 0 bytes, to get the wait before its first request.
     pub(crate) fn note_pushed(&self, now: Instant, bytes: usize) -> Duration {
         let Some(rate) = self.limit.bytes else { return Duration::ZERO };
         let now_ns = nanoseconds(now.saturating_duration_since(self.start).as_nanos());
@@ -97,8 +97,8 @@ impl Meter {
         Duration::from_nanos(add(before) - now_ns).saturating_sub(AHEAD_MAX)
     }
 
-    /// Counts a new connection, until the result is dropped. When the user has reached its limit of connections,
-    /// returns the limit as the error.
+    /// Adds a connection to the user's total, until the returned guard is dropped. Fails when the user has reached its
+    /// limit of connections. The error holds that limit.
     pub(crate) fn connect(self: &Arc<Self>) -> Result<CountedConnection, usize> {
         let max = self.limit.connections.map_or(usize::MAX, NonZeroUsize::get);
         let add = |count: usize| (count < max).then_some(count + 1);
@@ -141,7 +141,7 @@ mod tests {
         Arc::new(Meter::new(Limit::parse(&file["limit"]).unwrap()))
     }
 
-    /// The bytes that some calls push within 100 s, when each sends its next request as soon as it may.
+    /// Simulates `calls` gRPC calls that push as fast as the meter allows for 100 s. Returns the bytes of each call.
     fn pushed_in_100_s(meter: &Meter, calls: usize, request_bytes: usize) -> Vec<usize> {
         let end = meter.start + Duration::from_secs(100);
         let mut due = vec![meter.start; calls];

@@ -1,19 +1,19 @@
 //! Keeps a worker awake for a moment when more work is likely to arrive.
 //!
 //! Putting a thread to sleep and waking it costs more than a whole push, and several times more on virtual machines.
-//! The thread that sends the work pays for the wake-up too. So when the recent pauses between two pieces of work were
-//! shorter than [`PAUSE_MAX`], the worker polls for input that long before it sleeps. When the pauses were longer, the
-//! worker sleeps at once. Pauses are longer on an idle node, or with a few hundred messages a second. Go's scheduler
-//! does the same, by other rules.
+//! The thread that sends the work pays for the wake-up too.
+//!
+//! A *pause* is the time between two pieces of work. After pauses shorter than [`PAUSE_MAX`], the worker polls for
+//! input that long before it sleeps. After longer pauses, the worker sleeps at once. So a node with at most a few
+//! hundred messages a second does not poll.
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
 
-/// When recent pauses between two pieces of work were shorter than this, the worker stays awake in the next pause, for
-/// at most this long. A follower's pauses are shorter than this when a producer waits for each commit before its next
-/// push.
+/// A pause between two pieces of work counts as short below this limit. The worker also polls at most this long before
+/// it sleeps. For example, a follower has short pauses when a producer pushes right after each commit.
 const PAUSE_MAX: Duration = Duration::from_micros(100);
 /// The worker polls during a pause only while its `confidence` score is above 0. A short pause adds [`EARNED`] to the
 /// score, and polling that finds no work subtracts [`LOST`]. So in the long run, the worker polls in vain in at most
@@ -21,12 +21,12 @@ const PAUSE_MAX: Duration = Duration::from_micros(100);
 const EARNED: i32 = 1;
 const LOST: i32 = 4;
 const CONFIDENCE_MAX: i32 = 16;
-/// After a pause of this length, the score falls to [`CONFIDENCE_IDLE`]. So the pings of an idle cluster, which arrive
-/// in short bursts, do not keep the worker awake.
+/// After this long without work, `confidence` falls to [`CONFIDENCE_IDLE`]. Only a series of short pauses raises it
+/// above 0 again. So a brief burst of pings in an idle cluster does not keep the worker awake.
 const IDLE: Duration = Duration::from_millis(100);
 const CONFIDENCE_IDLE: i32 = -8;
 
-/// Decides whether the worker stays awake in its next pause, because its recent pauses were short.
+/// Decides whether a worker without work polls for input or sleeps. The worker polls if its recent pauses were short.
 #[derive(Default)]
 pub(super) struct Spin {
     confidence: Cell<i32>,

@@ -48,10 +48,11 @@ impl ClusterState {
         Ok(())
     }
 
-    /// Checks this state as a successor of `earlier`.
+    /// Checks that the change from `earlier` to this state is legal.
     ///
     /// # Errors
-    /// The first number that decreased, or the first lineage that ended although a process may still hold its messages.
+    /// The first broken rule. For example, an epoch decreased, or a lineage ended although a process may still hold its
+    /// messages.
     pub fn check_successor(&self, earlier: &Self) -> Result<(), Violation> {
         let forward = all([
             (self.applied >= earlier.applied, "applied entries do not go back"),

@@ -16,7 +16,7 @@ pub(crate) enum Unit {
 #[derive(Debug)]
 pub(crate) struct Chunker {
     unit: Unit,
-    /// Maximum size of a chunk, except for a single line.
+    /// Maximum size of a chunk, in bytes. With [`Unit::Line`], a chunk with a single long line can be larger.
     block_size: usize,
     waiting: Vec<u8>,
 }
@@ -35,8 +35,8 @@ impl Chunker {
         self.waiting.is_empty()
     }
 
-    /// Number of bytes to read next, at least 1: the rest of the chunk, or `block_size` when a long line has filled the
-    /// chunk.
+    /// Number of bytes to read next, at least 1. Normally, these bytes fill the current chunk. If an unfinished line
+    /// already fills the chunk, returns `block_size`.
     pub(crate) fn missing(&self) -> usize {
         match self.block_size.checked_sub(self.waiting.len()) {
             None | Some(0) => self.block_size,
@@ -59,7 +59,8 @@ impl Chunker {
         Some(self.cut(end))
     }
 
-    /// Returns a smaller chunk, because there is no more input at present. An incomplete line waits for its end.
+    /// Returns the buffered input as a chunk, even if the chunk is not full. Call this when the input pauses. With
+    /// [`Unit::Line`], an incomplete line stays in the buffer.
     pub(crate) fn next_idle(&mut self) -> Option<Vec<u8>> {
         let end = match self.unit {
             Unit::Byte => self.waiting.len(),
@@ -93,7 +94,7 @@ fn last_line_end(bytes: &[u8]) -> Option<usize> {
 mod tests {
     use super::*;
 
-    /// Adds the input in pieces of this size, and returns all chunks.
+    /// Feeds `input` to a chunker, `piece` bytes at a time. Returns all chunks.
     fn chunks(unit: Unit, block_size: usize, piece: usize, input: &[u8]) -> Vec<Vec<u8>> {
         let mut chunker = Chunker::new(unit, block_size);
         let mut chunks = Vec::new();

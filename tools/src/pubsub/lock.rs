@@ -20,7 +20,7 @@ use tokio::time::Instant;
 const NOTHING: &str = "!system/inbox/pubmsg";
 /// The longest name of a group.
 const GROUP_BYTES_MAX: usize = 128;
-/// The pause between two attempts while another publisher has the lock. It doubles up to the second value.
+/// The first and the longest pause between two attempts to take the lock. The pause doubles after each attempt.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(500));
 
 /// The lock of a topic. Dropping it frees the topic.
@@ -42,8 +42,8 @@ impl<'a> Lock<'a> {
         Ok(Self { reach, client: client.clone(), group, member })
     }
 
-    /// Waits until this publisher loses the lock: another publisher has taken it, or the cluster refuses to grant it
-    /// again. Returns the reason. Cancelling the call loses nothing.
+    /// Waits until this publisher loses the lock, and returns the reason. Either another publisher has taken the lock,
+    /// or the cluster refuses to grant it again. This method is cancel safe.
     pub(crate) async fn lost(&mut self) -> anyhow::Error {
         loop {
             let event = self.member.next().await;
@@ -54,7 +54,7 @@ impl<'a> Lock<'a> {
                 Some(Ok(GroupEvent::Message(message))) => message.ack(),
                 Some(Ok(GroupEvent::Gap(_))) => {}
                 Some(Err(error)) if !error.is_retryable() => return in_use(&error.to_string()),
-                // Take the lock again. For example, a restarted cluster has forgotten the group.
+                // The membership has ended, for example because the cluster restarted. Take the lock again.
                 Some(Err(_)) | None => match join(self.reach, &self.client, &self.group, Duration::ZERO).await {
                     Ok(member) => self.member = member,
                     Err(error) => return error,
@@ -90,7 +90,7 @@ async fn join(reach: Reach<'_>, client: &Client, group: &str, wait: Duration) ->
     }
 }
 
-/// The error of a lock that the cluster refused for this reason.
+/// Builds the error for the user when the cluster refuses the lock. `reason` is the cluster's error text.
 fn in_use(reason: &str) -> anyhow::Error {
     let words = match reason.split_once("in use by ") {
         Some((_, holder)) => format!("Topic already being used by {holder}"),

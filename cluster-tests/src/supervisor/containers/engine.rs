@@ -43,7 +43,7 @@ impl Engine {
         compose.map(|compose| Self { compose }).ok_or(NoEngine::Compose)
     }
 
-    /// The docker-compose command: the program, and its first argument if it is a plugin.
+    /// The words that start docker-compose: `["docker-compose"]` or `["docker", "compose"]`.
     pub(super) fn compose(&self) -> &'static [&'static str] {
         self.compose
     }

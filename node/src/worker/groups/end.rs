@@ -54,7 +54,7 @@ struct Stored {
 }
 
 impl Stored {
-    /// Whether the group's stored state lists any members. They may have died since it was stored.
+    /// Whether the group's stored roster lists any members. The listed members may be dead by now.
     fn has_members(&self) -> bool {
         let roster = self.roster.as_ref().and_then(|roster| Roster::decode(roster).ok());
         roster.is_some_and(|roster| !roster.members.is_empty())
@@ -62,7 +62,7 @@ impl Stored {
 }
 
 impl Worker {
-    /// Deletes a group that has no members: its position and its options.
+    /// Deletes the stored progress and options of a consumer group, unless the group has members.
     pub(crate) async fn delete_group(self: &Rc<Self>, name: &GroupName) -> Deletion {
         let vbucket = self.vbucket_of_group(name);
         let Some(epoch) = self.led_epoch(vbucket) else {
@@ -123,7 +123,8 @@ impl Worker {
             self.groups.idle_since.borrow_mut().retain(|name, _| idle.contains_key(name));
             for (name, stored) in idle {
                 let (seen, unchanged) = (self.idle_time(&name), now_unix_ns().saturating_sub(stored.changed_at));
-                // This worker may just have become the coordinator. So give the members `REJOIN_MAX` to join again.
+                // Delete a group only after seeing it idle for `REJOIN_MAX`. This worker may just have become the
+                // coordinator, and the members need time to join again.
                 let is_over = if stored.has_members() { seen >= idle_max } else { unchanged >= idle_ns };
                 if is_over && seen >= REJOIN_MAX {
                     let result = self.delete_group(&name).await;

@@ -56,7 +56,7 @@ pub(super) struct Position {
     /// The postponed key_partitions in the record that the coordinator started from: their hashes, and their first
     /// unsettled offsets.
     postponed: Vec<(Token, Offset)>,
-    /// The messages of postponed key_partitions that are settled.
+    /// The offsets of settled messages in postponed key_partitions.
     settled_postponed: BTreeSet<u64>,
     /// The gaps of the coordinator's subscription: the first offset, and the offset after the last one.
     gaps: Vec<(u64, u64)>,
@@ -86,7 +86,7 @@ impl View {
         Self { ack_deadline, has_affinity, positions, awaited, first_deadline }
     }
 
-    /// The state of a coordinator that starts from these records.
+    /// The view of a new coordinator. `records` is the progress that the previous coordinator stored.
     pub(in crate::sim) fn take_over(
         self,
         now: Timestamp,
@@ -135,8 +135,8 @@ impl View {
     pub(in crate::sim) fn handle_gap(&mut self, vbucket: VBucketId, from: u64, to: u64) {
         let position = self.positions.entry(vbucket).or_default();
         position.gaps.push((from, to));
-        // The count of lost messages is not exact when the gap may contain postponed messages. A gap below `next` means
-        // that the coordinator reads the log again for postponed messages.
+        // `lost` becomes inexact when the gap may contain postponed messages. That includes each gap below `next`,
+        // because the coordinator rereads those offsets only to fetch postponed messages.
         position.is_lost_inexact |= from < position.next || !position.postponed.is_empty();
         let first = position.next.max(position.recorded).max(from);
         let known = if first < to {
