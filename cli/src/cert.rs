@@ -1,5 +1,5 @@
-//! `broky cert` makes a certificate authority (CA), and certificates for nodes and clients. `broky token` makes a
-//! token.
+//! `broky cert` makes a certificate authority (CA), and certificates for nodes and clients. `broky token` makes an
+//! access token for a user.
 
 use std::path::{Path, PathBuf};
 
@@ -16,7 +16,7 @@ pub(crate) struct CertArgs {
     /// The name of a client; may be given more than once.
     #[arg(long, value_name = "NAME")]
     pub(crate) client: Vec<String>,
-    /// The folder of the certificates. It also gets the CA, unless it has one.
+    /// The folder for the certificates. If the folder has no CA, the command creates one there.
     #[arg(long, value_name = "DIR", default_value = "tls")]
     pub(crate) dir: PathBuf,
 }

@@ -29,10 +29,11 @@ use super::timing;
 use super::types::Request;
 use crate::peer::DialError;
 
-/// How many reported members the leader checks at the same time. It ignores further reports until a check has ended.
+/// How many suspected nodes the raft leader checks at the same time. At this limit, the raft leader ignores further
+/// suspicions.
 const INQUIRIES_MAX: usize = 64;
 
-/// Looks for dead members while this process leads the group and there are other nodes. Never returns.
+/// Looks for dead nodes while this process is the raft leader and there are other nodes. Never returns.
 pub(super) async fn keep_watch(shared: Arc<Shared>, group: Arc<Group>) {
     let (mut metrics, mut maps) = (group.raft.server_metrics(), group.replicated.map());
     let (mut last, mut was_leader) = (Instant::now(), false);
@@ -104,7 +105,7 @@ async fn watch_once(shared: &Arc<Shared>, group: &Arc<Group>, map: &ClusterMap, 
     }
 }
 
-/// Whether a quorum confirms that this process leads.
+/// Whether a quorum confirms that this process is still the raft leader.
 async fn still_leads(group: &Group) -> bool {
     matches!(tokio::time::timeout(timing::CALL, group.raft.ensure_linearizable()).await, Ok(Ok(_)))
 }

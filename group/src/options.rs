@@ -1,8 +1,8 @@
-//! The options of a group, and its name.
+//! The options of a consumer group, and its name.
 //!
-//! All members of a group must have the same options. So each option has one name and one text form. The comparison of
-//! options, the stored roster and the command line all use these names and texts. The patterns and key_partitions are
-//! bytes, so they are separate from the other options.
+//! All members of a group must have the same options. The coordinator compares and stores the options as pairs of name
+//! and text. The command line uses the same names and texts. The patterns and key_partitions are bytes, so they are
+//! separate from these pairs.
 
 use std::fmt;
 use std::time::Duration;
@@ -88,7 +88,7 @@ pub struct Options {
     pub(crate) mode: Mode,
     /// Where the group starts to read. This option has an effect only when the group is created.
     pub(crate) start: Start,
-    /// The time that a member has to settle a message. With a longer time, messages wait longer for redelivery when a
+    /// A member must settle a message within this time. With a longer time, messages wait longer for redelivery when a
     /// member hangs.
     pub(crate) ack_deadline: Duration,
     /// The number of deliveries after which a message becomes a dead letter. 0 for no limit.

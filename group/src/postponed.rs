@@ -27,7 +27,7 @@ pub(crate) struct Policy {
     /// How long a failed message must block its key_partition before the group postpones messages. Most redeliveries
     /// succeed at once, and reading the log again would take longer than waiting for them.
     blocked_for: Duration,
-    /// The time of the last flush or timeout.
+    /// The current time, as of the group's last flush or timeout check.
     pub(crate) now: Timestamp,
     shed_at: Timestamp,
     /// Whether all groups of the coordinator together use too much memory. The group then counts as full.
@@ -43,7 +43,7 @@ impl Default for Policy {
     }
 }
 
-/// The messages of a key_partition that the group does not keep.
+/// The first offset and the number of the postponed messages of one blocked key_partition.
 struct Blocked {
     /// The offset of the first postponed message.
     from: Offset,
@@ -66,7 +66,7 @@ impl Postponed {
         Self { blocked: BTreeMap::new(), returning: returning.into_iter().collect() }
     }
 
-    /// Postpones the messages of a key_partition from the offset `from` on. Adds `messages` to its count of postponed
+    /// Postpones the messages of a key_partition from the offset `from` on. `messages` is the number of newly postponed
     /// messages.
     fn add(&mut self, token: Token, from: Offset, messages: u64) {
         self.returning.remove(&token);
@@ -92,14 +92,15 @@ impl Postponed {
         let free: Vec<_> = self.blocked.extract_if(.., |token, _| is_free(*token)).collect();
         let messages = free.iter().map(|(_, blocked)| blocked.messages).sum();
         let first = free.iter().map(|(_, blocked)| blocked.from).min();
-        // The read position will move back. Key_partitions that were unblocked earlier (`returning`) are already reread
-        // up to `next`. Continue them there, so that the group takes no message twice.
+        // The read position will move back. The coordinator has already reread the key_partitions in `returning` up to
+        // `next`. Raise their start offsets to `next`, so that the group takes no message twice.
         self.returning.values_mut().for_each(|from| *from = next.max(*from));
         self.returning.extend(free.into_iter().map(|(token, blocked)| (token, blocked.from)));
         first.map(|first| (first, messages))
     }
 
-    /// Call this when the coordinator has read all postponed messages of the unblocked key_partitions again.
+    /// Forgets the unblocked key_partitions. Call this method when the coordinator has reread all their postponed
+    /// messages.
     pub(crate) fn handle_returned(&mut self) {
         self.returning.clear();
     }
@@ -117,9 +118,11 @@ impl Postponed {
 }
 
 impl Group {
-    /// Sets when the group postpones the messages of a blocked `key_partition`: when this many of them wait behind a
-    /// failed message, and this time has passed since it failed. The coordinator reads postponed messages again later.
-    /// The defaults are 1,024 messages and one second. With lower values, the coordinator reads the log more often.
+    /// Sets when the group postpones the messages of a blocked `key_partition`. At least `waiting_max` messages must
+    /// wait, and a failed message must have blocked the key_partition for `blocked_for`.
+    ///
+    /// The defaults are 1,024 messages and one second. With lower values, the coordinator rereads the log more often to
+    /// get the postponed messages.
     pub fn set_postponement(&mut self, waiting_max: usize, blocked_for: Duration) {
         (self.policy.waiting_max, self.policy.blocked_for) = (waiting_max, blocked_for);
     }
@@ -130,8 +133,8 @@ impl Group {
         self.policy.is_memory_short = is_short;
     }
 
-    /// Postpones a newly read message if its `key_partition` has been blocked for too long ([`Policy`]). Returns true
-    /// if the caller must skip the message.
+    /// Postpones a newly read message if its blocked `key_partition` is already postponed, or has reached the limits of
+    /// [`Policy`]. Returns true if the caller must skip the message.
     pub(crate) fn postpones(&mut self, id: VBucketId, token: Token, offset: Offset) -> bool {
         if self.options.mode != Mode::KeyAffinity {
             return false;
@@ -195,7 +198,8 @@ impl Group {
         }
     }
 
-    /// Moves the read position of a vbucket back when postponed messages can be delivered now.
+    /// Postpones blocked messages if the group is full. Then rewinds each vbucket with a newly unblocked key_partition,
+    /// so that the coordinator rereads the postponed messages.
     pub(crate) fn postpone(&mut self, out: &mut Outbox) {
         self.shed();
         for id in self.policy.unblocked.drain(..) {

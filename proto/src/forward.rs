@@ -60,14 +60,14 @@ pub fn encode(part: u64, request: &[u8], push: &Push) -> Bytes {
     crate::frame::encode(&Forward { part, push: encoded.freeze(), indices, epochs })
 }
 
-/// Decodes forwarded messages. Returns the number for the answer, the encoded request, and its scan. The scan gives
-/// each message its index in the client's request.
+/// Decodes forwarded messages. Returns the part number (see [`encode`]), the encoded request, and the scan of that
+/// request. In the scan, each message has its index from the client's original request.
 ///
 /// # Errors
 /// See [`ForwardError`].
 pub fn decode(bytes: Bytes) -> Result<(u64, Bytes, Push), ForwardError> {
     let forward = Forward::decode(bytes).map_err(|error| ForwardError::Malformed(error.to_string()))?;
-    // The forwarding node has already applied its own message limit.
+    // Pass no limit for the message size, because the forwarding node has already applied its own limit.
     let mut push = scan_push(&forward.push, usize::MAX).map_err(|(code, reason)| Refusal::new(code, reason))?;
     if !push.rejected.is_empty() || forward.indices.len() != push.entries.len() {
         return Err(ForwardError::Indices);

@@ -16,9 +16,9 @@ use broky_proto::id::{Epoch, Numbered, ProducerId, VBucketId};
 /// producer.
 const ROWS_MAX: usize = 1 << 18;
 
-/// The first and the last message of a producer that the shard rejected before it knew that it leads. Both have the
-/// producer's latest epoch. As leader, the shard rejects later messages until `first` is resent, even if a former
-/// leader has stored `first`.
+/// The range of one producer's messages that the shard rejected before it learned that it is the leader. `first` and
+/// `last` have the producer's latest epoch. As leader, the shard rejects later messages until `first` is resent, even
+/// if a former leader has stored `first`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Refused {
     first: Numbered,
@@ -34,7 +34,8 @@ pub(crate) struct EarlyRejections {
 }
 
 impl EarlyRejections {
-    /// Remembers a rejected message for a future leader epoch. Returns false when there is no room.
+    /// Remembers a message that the shard rejected because it did not know the leader epoch `epoch` yet. Returns false
+    /// when the table is full ([`ROWS_MAX`]).
     pub(crate) fn note(&mut self, vbucket: VBucketId, epoch: Epoch, message: Numbered) -> bool {
         let is_full = self.count >= ROWS_MAX;
         let producers = self.refused.entry((vbucket, epoch)).or_default();
@@ -56,8 +57,8 @@ impl EarlyRejections {
         true
     }
 
-    /// Removes and returns the messages that were rejected for an epoch, now that this shard has learned of the epoch.
-    /// Forgets rejected messages for earlier epochs.
+    /// Removes and returns each producer's first and last rejected message of the leader epoch `epoch`. Also forgets
+    /// the vbucket's earlier epochs. The shard calls this method when it learns of `epoch`.
     pub(crate) fn take(&mut self, vbucket: VBucketId, epoch: Epoch) -> Vec<Numbered> {
         let mut taken = Vec::new();
         for ((_, known), producers) in self.refused.extract_if((vbucket, Epoch(0))..=(vbucket, epoch), |_, _| true) {

@@ -17,36 +17,36 @@ use crate::router::PartId;
 pub struct Ticket {
     /// The shard whose worker received the request.
     pub home: ShardId,
-    /// The kind of request, and its number at that worker.
+    /// The kind of request, and the number by which the receiving worker finds the request.
     pub waits: Waits,
 }
 
-/// A request that waits for an outcome, with the number by which its worker finds it.
+/// A request that waits for an outcome. The worker finds the request by the number in the variant.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Waits {
     /// A client's request.
     Request(usize),
-    /// A part of a request, which the worker's router sent to its target.
+    /// The part of a request that the worker's router sent to one leader.
     Part(PartId),
     /// A push that another node has forwarded.
     Forwarded(usize),
 }
 
-/// Identifies a link on which this shard sends blocks to a follower. The caller chooses it and never reuses it.
+/// Identifies a link on which this shard sends blocks to a follower. The caller chooses a new id for each link.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct SessionId(pub u64);
 
-/// Identifies a link on which a leader sends blocks to this shard. The caller chooses it and never reuses it.
+/// Identifies a link on which a leader sends blocks to this shard. The caller chooses a new id for each link.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct InboundId(pub u64);
 
 /// Identifies a link on which a leader relays messages to this shard, for subscriptions at this node. The caller
-/// chooses it and never reuses it.
+/// chooses a new id for each link.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct UpstreamId(pub u64);
 
-/// Identifies a request to another node for the older messages that a subscription asks for. The shard chooses it and
-/// never reuses it.
+/// Identifies a request to another node for messages from before a subscription opened. The shard chooses a new id for
+/// each request.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct HistoryId(pub u64);
 
@@ -66,8 +66,8 @@ pub struct MirrorBlock {
     pub kind: Kind,
     /// The block; its bytes are shared.
     pub block: Block,
-    /// Position, key and token of each message. May be empty for blocks from another node: then a shard scans the block
-    /// when its readers need them.
+    /// Position, key and token of each message. The list may be empty for a block from another node. Then the receiving
+    /// shard scans the block when needed.
     pub entries: Arc<[Entry]>,
 }
 
@@ -122,7 +122,7 @@ pub enum Mirror {
         /// The new leader epoch.
         epoch: Epoch,
     },
-    /// This node's copy of a vbucket came into sync, or fell out of sync. Readers see its log only while it is in sync.
+    /// This node's copy of a vbucket came into sync, or fell out of sync. Readers see only a copy that is in sync.
     InSync {
         /// The vbucket.
         vbucket: VBucketId,
@@ -138,8 +138,8 @@ pub enum Mirror {
         /// The reason for the gap.
         reason: GapReason,
     },
-    /// Another node relays a vbucket to this one from now on. Readers are notified of messages that they cannot get any
-    /// more.
+    /// From now on, another node relays a vbucket to this node. Readers are notified of messages that they cannot get
+    /// any more.
     BeginRelayed {
         /// The vbucket.
         vbucket: VBucketId,
@@ -168,7 +168,8 @@ pub enum Mirror {
         /// The vbucket.
         vbucket: VBucketId,
     },
-    /// This node cannot serve a vbucket. The shards end its subscriptions, so that the clients try another node.
+    /// This node cannot serve a vbucket. The shards end the subscriptions that read the vbucket, so that the clients
+    /// try another node.
     EndReaders {
         /// The vbucket.
         vbucket: VBucketId,
@@ -181,8 +182,8 @@ pub enum Mirror {
         /// The interests that were added or dropped.
         wants: Vec<Want>,
     },
-    /// From now on, other nodes relay every message that matches an interest. Subscriptions that wait for this can
-    /// begin.
+    /// From now on, other nodes relay every message that matches the interest `want`. Waiting subscriptions with that
+    /// interest can begin.
     Covered {
         /// The shard whose subscriptions have this interest.
         shard: ShardId,
@@ -218,8 +219,8 @@ pub struct Outbox {
     pub cut: Vec<SubscriptionId>,
     /// Changes for the node's other shards. Empty when the node has one shard.
     pub mirror: Vec<Mirror>,
-    /// When set, the other shards have to disconnect the readers that hold evicted blocks of this shard, up to this
-    /// block.
+    /// The number of a block that this shard has evicted. The other shards must disconnect readers that still hold that
+    /// block, or an older block of this shard.
     pub mirror_cut: Option<BlockSeq>,
     /// Frames for followers.
     pub to_followers: Vec<(SessionId, Frame)>,
@@ -281,8 +282,9 @@ pub struct Proposals {
     pub isr_changes: Vec<IsrChange>,
     /// Vbuckets that this process offers to stop leading, each with its leader epoch.
     pub resign: Vec<(VBucketId, Epoch)>,
-    /// Requests to reserve more offsets, because a leader assigns only reserved ones ([`broky_ring::lineage`]). Each
-    /// has the vbucket, its leader epoch, and the lineage at whose first offset the reservation ends.
+    /// Requests to reserve more offsets, because a leader assigns only reserved offsets ([`broky_ring::lineage`]). Each
+    /// request has the vbucket, its leader epoch, and the new end of the reservation. The `Lineage` gives that end in
+    /// units of 2^40 offsets.
     pub extend: Vec<(VBucketId, Epoch, Lineage)>,
 }
 

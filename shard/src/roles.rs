@@ -20,7 +20,7 @@ impl Shard {
         if map.version() <= self.cluster.version {
             return;
         }
-        // Seal the open blocks first: their messages belong to the current epochs and replica sets.
+        // Seal the open blocks first: their messages belong to the epochs and replica sets of the old map.
         self.flush(out);
         self.cluster.handle_map(map);
         let is_barred = |node: &NodeId| map.alive(*node).is_none() || map.node(*node).is_some_and(|it| it.is_draining);
@@ -124,10 +124,10 @@ impl Shard {
                 if following.epoch == assignment.epoch && following.leader == leader => {}
             (Role::Leader(_) | Role::Follower(_) | Role::Idle, Some(leader)) => {
                 replica.follow(assignment.epoch, leader);
-                // This node may have led until now, with replies that wait for uncommitted messages. If the node is
-                // still in the ISR, keep them waiting: the new leader most likely holds the messages and commits them.
-                // If the new leader lacks some, this log is truncated later, and their outcome becomes `unknown`. If
-                // the node has left the ISR, report all of them as `unknown` now.
+                // If this node led until now, replies may still wait for uncommitted messages. While the node is in the
+                // ISR, the replies keep waiting: the new leader most likely commits the messages. Messages that the new
+                // leader lacks are truncated later, with the outcome `unknown`. If the node has left the ISR, all
+                // waiting replies report `unknown` now.
                 if !assignment.isr.contains(&me) {
                     self.lose_waiters(id);
                 }
@@ -148,8 +148,8 @@ impl Shard {
         self.count_producers(id);
     }
 
-    /// Reports `unknown` to the pushes that wait for uncommitted blocks with messages of a vbucket. This includes the
-    /// messages of other vbuckets in these blocks.
+    /// Stops waiting for the commit of each block that holds messages of the vbucket `id`. Producers get the outcome
+    /// `unknown` for all messages in these blocks, even for those of other vbuckets.
     pub(crate) fn lose_waiters(&mut self, id: VBucketId) {
         let replies = &mut self.replies;
         let mut done = Vec::new();
@@ -183,8 +183,8 @@ impl Shard {
 
     /// Starts or stops the replication of a vbucket on the links to its followers.
     ///
-    /// After an ISR change, also restarts the replication on links to learners. A learner may have dropped its log and
-    /// begun a new one, in a version of the map that this shard missed.
+    /// After an ISR change, also restarts the replication on links to learners. This shard may have missed a version of
+    /// the cluster map that made a learner drop its log.
     fn restage(&mut self, id: VBucketId, former: &Assignment, assignment: &Assignment) {
         let leads = assignment.leader == Some(self.config.me) && assignment.is_held;
         let (epoch_changed, isr_changed) =

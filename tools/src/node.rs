@@ -1,5 +1,5 @@
-//! A node for a tool that was started without `--server`: a process of this program, on loopback ports, that ends with
-//! the tool.
+//! Starts a private node for a tool that runs without `--server`. The node is a child process that listens on loopback
+//! ports. It stops when the tool ends.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
@@ -42,7 +42,7 @@ impl LocalNode {
             format!("--peer-listen={peer}"),
             format!("--admin-listen={admin}"),
         ]);
-        // The node stops when this pipe ends, also after `kill -9` of the tool.
+        // The node stops when its stdin closes (`--stop-with-stdin`). That happens even after `kill -9` of the tool.
         let process = command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn();
         let process = process.context("cannot start a node").or_exit(CONFIG)?;
         Ok(Self { process, address: client.to_string() })

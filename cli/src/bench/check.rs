@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 
 use super::units::{narrow, wide};
 
-/// Length in bytes of an encoded [`Stamp`], which contains the number and the send time of a message.
+/// Length of an encoded [`Stamp`], in bytes.
 pub(crate) const STAMP_BYTES: usize = 16;
 /// A subscriber remembers at most this many ranges of skipped messages, to tell late messages from repeated ones. A
 /// late message whose range is not remembered counts as repeated.
@@ -34,8 +34,7 @@ impl Stamp {
         (head | u128::from(self.intended_ns) << 64).to_le_bytes()
     }
 
-    /// Reads the stamp (number and send time) from the start of a payload. `None` when the payload is too short for a
-    /// stamp.
+    /// Reads the stamp from the start of a payload. `None` when the payload is too short.
     #[inline]
     pub(crate) fn decode(payload: &[u8]) -> Option<Self> {
         let (head, _) = payload.split_first_chunk::<STAMP_BYTES>()?;
@@ -49,7 +48,7 @@ impl Stamp {
     }
 }
 
-/// Counts of the messages that arrived at one or more subscribers.
+/// Message counters of one subscriber, or their sums over several subscribers.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(crate) struct Findings {
     /// Messages that arrived, each counted once.
@@ -80,8 +79,8 @@ const AHEAD_MAX: u32 = 1 << 26;
 struct AnyOrder {
     /// The first sequence number that is missing.
     missing: u32,
-    /// For `missing` and each later sequence number, whether the message has arrived. The flow control
-    /// ([`window`](super::window)) limits the length.
+    /// For `missing` and each later sequence number, whether the message has arrived. This queue is bounded, because
+    /// [`window`](super::window) limits the messages in flight.
     later: VecDeque<bool>,
 }
 
@@ -115,7 +114,7 @@ pub(crate) struct Checker {
     keys: usize,
     /// The next sequence number for each pair of publisher and key. Empty for a group.
     expected: Box<[u32]>,
-    /// For a group: the messages of each pair of publisher and key.
+    /// For a consumer group: which sequence numbers have arrived, for each pair of publisher and key.
     any_order: Box<[AnyOrder]>,
     holes: Vec<Hole>,
     /// Number of messages that arrived, or were skipped because a later message arrived first.
@@ -212,7 +211,7 @@ impl Checker {
     }
 }
 
-/// Numbers the messages of one publisher, and gives them the keys in turn.
+/// Assigns keys and sequence numbers to the messages of one publisher. Uses the keys round-robin.
 pub(crate) struct Numbering {
     publisher: u16,
     key: u16,

@@ -1,5 +1,4 @@
-//! Parses and formats numbers for people. Also converts integers where Rust has no `From`, although the value always
-//! fits.
+//! Parses and formats numbers for people. Also converts between integer types that have no `From` conversion.
 
 use std::time::Duration;
 
@@ -26,7 +25,7 @@ pub(crate) fn parse_seconds(text: &str) -> Result<Duration, String> {
     Ok(Duration::from_secs_f64(seconds))
 }
 
-/// Converts a duration to nanoseconds. A duration above 584 years becomes the highest number.
+/// Converts a duration to nanoseconds. Saturates at `u64::MAX`, which is 584 years.
 pub(crate) fn nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }

@@ -1,4 +1,4 @@
-//! `broky push`: reads stdin, and pushes its lines or blocks as messages.
+//! `broky push`: reads stdin, and pushes each line or chunk of bytes as a message.
 
 mod failed;
 mod outcomes;
@@ -132,8 +132,7 @@ enum Settled {
     All(FlushSummary),
     /// The user has interrupted the wait with a second signal.
     Interrupted,
-    /// No node has answered for the whole timeout. The command gives up the remaining messages, and does not retry them
-    /// for another timeout.
+    /// No node has answered within `--timeout`. The command gives up the remaining messages at once.
     Unreachable,
 }
 

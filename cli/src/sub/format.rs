@@ -12,7 +12,6 @@ use svix_ksuid::{Ksuid, KsuidLike as _};
 
 use crate::args::Format;
 
-/// Writes one message.
 pub(super) fn write_message(out: &mut impl Write, format: &Format, message: &MessageView<'_>) -> io::Result<()> {
     match format {
         Format::Payload => out.write_all(message.payload()),
@@ -28,8 +27,8 @@ pub(super) fn write_message(out: &mut impl Write, format: &Format, message: &Mes
     }
 }
 
-/// The fields of a message for `--format json`. Bytes that are not UTF-8 are in base64. The field `base64` lists these
-/// fields.
+/// The fields of a message for `--format json`. A field that is not valid UTF-8 is encoded in base64, and the list
+/// `base64` has its name.
 #[derive(Serialize)]
 struct Json<'a> {
     key: Cow<'a, str>,

@@ -1,8 +1,8 @@
-//! `broky sub --group G`: writes this member's share of a group's messages to stdout.
+//! `broky sub --group G`: writes this member's share of a consumer group's messages to stdout.
 //!
 //! The member acknowledges a message once the whole message is written. With `--ack manual`, the program that reads
-//! stdout decides ([`Settlements`]). When the command ends earlier, or stdout fails, the group delivers the message to
-//! another member.
+//! stdout acknowledges the messages ([`Settlements`]). When the command ends or stdout fails, the group delivers the
+//! unacknowledged messages to another member.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -122,12 +122,12 @@ struct Session<'a> {
 }
 
 impl Session<'_> {
-    /// Runs until the count is reached, the membership ends, or a signal arrives. Returns the exit code.
+    /// Runs until `--count` is reached, the membership ends, or a signal arrives. Returns the exit code.
     async fn run(&mut self, client: &Client, prepare: impl Fn() -> GroupBuilder) -> anyhow::Result<u8> {
         let mut signals = Signals::of_command()?;
         let args = self.args;
         let notices = Notices::start(client, &self.member, args.quiet, &args.pattern, args.group.as_deref()).await?;
-        // With `--ack manual`, `sub` reads acknowledgements from stdin, so the child must not read it.
+        // With `--ack manual`, `sub` reads acknowledgements from stdin, so the `--then` command must not read stdin.
         let stdin = if args.ack == Ack::Manual { Stdio::null() } else { Stdio::inherit() };
         let mut then = match &args.then {
             Some(command) if args.exclusive => Then::start_locked(command, &args.server, stdin)?,
@@ -160,11 +160,12 @@ impl Session<'_> {
             if self.is_over && self.output.is_drained() && (self.failure.is_some() || !is_busy) {
                 break 0;
             }
-            // With `--exclusive`, the `--then` command must stop when the membership ends. So while that command runs,
-            // read the member's error, even after `--count` is reached.
+            // With `--exclusive`, the `--then` command must stop when the membership ends. `member.next()` reports the
+            // end as an error. So poll an ended member while the command runs, even after `--count` is reached.
             let needs_lock = self.args.exclusive && then.is_running();
             if needs_lock && self.failure.is_some() {
-                // The `--then` command must stop, even when stdout blocks.
+                // Leave the loop without waiting for stdout. A blocked stdout must not keep the `--then` command
+                // running.
                 break 0;
             }
             let is_lock_lost = needs_lock && self.member.has_ended();
@@ -199,7 +200,7 @@ impl Session<'_> {
             self.send();
         };
         if code != PIPE_CLOSED {
-            // After a timeout, the group delivers the unwritten messages to another member.
+            // If stdout does not take all messages within `DRAIN_WAIT`, the group delivers the rest to another member.
             tokio::time::timeout(DRAIN_WAIT, self.drain()).await.unwrap_or(Ok(()))?;
         }
         self.failure.take().map_or(Ok(code), Err)

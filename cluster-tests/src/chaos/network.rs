@@ -1,4 +1,5 @@
-//! Network faults between nodes. Clients still reach every running node, except a container that is cut off.
+//! Network faults between nodes. Clients still reach every running node, with one exception: isolating a node in Docker
+//! disconnects its container from clients too.
 
 use super::arena::Arena;
 use crate::error::HarnessError;

@@ -31,9 +31,9 @@ const START: Timestamp = Timestamp(86_400_000_000_000);
 /// A scheduled event.
 #[derive(Clone, Debug)]
 pub(super) enum Event {
-    /// An item may have arrived at this side of a connection.
+    /// A frame or a signal, such as a close, may have arrived at this side of a connection.
     Arrive(StreamId, Side),
-    /// The dialler, which opened the connection, gives up if the listener has not accepted the connection.
+    /// An attempt to connect times out, unless the listener has already accepted the connection.
     DialTimeout(StreamId),
     /// A connection times out: this side closes the connection if a network partition still blocks the link.
     Starve(StreamId, Side),
@@ -259,8 +259,8 @@ impl World {
         !node.is_paused
     }
 
-    /// The number of a party's current process. A connection belongs to one process of the party, so the connection is
-    /// dead if this number has changed.
+    /// The number of a node's current process. Always 0 for clients and the control plane. A connection is dead if this
+    /// number has changed since the connection opened.
     pub(super) fn life_of(&self, place: Place) -> u64 {
         match place {
             Place::Node(at) => self.nodes[at].life,

@@ -1,8 +1,8 @@
 //! A map of byte strings. It finds all entries that are a suffix of a given text.
 //!
-//! The map knows the lengths of its entries, and looks into its hash table once per length. In names that people
-//! choose, only few lengths occur. In any case, there are no more lengths than bytes in the longest pattern, and a key
-//! needs lookups only for lengths up to its own.
+//! A search makes one hash lookup for each distinct length of the stored strings. It skips lengths above that of the
+//! given text. Real patterns have few distinct lengths. At worst, there are as many lengths as bytes in the longest
+//! pattern.
 //!
 //! **Invariant:** `lengths` holds the number of entries of each length, ascending. No entry has an empty slot.
 
@@ -18,12 +18,12 @@ pub(super) trait Slot: Default {
 /// A hash table that maps byte strings to collections of values (*slots*).
 #[derive(Debug)]
 pub(super) struct TextMap<T> {
-    /// Only `check_invariants` iterates over this, and its outcome does not depend on the order.
+    /// The arbitrary order of this hash table affects no result, because only `check_invariants` iterates over it.
     slots: FxHashMap<Box<[u8]>, T>,
     lengths: Vec<LengthCount>,
 }
 
-/// The number of entries of one length.
+/// How many stored texts are `length` bytes long.
 #[derive(Debug)]
 struct LengthCount {
     length: usize,
@@ -89,7 +89,7 @@ impl<T: Slot> TextMap<T> {
         );
     }
 
-    /// The lengths in use, up to the length of `text`, ascending.
+    /// The distinct lengths of the stored texts, ascending. Omits lengths above that of `text`.
     fn lengths_within(&self, text: &[u8]) -> impl Iterator<Item = usize> {
         let length_max = text.len();
         self.lengths.iter().map(|entry| entry.length).take_while(move |length| *length <= length_max)
@@ -113,7 +113,7 @@ impl<T: Slot> TextMap<T> {
         }
     }
 
-    /// Releases memory when less than an eighth of it is in use. Leaves room for twice the entries, so that the next
+    /// Shrinks the hash table when it is less than an eighth full. Leaves room for twice the entries, so that the next
     /// insert does not allocate.
     fn shrink(&mut self) {
         if self.slots.len() < self.slots.capacity() / 8 {

@@ -32,7 +32,7 @@ pub(crate) enum Method {
     Relay,
     /// Messages from before a subscription opened, read for that subscription from the leader of a vbucket.
     History,
-    /// The call of a member of a group, relayed to the group's coordinator.
+    /// The `Consume` call of a consumer group's member, relayed to the group's coordinator.
     Consume,
 }
 
@@ -64,8 +64,7 @@ impl Method {
 /// knows the newest stream, even when streams arrive in another order.
 const SERIAL: &str = "broky-serial";
 
-/// The largest HTTP/2 frame. A message that fits into one frame arrives in one piece, so the receiver need not join its
-/// parts.
+/// The largest HTTP/2 frame. When a gRPC message fits into one frame, the receiver need not reassemble the message.
 const FRAME_BYTES_MAX: u32 = 4 << 20;
 /// The flow-control window of the streams for replication, forwarded pushes and relayed deliveries. It has room for
 /// several blocks. So when a follower has read one block, the next block has already arrived.

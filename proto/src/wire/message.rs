@@ -37,7 +37,7 @@ pub struct Fields {
     pub key: Span,
     /// Field 3: the client's data.
     pub payload: Span,
-    /// Field 4: time of the producer, in Unix nanoseconds.
+    /// Field 4: the timestamp that the producer set, in Unix nanoseconds.
     pub ts_producer: i64,
     /// Field 5: the unique id that a client can give the message. Empty or 20 bytes.
     pub uid: Span,
@@ -49,7 +49,7 @@ pub struct Fields {
     pub ttl_ms: u32,
     /// Field 11: the checksum that the broker assigned.
     pub crc32: u32,
-    /// Field 12: time of the broker, in Unix nanoseconds.
+    /// Field 12: when the leader stored the message, in Unix nanoseconds.
     pub ts_broker: i64,
     /// Field 13: the epoch of the leader that stored the message.
     pub epoch: u64,

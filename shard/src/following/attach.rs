@@ -13,7 +13,8 @@ use crate::outbox::{InboundId, Mirror, Outbox};
 use crate::shard::Shard;
 
 impl Shard {
-    /// Handles the leaders' requests for this follower's log ends that waited until this node has a newer cluster map.
+    /// Retries the waiting `Attach` requests, in which leaders ask how far this follower's logs go. A request waits
+    /// while this shard's cluster map is older than the leader's.
     pub(crate) fn answer_waiting(&mut self, out: &mut Outbox) {
         let waiting = self.from_leaders.links.iter_mut().filter_map(|(id, link)| Some((*id, link.waiting.take()?)));
         for (id, attach) in waiting.collect::<Vec<_>>() {

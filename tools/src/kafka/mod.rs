@@ -1,10 +1,10 @@
 //! `broky kafka`: copies the records of a Kafka topic into broky, each of them once.
 //!
-//! - [`source`]: finds the partitions of the topic, and starts a copy of each.
+//! - [`source`]: finds the partitions of the topic, and starts copying each partition.
 //! - [`partition`]: fetches the records of one partition, and pushes them.
 //! - [`protocol`] and [`batches`]: the protocol of Kafka.
 //! - [`runs`]: converts records to messages, and divides them into requests.
-//! - [`position`]: the stored positions, and why nothing is repeated.
+//! - [`position`]: stores how far each partition is copied, and explains why no record is copied twice.
 
 mod attempts;
 mod batches;
@@ -22,11 +22,11 @@ use broky_command::units::parse_host_port;
 
 pub(crate) use self::source::Source;
 
-/// The header with the partition of a copied record in Kafka.
+/// The name of the message header that holds the Kafka partition of a copied record.
 pub(crate) const PARTITION_HEADER: &str = "kafka-partition";
-/// The header with the offset of a copied record in Kafka.
+/// The name of the message header that holds the Kafka offset of a copied record.
 pub(crate) const OFFSET_HEADER: &str = "kafka-offset";
-/// How long to wait for a node at the start.
+/// How long the command tries to connect to a broky node at startup.
 const REACH_WITHIN: Duration = Duration::from_secs(30);
 
 #[derive(Debug, clap::Args)]
@@ -51,7 +51,7 @@ pub struct KafkaArgs {
     pub(crate) skip_large: bool,
 }
 
-/// Where the first copy of a topic starts.
+/// Where to start reading a Kafka topic that was never copied before.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
 pub(crate) enum Begin {
     /// With the records that arrive from now on.

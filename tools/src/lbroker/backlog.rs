@@ -33,8 +33,8 @@ pub(super) enum Published {
     Mark(u64),
 }
 
-/// A sample of the published messages, and the bytes published since the previous sample. When the cluster delivers the
-/// sample, these bytes leave the backlog.
+/// A marked message, and the number of bytes published since the previous mark. When the cluster delivers the marked
+/// message, these bytes leave the backlog.
 struct Mark {
     ticket: Ticket,
     bytes: usize,
@@ -69,7 +69,8 @@ impl Backlog {
         }
     }
 
-    /// Counts a published message, and passes one message per [`MARK_BYTES`] to [`Backlog::settle`].
+    /// Adds a published message to the backlog. Marks one message per [`MARK_BYTES`], so that [`Backlog::settle`]
+    /// tracks its delivery.
     #[inline]
     pub(super) fn add(&self, ticket: Ticket, bytes: usize) -> Published {
         self.bytes.set(self.bytes.get() + bytes);
@@ -97,14 +98,15 @@ impl Backlog {
         }
     }
 
-    /// Records the last message of a delivery.
+    /// Records that the gateway has received the messages up to the offset `last`, and wakes the tasks that wait for
+    /// them.
     pub(super) fn handle_delivery(&self, last: Offset) {
         self.delivered.set(Offset(last.0 + 1));
         self.progress.notify_waiters();
     }
 
-    /// Waits for the delivery of each marked message. Then subtracts its bytes from the backlog and wakes the
-    /// publishers.
+    /// Waits for the delivery of each marked message. Then removes the bytes published up to that message from the
+    /// backlog, and wakes the publishers.
     pub(super) async fn settle(&self) -> Infallible {
         loop {
             let Some(Mark { ticket, bytes }) = self.marks.borrow_mut().pop_front() else {

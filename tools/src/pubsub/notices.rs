@@ -11,7 +11,7 @@ const OUTAGE_MIN: Duration = Duration::from_secs(1);
 /// Losses since the last report, and the state of the connection.
 #[derive(Default)]
 pub(crate) struct Notices {
-    /// Upper limit for the number of lines that the nodes evicted before this reader got them.
+    /// The nodes evicted at most this many lines before this reader got them.
     evicted_lines: u64,
     /// Whether nodes died with lines that no other node had.
     are_nodes_lost: bool,

@@ -1,8 +1,8 @@
 //! The checker's first pass: it reads each record once, and routes the record to the checks that need it.
 //!
-//! Small facts stay in memory ([`Facts`]). The checker makes frequent records compact, and divides them into partitions
-//! ([`Spools`]). Some rules need only one record, or two successive records of a session. The first pass judges these
-//! rules itself.
+//! Small facts stay in memory ([`Facts`]). Kinds of records that occur in large numbers go into [`Spools`], from which
+//! the checker later loads one portion at a time. Some rules need only one record, or two successive records of a
+//! session. The first pass checks these rules itself.
 
 mod clients;
 mod groups;
@@ -22,7 +22,7 @@ use super::options::CheckOptions;
 use super::sessions::Sessions;
 use crate::history::{Event, Nanos, Record, Run};
 
-/// The largest number of clusters in a run.
+/// The maximum number of distinct cluster ids in the records of one test run.
 const CLUSTERS_MAX: usize = 1 << 15;
 
 #[derive(Debug)]
@@ -179,8 +179,8 @@ impl Intake {
             return Err(Fault::SecondRun.into());
         }
         self.run = Some(run.clone());
-        // When the `run` record is invalid, `finish` reports the file and line of the first entry of `heads`. So the
-        // `run` record must come first.
+        // Insert at the front: `finish` takes the file and line of an invalid `run` record from the first entry of
+        // `heads`.
         self.heads.insert(0, (run.run.clone(), origin));
         Ok(())
     }
