@@ -67,7 +67,7 @@ pub(crate) fn run(args: &ListArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Warns that the subscribers of these nodes are missing in a list.
+/// Warns that the output lacks the subscribers of the nodes that did not answer.
 pub(crate) fn warn_of_silent(silent: &[String]) {
     if !silent.is_empty() {
         say!("broky: {} did not answer; their subscribers are missing", silent.join(", "));

@@ -25,8 +25,8 @@ use crate::transport::{Attempt, CallError, ConnectError, Dialing, Pool, ask_topo
 #[derive(Clone)]
 pub struct Client {
     shared: Arc<Shared>,
-    /// The inbox and the producer for request and reply. They must end when the last `Client` is dropped. So they are
-    /// not in `Shared`, which subscriptions keep alive.
+    /// The producer for requests and replies, and the subscription that receives replies. Both must end when the last
+    /// `Client` is dropped. So they are not in `Shared`, which subscriptions keep alive.
     pub(crate) requests: Arc<Requests>,
 }
 

@@ -17,9 +17,12 @@ use super::group::Group;
 use super::shared::Shared;
 
 impl Shared {
-    /// Whether this process may register in the cluster of `group`, after a restart with its data directory. When
-    /// another process already runs under the same node name, this process ends. When no member of the cluster answers,
-    /// the result is false, and the caller must ask again later.
+    /// Whether this process may rejoin its cluster after a restart with its data directory.
+    ///
+    /// Returns false in two cases:
+    ///
+    /// - Another process runs under the same node name. This call then shuts down the restarted process.
+    /// - No member in contact with a raft leader answers. The caller must retry later.
     pub(super) async fn may_come_back(self: &Arc<Self>, group: &Group) -> bool {
         if !group.is_reopened.load(Ordering::Relaxed) {
             return true;

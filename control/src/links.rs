@@ -33,8 +33,8 @@ pub(super) enum Use {
     Other,
 }
 
-/// One connection per address and use. The addresses are those of the map, of `--join`, and of processes that peers
-/// report.
+/// The connections to peers: one per address and [`Use`]. The addresses come from the cluster map, from `--join`, and
+/// from other peers.
 #[derive(Debug, Default)]
 pub(super) struct Links(Mutex<HashMap<(String, Use), Arc<Path>>>);
 
@@ -93,8 +93,8 @@ impl Shared {
         }
         let hello = self.hello(None);
         let mut dialling = std::pin::pin!(dial(address, &hello, timing::DIAL, self.tls()));
-        // The caller may time out before dialling ends. So the search for a detour (a connection through a third node)
-        // begins early.
+        // The caller may time out before the dial fails. So after `HEAD_START`, also search for a connection through a
+        // third node.
         let dialled = match tokio::time::timeout(timing::HEAD_START, &mut dialling).await {
             Ok(dialled) => dialled,
             Err(_) => {
@@ -121,7 +121,7 @@ impl Shared {
             let mut ending = link.ending();
             tokio::spawn(async move {
                 ending.reached().await;
-                // When another connection has replaced `link`, the end of `link` is no sign of a death.
+                // Suspect the peer only if no newer connection has replaced the one that ended.
                 if path.is_in_use(&ending) {
                     shared.suspect(&address);
                 }

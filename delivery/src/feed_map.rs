@@ -2,7 +2,7 @@
 
 use crate::feed::FeedId;
 
-/// A value for each feed of this node. Only this node numbers its feeds, so an unknown number is a bug.
+/// A value for each feed of this node. A `FeedId` never comes from another node, so an unknown id is a bug.
 #[derive(Debug)]
 pub(crate) struct FeedMap<T>(Box<[T]>);
 
@@ -21,7 +21,7 @@ impl<T> FeedMap<T> {
         value
     }
 
-    /// The value of a feed. `None` while the map is empty.
+    /// The value of a feed. `None` for an unknown feed.
     pub(crate) fn get(&self, feed: FeedId) -> Option<&T> {
         self.0.get(usize::from(feed.0))
     }

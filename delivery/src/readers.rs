@@ -6,7 +6,8 @@ use slab::Slab;
 use crate::feed::{BlockSeq, FeedId};
 use crate::subscription::{Subscription, SubscriptionId};
 
-/// Number of calls of [`crate::Delivery::handle_heartbeat`] until every subscription has got one heartbeat.
+/// Each call of [`crate::Delivery::handle_heartbeat`] serves a part of the subscriptions. This many calls serve all of
+/// them once.
 pub const HEARTBEAT_SLOTS: usize = 8;
 
 #[derive(Default, Debug)]
@@ -15,7 +16,7 @@ pub(crate) struct Readers {
     table: Slab<(u32, Subscription)>,
     generation: u32,
     heartbeat_slot: usize,
-    /// Subscriptions that wait until every vbucket they can want is readable.
+    /// Subscriptions that cannot start yet, because a vbucket that may hold matching messages is not readable.
     pub(crate) waiting: Vec<SubscriptionId>,
 }
 

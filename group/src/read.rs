@@ -9,8 +9,8 @@ use crate::options::Mode;
 use crate::outbox::Gap;
 use crate::vbucket::Known;
 
-/// While no message matches, the group stores its read position only once per this many offsets. The stored record is
-/// itself a message, and moves a read position. So storing every move would never end.
+/// While no message matches, the group stores its read position only once per this many offsets. Storing a position
+/// appends a message, which advances the group's read position again. Storing every advance would thus loop forever.
 const CURSOR_STEP: u64 = 4_096;
 /// A message that matches the group's patterns.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -26,7 +26,7 @@ pub struct Incoming {
 }
 
 impl Group {
-    /// Takes the next message of the subscription. A message below the read position is ignored.
+    /// Handles the next message of the group's subscription. Ignores offsets that the group has already read.
     pub fn handle_message(&mut self, incoming: Incoming) {
         let Incoming { vbucket: id, offset, token, body } = incoming;
         if self.vbuckets.at(id).is_restoring() {
@@ -49,8 +49,9 @@ impl Group {
         let vbucket = self.vbuckets.at(id);
         vbucket.forget(offset);
         vbucket.push(offset, key);
-        // If members have received later offsets, this message may have been delivered too, and counts as a retry. But
-        // a postponed message was not delivered, unless an earlier coordinator delivered it (below `claimed`).
+        // If a member has received this offset or a later one, the message may be a redelivery. A postponed message
+        // (`is_returning`) is an exception, because this coordinator skipped it. But below `claimed`, an earlier
+        // coordinator may have delivered it.
         let was_passed = vbucket.was_passed(offset) && (!is_returning || offset < vbucket.claimed);
         self.stats.message_bytes_held += body.len();
         let message = &mut self.messages[key];
@@ -91,13 +92,13 @@ impl Group {
         }
     }
 
-    /// Moves the read position to `end`. A skipped message is lost when a record lists it as unsettled and no member
-    /// holds it.
+    /// Advances the read position to `end`. The stored progress may list a skipped message as unsettled. Such a message
+    /// is reported as lost, unless a member holds it.
     fn skip_to(&mut self, id: VBucketId, end: Offset) {
         while let Some((offset, message)) = self.vbuckets.at(id).pop_expected(end) {
             let Some(key) = message else {
-                // A member settled the message before this coordinator read it. The stored progress ends at the read
-                // position, so only now can it include this message.
+                // A member settled the message before this coordinator read it. Stored progress covers only offsets
+                // below the read position. So store it again, now that the position passes the message.
                 self.mark_dirty(id);
                 continue;
             };

@@ -226,7 +226,7 @@ fn record_process(admin: &Admin) {
         .help("Time since the node started. Falling: it was restarted.");
 }
 
-/// Holds the name of a metric that has its value, and still needs its help text.
+/// The name of a metric whose value was just set. Call `help` on it to add the help text.
 #[must_use]
 enum Metric {
     Counter(&'static str),

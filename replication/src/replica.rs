@@ -27,15 +27,16 @@ pub enum Append {
     Stored(Offset),
     /// An earlier attempt stored the message, at this offset. The offset is `None` if the replica has forgotten it.
     Duplicate(Option<Offset>),
-    /// The message is not stored. Usually an earlier message of the producer was rejected: retry the earlier message
-    /// first. [`Verdict::OutOfSequence`] names the other cause.
+    /// The message is not stored. Either it has an old producer epoch, or an earlier message of its producer was
+    /// rejected and must be retried first.
     OutOfSequence,
-    /// The message is not stored, and no retry can succeed. See [`Verdict::TooLow`].
+    /// The message is not stored, because a later message of its producer was stored first. No retry can succeed. See
+    /// [`Verdict::TooLow`].
     TooLow,
     /// It is unknown whether the message was stored, because the state of its producer was evicted.
     Forgotten,
-    /// The message is not stored: the ISR is too small, or the leader must first reserve more offsets at the control
-    /// plane. Retry later.
+    /// The message is not stored. Either the ISR is too small, or the leader has used all offsets that the control
+    /// plane has reserved for it. Retry later.
     NotEnoughReplicas,
     /// The message is not stored, because this replica does not lead. Retry at the leader.
     NotLeader,
@@ -101,8 +102,8 @@ impl Replica {
         if follower.lineage != self.log.lineage() {
             return Attachment::Restart { start };
         }
-        // Without a common epoch, both logs still agree below the follower's log start. The follower has evicted those
-        // messages, so they are committed, and every leader of the lineage has stored the same ones.
+        // Even without a common epoch, both logs agree below `follower.start`. The follower evicts only committed
+        // messages, and these are the same at every leader of the lineage.
         let common = self.epochs.common_end(self.log.end(), &follower.epochs, follower.end).or(Some(follower.start));
         match common {
             Some(to) if to >= start && to >= follower.start && to <= self.log.end() => Attachment::Keep { to },
@@ -113,7 +114,7 @@ impl Replica {
     /// Truncates or restarts this follower's log, as the leader of `epoch` has decided. From now on, the follower
     /// accepts that leader's messages.
     ///
-    /// The truncation can also remove deduplication state. So the leader sends its own state before the follower can
+    /// The truncation can also remove deduplication state. So the leader resends that state before the follower can
     /// join the ISR ([`Replica::restore_producers`]).
     ///
     /// # Errors
@@ -144,7 +145,7 @@ impl Replica {
                 self.log.truncate(if Bug::TruncateByHw.is_planted() { high_watermark } else { to });
                 self.epochs.truncate(self.log.end());
             }
-            // The committed messages end where the leader's log starts, so there is no gap.
+            // The leader's log starts at this follower's high watermark, so the follower skips no offsets.
             Attachment::Restart { start } if start == high_watermark => {
                 self.log.truncate(high_watermark);
                 self.epochs.truncate(high_watermark);
@@ -329,7 +330,7 @@ impl Replica {
         &self.log
     }
 
-    /// The latest epoch of the log. The latest epoch of a leader is its own. Zero when the log has no epoch.
+    /// The latest epoch of the log, or zero when the log has none. At a leader, this is the epoch in which it leads.
     #[inline]
     #[must_use]
     pub fn epoch(&self) -> Epoch {
@@ -337,8 +338,8 @@ impl Replica {
         self.leader().map(Leader::epoch).or_else(|| self.epochs.latest()).unwrap_or_default()
     }
 
-    /// The epoch in which the message at `offset` was stored. `None` when the history no longer reaches back to
-    /// `offset`.
+    /// The epoch in which the message at `offset` was stored. `None` when the [`EpochHistory`] no longer reaches back
+    /// to `offset`.
     #[must_use]
     pub fn epoch_at(&self, offset: Offset) -> Option<Epoch> {
         self.epochs.epoch_at(offset)

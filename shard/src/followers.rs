@@ -12,16 +12,16 @@ use crate::isr::PING_PERIOD;
 
 /// A follower that acknowledges nothing for this long is out of sync.
 pub const LAG_MAX: Duration = Duration::from_secs(1);
-/// Delay before the leader repeats proposals that the control plane has not decided.
+/// Delay before the leader again proposes ISR changes that the control plane has not decided.
 pub(crate) const PROPOSE_AGAIN: Duration = Duration::from_secs(1);
-/// Minimum time between two proposals that add followers to an ISR. Each proposal means a new map for every node. With
-/// this pause, followers that catch up at nearly the same time share one map.
+/// Minimum time between two proposals that add followers to an ISR. Each accepted proposal sends a new cluster map to
+/// every node. With this pause, one proposal adds all followers that catch up at nearly the same time.
 const JOIN_PACE: Duration = Duration::from_millis(250);
 /// When the periodic check (tick) is this late, the worker itself was stalled. Its followers then only seem silent.
 const STALLED: Duration = Duration::from_millis(500);
 
-/// A follower without a link, or with a link on which it is not in sync yet. `is_refused` means that the follower
-/// counts as out of sync at once.
+/// A follower that has no link, or has not caught up on its link. It is out of sync after [`LAG_MAX`], or at once if
+/// `is_refused` is set.
 #[derive(Clone, Copy, Debug)]
 struct Absent {
     since: Timestamp,
@@ -49,9 +49,9 @@ pub(crate) struct Followers {
     /// When a node was last removed from `barred`.
     returned_at: Timestamp,
     ticked_at: Timestamp,
-    /// Followers that were out of sync in the latest round.
+    /// Followers that were out of sync in the latest [`Round`] of ISR proposals.
     leaving: Vec<Member>,
-    /// Whether the next tick has to begin a round of proposals.
+    /// Whether the next tick must begin a [`Round`] of ISR proposals.
     is_due: bool,
     proposed_at: Timestamp,
     joined_at: Timestamp,
@@ -80,16 +80,16 @@ impl Followers {
         self.absent.retain(|member, _| members.contains(member));
     }
 
-    /// Notes that a link to a follower is open. The follower still counts as absent until the link keeps it in sync.
-    /// Otherwise a link that breaks repeatedly would count as healthy.
+    /// Notes that a link to a follower has opened. The follower stays in `absent` until it has caught up. Otherwise a
+    /// follower whose link breaks repeatedly would never time out.
     pub(crate) fn note_link(&mut self, member: Member) {
         if let Some(absent) = self.absent.get_mut(&member) {
             absent.is_refused = false;
         }
     }
 
-    /// Notes that a follower has no link that keeps it in sync. If nothing listens at its address any more
-    /// (`is_refused`), the follower is out of sync at once.
+    /// Marks a follower as [`Absent`]: it has no link, or has not caught up on its link. After [`LAG_MAX`], it is out
+    /// of sync. If it refuses connections (`is_refused`), it is out of sync at once.
     pub(crate) fn note_absent(&mut self, now: Timestamp, member: Member, is_refused: bool) {
         let absent = self.absent.entry(member).or_insert(Absent { since: now, is_refused });
         absent.is_refused |= is_refused;
@@ -106,17 +106,18 @@ impl Followers {
         self.absent.remove(&member);
     }
 
-    /// Whether every follower has a link that keeps it in sync, and no round of proposals is due.
+    /// Whether no follower is [`Absent`], and no [`Round`] of ISR proposals is due.
     pub(crate) fn is_calm(&self) -> bool {
         self.absent.is_empty() && !self.is_due
     }
 
-    /// Requests a round of proposals at the next tick.
+    /// Requests a [`Round`] of ISR proposals at the next tick.
     pub(crate) fn request_round(&mut self) {
         self.is_due = true;
     }
 
-    /// Begins a round of proposals, if one is due. `has_joiners` is true when followers may be ready to join.
+    /// Begins a round of ISR proposals, if one is due. `has_joiners` is true when followers may be ready to join an
+    /// ISR.
     pub(crate) fn begin_round(&mut self, now: Timestamp, has_joiners: bool) -> Option<Round> {
         let out_of_sync = |absent: &Absent| absent.is_refused || now.since(absent.since) >= LAG_MAX;
         let leaving: Vec<Member> =
@@ -145,7 +146,7 @@ impl Followers {
         self.barred.contains(&node)
     }
 
-    /// When a node was last allowed to enter an ISR again.
+    /// The last time that any barred (dead or draining) node became eligible for ISRs again.
     pub(crate) fn returned_at(&self) -> Timestamp {
         self.returned_at
     }

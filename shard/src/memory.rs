@@ -144,10 +144,10 @@ impl Shard {
     /// for `need` more bytes has to fit as well.
     ///
     /// An eviction frees memory only after the node's other shards have dropped the block too. So with several shards,
-    /// this call counts the arenas that it evicts as free. Otherwise it would see no progress, and evict all blocks.
-    /// The next call counts the arenas that are still in use.
+    /// this call treats the arenas that it evicts as already free. Otherwise it would see no progress, and evict all
+    /// blocks. If such an arena is still in use at the next call, it is charged to the budget again.
     ///
-    /// Returns whether the memory in use fits the budget. If it does not, nothing is left to evict.
+    /// Returns whether the memory in use fits the budget. If it does not, no further eviction can free an arena.
     fn free(&mut self, need: Option<usize>, out: &mut Outbox) -> bool {
         self.memory.arenas.reclaim();
         let pinned = self.memory.arenas.pinned_bytes();
@@ -204,7 +204,8 @@ impl Shard {
         true
     }
 
-    /// When arenas of evicted blocks exceed a quarter of the budget, disconnects the readers that hold the oldest.
+    /// Stalled readers can keep evicted blocks in memory. When the arenas of such blocks exceed a quarter of the
+    /// budget, disconnects the readers that hold the oldest blocks.
     fn cut_holders(&mut self, out: &mut Outbox) {
         if self.memory.arenas.pinned_bytes() <= self.config.memory_bytes / 4 {
             return;
@@ -215,8 +216,8 @@ impl Shard {
         self.handle_mirror_cut(self.feed(), through, out);
     }
 
-    /// Disconnects the readers of this shard that hold evicted blocks of a feed, up to `through`. The shard of that
-    /// feed needs the memory.
+    /// Disconnects this shard's readers that hold evicted blocks of `feed`, up to the block `through`. This frees
+    /// memory for the shard that owns the feed.
     pub fn handle_mirror_cut(&mut self, feed: FeedId, through: BlockSeq, out: &mut Outbox) {
         out.cut.append(&mut self.delivery.end_holders_of_evicted(feed, through));
     }

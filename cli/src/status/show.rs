@@ -1,4 +1,4 @@
-//! Formats a status for people to read.
+//! Formats the output of `broky status` as text.
 
 use std::io::{Result, Write};
 

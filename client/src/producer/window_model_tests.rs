@@ -45,8 +45,8 @@ impl Window {
     }
 }
 
-/// A batch of this size holds about ninety messages. That is more than the number of rejected messages that a broker
-/// remembers individually.
+/// A batch of this size holds about ninety messages. So one rejected batch exceeds the number of rejections that a
+/// broker remembers individually.
 const BATCH_BYTES_MAX: usize = 1_200;
 const IN_FLIGHT_BYTES_MAX: usize = 8_000;
 
@@ -91,7 +91,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// A model of a broker with one leader, which remembers every message of a producer.
+/// A model of a broker with one leader. Its deduplication never forgets a message.
 #[derive(Default)]
 struct Model {
     stored: Vec<(u8, u64)>,

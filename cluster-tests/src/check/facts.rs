@@ -28,7 +28,8 @@ pub(crate) const MESSAGE_PARTITIONS: usize = 64;
 /// Number of partitions into which the checker divides the records about vbuckets. Several vbuckets can share a
 /// partition.
 pub(crate) const VBUCKET_PARTITIONS: usize = 32;
-/// The checker divides the records of readers in each vbucket partition again, into this many partitions by reader.
+/// For the records of readers, the checker splits each vbucket partition into this many parts. The reader's number
+/// selects the part.
 pub(crate) const READER_PARTITIONS: usize = 4;
 
 #[derive(Debug)]
@@ -73,8 +74,8 @@ pub struct Counts {
     pub appends: u64,
     /// Number of log hashes that nodes recorded.
     pub chains: u64,
-    /// Number of pushes with an untracked key, because the run has too many different keys. The checker cannot tell
-    /// which filtered readers should get these messages.
+    /// Number of pushes whose key the checker did not keep, because its table of keys was full. The checker cannot tell
+    /// which readers' patterns match these messages.
     pub unnamed_keys: u64,
 }
 
@@ -119,7 +120,7 @@ impl Facts {
     }
 }
 
-/// The compact records, divided into partitions.
+/// The history's records in compact form. They are partitioned, so that the checker can load one partition at a time.
 #[derive(Debug)]
 pub(crate) struct Spools {
     pub(crate) traces: Spool<Trace>,

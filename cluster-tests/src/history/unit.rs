@@ -1,4 +1,4 @@
-//! Types for the values in history records, such as moments and hashes. The types of the broker itself are in
+//! Types for the values in history records, such as timestamps and hashes. The types of the broker itself are in
 //! `broky_proto::id`.
 
 use std::fmt;

@@ -45,7 +45,7 @@ pub(super) struct Connection {
     pub target: SocketAddr,
     /// The seed of all random decisions of the proxy.
     pub seed: u64,
-    /// Number of earlier connections on the link. The number selects the random numbers for this connection.
+    /// Number of earlier connections on the link. Together with `seed`, it determines this connection's random faults.
     pub dial: u64,
     /// Becomes `true` when the process that opened the connection has ended.
     pub dialler_gone: watch::Receiver<bool>,
@@ -124,8 +124,8 @@ impl Connection {
             first = &mut back => (first, back_unless_reset(first, forth).await, &self.back),
         };
         if second == Stopped::ReceiverGone {
-            // The receiver had sent an EOF, and is now gone. So later writes of the sender must fail with a reset. The
-            // reset comes from the receiver, so it must wait while the link from the receiver is cut.
+            // One side sent an EOF, and then a write to that side failed. The caller now resets the other side. A real
+            // reset could not cross a cut link, so wait until the link is open.
             opposite.until_open().await;
         }
         (first, second) == (Stopped::Eof, Stopped::Eof)
@@ -149,7 +149,7 @@ pub(super) fn reset(stream: &TcpStream) {
 struct Pump<'a> {
     link: &'a Link,
     chance: ChunkDice,
-    /// Notified when the sender is gone: the pump of the opposite direction could not write to it.
+    /// Notified when the pump of the opposite direction fails to write to this pump's sender.
     sender_broken: &'a Notify,
     receiver_broken: &'a Notify,
     sender_gone: watch::Receiver<bool>,
@@ -213,7 +213,7 @@ async fn read(sender: &mut ReadHalf<'_>, buffer: &mut [u8], is_gone: bool) -> st
     sender.read(buffer).await
 }
 
-/// Sends the next entry when it is due. The caller can cancel this call without a loss of bytes.
+/// Writes the next queued item to the receiver when the item is due. Cancelling this call loses no bytes.
 async fn send(receiver: &mut WriteHalf<'_>, next: Option<(Instant, &Item)>) -> Sent {
     let Some((due, item)) = next else { return std::future::pending().await };
     if due > Instant::now() {

@@ -23,8 +23,8 @@ fn killed_follower_is_fenced_at_once() {
 
 #[test]
 fn killed_raft_leader_is_replaced_and_fenced_before_raft_itself_would_notice() {
-    // Raft alone begins no election before the leader's lease and the shortest election timeout have both passed. The
-    // voters must be faster than this sum, because they see that the leader's port refuses connections.
+    // Raft itself starts an election only after the leader's lease plus the shortest election timeout. The voters must
+    // elect sooner, because they see that the leader's port refuses connections.
     let raft = timing::RAFT_ELECTION_MAX + timing::RAFT_ELECTION_MIN;
     for count in [3, 5] {
         until_in_time("it is replaced and fenced", raft, || {
@@ -81,7 +81,7 @@ fn paused_raft_leader_is_replaced_and_returns_as_a_follower() {
         paused.pause(Duration::from_secs(5));
         let started = Instant::now();
         until("there is another leader", || {
-            // In a whole node, the workers also report a silent leader to the control plane.
+            // This test runs no workers. So report the silent leader to the control plane, as workers would.
             instances.iter().for_each(|other| other.control().report_unreachable(me, NoAnswer::Silent));
             instances.iter().any(Instance::is_raft_leader).then_some(())
         });
@@ -93,8 +93,8 @@ fn paused_raft_leader_is_replaced_and_returns_as_a_follower() {
         println!("elected after {elected:?}, fenced after {fenced:?}");
         until("it is back", || paused.map().is_alive(me).then_some(()));
         assert_eq!(paused.ended(), None);
-        // Return the time from the election to the fence. If the whole attempt took 3 s or more, return that time
-        // instead, so that `until_in_time` retries.
+        // `until_in_time` checks the time from the election to the fence. If the whole attempt took 3 s or more, return
+        // its total duration instead, to force a retry.
         if fenced < Duration::from_secs(3) { fenced - elected } else { fenced }
     });
 }
@@ -129,7 +129,7 @@ fn member_reported_as_unreachable_is_not_fenced_while_the_leader_reaches_it() {
     let (reporter, about) = (&instances[(leader + 1) % 3], &instances[(leader + 2) % 3]);
     let me = about.me();
     reporter.control().report_unreachable(me, NoAnswer::Refused);
-    // The commit of this command gives the leader a moment to receive and check the report.
+    // This command changes nothing. Waiting for its commit gives the leader time to check the report.
     let drained = instances[leader].propose(Command::Undrain { node: me.node }).unwrap();
     assert_eq!(drained, Outcome::Node(Ok(Effect::Unchanged)));
     assert_eq!(instances[leader].liveness(me.node), Some(Liveness::Alive));

@@ -1,13 +1,13 @@
-//! Permissions for keys and names: exact ones, and prefixes that end with `*`.
+//! Permissions for message keys and consumer group names. Each entry is an exact value, or a prefix followed by `*`.
 
 use broky_delivery::is_system_key;
 use broky_proto::SYSTEM_PREFIX;
 
-/// The prefix of the keys for replies to requests. The rest of a reply key is a random number, which a user learns only
-/// from requests that it has sent or may read. So every user may subscribe to an exact reply key.
+/// The prefix of the keys for replies to requests. Every user may subscribe to an exact reply key. That is safe because
+/// the rest of the key is random: only the sender and the readers of the request know it.
 const INBOX: &[u8] = b"!system/inbox/";
 
-/// The keys or names that a user may use.
+/// The message keys or consumer group names that a user may use.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub(super) struct Permission(Vec<Entry>);
 
@@ -18,7 +18,7 @@ enum Entry {
 }
 
 impl Permission {
-    /// Parses the entries of a list. An asterisk is allowed only at the end.
+    /// Parses one permission list of the access file. An asterisk is allowed only at the end of an entry.
     pub(super) fn parse(entries: &[String]) -> Result<Self, String> {
         let entry = |text: &String| match text.strip_suffix('*') {
             Some(prefix) if !prefix.contains('*') => Ok(Entry::Prefix(prefix.into())),
@@ -26,8 +26,8 @@ impl Permission {
             _ => Err(format!("{text:?} is neither a key nor a prefix that ends with *")),
         };
         let parsed = entries.iter().map(entry).collect::<Result<_, _>>().map(Self)?;
-        // Access files allow all keys with the two entries `*` and `!system/*`, because the keys of all the broker's
-        // own messages begin with `!system/`.
+        // `*` excludes the broker's own keys, which all begin with `!system/`. So a list with both `*` and `!system/*`
+        // allows every key.
         let is_all = parsed.has_prefix(b"") && parsed.has_prefix(b"!system/");
         Ok(if is_all { Self::all() } else { parsed })
     }
@@ -46,7 +46,7 @@ impl Permission {
         self.0.iter().any(|entry| matches!(entry, Entry::Prefix(prefix) if prefix == wanted))
     }
 
-    /// Whether this allows a key or name.
+    /// Whether this permission includes a message key or group name.
     pub(super) fn allows(&self, key: &[u8]) -> bool {
         self.0.iter().any(|entry| match entry {
             Entry::Exact(exact) => exact == key,
@@ -66,8 +66,9 @@ impl Permission {
     }
 }
 
-/// Whether a permission for `prefix` includes `key`. A system key needs a prefix that begins with [`SYSTEM_PREFIX`].
-/// Patterns follow the same rule, so an allowed pattern matches only allowed keys.
+/// Whether a permission for `prefix` includes `key`. A system key needs a prefix that begins with [`SYSTEM_PREFIX`]. A
+/// subscription pattern also needs this beginning to match system keys, so an allowed pattern matches only allowed
+/// keys.
 fn covers(prefix: &[u8], key: &[u8]) -> bool {
     key.starts_with(prefix) && (!is_system_key(key) || is_system_key(prefix))
 }

@@ -1,13 +1,14 @@
-//! Makes small HTTP/2 frames longer, so that a client can leave many of them unread.
+//! Pads small HTTP/2 frames, so that a client can leave many of them unread.
 //!
 //! h2, the HTTP/2 library of hyper and tonic, treats many small frames as an attack. Each unread frame of n < 256 bytes
-//! counts 256 - n. When the sum exceeds half of the connection's window, h2 ends the connection. So a subscriber of
-//! tiny messages that stops reading for a while loses its connection before flow control stops the node. The node
-//! cannot see how many frames are unread, because h2 announces a window only when half of it was read.
+//! adds a *penalty* of 256 - n. When the total penalty exceeds half of the connection's window, h2 closes the
+//! connection. So a paused subscriber of tiny messages would lose its connection before flow control stops the node.
+//! The node cannot see how many frames are unread, because h2 sends a window update only after half of the window was
+//! read.
 //!
-//! Therefore small frames go out unchanged only at the start of a connection, until their sum reaches half of the
-//! smallest limit of h2. Each further small frame is padded to 255 bytes, so it counts only 1. Then unread frames fill
-//! the client's window long before their sum reaches the limit, and flow control stops the node.
+//! Therefore a connection sends small frames unchanged only until their penalties reach half of h2's smallest limit.
+//! Each further small frame is padded to 255 bytes, so its penalty is only 1. Unread frames then fill the client's
+//! window long before the penalty reaches the limit, and flow control stops the node.
 //!
 //! Source: `proto/streams/counts.rs` of h2 0.4.20.
 
@@ -17,12 +18,11 @@ use std::rc::Rc;
 use broky_proto::frame;
 use bytes::Bytes;
 
-/// Small frames are padded to this size. h2 treats many small frames as an attack, but hardly counts frames of this
-/// size. More padding would be slower, because h2 writes each longer frame with a separate system call.
+/// Small frames are padded to this size, which is nearly exempt from h2's limit on unread small frames. More padding
+/// would be slower, because h2 writes each longer frame with a separate system call.
 const FILLED_BYTES: usize = 255;
-/// A connection sends small frames unpadded until it has saved this many bytes of padding. After that, each small frame
-/// is padded to [`FILLED_BYTES`]. A client's h2 adds up the bytes that its unread frames lack, and may end the
-/// connection at 25,600. This value is half of that.
+/// A connection starts to pad small frames once it has omitted this many bytes of padding in total. This is half of the
+/// 25,600 bytes at which a client's h2 may close the connection.
 const ALLOWANCE_BYTES: usize = 12_800;
 
 /// Pads the small frames of one connection, after the connection has used up [`ALLOWANCE_BYTES`].

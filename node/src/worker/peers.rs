@@ -79,8 +79,7 @@ impl Peers {
             links: Links::default(),
             sessions: RefCell::default(),
             inbound: RefCell::default(),
-            // Each stream to another node sends its id in the `broky-serial` header. The receiver reads a missing
-            // header as 0. So the ids start at 1.
+            // Streams send their id in the `broky-serial` header. Id 0 is reserved for streams without that header.
             next_id: Cell::new(1),
             links_changed: Notify::new(),
             is_idle: Cell::new(false),
@@ -88,7 +87,8 @@ impl Peers {
         }
     }
 
-    /// This worker's monotonic clock. It starts at one day, so that the shard can subtract long periods from it.
+    /// This worker's monotonic clock. Its initial value is 24 hours, so that subtracting a long period does not
+    /// underflow.
     pub(super) fn now(&self) -> Timestamp {
         Timestamp(0).plus(Duration::from_secs(86_400) + self.started.elapsed())
     }
@@ -109,8 +109,7 @@ impl Peers {
         self.open_at(member, ShardId(self.hello.shard), method, queue).await
     }
 
-    /// Opens a stream to the worker with the number `shard` in another process. Otherwise does the same as
-    /// [`Peers::open`].
+    /// Like [`Peers::open`], but `shard` selects the worker in the other process.
     pub(super) async fn open_at(
         &self,
         member: Member,
@@ -269,7 +268,7 @@ impl Worker {
         self.act(|shard, out| shard.handle_to_follower(now, id, frame, out)).map_err(|error| error.to_string())
     }
 
-    /// Removes a replication stream from a leader.
+    /// Forgets a stream on which a leader has replicated to this worker, and notifies the shard.
     pub(crate) fn close_inbound(&self, id: InboundId) {
         self.peers.inbound.borrow_mut().remove(&id);
         self.shard.write().handle_inbound_closed(id);
@@ -294,8 +293,8 @@ impl Worker {
         }
     }
 
-    /// Lets the shard check its links to other nodes at intervals, while there are any. The checks time out links and
-    /// update ISRs.
+    /// Calls the shard's periodic check, which times out links and updates ISRs. Sleeps while the worker has no links
+    /// to other nodes and fetches no history.
     pub(super) async fn keep_ticking(self: Rc<Self>) {
         loop {
             let is_alone = {

@@ -21,8 +21,8 @@ use super::links::Links;
 use super::{OnDrop, Worker};
 use crate::data::{FrameQueue, Method, Outbound};
 
-/// A *history* is the messages from before a subscription opened, fetched from another node. The fetch pauses when this
-/// many deliveries wait for the subscriber.
+/// Fetching a history pauses when this many deliveries wait for the subscriber. A *history* consists of the messages
+/// that another node stored before the subscription opened.
 const BACKLOG_MAX: usize = 2;
 /// How many history streams a worker has open at the same time. Each fetches from another node the messages that one
 /// resuming subscription has missed. With a higher limit, many subscriptions that resume at once begin sooner, but use
@@ -112,17 +112,18 @@ impl Worker {
         }
     }
 
-    /// Fetches the history for a subscription from another node, no faster than the subscriber reads it.
+    /// Asks the node `member` for a subscription's history, and fetches it no faster than the subscriber reads.
     async fn fetch_history(self: Rc<Self>, name: HistoryId, member: Member, request: Bytes) {
         let is_whole = self.take_history(name, member, request).await;
         self.act(|shard, out| shard.handle_history_end(name, is_whole, out));
     }
 
-    /// Fetches the messages from before a subscription opened from another node. Returns whether all have arrived.
+    /// Streams a subscription's history from the node `member` into the shard. Returns whether the whole history has
+    /// arrived.
     async fn take_history(self: &Rc<Self>, name: HistoryId, member: Member, request: Bytes) -> bool {
         let Relays { histories, beginnings, .. } = &self.relays;
-        // Slow readers may hold all permits. A subscription that is not confirmed yet then fetches only the first
-        // delivery of its history. The shard requests the rest later.
+        // Slow subscribers may occupy all history streams, which would keep a new subscription from being confirmed. So
+        // it uses a `beginnings` permit to fetch only its first delivery. The shard requests the rest later.
         let is_beginning = histories.available_permits() == 0 && self.shard.read().is_history_unheard(name);
         // This cannot fail, because the semaphores are never closed.
         let permit = if is_beginning { beginnings.acquire().await } else { histories.acquire().await };

@@ -27,9 +27,9 @@ pub(super) struct Draft<'a> {
     kept: VBucketMap<Vec<Seat>>,
 }
 
-/// How suitable a node is for one more copy, from the most to the least suitable. The first four values compare the
-/// node's load with its [`Share`]. A `Closed` node is fenced (declared dead), and gets a copy only if no other node can
-/// take it.
+/// How suitable a node is for one more replica, best first. The first four variants compare the node's number of
+/// replicas with its fair [`Share`]. `Closed` means that the node is declared dead: it gets a replica only if no other
+/// node can take it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Welcome {
     UnderMean,

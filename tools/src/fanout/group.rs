@@ -1,11 +1,10 @@
-//! The consumer group behind fanout, and an instance's membership in it.
+//! The consumer group behind fanout. Each service instance that connects to a fanout daemon becomes a member.
 //!
 //! Every daemon with the same `--id` and `--topic` uses the same group. So the daemons share the work, and the group
-//! keeps the position when no instance is connected.
+//! keeps its position when no instance is connected.
 //!
-//! The time to acknowledge is a setting of the daemon ([`Limits`]), and not of the group. As a group option, it would
-//! have to be equal in all daemons. The group's own deadline, [`DEADLINE`], only serves to redeliver the records of a
-//! daemon that hangs.
+//! Each daemon enforces `--ack-timeout` itself ([`Limits`]), because a group option would have to be equal in all
+//! daemons. The group's own deadline, [`DEADLINE`], only serves to redeliver the records of a daemon that hangs.
 
 use std::future::{IntoFuture as _, pending};
 use std::pin::Pin;
@@ -18,10 +17,10 @@ use super::frames::RecordId;
 use super::instance::Limits;
 use crate::kafka::{OFFSET_HEADER, PARTITION_HEADER};
 
-/// After this time, the group delivers the records of a daemon that hangs to other members.
+/// When a daemon hangs for this time, the group redelivers the daemon's records to other members.
 const DEADLINE: Duration = Duration::from_secs(5);
-/// How often to extend the group's deadline for unacknowledged records. `--ack-timeout` can be longer than
-/// [`DEADLINE`].
+/// How often the daemon extends the [`DEADLINE`] of unacknowledged records. Without extensions, the group would
+/// redeliver them before a longer `--ack-timeout` ends.
 pub(crate) const EXTEND_EVERY: Duration = Duration::from_secs(2);
 /// The pause before another attempt to join the group.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -39,8 +38,8 @@ pub(crate) struct Group {
 impl Group {
     pub(crate) fn new(client: Client, id: &str, topic: &str, limits: Limits) -> Self {
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
-        // Replacing characters with `_` can give two topics the same group name. The group then rejects the daemon of
-        // the second topic, because its pattern differs.
+        // Replacing characters with `_` can give two topics the same group name. The daemon of the second topic then
+        // fails to join, because the group already reads the first topic.
         let name = format!("fanout.{id}.{topic}").replace(|c| !is_allowed(c), "_");
         Self { client, name, topic: topic.to_owned(), limits }
     }
@@ -49,9 +48,9 @@ impl Group {
         self.client.group(&self.name, [self.topic.clone()]).ack_deadline(DEADLINE)
     }
 
-    /// Joins the group and leaves it again. This creates a missing group, which then keeps the records that arrive
-    /// before the first instance. It also keeps an existing group from expiring: by default, a group ends after seven
-    /// days without members.
+    /// Joins the group and leaves it again. This creates the group if necessary, so that it keeps records until the
+    /// first service instance connects. It also keeps an existing group from expiring: by default, a group ends after
+    /// seven days without members.
     pub(crate) async fn touch(&self) -> Result<(), GroupError> {
         let mut member = self.member().credit(1).name("fanout").await?;
         while let Ok(Some(event)) = tokio::time::timeout(TOUCH, member.next()).await {
@@ -96,7 +95,7 @@ pub(crate) enum Membership {
 }
 
 impl Membership {
-    /// Joins the group for an instance.
+    /// Starts to join the consumer group on behalf of a connected service instance.
     pub(crate) fn join(group: &Group, instance: &str, weight: u32) -> Self {
         Self::join_after(Duration::ZERO, group, instance, weight)
     }

@@ -61,14 +61,14 @@ impl Watch {
         Self { events, change, name, interval: args.sleep_interval }
     }
 
-    /// Waits for a change, at most for the interval. A consumer also fails when the process that reads its stdout has
-    /// ended. Otherwise `consumer | head -1` would run until the next chunk.
+    /// Waits until FILE changes or `--sleep-interval` has passed. In a consumer, the wait fails when the reader of
+    /// stdout exits. Otherwise `consumer | head -1` would run until the next chunk.
     pub(crate) fn wait(&self) -> anyhow::Result<()> {
         let deadline = Instant::now() + self.interval;
         let stdout = io::stdout();
         let mut watched = Vec::with_capacity(2);
         if self.change == Change::Published {
-            // Without requested events, poll still reports errors.
+            // Watch stdout only to notice a closed pipe. `poll` reports that even with empty flags.
             watched.push(PollFd::new(&stdout, PollFlags::empty()));
         }
         watched.extend(self.events.as_ref().map(|events| PollFd::new(events, PollFlags::IN)));
@@ -96,7 +96,8 @@ impl Watch {
         let mut reader = Reader::new(events, &mut buffer);
         let mut has_changed = false;
         while let Ok(event) = reader.next() {
-            // An event without a name concerns the folder itself, or reports that events are missing.
+            // An event without a name concerns the folder itself, or reports dropped events. In both cases, FILE may
+            // have changed.
             has_changed |= event.file_name().is_none_or(|name| name.to_bytes() == self.name.as_bytes());
         }
         has_changed

@@ -144,7 +144,7 @@ async fn dialler_is_known_by_its_process() {
     assert_eq!((stand.counts(PEERS).connections, stand.counts(LINK).connections), (1, 1));
     drop(child.stdin.take());
     child.wait().unwrap();
-    // Node 1 is down now. So the proxy treats a connection from another process as a connection from a client.
+    // The next child process is not registered as a node, so the proxy treats it as a client.
     gate.set_down(1);
     let mut child = command.spawn().unwrap();
     stand.accept().await;

@@ -31,7 +31,7 @@ impl NoPhantom {
         self.of_groups.extend(MessageId::of_stored(key, payload, 0).map(|id| id.producer));
     }
 
-    /// Identifies the message at a place. Fails if the payload was changed.
+    /// Derives the id of a stored message from its content. Fails if the payload is corrupt.
     pub(super) fn read(&self, place: Place, key: &[u8], payload: &[u8]) -> Result<MessageId, Broken> {
         let id = MessageId::of_stored(key, payload, place.offset);
         id.ok_or_else(|| ("no phantom", format!("a payload at {place:?} is not as it was")))

@@ -64,7 +64,7 @@ pub(super) struct Coordinator {
     running: Option<Running>,
 }
 
-/// A group, and the state of its coordinator.
+/// A consumer group that its coordinator has loaded, with the group's subscription and member calls.
 pub(super) struct Running {
     pub(super) group: Group,
     pub(super) view: View,

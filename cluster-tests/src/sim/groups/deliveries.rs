@@ -1,4 +1,4 @@
-//! The messages that a group reads, and the responses with which its members get them.
+//! Passes the deliveries of a consumer group's subscription to the group, and encodes the responses to its members.
 
 use broky_group::{Assignment, Gap, Incoming};
 use broky_proto::frame::{PREFIX_LEN, prefix};

@@ -1,4 +1,4 @@
-//! The messages that a group reads, and the responses with which its members get them.
+//! Passes the deliveries of a consumer group's subscription to the group, and encodes the responses to its members.
 
 use std::rc::Rc;
 
@@ -60,7 +60,7 @@ impl Source {
         self.id
     }
 
-    /// The next framed delivery. It can hold expired messages: the group must settle them, like all others.
+    /// The next delivery, with its gRPC prefix. It includes expired messages, because the group must settle them too.
     ///
     /// # Errors
     /// The subscription has ended. Open another one.
@@ -174,7 +174,7 @@ impl Response {
         self.messages.is_empty() && self.gaps.is_empty()
     }
 
-    /// Whether another message of this size fits.
+    /// Whether a message of this size fits into the response. The first message always fits.
     pub(super) fn has_room(&self, bytes: usize) -> bool {
         self.messages.is_empty() || self.bytes + bytes <= DELIVERY_BYTES_MAX
     }
@@ -186,8 +186,8 @@ impl Response {
     }
 
     pub(super) fn push_gap(&mut self, vbucket: VBucketId, lineage: Lineage, gap: broky_group::Gap) {
-        // The group merges gaps and does not keep their reasons, so derive the reason from the length. Only the loss of
-        // all replicas causes a gap of `COUNTED_GAP_MAX` offsets or more.
+        // The group merges gaps and does not keep their reasons, so infer the reason from the gap's length. A vbucket
+        // that loses all replicas continues at a far higher offset. No eviction causes such a long gap.
         let is_lost = gap.messages >= COUNTED_GAP_MAX;
         let reason = if is_lost { GapReason::Lost } else { GapReason::Evicted }.into();
         let (from, to) = (gap.from.0, gap.to.0);

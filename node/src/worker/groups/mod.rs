@@ -69,7 +69,7 @@ pub(super) struct Groups {
     held_bytes: Cell<usize>,
 }
 
-/// While this value exists, no member can join a group.
+/// While this guard exists, no member can join the named group.
 struct Blocked<'a>(&'a Groups, GroupName);
 
 impl Drop for Blocked<'_> {
@@ -114,12 +114,12 @@ impl Groups {
         self.slots.borrow().values().filter_map(|slot| slot.get().cloned()).collect()
     }
 
-    /// Updates the total of all groups when the messages that one group holds change from `before` to `now` bytes.
+    /// Updates `held_bytes` after one group's part of that total has changed from `before` to `now`.
     fn note_held(&self, before: usize, now: usize) {
         self.held_bytes.set(self.held_bytes.get() - before + now);
     }
 
-    /// Ends a group, with the calls of its members.
+    /// Stops a running group, and fails the calls of its members with `refusal`.
     fn end(&self, group: &Rc<Running>, refusal: &Refusal) {
         group.end(refusal);
         let mut slots = self.slots.borrow_mut();

@@ -12,7 +12,7 @@ use crate::worker::Worker;
 /// How many patterns of a group a report shows at most.
 const PATTERNS_SHOWN: usize = 16;
 
-/// A running group, as operators see it. The counters begin when the group starts at this node.
+/// The state of a consumer group, for operators. The counters begin at 0 when the group starts at this node.
 #[derive(Default, Serialize, Debug)]
 pub(crate) struct GroupReport {
     pub(super) name: String,
@@ -29,7 +29,7 @@ pub(crate) struct GroupReport {
     pub(super) lag_messages: Option<u64>,
     /// Messages that the members hold.
     pub(super) outstanding_messages: usize,
-    /// Whether the progress of all settled messages is stored.
+    /// Whether the group's stored progress includes all settlements so far.
     is_stored: bool,
     delivered_messages: u64,
     pub(super) redelivered_messages: u64,

@@ -158,7 +158,7 @@ fn evicted_nodes_copies_are_rebuilt_while_others_remain() {
     assert!(cluster.state.map().vbuckets().all(|(_, vb)| vb.isr.len() == 3));
     let alive = Command::Evict { member: cluster.member(1) };
     assert_eq!(cluster.apply(alive), Outcome::Node(Err(NodeRefusal::Alive)));
-    // Without a fourth node, the evicted node stays a replica.
+    // The evicted node keeps its replicas when no other node can take them.
     let mut cluster = Cluster::three(4);
     cluster.fence(3);
     let member = cluster.member(3);
