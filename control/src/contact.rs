@@ -38,8 +38,8 @@ use super::shared::{Shared, lock};
 use super::timing;
 use super::types::{Membership, RaftId, Vote};
 
-/// How many answers of raft leaders this process remembers at most. Each answer names a map version, and counts as
-/// contact only when this process has that version. Until then, an older answer must serve.
+/// How many answers of raft leaders this process remembers at most. An answer proves contact only once this process has
+/// the map version that the answer names. So the newest answer alone is not enough.
 const ANSWERS_MAX: usize = 16;
 
 /// [`Shared::look_around`] probes the other voters once after each of these pauses.
@@ -58,14 +58,15 @@ impl Contacts {
         self.0.push_back((asked, map));
     }
 
-    /// The latest contact with a leader whose map was not newer than version `known`.
+    /// The time of the latest contact with a raft leader. Ignores answers that name a newer map than `known`, the
+    /// version that this process has.
     pub(super) fn latest(&self, known: MapVersion) -> Option<Instant> {
         self.0.iter().filter(|(_, map)| *map <= known).map(|(asked, _)| *asked).max()
     }
 }
 
-/// When each member of the raft group last accepted this process as the raft leader. Accepting log entries counts, and
-/// so does rejecting them only because of a log conflict.
+/// The time at which each raft member last accepted this process as the raft leader. A member does so when it appends
+/// this process's log entries, or rejects them only because of a log conflict.
 #[derive(Debug, Default)]
 pub(super) struct Followed {
     vote: Vote,
@@ -90,12 +91,13 @@ impl Followed {
             asked.get(voters.len() / 2).copied()
         };
         // While raft replaces the voters, there is an old and a new set of voters. A quorum then needs a majority of
-        // each set. When one set lacks a majority, the minimum is `None`.
+        // each set, so take the earlier of the two times. The result is `None` until both majorities have answered.
         let quorum = membership.get_joint_config().iter().map(followed).min().flatten();
         self.quorum = self.quorum.max(quorum);
     }
 
-    /// Records that all members have answered a request that this process sent at `asked`, as the raft leader.
+    /// Records that all members have accepted this process as the raft leader. `asked` is when this process sent the
+    /// request that they answered.
     pub(super) fn note_all(&mut self, asked: Instant) {
         self.quorum = self.quorum.max(Some(asked));
     }
@@ -262,7 +264,8 @@ mod tests {
         assert!(!knew_every_decision(Some(contact), None), "nobody saw them go");
     }
 
-    /// Whether process 1 knew every decision, when the voters in `dead` died at its latest contact.
+    /// Whether process 1 knew every decision. `sets` are the sets of voters. The voters in `dead` die at the moment
+    /// when process 1 last hears a raft leader.
     fn knew(sets: &[&[u64]], dead: &[u64]) -> bool {
         let set = |ids: &[u64]| ids.iter().map(|id| RaftId(*id)).collect::<BTreeSet<_>>();
         let membership = Membership::new(sets.iter().map(|ids| set(ids)).collect(), set(&[]));

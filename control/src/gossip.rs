@@ -1,9 +1,8 @@
 //! Gossip: nodes exchange their cluster maps, which say which node leads which vbucket at which epoch.
 //!
-//! Raft brings each new cluster map to the members that the raft leader reaches. Gossip needs no leader. Each node
-//! compares its map with the map of one random peer after the other. The node with the older map gets the entries that
-//! have changed since: for each vbucket its leader, the epoch, and the replicas. [`Rounds`] decides when to compare,
-//! and with which peer.
+//! Raft brings each new cluster map to the members that the raft leader reaches. Gossip needs no leader. In each round,
+//! a node compares its map with that of one random peer. The node with the older map gets the changed entries: for each
+//! vbucket its leader, the epoch, and the replicas. [`Rounds`] decides when to compare, and with which peer.
 //!
 //! The version of a map only grows, and a node ignores changes that are not newer than its own map. So changes can
 //! arrive late, twice, or in any order.
@@ -25,8 +24,8 @@ use super::shared::Shared;
 const DEAD_EVERY: u32 = 4;
 
 /// The addresses of the peers with which this node may compare its map. Dead peers are included when `is_wide` is set
-/// or no peer lives. When all peers are dead, the addresses of `--join` are included too. A node that was cut off for
-/// long may find its peers only there.
+/// or no peer lives. When all peers are dead, the addresses of `--join` are included too. After a long partition, all
+/// addresses in this node's map may be outdated.
 fn peers(map: &ClusterMap, me: Option<Member>, join: &[String], is_wide: bool) -> BTreeSet<String> {
     let others = map.nodes().filter(|(id, _)| me.is_none_or(|me| me.node != *id)).map(|(_, node)| node);
     let (alive, dead): (Vec<_>, Vec<_>) = others.partition(|node| node.liveness == Liveness::Alive);

@@ -175,9 +175,9 @@ impl Control for Server {
             Ok(()) => pb::Reach::Ok,
             Err(error) if error.is_gone() => pb::Reach::Refused,
             Err(DialError::Silent(_)) => pb::Reach::Silent,
-            // An I/O error (no route, or a name that does not resolve) normally counts as silence. But it also occurs
-            // when this node itself cannot open any connection. So a raft leader that this node has just heard counts
-            // as reachable.
+            // An I/O error (no route, or a name that does not resolve) normally means that the probed process is
+            // silent. But the fault may be local: this node may be unable to open any connection. So if the probed
+            // process is the raft leader, and this node has just heard it, report it as reachable.
             Err(DialError::Io(_)) if self.shared.hears(about) => pb::Reach::Ok,
             Err(DialError::Io(_)) => pb::Reach::Silent,
             // All other errors mean that some process answers at the address. So the process `about` does not count as
@@ -206,8 +206,8 @@ impl Shared {
         let promised = self.groups.promised().map(|promised| promised.group);
         let cluster = group.as_ref().map(|group| group.cluster.0.to_vec()).unwrap_or_default();
         let last = group.as_ref().and_then(|group| group.log.last());
-        // Once this process has a log entry of a group that is being founded, it cannot help found another group. So
-        // the answer already names that group.
+        // Report a raft group that is still being founded, too, once this process has one of its log entries. From then
+        // on, this process cannot help found another group.
         let bound = group.clone().or(promised.filter(|group| group.log.has_entries()));
         pb::MeetResponse {
             me: Some(self.process()),

@@ -7,8 +7,8 @@
 //! - At most five nodes vote.
 //! - Of four living nodes, three vote.
 //! - Two living nodes both vote. If only one voted, its death would lose every decision that it had committed alone.
-//! - With two or four living nodes, a voter that has died keeps its vote. Then the number of voters is odd, and the
-//!   majority is as large as without the dead voter, which may return.
+//! - With two or four living nodes, a voter that has died keeps its vote. It may return, and keeping it does not raise
+//!   the majority.
 //!
 //! A draining node does not vote. If it leads the raft group, another voter has to take over the lead first
 //! ([`View::successors`]) before the voters change.
@@ -40,14 +40,14 @@ pub(super) enum Change {
     Remove(BTreeSet<RaftId>),
 }
 
-/// The state that determines the next change.
+/// The state from which the raft leader computes the next change of members or voters.
 pub(super) struct View<'a> {
     pub(super) me: RaftId,
     pub(super) map: &'a ClusterMap,
     /// The registered processes. All of them should be members of the group.
     pub(super) wanted: &'a BTreeMap<RaftId, (NodeId, Peer)>,
     pub(super) membership: &'a Membership,
-    /// Members that have the whole log, or nearly the whole log.
+    /// Members that have all or nearly all of the raft log.
     pub(super) caught_up: &'a BTreeSet<RaftId>,
     /// Members that are not registered and never will be: they did not register in time, or were forgotten or replaced.
     pub(super) overdue: &'a BTreeSet<RaftId>,
@@ -121,13 +121,13 @@ impl View<'_> {
         let current: BTreeSet<RaftId> = self.membership.voter_ids().filter(|id| !self.is_gone(*id)).collect();
         let has = |fitness: Fitness| current.iter().any(|id| self.fitness(*id) == fitness);
         let fit = self.wanted.keys().filter(|id| self.fitness(**id) == Fitness::Fit).count();
-        // Participants of the founding that have not registered yet will do so soon, so they count as living nodes.
+        // A voter that helped found the raft group registers soon after. Until then, count it as a living node.
         let pending = current.iter().filter(|id| self.fitness(**id) == Fitness::Pending).count();
         let goal = voter_count(fit + pending, has(Fitness::Dead));
         let ready = |id: &RaftId| self.fitness(*id) == Fitness::Fit && self.caught_up.contains(id);
         let mut candidates: Vec<RaftId> = current.iter().copied().collect();
         candidates.extend(self.wanted.keys().copied().filter(|id| !current.contains(id) && ready(id)));
-        // Prefer the leader, then members in a better state, then current voters.
+        // Prefer the raft leader unless it is being drained, then members with a better `Fitness`, then current voters.
         let is_staying_leader = |id: RaftId| id == self.me && !self.is_leaving();
         candidates
             .sort_by_key(|id| (!is_staying_leader(*id), self.fitness(*id), !current.contains(id), self.node(*id)));

@@ -1,7 +1,7 @@
 //! Notifies members of gaps (lost messages), at least once.
 //!
-//! **Invariant:** each record of a vbucket contains its gap until a member confirms the notice. So the next coordinator
-//! resends the notice. The exception is a member that joined without
+//! **Invariant:** the group stores a gap in the vbucket's progress record until a member confirms the gap's notice. So
+//! after a failover, the next coordinator resends the notice. The exception is a member that joined without
 //! [`Join::confirms_gaps`](crate::Join::confirms_gaps): its notices count as confirmed when the group sends them.
 //!
 //! A vbucket has at most one unconfirmed notice. The group merges later losses into one gap, and sends this gap after
@@ -42,13 +42,15 @@ struct Notice {
 }
 
 impl Gaps {
-    /// One gap that covers all losses of a vbucket that no member has confirmed. The group stores it with its progress.
+    /// Merges the unconfirmed gaps of a vbucket, sent or unsent, into one gap. The group stores this gap in the
+    /// vbucket's progress record.
     pub(crate) fn unconfirmed(&self, id: VBucketId) -> Option<Gap> {
         let sent = self.sent.get(&id).map(|notice| notice.gap);
         sent.into_iter().chain(self.unsent.get(&id).copied()).reduce(Gap::join)
     }
 
-    /// Call this when a member joins or leaves. The next flush resends the gap notices that it has not confirmed.
+    /// Call this when a member joins or leaves. The next flush resends the gap notices that this member has not
+    /// confirmed.
     pub(crate) fn handle_connection(&mut self, member: MemberId) {
         for notice in self.sent.values_mut().filter(|notice| notice.member == member) {
             notice.deadline = Timestamp::default();

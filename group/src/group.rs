@@ -1,5 +1,7 @@
-//! The state of a consumer group. Only `Group::transition` changes the state of a message, because lists and counters
-//! depend on that state.
+//! The state of a consumer group.
+//!
+//! Only `Group::transition` changes the state of a message. It also updates the lists and counters that depend on that
+//! state.
 
 use std::collections::BTreeSet;
 
@@ -77,7 +79,7 @@ pub struct Group {
     pub(crate) records: Records,
     /// When to postpone the messages of a blocked `key_partition`.
     pub(crate) policy: Policy,
-    /// The wait for members of the previous coordinator to join again. `None` when the group does not wait.
+    /// Set after a change of the coordinator, while the group waits for its previous members to rejoin.
     pub(crate) take_over: Option<TakeOver>,
     /// An empty list that [`Group::ack_to`] reuses, so that the call allocates no memory.
     pub(crate) scratch: Vec<Key<Message>>,
@@ -89,8 +91,8 @@ pub struct Group {
 pub(crate) struct Schedule {
     /// Messages that wait for delivery to any member. Empty in the mode `key_affinity`, which uses [`Partitions`].
     queue: Queue,
-    /// Messages that members hold, in the order of their deadlines. A delivered message goes to the end, because every
-    /// message gets the same time (`ack_deadline`).
+    /// Messages that members hold, in the order of their deadlines. Appending keeps this order, because each deadline
+    /// is `ack_deadline` after the delivery.
     deadlines: List<Message>,
     /// Messages that members returned with a delay, sorted by the time of their redelivery.
     delayed: BTreeSet<(Timestamp, VBucketId, Offset)>,
@@ -192,14 +194,14 @@ impl Group {
     }
 
     /// Whether the coordinator should read more messages from the log. This is false while the group has no members,
-    /// waits for members to rejoin after a failover, or holds too many messages. The coordinator reads whole
-    /// deliveries, so the group may exceed its limits by one delivery.
+    /// waits for members to rejoin after a failover, or holds too many messages. The coordinator reads messages in
+    /// batches, so the group may exceed its limits by one batch.
     #[must_use]
     pub fn wants_more(&self) -> bool {
         self.take_over.is_none() && self.members.all.len() > 0 && self.has_room()
     }
 
-    /// Whether the group may hold more messages.
+    /// Whether the held messages are below the limits for their number and their size.
     pub(crate) fn has_room(&self) -> bool {
         self.messages.len() < MESSAGES_HELD_MAX && self.stats.message_bytes_held < MESSAGE_BYTES_HELD_MAX
     }
@@ -278,8 +280,8 @@ impl Group {
         self.mark_dirty(message.vbucket);
     }
 
-    /// Takes a message back from the member that holds it. With `until`, the group redelivers the message at that time,
-    /// otherwise at once.
+    /// Takes a message back from the member that holds it. The group redelivers the message at the time `until`, or at
+    /// once if `until` is `None`.
     pub(crate) fn fail(&mut self, key: Key<Message>, until: Option<Timestamp>) {
         let message = &mut self.messages[key];
         message.last_holder = message.holder().map(|holder| self.members.all[holder].id);
@@ -293,8 +295,8 @@ impl Group {
         self.release(key, until);
     }
 
-    /// Chooses the next state of a message that no member holds. A member has lost or returned the message, or the
-    /// coordinator has just read it. With `until`, the group delivers the message at that time, otherwise at once.
+    /// Chooses the next state of a message that the coordinator has just read, or has taken back from a member. If the
+    /// message is to be delivered, `until` delays the delivery to that time.
     pub(crate) fn release(&mut self, key: Key<Message>, until: Option<Timestamp>) {
         let message = &mut self.messages[key];
         let has_attempts = self.options.max_attempts == 0 || message.attempts < self.options.max_attempts;
@@ -310,8 +312,8 @@ impl Group {
         self.transition(key, to);
     }
 
-    /// Handles a message that no member holds, and that this coordinator knows only by its offset. If the read position
-    /// has passed that offset, the message is lost. Otherwise the coordinator reads it later.
+    /// Handles a message that no member holds, and that this coordinator knows only by its offset. If the coordinator
+    /// has already read past that offset, the group reports a gap. Otherwise the coordinator reads the message later.
     fn release_unread(&mut self, key: Key<Message>) {
         let (id, offset) = (self.messages[key].vbucket, self.messages[key].offset);
         let vbucket = self.vbuckets.at(id);
@@ -348,7 +350,8 @@ impl Group {
         }
     }
 
-    /// Checks the counters against the messages. For tests: the time grows with the number of messages.
+    /// Asserts that the group's counters agree with the messages that it holds. Meant for tests, because it visits
+    /// every message.
     ///
     /// # Panics
     /// When a counter is wrong.

@@ -1,19 +1,19 @@
 //! Limits how many TLS handshakes of clients are open at the same time.
 //!
-//! An open handshake takes about 10 KiB, and thousands of clients can abandon their handshakes. At the limit, a new
-//! connection waits before the node reads its first message, and slow handshakes time out early. Closing the oldest
-//! handshake at once would be simpler. But when many clients reconnect together, each new client would then abort the
-//! handshake of an earlier client.
+//! An open handshake takes about 10 KiB, and thousands of clients can abandon their handshakes. At the limit, the node
+//! does not read from new connections yet, and slow handshakes time out early. Closing the oldest handshake at once
+//! would be simpler. But when many clients reconnect together, each new client would then abort the handshake of an
+//! earlier client.
 
 use std::time::Duration;
 
 use tokio::sync::Semaphore;
 
-/// How many handshakes all workers of a node may have open.
+/// The maximum number of open handshakes, for all workers of a node together.
 const OPEN_MAX: usize = 3072;
 /// Each worker may have at least this many open handshakes, even when its share of [`OPEN_MAX`] is smaller.
 const OPEN_MIN: usize = 64;
-/// While a worker has as many open handshakes as it may, a client has this long to complete its handshake.
+/// While a worker is at its limit of open handshakes, it aborts handshakes that take longer than this.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The open handshakes of one worker.
@@ -24,7 +24,7 @@ pub(crate) struct Handshakes {
 }
 
 impl Handshakes {
-    /// Gives one of `workers` workers its share of the limit.
+    /// Creates the handshake limit of one worker. The node's `workers` workers share [`OPEN_MAX`] equally.
     pub(crate) fn new(workers: usize) -> Self {
         let permits = Semaphore::new((OPEN_MAX / workers.max(1)).max(OPEN_MIN));
         Self { permits, answer_timeout: ANSWER_TIMEOUT }
@@ -39,8 +39,7 @@ impl Handshakes {
             // Poll the handshake before the timeout. When the node itself was slow, both are ready, and the client is
             // not at fault.
             biased;
-            // The box keeps the handshake's state out of this future. So a connection that waits for a permit takes
-            // little memory.
+            // Without the box, this future would reserve memory for the handshake even while it waits for a permit.
             done = Box::pin(begin()) => Some(done),
             () = self.time_out() => None,
         }

@@ -1,9 +1,9 @@
 //! Deduplication: the messages of each producer that a vbucket already holds.
 //!
 //! A producer numbers its messages and sends those of a vbucket in ascending order, over one stream at a time. When the
-//! stream breaks, it raises its epoch and resends all unanswered messages in order. So a message with a sequence above
-//! the last stored one is new. Any other message was stored before, or it arrives too late: its producer no longer
-//! retries it.
+//! stream breaks, the producer raises its producer epoch and resends all unanswered messages in order. So a message
+//! with a sequence above the last stored one is new. Any other message was stored before, or it arrives too late: its
+//! producer no longer retries it.
 //!
 //! After a message is rejected, later messages of its producer are rejected too, until the producer retries it
 //! ([`Row`]). Rejections are not replicated. A new leader does not need them, because the client or node that resends
@@ -54,8 +54,8 @@ pub enum Verdict {
     /// one, but no stored message has it. Storing it would break the order. This happens when all replicas are lost,
     /// and the new log gets a later message of the producer first.
     TooLow,
-    /// The message may be stored or not. Its sequence is below all remembered ones, and the replica may have evicted
-    /// earlier state of this producer.
+    /// The replica cannot tell whether the message is stored. Its sequence is below all remembered ones, and the
+    /// replica may have evicted earlier state of this producer.
     Forgotten,
 }
 
@@ -82,8 +82,8 @@ impl SequenceRun {
     }
 }
 
-/// The stored messages of one producer. With this state, a follower that becomes the leader recognises the producer's
-/// retries.
+/// The sequence numbers that a vbucket has stored from one producer. With this state, a follower that becomes the
+/// leader recognises the producer's retries.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ProducerState {
     /// The producer's id.
@@ -110,12 +110,12 @@ struct Producer {
     used: Offset,
 }
 
-/// The producers of one vbucket, and the messages stored from each.
+/// The producers of one vbucket, each with the sequence numbers of its stored messages.
 #[derive(Clone, PartialEq, Default, Debug)]
 pub struct Dedup {
     producers: ProducerMap<Producer>,
-    /// Whether a producer was ever forgotten: evicted, or truncated with all its messages. Also true if the leader that
-    /// sent this state had forgotten a producer.
+    /// Whether this replica has ever dropped a producer, by eviction or because a truncation removed all its known
+    /// messages. A replica that restores the leader's producers also inherits this flag.
     has_forgotten: bool,
 }
 
@@ -165,21 +165,22 @@ impl Dedup {
         }
     }
 
-    /// Records a retry that is not appended, such as a duplicate. If an earlier attempt was rejected, the producer's
-    /// later messages waited for this retry, and can be stored now.
+    /// Records a retry that is not appended, such as a duplicate. If an earlier attempt was rejected, the replica now
+    /// accepts the producer's later messages again.
     pub fn came_again(&mut self, message: Numbered) {
         if let Some(known) = self.producers.get_mut(message.producer) {
             known.row.pass(message.epoch, message.sequence);
         }
     }
 
-    /// Records a message that was rejected before this replica became the leader. The sender will retry it. Until the
-    /// retry arrives, later messages of the producer are rejected, even if the message is already stored.
+    /// Records a message that was rejected before this replica became the leader. Until its retry arrives, this replica
+    /// rejects the producer's later messages. It does so even if the log already has the rejected message.
     pub fn refused_before(&mut self, message: Numbered, log_end: Offset) {
         self.update(message.producer, log_end, |known| known.row.refuse(message.epoch, message.sequence));
     }
 
-    /// Records the rejection of a message that is not stored and that the producer may retry.
+    /// Records that the leader has rejected a message, which the producer may retry. Later messages of the producer are
+    /// rejected until the retry arrives.
     pub fn refused(&mut self, message: Numbered, log_end: Offset) {
         self.update(message.producer, log_end, |known| {
             if message.sequence > known.last {
@@ -210,7 +211,8 @@ impl Dedup {
         all
     }
 
-    /// Whether a producer was ever forgotten: evicted, or truncated with all its messages.
+    /// Whether this replica has ever dropped a producer, by eviction or because a truncation removed all its known
+    /// messages.
     #[must_use]
     pub fn has_forgotten(&self) -> bool {
         self.has_forgotten

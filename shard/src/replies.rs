@@ -71,14 +71,15 @@ impl Replies {
         replies.append(&mut self.done);
     }
 
-    /// Sets the outcome of these messages of a request to `unknown`.
+    /// Sets the outcome of `count` messages to `unknown`, after a leader change. `first` is the index of the first of
+    /// them in the request.
     pub(crate) fn lose(&mut self, key: ReplyKey, first: u32, count: u32) {
         let Some(held) = self.table.get_mut(key.0) else { return };
         let reason = "the vbucket's leader changed before the message was committed";
         let kind = ExceptionKind::Unknown { code: ErrorCode::NotLeader, reason: reason.to_owned() };
         let lost = first..first.saturating_add(count);
-        // Drop earlier outcomes of these messages. The outcome `duplicate` counts as committed, but the uncommitted
-        // original may now be lost.
+        // Drop earlier outcomes of these messages. The outcome `duplicate` would tell the producer that the message is
+        // committed. But the leader change may have discarded the stored, uncommitted copy.
         held.reply.outcome.exceptions.retain(|exception| !lost.contains(&exception.index));
         let unknown = lost.map(|index| Exception { index, kind: kind.clone() });
         held.reply.outcome.exceptions.extend(unknown);

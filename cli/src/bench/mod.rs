@@ -47,9 +47,10 @@ use self::plan::{Broker, Plan};
 /// Runs the benchmark and prints its result. Blocks until the end, so call it outside of a runtime.
 ///
 /// # Errors
-/// When an argument is wrong, when the broker cannot be reached or ends a connection, or when no message arrives for
-/// the `--stall` time. Also when messages are lost, repeated or reordered. NATS may drop messages by design, so with
-/// NATS such errors are only reported.
+/// - An argument is wrong.
+/// - The broker cannot be reached, or ends a connection.
+/// - No message arrives for the `--stall` time.
+/// - Messages are lost, repeated or reordered. This is no error with NATS core, which may drop messages by design.
 pub(crate) fn run(args: &BenchArgs) -> Result<()> {
     let plan = Plan::new(args)?;
     let machine = machine::Machine::probe();

@@ -80,8 +80,8 @@ pub(crate) struct Publisher {
 }
 
 impl Publisher {
-    /// Answers a ping of the server, if a ping has arrived. Otherwise this method makes no system call, because the
-    /// runtime knows that the socket is empty.
+    /// Answers a ping of the server, if one has arrived. The check makes no system call while the socket is empty,
+    /// because the runtime tracks the socket's readiness.
     async fn look_for_ping(&mut self) -> Result<()> {
         let mut chunk = [0; 1024];
         let mut read = ReadBuf::new(&mut chunk);
@@ -112,7 +112,7 @@ impl Publish for Publisher {
         while let Some(stamp) = outgoing.take() {
             self.frame.append(stamp, &mut self.buffer);
         }
-        // Send all messages in one write. `Plan::run_messages` limits their number, so the write has a good size.
+        // Send all messages in one write. `Plan::run_messages` limits their number.
         send(&mut self.stream, &self.buffer).await.context("writing")?;
         self.look_for_ping().await
     }

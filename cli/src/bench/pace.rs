@@ -1,8 +1,8 @@
 //! Decides when a publisher sends: as soon as possible, or by a schedule that does not depend on the broker.
 //!
 //! With `--mode open-loop`, the intended send time of message `n` is `n / rate` seconds after the start. Its latency
-//! counts from that time. So when the generator is late or the broker makes it wait, the latency of every delayed
-//! message shows it. Latency from the actual send time would hide exactly these stalls (coordinated omission).
+//! counts from that time. So when the publisher is late or waits for the broker, the delay adds to the latency of every
+//! affected message. Latency from the actual send time would hide exactly these stalls (coordinated omission).
 
 use std::time::Duration;
 
@@ -100,7 +100,7 @@ impl Pace {
         0
     }
 
-    /// Counts messages that are sent now, and returns their intended times.
+    /// Records that the publisher now sends this many messages. Returns their intended send times.
     pub(crate) fn take(&mut self, messages: u64, shared: &Shared) -> Times<'_> {
         let index = self.sent;
         self.sent += messages;

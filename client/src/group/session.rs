@@ -24,8 +24,8 @@ use crate::subscription::{Gap, Received};
 use crate::sync::{lock, store_waker, wake};
 use crate::transport::Outgoing;
 
-/// The maximum number of messages that a member holds. When a node ignores the member's credit and exceeds this number,
-/// the membership ends.
+/// The maximum number of messages that a member holds. Only a node that ignores the member's credit can deliver more.
+/// The client then ends the membership.
 const HELD_MAX: usize = 65_536;
 
 /// The state of one membership in a consumer group.
@@ -70,11 +70,11 @@ struct State {
     messages: VecDeque<Delivered>,
     /// Gaps that wait until the application takes them: at most one for each vbucket.
     gaps: BTreeMap<VBucketId, Gap>,
-    /// The latest gap of each vbucket that the application has taken. The next request confirms these gaps. When that
+    /// For each vbucket, the latest gap that the application has taken. The next request confirms these gaps. When that
     /// request is lost, the coordinator reports the gaps again.
     taken_gaps: BTreeMap<VBucketId, Gap>,
     failure: Option<GroupError>,
-    /// Whether the membership has ended for the application, so that it gets no more messages.
+    /// Whether the member has left the group or has failed. The application then gets no more messages.
     is_over: bool,
     last_request: LastRequest,
     /// Waker of the task that sends the request body. Only set while there is nothing to send.
@@ -208,7 +208,7 @@ impl Session {
         wake(reader);
     }
 
-    /// Changes the held messages and settlements, and wakes the task that sends settlements to the coordinator.
+    /// Applies `change` to the ledger. Then wakes the task that sends settlements to the coordinator.
     fn change(&self, change: impl FnOnce(&mut Ledger)) {
         let body = {
             let mut state = self.lock();
@@ -264,8 +264,8 @@ impl State {
         Ok(())
     }
 
-    /// Compares the cluster and lineage of this join with those of earlier joins. Returns an error when the group has
-    /// lost its position.
+    /// Returns an error when the group's stored progress was lost since the member's previous join. That shows as a new
+    /// cluster id, or as a new lineage of the vbucket with the group's records.
     fn loss(&self, cluster: ClusterId, lineage: Option<Lineage>) -> Option<GroupError> {
         if self.cluster.is_some_and(|known| known != cluster) {
             return Some(GroupError::ClusterLost);
@@ -273,8 +273,8 @@ impl State {
         (self.lineage? != lineage?).then_some(GroupError::PositionLost)
     }
 
-    /// Makes the next request leave the group. Messages that the application has not taken get no nack, so that their
-    /// deliveries do not count towards `max_attempts`.
+    /// Makes the next request tell the coordinator that the member leaves. That request nacks only unsettled messages
+    /// that the application has taken. So the deliveries still in the queue do not count towards `max_attempts`.
     fn prepare_leave(&mut self) {
         if !self.is_over && self.last_request == LastRequest::NotDue {
             self.messages.iter().for_each(|waiting| self.ledger.forget(waiting.delivery));
@@ -283,7 +283,7 @@ impl State {
     }
 
     fn next_request(&mut self) -> Option<Request> {
-        // The coordinator ignores settlements that do not contain the coordinator's epoch.
+        // Send nothing until the coordinator has reported its epoch, because it ignores settlements without that epoch.
         let epoch = self.epoch?;
         let leave = self.last_request == LastRequest::Due;
         if leave {
@@ -320,8 +320,8 @@ impl Outgoing for Requests {
             return Poll::Ready(Some(join));
         }
         if std::mem::take(&mut state.is_woken_to_settle) {
-            // Let the other ready tasks run first. Then the application's next push does not wait for this write, and
-            // more settlements share a request.
+            // Let the other ready tasks run before this task sends the settlements. Then sending them does not delay
+            // the application's next push, and more settlements share a request.
             ready!(pin!(tokio::task::yield_now()).poll(cx));
         }
         if let Some(request) = state.next_request() {

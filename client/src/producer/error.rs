@@ -12,9 +12,9 @@ use thiserror::Error;
 /// pushing it again cannot create a duplicate.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum PushError {
-    /// The encoded message, or batch, exceeds the limit. Nothing was sent. Do not retry.
+    /// The message or batch is too large. Nothing was sent. Do not retry.
     ///
-    /// When `bytes` does not exceed `bytes_max`, the batch has more than 65,536 messages.
+    /// Either its encoded size `bytes` exceeds `bytes_max`, or the batch has more than 65,536 messages.
     #[error("{}", exceeded_limit(*bytes, *bytes_max))]
     MessageTooLarge {
         /// The encoded size of the message or batch, in bytes.

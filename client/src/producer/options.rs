@@ -23,8 +23,8 @@ pub struct ProducerOptions {
     /// arrives. Default 1, at least 1. A higher value makes batches under load smaller, which costs client and node
     /// more CPU per message.
     pub unanswered_requests_max: usize,
-    /// How long the producer retries a message before it fails. Default 30 s, at least 1 ms. A higher value survives
-    /// longer outages, and reports errors later.
+    /// How long the producer retries a message before it reports the push as failed. Default 30 s, at least 1 ms. With
+    /// a higher value, pushes survive longer outages, but errors are reported later.
     pub delivery_timeout: Duration,
     /// When requests are unanswered and the node sends nothing for this long, the producer moves the stream to another
     /// node. Default 3 s, at least 1 ms. A value below the failover time causes needless resends.

@@ -19,7 +19,7 @@ pub(crate) trait Call: Send + Sync + 'static {
     /// The gRPC method to call.
     const METHOD: Method;
 
-    /// Begins a stream, and returns its request body. If an earlier attempt has a request body, that body ends.
+    /// Begins a stream, and returns its request body. Ends the request body of the previous stream.
     fn begin(&self) -> RequestBody;
 
     /// The address of the node to try first. `None` when each node is equally good.
@@ -30,8 +30,8 @@ pub(crate) trait Call: Send + Sync + 'static {
 pub(crate) struct Opened {
     pub(crate) stream: OpenStream,
     pub(crate) first: Bytes,
-    /// The wait before the next reconnect, which grows with each failure. Only a response after `first` resets the
-    /// wait. So streams that break at once are retried ever more slowly.
+    /// The wait before the next reconnect. It grows with each failure, and only a response after `first` resets it. So
+    /// the client reconnects ever more slowly when streams break right after opening.
     pub(crate) backoff: Backoff,
 }
 
@@ -80,13 +80,15 @@ impl<C: Call> Opening<C> {
         self.run(None, Some(deadline)).await
     }
 
-    /// Waits for the backoff, then replaces a broken stream to the node at `avoid`. There is no time limit.
+    /// Waits for the backoff, then opens a new stream, without a time limit. `avoid` is the address of the node whose
+    /// stream broke; other nodes are tried first.
     pub(crate) async fn reopen(mut self, avoid: Option<Arc<str>>) -> Result<Opened, OpenError> {
         tokio::time::sleep(self.backoff.next_wait(random())).await;
         self.run(avoid, None).await
     }
 
-    /// Tries until a stream is open, a node rejects it permanently, or the deadline passes. Tries `avoid` last.
+    /// Retries until a stream is open, a node rejects the stream permanently, or the deadline passes. Prefers other
+    /// nodes to the one at the address `avoid`.
     pub(crate) async fn run(
         mut self,
         mut avoid: Option<Arc<str>>,
@@ -148,9 +150,9 @@ impl<C: Call> Opening<C> {
         }
     }
 
-    /// Whether to ask another node, after a node did not know the cluster of the resume position. That node may have
-    /// founded a new cluster on its own, while other nodes still serve the old cluster. The client asks each address
-    /// once: `foreign` lists the addresses that have rejected the position.
+    /// Whether to try another node after `node` has rejected the resume position with `ForeignCluster`. That node may
+    /// have founded a new cluster on its own, while other nodes still serve the old cluster. `foreign` lists the
+    /// addresses that have rejected the position. A second rejection from the same address is final.
     fn may_be_known_elsewhere(&self, error: &CallError, node: &Option<Arc<str>>, foreign: &mut Vec<Arc<str>>) -> bool {
         let Some(address) = node.clone().filter(|_| error.code() == ErrorCode::ForeignCluster) else {
             return false;

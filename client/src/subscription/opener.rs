@@ -58,15 +58,15 @@ impl Opener {
         self
     }
 
-    /// Ends the subscription after the last message before the position `end`, a resume token of any subscription. The
-    /// subscription does not read vbuckets without a position in the token.
+    /// Makes the subscription end after the last message before the position `end`. The token may come from any
+    /// subscription. If the token has no position for a vbucket, the subscription skips that vbucket.
     pub fn until(mut self, end: ResumeToken) -> Self {
         self.until = Some(end);
         self
     }
 
-    /// Ends the subscription after the last message that is committed now. If no such message matches, the subscription
-    /// ends without a message.
+    /// Makes the subscription end at the current end of the log, so it delivers only messages that are already
+    /// committed. If none of them matches, the subscription ends without a message.
     pub async fn until_now(self) -> Result<Self, SubscribeError> {
         let options = self.options.clone().start(Start::Live).credit(1);
         let live =

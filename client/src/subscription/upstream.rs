@@ -14,8 +14,7 @@ use bytes::Bytes;
 use crate::sync::{lock, store_waker, wake};
 use crate::transport::Outgoing;
 
-/// The unsent requests of a subscription. The request body of the subscription's stream takes the requests from this
-/// value.
+/// Holds the requests of a subscription until [`UpstreamBody`] sends them.
 #[derive(Default)]
 pub(crate) struct Upstream(Mutex<State>);
 
@@ -73,7 +72,7 @@ impl Upstream {
         state.is_closed
     }
 
-    /// Changes the state, then unlocks it and wakes the request body.
+    /// Changes the state under its lock. After unlocking, wakes the task that sends the request body.
     fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let mut state = lock(&self.0);
         let (changed, body) = (change(&mut state), state.body.take());

@@ -21,7 +21,8 @@ use super::names::ClusterNo;
 use super::vbucket::Log;
 use crate::history::{Nanos, Role};
 
-/// Judges the acknowledgements in one vbucket by the records of clients.
+/// Reports acknowledgements that a replaced leader of one vbucket has sent. Uses only the histories that clients
+/// recorded.
 pub(super) fn judge_log(log: &Log<'_>, facts: &Facts, findings: &mut Findings) {
     for (cluster, entries) in log.clusters() {
         let mut newest: Option<(Epoch, &Entry)> = None;
@@ -92,8 +93,8 @@ fn lead(
     });
 }
 
-/// Judges a vbucket by the records of nodes, which name the leaders and the first offset of each epoch. `acts` are
-/// these records, in order of time.
+/// Checks invariant I8 for one vbucket with the events that nodes recorded. `acts` are these events, in order of time.
+/// They name the leader and the first offset of each epoch.
 pub(super) fn judge_acts(acts: &[Act], facts: &Facts, findings: &mut Findings) {
     let mut leaders = Leaders::new();
     let mut begins: BTreeMap<ClusterNo, BTreeMap<Epoch, (Offset, Origin)>> = BTreeMap::new();
@@ -144,7 +145,8 @@ fn judge_begins(
     }
 }
 
-/// Judges the control log: the epochs of a vbucket must rise, and each epoch must have only one leader.
+/// Checks the recorded history of the cluster map: the epoch of a vbucket must never fall, and each epoch must have
+/// only one leader.
 pub(super) fn judge_control(facts: &Facts, findings: &mut Findings) {
     for (cluster, vbucket, versions) in facts.control.vbuckets() {
         for (before, after) in versions.iter().zip(versions.iter().skip(1)) {

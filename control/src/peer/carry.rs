@@ -8,14 +8,13 @@ use broky_tls::Stream;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-/// How many connections a node forwards between other nodes at the same time. Each takes two file descriptors and a
-/// little memory.
+/// The maximum number of detours that a node carries at the same time. Each takes two file descriptors and a little
+/// memory.
 pub(super) const CARRIED_MAX: usize = 64;
-/// A forwarded connection ends when one direction carries nothing for this long. Raft's heartbeats are far more
-/// frequent.
+/// This node closes a detour when one direction carries nothing for this long. Raft's heartbeats are far more frequent,
+/// so a detour in use stays open.
 const IDLE: Duration = Duration::from_secs(30);
-/// Time to connect to the target of a forwarded connection. After that, the node that asked for the connection has
-/// stopped waiting.
+/// Timeout for connecting to the target of a detour. The node that asked for the detour does not wait longer either.
 const CONNECT: Duration = Duration::from_secs(1);
 const BUFFER_BYTES: usize = 16 << 10;
 

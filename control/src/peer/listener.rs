@@ -24,7 +24,7 @@ use tower_service::Service;
 use super::carry::{CARRIED_MAX, carry};
 use crate::port::{Permit, Port};
 
-/// Time that a peer has to send its hello.
+/// A peer must send its first message, the hello, within this time.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// How many bytes [`turn_away`] reads. Enough for the longest message that a peer sends first: the TLS `ClientHello`.
 const FIRST_BYTES_MAX: usize = 4 << 10;
@@ -70,14 +70,14 @@ impl Default for PeerStats {
     }
 }
 
-/// A connection of the data plane.
+/// A connection that carries data between the shards of two nodes.
 #[derive(Debug)]
 pub struct DataConnection {
     /// The control thread has read the hello from this stream, and nothing else.
     pub stream: Detached,
-    /// The first bytes of the connection. They identify both processes.
+    /// The first message of the connection. It identifies the dialling process and the process that it wants to reach.
     pub hello: Hello,
-    /// Allows the connection to be open. Drop the permit when the connection has closed.
+    /// Counts the connection towards the peer port's connection limit. Drop the permit when the connection has closed.
     pub permit: Permit,
 }
 
@@ -93,7 +93,7 @@ pub(crate) trait Gate: Send + Sync + 'static {
     fn place_of(&self, member: Member) -> Option<String>;
 }
 
-/// Accepts connections of peers for ever. `service` serves those of the control plane.
+/// Accepts connections of peers for ever. `service` handles the requests on control plane connections.
 pub(crate) async fn accept_peers<G, S>(
     listener: TcpListener,
     tls: Option<Arc<NodeTls>>,

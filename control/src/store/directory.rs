@@ -7,8 +7,8 @@
 //! - A process that was replaced or forgotten does not return by itself. It leaves a mark in the directory, and the
 //!   next start fails.
 //!
-//! The mark is for supervisors that ignore exit codes and restart every process. The old process would otherwise take
-//! the place of its replacement.
+//! Some supervisors ignore exit codes and restart every process. Without the mark, the restarted process would evict
+//! its replacement from the cluster.
 //!
 //! A start also needs some free space. Otherwise a node on a full disk would join the cluster and fail at its next
 //! write, again after each restart.
@@ -23,7 +23,7 @@ use super::{StoreError, files};
 const LOCK: &str = "control.lock";
 /// This file exists when the process that used the directory was replaced, or was removed from the cluster.
 const MARK: &str = "control.ended";
-/// The reason to report when the file [`MARK`] has no text, because the disk was full when the file was written.
+/// The error text of a start that finds the file [`MARK`] empty. A full disk can leave the file empty.
 const UNKNOWN: &str = "the last process of this node was replaced or forgotten";
 /// The extension of unfinished files.
 const DRAFT: &str = "unfinished";
@@ -44,8 +44,8 @@ impl DataDirectory {
     ///
     /// 1. Create the directory if it does not exist, and lock it.
     /// 2. Delete unfinished files.
-    /// 3. Look for the mark of a process that was replaced or forgotten. If that process had the same node name, fail.
-    ///    Otherwise delete the mark and all databases, because no process can use them any more.
+    /// 3. Look for the file [`MARK`], which a replaced or forgotten process leaves. If that process had the same node
+    ///    name, fail. Otherwise delete this file and all databases, because no process can use them any more.
     /// 4. Check that there is enough free space.
     pub(crate) fn take(path: &Path, name: &str) -> Result<Self, StoreError> {
         let directory = Self { path: path.to_owned(), _lock: lock(path)? };

@@ -26,7 +26,7 @@ use crate::worker::{ConnectionId, Worker};
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time that a subscription may wait until this node can serve it.
 const READY_TIMEOUT: Duration = Duration::from_secs(10);
-/// After this many requests of one stream, other tasks get their turn.
+/// After reading this many requests in one poll, a stream yields to the worker's other tasks.
 const TURN_REQUESTS_MAX: usize = 64;
 
 enum State {

@@ -26,7 +26,6 @@ const KEY_PREFIX: &str = "!system/events/";
 /// All events have this key_partition. So they go to one vbucket, which keeps them in order.
 const KEY_PARTITION: &[u8] = b"!system/events";
 
-/// An event in the cluster.
 #[derive(Clone, PartialEq, Serialize, Deserialize, Debug)]
 pub(crate) struct Event {
     /// Identifies the event. When an event is published twice, both messages have the same id.
@@ -99,7 +98,7 @@ impl Event {
             payload: serde_json::to_vec(self).unwrap_or_default().into(),
             ..Message::default()
         };
-        // The id 0 would mean that there is no producer.
+        // `max(1)` avoids the producer id 0, which turns deduplication off.
         PushRequest {
             messages: vec![message],
             producer_id: hasher.finish().max(1),
@@ -140,8 +139,8 @@ pub(crate) fn between(old: &ClusterMap, new: &ClusterMap) -> Vec<Event> {
     for (_, node) in old.nodes().filter(|(id, _)| new.node(*id).is_none()) {
         add(&node.name, node.version.0, Kind::NodeForgotten);
     }
-    // Maps (whether the process gained or lost the lead, the process) to (number of vbuckets, their newest epoch).
-    // `true` means gained.
+    // Key: (`true`, new leader), or (`false`, old leader) for vbuckets that have no leader now.
+    // Value: the number of such vbuckets, and their highest epoch.
     let mut changed: BTreeMap<(bool, Member), (usize, Epoch)> = BTreeMap::new();
     for ((_, before), (_, now)) in old.vbuckets().zip(new.vbuckets()) {
         let change = match (before.leader, now.leader) {
@@ -171,15 +170,16 @@ pub(crate) fn publish(admin: &Admin, event: &Event) {
     }
 }
 
-/// Events that may be unpublished. If this node becomes the leader of the events' vbucket, it publishes them.
+/// Events that are possibly still unpublished. This node publishes them if it becomes the leader of the vbucket that
+/// stores all events.
 #[derive(Default)]
 struct Unpublished {
     /// Oldest first.
     events: VecDeque<Event>,
 }
 
-/// How long a node keeps an event that another node should publish. If the other node dies before it publishes the
-/// event, the cluster notices the death within this time.
+/// How long a node keeps an event that another node should publish. This is long enough to notice that the other node
+/// has died, and to publish the event in its place.
 const PUBLISHED_WITHIN_SECONDS: f64 = 10.0;
 /// How many unpublished events a node keeps. When there are more, it drops the oldest.
 const UNPUBLISHED_MAX: usize = 1_000;
@@ -187,7 +187,7 @@ const UNPUBLISHED_MAX: usize = 1_000;
 impl Unpublished {
     /// Adds the events of a new cluster map. Returns the events that this node must publish.
     ///
-    /// `leader` leads the vbucket of the events in that map, and `me` is this node.
+    /// `leader` is the current leader of the vbucket that stores all events. `me` is this process.
     fn take(&mut self, events: Vec<Event>, leader: Option<Member>, me: Option<Member>) -> VecDeque<Event> {
         self.events.extend(events);
         match leader {

@@ -41,8 +41,8 @@ pub(crate) struct ForwardLink {
     pub(crate) serial: u64,
 }
 
-/// The forwarding state of a worker: its links to other processes, and the pushes of other nodes that wait for an
-/// outcome.
+/// A worker's links for forwarding pushes to other processes. Also holds each push that another node has forwarded to
+/// this worker, until the push has an outcome.
 #[derive(Default)]
 pub(crate) struct Forwards {
     links: RefCell<BTreeMap<Member, Link>>,

@@ -1,4 +1,4 @@
-//! Founds the cluster, and changes the number of copies.
+//! Founds the cluster, and changes its number of replicas and its `min_isr`.
 
 use std::num::NonZeroU16;
 

@@ -1,4 +1,5 @@
-//! A leader's requests to resign, and to reserve more offsets. Its ISR changes are in `isr`.
+//! Applies two requests of a vbucket's leader: to resign, and to reserve the next range of 2^40 offsets for new
+//! messages. The module `isr` applies ISR changes.
 
 use broky_proto::id::{Epoch, Lineage, VBucketId};
 use serde::{Deserialize, Serialize};
@@ -10,7 +11,7 @@ use crate::command::Effect;
 use crate::lineage::LINEAGE_END;
 use crate::member::Member;
 
-/// Why a leader was not replaced. Nothing changed.
+/// Why the leader of a vbucket may not resign. Nothing changed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error, Serialize, Deserialize)]
 pub enum ResignRefusal {
     /// The proposer does not lead the vbucket in this epoch. Stop leading.
@@ -19,12 +20,13 @@ pub enum ResignRefusal {
         /// The current epoch.
         epoch: Epoch,
     },
-    /// No other live process holds everything committed. Keep leading, and retry when a follower answers.
+    /// No other live replica holds all committed messages. The proposer must keep leading, and can retry when a
+    /// follower answers.
     #[error("no other node may lead")]
     NoSuccessor,
 }
 
-/// Why no offsets were reserved. Nothing changed.
+/// Why the leader of a vbucket may not reserve another range of offsets. Nothing changed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error, Serialize, Deserialize)]
 pub enum ExtendRefusal {
     /// The proposer does not lead the vbucket in this epoch. Stop leading.
@@ -33,7 +35,8 @@ pub enum ExtendRefusal {
         /// The current epoch.
         epoch: Epoch,
     },
-    /// The request reserves too many offsets. `end` may be at most `next` plus one, and at most [`LINEAGE_END`].
+    /// The request reserves too many ranges of offsets. Each range has a lineage number. The request's `end` may be at
+    /// most `next` plus one, and at most [`LINEAGE_END`].
     #[error("lineages are reserved one at a time, and up to {LINEAGE_END}; the next is {next}")]
     TooFar {
         /// The first lineage that is not reserved.

@@ -1,5 +1,4 @@
-//! The next commands that the controller (the raft leader) should propose. One function computes them after every
-//! entry.
+//! The next commands that the controller (the raft leader) should propose.
 //!
 //! The controller computes the next commands, proposes them, waits until they are applied, and repeats this. No plan is
 //! stored: the difference between targets and replicas *is* the plan. So a new controller, or a proposal based on an
@@ -29,8 +28,9 @@ pub struct MoveLimits {
     /// Vbuckets that are copied to one node at the same time. Default 64. A higher value has the same effects as for
     /// `learners`.
     pub learners_per_node: usize,
-    /// Learners that one proposal adds. Default 4. With a higher value, moves end sooner, but pushes are slower: only
-    /// vbuckets on the same nodes share blocks, so each moving vbucket tends to need its own small blocks.
+    /// Vbucket copies that one proposal starts. Default 4. With a higher value, moves end sooner, but pushes are
+    /// slower. The reason: only vbuckets on the same nodes share blocks, so each moving vbucket tends to need its own
+    /// small blocks.
     pub starts: usize,
     /// Leaderships that one proposal transfers. Default 4. With a higher value more pushes wait for a new leader at the
     /// same time.
@@ -44,8 +44,8 @@ impl Default for MoveLimits {
 }
 
 impl MoveLimits {
-    /// The limits for a cluster with this many vbuckets. With fewer vbuckets, each has a larger share of the pushes and
-    /// of the data. So one proposal moves at most 1/256 of the vbuckets, but at least one.
+    /// The limits for a cluster with `count` vbuckets. One proposal moves at most 1/256 of the vbuckets, but at least
+    /// one. The fewer vbuckets a cluster has, the more pushes and data each move affects.
     #[must_use]
     pub fn for_vbuckets(count: usize) -> Self {
         let (most, share) = (Self::default(), count / 256);
@@ -63,15 +63,15 @@ struct Budget {
 }
 
 impl ClusterState {
-    /// The next commands that move replicas and leaders towards the wanted placement. Empty when it is reached, or when
-    /// the limits allow no further step. Call this again when the commands are applied.
+    /// The next commands that move replicas and leaders towards the wanted placement. Empty when the cluster has
+    /// reached that placement, or when `limits` allows no further step. Call this again after the commands are applied.
     #[must_use]
     pub fn next_moves(&self, limits: MoveLimits) -> Vec<Command> {
         self.next_moves_around(limits, &BTreeSet::new())
     }
 
-    /// As [`Self::next_moves`], but vbuckets in `unsettled` keep their leader, unless it is draining or must give up
-    /// its copy. Pass the vbuckets that have just changed their leader.
+    /// As [`Self::next_moves`], but vbuckets in `unsettled` keep their leader, unless that leader is draining or must
+    /// give up its replica. Pass the vbuckets that have just changed their leader.
     ///
     /// A leader that cannot reach its followers resigns. It stays in the ISR until the next leader removes it. If the
     /// resigned leader got its vbuckets back at once, the leadership would alternate between two nodes, and no push

@@ -1,5 +1,6 @@
-//! The addresses of Kafka in the variables of linked Docker containers: `KAFKA_PORT_9092_TCP_ADDR` for a container
-//! `kafka`, `KAFKA_1_PORT_9092_TCP_ADDR` for `kafka_1`, and so on.
+//! Reads the addresses of Kafka brokers from the environment variables that Docker sets for linked containers. The
+//! variable is `KAFKA_PORT_9092_TCP_ADDR` for a container `kafka`, `KAFKA_1_PORT_9092_TCP_ADDR` for `kafka_1`, and so
+//! on.
 
 use std::ffi::OsString;
 

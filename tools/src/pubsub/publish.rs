@@ -25,8 +25,8 @@ use super::topics::Topics;
 const READ_BYTES: usize = 256 << 10;
 /// Number of chunks of stdin to read ahead.
 const READ_AHEAD: usize = 4;
-/// Maximum size of a message with `--raw`. This is the default capacity of a pipe, so one read empties the pipe and
-/// splits no write that fits in it.
+/// Maximum size of a message with `--raw`. It equals the default capacity of a pipe, so one read empties the pipe. A
+/// write that fits in the pipe therefore stays in one message.
 const RAW_BYTES: usize = 64 << 10;
 /// Bytes to reserve for the encoding of a message, in addition to its key and its line.
 const OVERHEAD_BYTES: usize = 64;
@@ -176,7 +176,7 @@ async fn push(producer: &Producer, key: &str, payload: &[u8]) -> anyhow::Result<
     producer.push_detached(MessageRef::new(key.as_bytes(), payload)).await.or_exit(FAILED)
 }
 
-/// Waits until another publisher has the lock. Returns the reason.
+/// Waits until this publisher loses the topic's lock, and returns the reason. Without a lock, waits for ever.
 async fn lost(lock: &mut Option<Lock<'_>>) -> anyhow::Error {
     match lock {
         Some(lock) => lock.lost().await,

@@ -37,7 +37,8 @@ async fn run(arena: &mut Arena) -> Result<(), HarnessError> {
         met.push(arena.outlived(at, killed, &before)?);
     }
     // The links delay the followers' acknowledgements. So at nearly every kill, followers hold messages that the leader
-    // has not acknowledged. To allow for a busy machine, the rule requires such messages at only nine kills in ten.
+    // has not confirmed to the producers. To allow for a busy machine, the scenario requires such messages at only nine
+    // kills in ten.
     let in_time = met.iter().filter(|messages| **messages > 0).count();
     let what = "kills with messages that followers held and nobody had acknowledged: nine of ten";
     arena.verdict.rule(what, format!("{met:?}"), in_time > 0 && in_time * 10 >= met.len() * 9);

@@ -114,7 +114,7 @@ impl Attempts {
     }
 }
 
-/// The error code of a failed push, as text. The broker certainly did not store the message.
+/// The error code of a failed push, as text. The caller handles `PushError::Unknown` itself.
 fn code_of(error: &PushError) -> &'static str {
     match error {
         PushError::Rejected { code, .. } => code.name(),

@@ -70,7 +70,8 @@ impl Groups {
 }
 
 impl Spec {
-    /// Draws the options of a group. Also returns the first byte of the keys that the group reads, or `None` for all keys.
+    /// Chooses random options for a group. Also returns a one-byte prefix: the group reads only keys with this prefix,
+    /// or all keys for `None`.
     fn draw(number: usize, rng: &mut Rng, vbuckets: VBucketCount) -> (Self, Option<u8>) {
         let (mut values, mut dead_letter_key) = (Vec::new(), None);
         let has_affinity = rng.chance(500);

@@ -15,9 +15,9 @@ use crate::sim::metadata::CLUSTER;
 use crate::sim::world::World;
 
 impl World {
-    /// Whether all messages below `log_end` in the vbucket of the group's records are visible to readers. A new leader
-    /// may not know yet that the former leader's last messages are committed. Until then, the coordinator could load
-    /// outdated records.
+    /// Whether readers see all messages below `log_end` in the vbucket with the group's records. A new leader hides the
+    /// former leader's last messages until it knows that they are committed. A coordinator that starts earlier could
+    /// load outdated records.
     pub(super) fn are_records_readable(&self, at: usize, group: usize, log_end: Offset) -> bool {
         let process = self.nodes[at].process.as_ref().unwrap();
         process.shard.delivery().feeds().view(self.groups.all[group].vbucket).log().end() >= log_end
@@ -66,7 +66,8 @@ impl World {
         Some((roster?, records))
     }
 
-    /// Opens the subscription with which a group reads: at the start of a new group, or at the group's positions.
+    /// Opens the subscription with which a group reads. A new group begins where its option `start` says. Any other
+    /// group resumes at its positions.
     pub(super) fn open_source(&mut self, at: usize, group: usize, running: &Running) -> Option<SubscriptionId> {
         let cursor = |(vbucket, lineage, offset): (VBucketId, broky_proto::id::Lineage, Offset)| Cursor {
             vbucket: u32::from(vbucket.0),

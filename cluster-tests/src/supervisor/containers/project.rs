@@ -101,7 +101,8 @@ impl Project {
     }
 }
 
-/// The name of a symbolic link in the log folder. The node's option `--audit` names this link.
+/// The name of the symbolic link to a node's current audit file. The link is in the log folder, and the node gets it as
+/// `--audit`.
 pub(super) fn audit_link(name: &str) -> String {
     format!("{name}.current")
 }
