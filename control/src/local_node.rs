@@ -36,7 +36,8 @@ pub enum End {
         /// The name of the node.
         name: String,
     },
-    /// The cluster was re-founded from a state in which this process was not registered. Restart the process.
+    /// The cluster lost its raft majority, and recovered from a state without this process's registration. Restart the
+    /// process.
     #[error("the cluster has lost the registration of node {name:?} together with the majority that knew it")]
     Lost {
         /// The name of the node.
@@ -49,8 +50,8 @@ pub enum End {
     /// The control plane cannot store or read its log. Restart the node when the disk works and has room.
     #[error("the control plane's storage failed: {0}")]
     Storage(String),
-    /// The data directory belongs to a process that another process has replaced, or that was removed from the cluster.
-    /// Remove the directory, or choose another name.
+    /// The earlier process with this data directory was replaced, or removed from the cluster. Remove the directory, or
+    /// choose another node name.
     #[error("{reason}; to start a node here, remove {directory} or choose another --name")]
     Retired {
         /// The data directory.
@@ -87,7 +88,7 @@ pub(super) struct LocalNode {
     me: watch::Sender<Option<Member>>,
     map: watch::Sender<Arc<ClusterMap>>,
     ended: watch::Sender<Option<End>>,
-    /// Whether this process has held all its assigned replicas at least once.
+    /// Whether, at some time, this process held all replicas that were then assigned to it.
     has_settled: AtomicBool,
     /// The reason why this process is not in a cluster yet.
     pub(super) waiting: Waiting,
@@ -158,8 +159,8 @@ impl LocalNode {
         }
     }
 
-    /// Whether this process has held all its assigned replicas at least once. Stays true when the cluster assigns more
-    /// replicas later, because nodes joined or died.
+    /// Whether, at some time, this process held all replicas that were then assigned to it. Stays true when the cluster
+    /// assigns more replicas later.
     pub(super) fn has_settled(&self) -> bool {
         let is_settled = || self.me().is_some_and(|me| self.map.borrow().is_settled(me));
         if !self.has_settled.load(Ordering::Relaxed) && is_settled() {
@@ -224,8 +225,8 @@ impl LocalNode {
         });
     }
 
-    /// Handles a peer's `reply` to the hello, the first message on a connection. Ends this process when the reply says
-    /// that it was replaced or forgotten.
+    /// Handles a peer's `reply` to the hello, the first message on a connection. If the peer reports this process as
+    /// replaced or forgotten, the process ends.
     pub(super) fn note_reply(&self, reply: Reply) {
         match reply {
             Reply::Replaced(by) => self.end(End::Replaced { name: self.name.clone(), by }),

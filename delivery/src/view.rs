@@ -46,7 +46,7 @@ impl Line {
         Self { lineage, base, start: base, end: base, index: BlockIndex::default() }
     }
 
-    /// An empty range of the same lineage that starts at `next`.
+    /// An empty range that starts at `next`, with the lineage of `self`.
     pub(crate) fn anew_at(&self, next: Offset) -> Self {
         Self { start: next, end: next, ..Self::new(self.lineage, self.base) }
     }
@@ -86,7 +86,8 @@ impl Line {
         }
     }
 
-    /// The block that holds `offset`, or one shortly before it. The feed may have evicted that block.
+    /// The block at which a search for `offset` starts. The offset is in this block, or a few blocks later. The feed
+    /// may already have evicted the returned block.
     pub(crate) fn search_from(&self, offset: Offset) -> Option<BlockSeq> {
         self.index.search_from(offset).filter(|_| offset < self.end)
     }
@@ -195,8 +196,9 @@ impl View {
         if kind != Kind::Log {
             self.differs_until = seq.next();
         }
-        // `evict` drops `relayed` when its index starts at the same block as that of `log`. That needs exact block
-        // numbers, so while `relayed` exists, no index entry may cover several blocks.
+        // `evict` compares the first block of `relayed` with that of `log`, to decide when to drop `relayed`. An index
+        // entry that covers several blocks makes this comparison inexact. So while `relayed` exists, each block gets
+        // its own entry.
         let complete_since = if self.relayed.is_some() { seq.next() } else { self.differs_until };
         if kind != Kind::Relayed {
             self.log.append(run, seq, complete_since);
@@ -221,7 +223,7 @@ impl View {
         }
     }
 
-    /// Starts a log at `base`. The first block that can belong to it is `since`.
+    /// Starts an empty log at the offset `base`. Blocks before `since` do not belong to the new log.
     pub(crate) fn begin_log(&mut self, lineage: Lineage, epoch: Epoch, base: Offset, since: BlockSeq) {
         let log = Line::new(lineage, base);
         if self.is_relayed {
@@ -246,8 +248,8 @@ impl View {
         self.since = since;
     }
 
-    /// Makes the vbucket unreadable until another node relays it, because this node's copy is not in sync. Returns true
-    /// if readers saw the log until now. They no longer see its new blocks.
+    /// Hides the log's new blocks from readers. Call this when this node's replica is not in sync. The vbucket is then
+    /// unreadable until another node relays it. Returns true if readers saw the log until now.
     pub(crate) fn leave_log(&mut self, has_readers: bool) -> bool {
         if self.is_relayed {
             return false;
@@ -273,7 +275,7 @@ impl View {
         self.epoch = epoch;
     }
 
-    /// Moves the end of the relayed messages to `next`: readers here want no message before it.
+    /// Advances the end of the relayed offsets to `next`. No reader on this node wants the skipped messages.
     pub fn pass_relayed_to(&mut self, next: Offset) {
         if self.is_relayed {
             self.skip_seen_to(next);
@@ -286,7 +288,7 @@ impl View {
         self.is_ready &= !self.is_relayed;
     }
 
-    /// Moves the end of the part that readers see to `next`.
+    /// Advances the end of [`View::seen`] to `next`.
     pub(crate) fn skip_seen_to(&mut self, next: Offset) {
         let seen = self.relayed.as_deref_mut().unwrap_or(&mut self.log);
         if next > seen.end {

@@ -8,7 +8,8 @@ use broky_proto::id::ProducerId;
 use rustc_hash::FxHashMap;
 
 /// The map stores one producer *inline*, outside the hash table. After this many consecutive updates of other
-/// producers, one of them takes that place. Swapping at once would slow down producers that take turns.
+/// producers, the next updated producer becomes the inline one. Swapping at once would slow down producers that take
+/// turns.
 const MISSES_MAX: u8 = 16;
 
 /// A value for each producer. The order of iteration is unspecified.

@@ -18,7 +18,8 @@ pub(crate) struct Assignment {
     pub(crate) isr: Vec<Member>,
     pub(crate) isr_version: IsrVersion,
     pub(crate) min_isr: usize,
-    /// Processes that left the ISR while it had too few members to commit. So they still hold all committed messages.
+    /// Former ISR members that can still be elected. Since they left, the ISR has been too small to commit, so they
+    /// hold all committed messages.
     pub(crate) eligible: Vec<Member>,
     /// Whether every replica is in the ISR.
     pub(crate) is_whole: bool,

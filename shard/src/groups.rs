@@ -6,7 +6,7 @@ use broky_proto::wire::Entry;
 use crate::router::Target;
 
 /// The messages of a batch, grouped by target. In most batches, all messages have the same target. `One` covers this
-/// case without a copy: its messages are the first `seen` of `entries`.
+/// case without a copy: its messages are `entries[..seen]`.
 pub(crate) enum Groups<'a> {
     One { entries: &'a [Entry], seen: usize, to: Option<Target>, epochs: Vec<Epoch> },
     Many(Vec<(Option<Target>, Vec<Entry>, Vec<Epoch>)>),

@@ -3,9 +3,9 @@
 //! A follower is out of sync in each of these cases:
 //!
 //! - It has not acknowledged a frame for a second. Pings make sure that idle links carry frames too.
-//! - Nothing listens at its address any more. This counts at once.
-//! - The bytes that it has not acknowledged exceed half of the memory budget, or 8 MiB if that is more. This also
-//!   counts at once.
+//! - Nothing listens at its address any more. This case has no grace period.
+//! - The bytes that it has not acknowledged exceed half of the memory budget, or 8 MiB if that is more. This case
+//!   has no grace period either.
 //! - It is in an ISR, but for a second it had no link on which it got every block. So a link that breaks repeatedly
 //!   counts as no link.
 //!
@@ -39,13 +39,14 @@ use crate::shard::Shard;
 pub(crate) const PING_PERIOD: Duration = Duration::from_millis(750);
 /// A shard is *idle* when it has had no work on its links for this long, except pings.
 const IDLE_AFTER: Duration = Duration::from_secs(2);
-/// The pause between the pings of an idle shard. A broken link delays no message while the shard is idle, and the first
-/// block reveals it as quickly as a ping would.
+/// The pause between the pings of an idle shard. It can be long, because a broken link delays no message while the
+/// shard is idle. The next block detects a broken link as quickly as a ping would.
 pub const IDLE_PERIOD: Duration = Duration::from_secs(8);
-/// Pause between two calls of [`Shard::handle_tick`] while a link needs attention.
+/// The shortest pause between two calls of [`Shard::handle_tick`]. It applies, for example, while a follower is slow or
+/// out of sync.
 pub const TICK: Duration = Duration::from_millis(50);
-/// How often this shard reports its current offsets to the nodes to which it relays messages, while no message matches
-/// their subscriptions.
+/// While this shard has no matching message to relay to a node, it sends that node its current offsets at this
+/// interval.
 const PASS_PERIOD: Duration = Duration::from_secs(1);
 /// Catch-up work that a link may do in each [`TICK`] while vbuckets have too few in-sync copies. Each message counts as
 /// its length plus 512 bytes (`MESSAGE_WORK`). So a link can copy 400 MiB/s of messages of 1 KiB, or 140 MiB/s of
@@ -57,8 +58,8 @@ const CATCH_UP_PER_TICK: usize = 32 << 20;
 /// then only moves copies to another node. That is not urgent, and more work would delay pushes.
 const MOVE_PER_TICK: usize = 1 << 20;
 
-/// A leader without a link to any other replica waits at least this long before it offers to resign. The time starts
-/// anew when the vbucket changes or a dead or drained node returns, because links take a while to open.
+/// A leader without a link to any other replica waits at least this long before it offers to resign. Links take a while
+/// to open. So the wait restarts when the vbucket's assignment changes, or when a dead or drained node returns.
 const ALONE_MIN: Duration = Duration::from_millis(1_500);
 
 /// The results of one round of proposals, besides the proposals themselves.
@@ -66,14 +67,15 @@ const ALONE_MIN: Duration = Duration::from_millis(1_500);
 struct Findings {
     /// The links whose followers are still outside an ISR.
     joining: Vec<SessionId>,
-    /// The vbuckets whose high watermark may have stopped waiting for a follower outside the ISR.
+    /// The vbuckets whose commits may no longer wait for a joining follower. Their high watermarks must be recomputed.
     released: Vec<VBucketId>,
 }
 
 impl Shard {
-    /// The pause before the next [`Shard::handle_tick`]. It is longer while every link keeps its follower in sync. The
-    /// caller has to ask again when a link opens or closes, when a follower is absent, and when the cluster map changes.
-    /// During a pause of [`IDLE_PERIOD`], it has to ask again after every change of the shard.
+    /// The pause before the next [`Shard::handle_tick`]. The pause is longer while all followers are in sync.
+    ///
+    /// Call this again when a link opens or closes, when a follower is reported absent, and when the cluster map
+    /// changes. During a pause of [`IDLE_PERIOD`], call it after every change of the shard.
     #[must_use]
     pub fn tick_pause(&self) -> Duration {
         if !self.is_calm() {
@@ -85,8 +87,8 @@ impl Shard {
         }
     }
 
-    /// Advances the shard's clock. Without ticks the clock is outdated, so call this before each change of the shard
-    /// during a pause of [`IDLE_PERIOD`].
+    /// Advances the shard's clock. During a pause of [`IDLE_PERIOD`], no tick advances the clock. In such a pause, call
+    /// this before each change of the shard.
     pub fn handle_time(&mut self, now: Timestamp) {
         self.now = self.now.max(now);
     }
@@ -120,7 +122,8 @@ impl Shard {
             self.periodic.busy_at = self.now;
         }
         let is_idle = self.now.since(self.periodic.busy_at) >= IDLE_AFTER;
-        // A push does not advance the clock. So a block that an idle shard has sent seems older than it is.
+        // Also restart the timeouts after an idle period. A push does not advance the clock, so the first block has an
+        // outdated send time, and would time out too early.
         if self.leading.followers.handle_tick(self.now, due) || self.periodic.is_idle {
             self.leading.sessions.values_mut().for_each(|session| session.restart_timeouts(self.now));
         }
@@ -219,7 +222,8 @@ impl Shard {
         for vbucket in led {
             self.propose_one(vbucket, &round, &sessions, &mut findings, out);
         }
-        // Advance only after the proposals, because from then on each joining follower counts for the high watermark.
+        // Advance the high watermarks only after the proposals. Once a follower is proposed for the ISR, the high
+        // watermark cannot pass that follower's log end.
         for vbucket in findings.released {
             if let Some(replica) = self.replica_mut(vbucket) {
                 replica.advance_high_watermark();
@@ -284,8 +288,8 @@ impl Shard {
         out.proposals.isr_changes.extend(leader.propose(&joins, &leaves).map(|proposal| change(vbucket, proposal)));
     }
 
-    /// Whether a leader is cut off from the other replicas of a vbucket. That is so when no follower has a link here,
-    /// and a live process that could lead is unreachable from here.
+    /// Whether this leader is cut off from the other replicas of the vbucket. Two things must hold. No link replicates
+    /// the vbucket, and this leader cannot reach some live replica that is eligible to lead.
     fn is_cut_off(&self, vbucket: VBucketId, leaving: &[Member]) -> bool {
         let assignment = self.cluster.assignment(vbucket);
         if self.now.since(assignment.since.max(self.leading.followers.returned_at())) < ALONE_MIN {

@@ -1,9 +1,9 @@
-//! Retained values: keeps the last committed message with `retain` of each key, and copies the values to followers.
+//! Retained values: for each key, keeps the last committed message that has `retain`, and copies it to followers.
 //!
-//! Leaders and followers take the values from committed blocks, so all in-sync replicas hold the same ones. When a
-//! follower's log starts after an evicted part, the blocks do not contain the older values. Then the leader sends these
-//! values too, and the follower joins the ISR only after it has them. Meanwhile the follower already gets new blocks. A
-//! value that is replaced or removed while the leader sends is in these blocks, so the leader may leave it out.
+//! Leaders and followers take the values from committed blocks, so all in-sync replicas hold the same values. A
+//! follower that catches up cannot get values from blocks that the leader has evicted. The leader sends these values
+//! separately, and the follower joins the ISR only after it has them. Meanwhile the follower already gets new blocks.
+//! If a new block replaces or removes a value, the leader need not send the old value.
 
 use std::sync::Arc;
 
@@ -32,7 +32,7 @@ impl Shard {
         self.config.memory_bytes / 4
     }
 
-    /// Takes the retained values from a committed block.
+    /// Stores the messages of a committed block that have `retain` as retained values.
     pub(crate) fn retain(&mut self, encoded: &[u8], out: &mut Outbox) {
         let retained = stored_of(encoded).filter(|stored| stored.is_retained);
         // Copy each message, because its block will be evicted.
@@ -49,8 +49,8 @@ impl Shard {
         }
     }
 
-    /// Whether retained values may use `bytes` more bytes. If an uncommitted block contains retained values, all its
-    /// bytes count.
+    /// Whether `bytes` more bytes fit into the memory limit for retained values. An uncommitted block with any retained
+    /// value is charged to the limit with its full size.
     pub(crate) fn has_room_for_values(&self, bytes: usize) -> bool {
         let pending = self.pending.iter().filter(|sealed| sealed.block.has_retained);
         let pending: usize = pending.map(|sealed| sealed.block.framed.len()).sum();

@@ -39,7 +39,7 @@ pub(crate) struct Outcome {
     /// Messages sent in the whole run, warm-up included.
     pub(crate) sent_total: u64,
     pub(crate) losses: Losses,
-    /// Latencies in nanoseconds. They include only messages with an intended send time in the measured part.
+    /// Latencies in nanoseconds, of the messages that were scheduled to be sent in the measured time.
     pub(crate) latencies: Histogram<u64>,
     /// Why the run ended early. `None` when the run reached its planned end.
     pub(crate) failure: Option<String>,

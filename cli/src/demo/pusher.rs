@@ -70,7 +70,7 @@ impl Pusher {
         Ok(Self { input: input.clone(), producer: client.producer()?, journal, tickets, tasks })
     }
 
-    /// Pushes the lines of these numbers, as fast as the cluster and the subscribers take them.
+    /// Pushes the input lines in the range `numbers`, as fast as the cluster and the subscribers can take them.
     pub(super) async fn push(&self, numbers: Range<u64>, readers: &mut Readers) -> anyhow::Result<()> {
         for number in numbers {
             if number % LOOK_EVERY == 0 {
@@ -102,7 +102,8 @@ impl Pusher {
         }
     }
 
-    /// Starts to measure how long these key_partitions get no acks. Returns the result of the previous measurement.
+    /// Starts to measure the longest time without an ack, for the key_partitions that `is_watched` selects. Returns the
+    /// result of the previous measurement.
     pub(super) fn watch(&self, is_watched: Vec<bool>) -> Interruption {
         lock(&self.journal).clock.watch(is_watched)
     }

@@ -9,14 +9,14 @@ use crate::status::{Node, Status, fetch};
 /// Time between two requests for the status, while the demo waits for a change.
 const PERIOD: Duration = Duration::from_millis(20);
 
-/// Whether a node accepts requests and has copied all messages.
+/// Whether the node at `admin` accepts requests, and its replicas have caught up.
 pub(super) async fn is_ready(admin: &str) -> bool {
     let admin = admin.to_owned();
     tokio::task::spawn_blocking(move || get(&admin, "/readyz")).await.is_ok_and(|answer| answer.is_ok())
 }
 
-/// Waits until the restarted node `name` has copied all messages. The node at `admin` must report that `name` is alive,
-/// with a higher incarnation (number of the process) than `before`, and that every vbucket has all its copies in sync.
+/// Waits until the restarted node `name` has caught up, according to the status of the node at `admin`. `name` must be
+/// alive, with an incarnation above `before`. All replicas of all vbuckets must be in sync.
 pub(super) async fn until_full_isr(
     admin: &str,
     name: &str,

@@ -1,5 +1,5 @@
-//! Reports gaps (lost messages) to the user. When all messages are lost, there is a gap in every vbucket. So many gaps
-//! with the same reason are reported in one line.
+//! Reports gaps (lost messages) to the user. After a total loss, every vbucket has a gap. To keep the report short, one
+//! line summarizes the gaps of a reason if there are many.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

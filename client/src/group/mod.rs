@@ -52,8 +52,8 @@ pub struct GroupMember {
 pub enum GroupEvent {
     /// A message to process and settle.
     Message(GroupMessage),
-    /// Messages that the group lost before a member settled them. Members may have processed a part of the range.
-    /// The group resends the notice until an application has taken this event, so a gap can be reported twice.
+    /// Unsettled messages that the group can no longer deliver. Members may have processed some of them. The group
+    /// resends the notice until an application has taken this event, so a gap can be reported twice.
     Gap(Gap),
 }
 
@@ -64,8 +64,8 @@ impl GroupMember {
     }
 
     /// Sends the settlements so far, and leaves the group. The group delivers the unsettled messages to other members.
-    /// For messages that the application has not taken, this delivery does not count towards `max_attempts`. Waits at
-    /// most a second until the node has received the settlements.
+    /// Messages that the application never took from this member use up none of their `max_attempts`. Waits at most a
+    /// second until the node has received the settlements.
     pub async fn leave(self) {
         self.session.leave();
         self.session.finished().await;
@@ -86,7 +86,8 @@ impl GroupMember {
         }
     }
 
-    /// When the member lost its node, and why no other node serves it. `None` while a node serves the member.
+    /// The current outage: the time at which the member lost its connection, and the last error. `None` while a node
+    /// serves the member.
     #[must_use]
     pub fn outage(&self) -> Option<Outage> {
         match *self.connection.borrow() {

@@ -32,8 +32,8 @@ pub struct PushNumbers {
 /// The outcome of each message of a batch.
 pub(crate) type Results = Vec<Result<Receipt, PushError>>;
 
-/// Pushes a batch with a single attempt. Without numbers, the broker does not deduplicate, so a second attempt could
-/// store the batch twice.
+/// Pushes a batch, and never retries. When `numbers` is `None`, the broker does not deduplicate, so a retry could store
+/// the batch twice.
 pub(crate) async fn push(
     shared: &Shared,
     numbers: Option<PushNumbers>,

@@ -45,8 +45,8 @@ impl OpenStream {
             self.is_waiting = false;
             return Poll::Ready(response);
         }
-        // Silence counts from the start of this wait, not from the last response: in between, the application may not
-        // have polled.
+        // Start the silence timeout now, not at the last response. The application may not have polled since that
+        // response.
         if !self.is_waiting {
             self.is_waiting = true;
             self.silence.as_mut().reset(Instant::now() + self.silence_timeout);

@@ -106,8 +106,8 @@ impl Arena {
         Ok(Instant::now() < self.until)
     }
 
-    /// Adds the rule that each duration is at most `limit`. `what` names the durations in the report. With `--untimed`,
-    /// the harness adds no rule, and only reports the durations.
+    /// Fails the run if any of the durations exceeds `limit`. `what` names the durations in the report. With
+    /// `--untimed`, the harness only reports the durations.
     pub fn within(&mut self, what: &str, durations: &[Duration], limit: Duration) {
         self.verdict.bound(what, durations, 100, limit);
         self.verdict.spread(what, durations);
@@ -251,7 +251,8 @@ impl Arena {
         Ok(Tolerance::watch(node.peer, node.admin))
     }
 
-    /// Adds the rule that, at every check of `tolerance`, the cluster would have survived the death of any single node.
+    /// Fails the run if `tolerance` saw a moment at which the cluster could not survive the death of one node. Also
+    /// fails the run if `tolerance` made no check.
     pub fn judge_tolerance(&mut self, tolerance: &Tolerance) {
         let (looks, faults) = tolerance.seen();
         self.verdict.rule("looked at whether one more node could be lost", looks, looks > 0);
@@ -264,8 +265,8 @@ impl Arena {
         self.cluster.running().map(|(at, _)| self.cluster.audit(at)).collect()
     }
 
-    /// Waits until the broker has acknowledged a new message in every vbucket. Only messages that were pushed after
-    /// this call count. Returns the duration of the wait.
+    /// Waits until, in every vbucket, the broker has acknowledged a message that was pushed after the wait began.
+    /// Returns the duration of the wait.
     ///
     /// # Errors
     /// When the wait takes longer than `limit`.
@@ -373,8 +374,8 @@ impl Arena {
         self.log.journal.flush();
         let (folder, lifetimes) = (self.crowd.folder().clone(), self.cluster.lifetimes().to_vec());
         let faults = self.log.installed();
-        // Report the connections whose process the proxy could not identify. The proxy treats such a connection as a
-        // client's. So a network partition between nodes does not block it, and the fault may have been incomplete.
+        // Report the connections whose source process the proxy could not identify. The proxy treats them as client
+        // connections, which a partition between nodes does not block. So a partition may have been incomplete.
         let strangers = self.cluster.proxy().map_or(0, Proxy::strangers);
         if strangers > 0 {
             self.verdict.figure("connections of nobody known", strangers);

@@ -55,7 +55,7 @@ pub(super) fn came_too_late(lifetimes: &[Lifetime]) -> usize {
         }
         AuditEvent::Process { .. } | AuditEvent::Registered(_) | AuditEvent::Map(_) => None,
     });
-    // Every node records each refusal, so remove duplicates.
+    // Each refused ISR change is in the audit file of every node, so remove duplicates.
     late.collect::<BTreeSet<_>>().len()
 }
 

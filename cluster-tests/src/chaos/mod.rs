@@ -86,8 +86,7 @@ pub struct Conditions {
     pub is_timed: bool,
 }
 
-/// Adds the rule that no reader got a gap notice, which reports missing messages. Use this rule in scenarios in which a
-/// copy of every message survives.
+/// Fails the run if any reader got a gap notice. Use it in scenarios in which a copy of every message survives.
 fn without_gaps(report: &Report, verdict: &mut Verdict) {
     verdict.rule("no gap notice", report.counts.gaps, report.counts.gaps == 0);
 }

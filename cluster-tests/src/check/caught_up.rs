@@ -25,7 +25,7 @@ use crate::history::{CloseReason, Nanos, ReaderRole, SessionNumber};
 /// without a position, and each later session resumes at the position of the previous session.
 pub(super) struct Stretch<'a> {
     reader: ReaderNo,
-    /// The first of the consecutive sessions (subscriptions).
+    /// The session (subscription) with which this stretch begins.
     pub(super) session: &'a Session,
     number: SessionNumber,
     pub(super) start: Offset,
@@ -51,7 +51,7 @@ impl<'a> Stretch<'a> {
         }
     }
 
-    /// Whether the reader waited at the end of the log until no more messages arrived.
+    /// Whether the reader closed its last session because it had read the whole log.
     pub(super) fn is_done(&self, facts: &Facts) -> bool {
         self.closed(facts).is_some_and(|(_, reason)| reason == CloseReason::Done)
     }

@@ -28,8 +28,8 @@ use crate::history::Nanos;
 
 /// Reports a message with two offsets.
 ///
-/// Offsets in two lineages are no violation. After the loss of a lineage, the next lineage does not know the lost
-/// messages, so it may store a retry again.
+/// Offsets in two lineages are no violation. A new lineage does not know the messages of the lost one, so the broker
+/// may store a retried message again.
 pub(super) fn judge_duplicate(message: &Message<'_>, findings: &mut Findings) {
     if message.is_plain() {
         return;
@@ -98,8 +98,8 @@ fn judge_offset(entries: &[Entry], findings: &mut Findings) {
     });
 }
 
-/// Whether the message was never acknowledged, and its last delivery was before `by`. At the time `by`, another message
-/// took its offset.
+/// Whether the message was never acknowledged, and was last delivered before `by`. `by` is the time at which another
+/// message first appeared at the same offset.
 fn was_replaced(entry: &Entry, by: Nanos) -> bool {
     entry.outcome != Outcome::Acked && entry.place.and_then(|place| place.seen).is_some_and(|seen| seen.last < by)
 }
@@ -135,8 +135,8 @@ pub(super) fn judge_holes(log: &Log<'_>, told: &Told, findings: &mut Findings) -
         let ranges = unknown.entry(*cluster).or_default();
         told.unknown.iter().for_each(|pass| ranges.add(pass.from, pass.to));
     }
-    // Without deduplication (`is_plain`), the broker can store a retry at any number of offsets. So an offset without a
-    // known message need not be empty.
+    // A *plain* message is not deduplicated, so its retries can occupy any number of offsets. If the vbucket has such a
+    // message, the counts below cannot prove a hole.
     let is_plain = log.entries.iter().any(|entry| entry.is_plain);
     let count: u64 = unknown.values().map(Ranges::len).sum();
     let unplaced = log.unplaced() + retried(log);
@@ -165,9 +165,8 @@ pub(super) fn judge_holes(log: &Log<'_>, told: &Told, findings: &mut Findings) -
     true
 }
 
-/// The number of additional offsets that retried messages can have. After the loss of a lineage, the broker can store a
-/// retried message again. So a message that was pushed before its lineage began can also have an offset in each earlier
-/// lineage.
+/// An upper bound for the extra offsets that retries occupy. A new lineage cannot deduplicate against lost lineages. So
+/// a message can also have an offset in each earlier lineage, if its push preceded the lineage that now holds it.
 fn retried(log: &Log<'_>) -> u64 {
     let lineage = |entry: &Entry| entry.place.map(|place| (place.cluster, place.lineage));
     let lineages = log.entries.chunk_by(|one, other| lineage(one) == lineage(other));

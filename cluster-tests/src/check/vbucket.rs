@@ -142,8 +142,8 @@ fn judge_acts(acts: &[Act], logs: &BTreeMap<VBucketId, Log<'_>>, facts: &Facts, 
 fn judge_log(log: &Log<'_>, told: &Told, facts: &Facts, coverage: &mut Coverage, findings: &mut Findings) {
     order::judge_log(log, findings);
     offsets::judge_log(log, findings);
-    // A consumer group stores its progress in a vbucket, at offsets that no recorded push explains. In that vbucket,
-    // offsets without a known message count neither as empty nor as skipped by a reader.
+    // A consumer group stores its progress in a vbucket, and the history has no pushes for these records. So in that
+    // vbucket, do not report offsets without a known message as holes, or as skipped by a reader.
     let has_unknown = facts.has_group_records(log.vbucket) || offsets::judge_holes(log, told, findings);
     signalled::judge_log(log, told, has_unknown, facts, findings);
     leaders::judge_log(log, facts, findings);

@@ -29,12 +29,13 @@ use super::types::{GroupId, LogId, Metrics, Vote};
 pub(super) use follow::answer_pulses;
 pub(super) use lead::keep_pulsing;
 
-/// The first message on a connection for pulses: the raft leader's state. Each pulse confirms that it is unchanged.
+/// The raft leader's state, sent as the first message on a pulse connection. Each pulse confirms that this state is
+/// unchanged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 struct Offer {
     group: GroupId,
     vote: Vote,
-    /// The last entry of the log. It is committed and applied.
+    /// The last entry of the raft log. This entry is committed and applied.
     last: LogId,
     map: MapVersion,
 }
@@ -69,7 +70,8 @@ async fn send(stream: &mut Stream, bytes: &[u8]) -> io::Result<()> {
 
 /// Reads a pulse or an answer. Each is one byte, and both sides take turns.
 async fn receive(stream: &mut Stream) -> io::Result<u8> {
-    // A buffer that is not filled shows tokio that the socket is empty. That saves a system call at the next read.
+    // Read into two bytes, although only one is expected. A short read tells tokio that the socket is empty, which
+    // saves a system call at the next read.
     let mut bytes = [0; 2];
     match stream.read(&mut bytes).await? {
         0 => Err(io::ErrorKind::UnexpectedEof.into()),

@@ -14,7 +14,8 @@ fn lost_majority_is_re_founded_by_the_survivor_when_all_are_accounted_for() {
     let (me, version, lineages) = (survivor.me(), survivor.map().version(), lineages(&survivor));
     let dead: Vec<Spec> = instances.iter().map(|instance| instance.spec.clone()).collect();
     drop(instances);
-    // The dead nodes restart with their first settings, so they could also found a new cluster.
+    // The dead nodes restart with their original settings, which allow them to form a new cluster. They must rejoin the
+    // old one instead.
     let mut instances: Vec<Instance> = dead.iter().map(Spec::start).collect();
     instances.push(survivor);
     assert_eq!(until_formed(&instances), cluster);
@@ -56,7 +57,7 @@ fn survivor_whose_workers_are_the_first_to_notice_knew_all() {
     let (is_over, order) = (std::sync::atomic::AtomicBool::new(false), std::sync::atomic::Ordering::Relaxed);
     let mut instances = std::thread::scope(|scope| {
         scope.spawn(|| {
-            // In a whole node, the workers report dead nodes in this way, when they cannot reopen their links.
+            // This test runs no workers. Report the dead nodes as a worker does when it cannot reopen its links.
             while !is_over.load(order) {
                 members.iter().for_each(|dead| survivor.control().report_unreachable(*dead, NoAnswer::Refused));
                 std::thread::sleep(Duration::from_micros(200));
@@ -99,8 +100,7 @@ fn two_survivors_of_five_re_found_once() {
     let cluster = until_formed(&instances);
     until_settled(&instances);
     let (before, mut is_second) = (lineages(&instances[0]), false);
-    // In the first round the leader survives, and in the second round it dies. A surviving leader has no followers
-    // left.
+    // Each round kills three of the five nodes. The raft leader survives the first round, and dies in the second.
     for dead in [1..4, 0..3] {
         let has_heard = |instance: &Instance| instance.is_raft_leader() || knows(instance);
         until("everybody has been answered", || instances.iter().all(has_heard).then_some(()));
@@ -110,8 +110,8 @@ fn two_survivors_of_five_re_found_once() {
         instances.extend(dead.iter().map(Spec::start));
         assert_eq!(until_formed(&instances), cluster);
         until_settled(&instances);
-        // A vbucket keeps its lineage when a survivor held a replica of it. In the second round the survivor may hold
-        // none, because this test copies no replicas.
+        // A vbucket keeps its lineage if a surviving node held a replica of it. In this test, restarted nodes do not
+        // copy their replicas back. So the survivors of the second round may hold no replica.
         let now = lineages(&instances[0]);
         let is_kept = now.iter().zip(&before).any(|(now, before)| now == before);
         assert!(is_kept || is_second, "{before:?} {now:?}");

@@ -79,7 +79,7 @@ impl PushStream {
         }
     }
 
-    /// Reads the requests that have arrived, as long as few enough requests wait for their outcome. Ready after the
+    /// Reads the requests that have arrived, while [`Self::has_room`] allows it. Returns `Ready` after the client's
     /// last request, or after an error.
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Refusal>> {
         let mut taken = 0;

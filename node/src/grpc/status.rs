@@ -9,9 +9,9 @@ use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use super::body::ServerBody;
 
 const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
-/// The value of the header `grpc-accept-encoding`: clients may use no compression. When a server rejects a compression,
-/// the gRPC specification requires this header. A stream may reject a message after it has sent its headers, so every
-/// response has this header.
+/// The value of the header `grpc-accept-encoding`: the node accepts only uncompressed messages. The gRPC specification
+/// requires this header when a server rejects a compression. The node may reject a message after it has sent the
+/// response headers, so every response has this header.
 const ACCEPTED_ENCODINGS: HeaderValue = HeaderValue::from_static("identity");
 /// The error text begins with these words when a message is marked as compressed, but the call names no compression.
 const BAD_COMPRESSION_FLAG: &str = "compression flag";

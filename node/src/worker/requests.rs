@@ -71,7 +71,8 @@ impl Pushes {
         self.requests.borrow().len()
     }
 
-    /// Registers a request. It counts in [`Pushes::bytes`] until it has its outcome, or until [`Pushes::release`].
+    /// Registers a request, and adds its size to [`Pushes::bytes`]. The request's outcome, or [`Pushes::release`],
+    /// subtracts the size again.
     fn begin(&self, push: &Push, bytes: usize) -> usize {
         let (collector, begun) = (Collector::new(push), self.timer.begin());
         // When all messages are already rejected, count no bytes: no later outcome would subtract them.
@@ -140,8 +141,8 @@ impl Worker {
         PushTicket { requests: pushes.requests.clone(), key, is_done: false }
     }
 
-    /// Stores messages of the node itself in vbuckets that this worker's shard leads in `epoch`. After that epoch, the
-    /// shard rejects the messages, and no other node gets them.
+    /// Stores messages that the node itself creates, such as group records. This worker's shard must lead their
+    /// vbuckets in `epoch`. Otherwise the shard rejects the messages, and they are not forwarded to the new leader.
     pub(super) fn push_in_epoch(
         self: &Rc<Self>,
         request: Bytes,
@@ -179,8 +180,8 @@ impl Worker {
         }
     }
 
-    /// Resends messages when the new leader of their vbucket is known. When the deadline of a message passes first, the
-    /// router stops resending it, and reports that in the outcome of the request.
+    /// Resends messages once the new leader of their vbucket is known. When a message's deadline passes first, the
+    /// router gives up, and reports the failure in the request's outcome.
     pub(super) async fn keep_rerouting(self: Rc<Self>) {
         loop {
             let next = self.pushes.router.borrow().next_timeout();
@@ -254,8 +255,8 @@ impl Worker {
         }
     }
 
-    /// Creates the ticket of a push. With the ticket, the shard sends the outcome back to this worker, to the request
-    /// that `waits` names.
+    /// Creates the ticket of a push. The ticket is the return address for the outcome: this worker, and the request in
+    /// `waits`.
     fn ticket(&self, waits: Waits) -> Ticket {
         Ticket { home: self.id(), waits }
     }

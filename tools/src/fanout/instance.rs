@@ -25,7 +25,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(90);
 /// The limits that apply to each instance.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Limits {
-    /// The time to acknowledge a record or a liveness probe.
+    /// An instance must acknowledge each record and each liveness probe within this time.
     pub(crate) ack: Duration,
     /// Number of records that an instance may hold without acknowledging them.
     pub(crate) in_flight: usize,
@@ -38,7 +38,7 @@ impl Limits {
     }
 }
 
-/// The next step of the connection.
+/// An action that the task of the instance's connection must carry out.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Action {
     /// Send a probe that the instance must acknowledge.
@@ -68,13 +68,13 @@ enum Phase {
     Suspended(Instant),
 }
 
-/// An instance, and the records that it holds.
+/// A connected service instance, and the records that it has not acknowledged.
 pub(crate) struct Instance<R> {
     limits: Limits,
     phase: Phase,
     /// The records without an acknowledgement, each with its deadline.
     held: BTreeMap<RecordId, (Instant, R)>,
-    /// The same deadlines, in order.
+    /// The deadlines of `held`, earliest first.
     deadlines: BTreeSet<(Instant, RecordId)>,
     /// Deadline of the unanswered probe.
     asked: Option<Instant>,
@@ -82,7 +82,7 @@ pub(crate) struct Instance<R> {
     active_at: Instant,
     /// The last time at which the instance sent something.
     heard_at: Instant,
-    /// The time between the next missed deadline and the following liveness probe.
+    /// How long the next suspension lasts before the instance gets a liveness probe.
     pause: Duration,
 }
 

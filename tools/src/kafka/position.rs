@@ -1,12 +1,12 @@
-//! The position of the copy in each partition of a Kafka topic. It is a retained value in broky.
+//! Stores how far each partition of a Kafka topic has been copied into broky. This *position* is a retained value.
 //!
-//! The value has the offset of the next record, and the producer id of the copy. broky stores a record with a known
-//! producer id and sequence only once, and the sequence comes from the record's offset. So a copy that restarts at an
-//! old position stores no duplicates. When a copy starts anew, for example because the topic was deleted and created
-//! again, it gets a new producer id. Otherwise broky would drop the new records as duplicates.
+//! A position has the Kafka offset of the next record, and the producer id for pushing the records. broky deduplicates
+//! by producer id and sequence, and the sequence comes from the record's offset. So a restart at an old position stores
+//! no duplicates. When copying starts anew, for example in a recreated topic, the position gets a new producer id.
+//! Otherwise broky would drop the new records as duplicates.
 //!
-//! The position has the same `key_partition` as the records. So both are in the same vbucket, and only the loss of all
-//! its replicas loses them, together.
+//! The position has the same `key_partition` as the records, so both are in one vbucket. When all replicas of this
+//! vbucket are lost, the position is lost together with the records.
 
 use std::collections::BTreeMap;
 use std::collections::hash_map::RandomState;
@@ -17,7 +17,7 @@ use broky_client::{Client, Message, PushError, SubscribeError, SubscribeOptions}
 
 /// All stored positions have message keys with this prefix. Patterns such as `*` do not match them.
 const PREFIX: &str = "!system/kafka";
-/// The last part of the message key that marks a topic as started. The first copy of the topic stores this marker once
+/// The end of the key of a topic's start marker. When a topic is copied for the first time, the marker is stored once
 /// all existing partitions have a position.
 const STARTED: &str = "started";
 
@@ -29,7 +29,7 @@ pub(crate) struct Topic {
     pub(crate) name: String,
 }
 
-/// Where the copy of a partition continues.
+/// How far a Kafka partition has been copied into broky.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Position {
     /// The offset of the next record in Kafka.

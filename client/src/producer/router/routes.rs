@@ -23,7 +23,8 @@ use broky_proto::vbucket_map::VBucketMap;
 use super::Slot;
 use crate::topology::Topology;
 
-/// A leader, and one `group` of its vbuckets: those with the same followers. Each destination has its own stream.
+/// A node, and one group of the vbuckets that it leads. The vbuckets of a group have the same followers. Each
+/// destination has its own lane.
 #[derive(Debug)]
 pub(super) struct Destination {
     /// `host:port`. The address identifies the node, because lanes connect to addresses.
@@ -33,11 +34,11 @@ pub(super) struct Destination {
     pub(super) lane: Option<Slot>,
 }
 
-/// The lane (stream to a node) that a vbucket's latest messages took. The `mark` tells when these messages have an
-/// outcome; see [`Window::mark`](super::Window::mark).
+/// The lane that carried a vbucket's latest messages. With `mark`, the lane's window can tell whether these messages
+/// are settled; see [`Window::mark`](super::Window::mark).
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Pin {
-    /// `None` means that no message of the vbucket is unsettled.
+    /// If this is `None`, all messages of the vbucket are settled.
     pub(super) lane: Option<Slot>,
     pub(super) mark: u64,
 }
@@ -67,8 +68,8 @@ impl Routes {
         }
     }
 
-    /// Takes the leaders from a cluster map, and assigns the lanes (streams to nodes) again. `lane` returns the lane to
-    /// an address and group, if there is one.
+    /// Rebuilds the destinations from a cluster map. `lane` looks up the existing lane for a destination's `address`
+    /// and `group`.
     pub(super) fn handle_map(&mut self, map: &Topology, lane: impl Fn(&str, u32) -> Option<Slot>) {
         self.nodes = map.addresses();
         self.resize(map.vbucket_count());

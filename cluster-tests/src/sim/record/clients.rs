@@ -28,7 +28,7 @@ struct Session {
     /// Whether the session started at the oldest message. If not, it started at the end of the log or at a resume
     /// position.
     is_earliest: bool,
-    /// The vbuckets in which the history already has a position of this session.
+    /// The vbuckets for which a position of this session is already recorded.
     stood: BTreeSet<u16>,
 }
 
@@ -160,8 +160,8 @@ impl World {
         }
     }
 
-    /// Records a node's confirmation of a session. Omits the start positions if the session started at the oldest
-    /// message, because the node may have to fetch that message from another node.
+    /// Records a node's confirmation of a session. For a session that starts at the oldest message, omits the start
+    /// positions. The node may not know them yet, because the oldest message can be on another node.
     fn record_confirmed(
         &mut self,
         at: usize,

@@ -21,7 +21,7 @@ use super::join::{Joining, of_join, refusal};
 use super::records::Positions;
 use crate::worker::{Worker, now_unix_ns};
 
-/// Each member gets a heartbeat in this period, unless it has unread responses.
+/// The interval between heartbeats to the members. A member with unread responses gets no heartbeat.
 const HEARTBEAT_PERIOD: Duration = Duration::from_millis(900);
 /// The pause before the group opens its subscription again.
 const REOPEN_PERIOD: Duration = Duration::from_millis(100);
@@ -33,7 +33,7 @@ pub(super) struct Running {
     pub(super) name: GroupName,
     /// The vbucket with the group's records.
     pub(super) vbucket: VBucketId,
-    /// The epoch in which this node leads that vbucket.
+    /// The epoch in which this node leads `vbucket`.
     pub(super) epoch: Epoch,
     state: RefCell<State>,
     /// Wakes [`Worker::run_group`] when `state` has changed.
@@ -108,7 +108,7 @@ impl Running {
         let cluster_id = worker.shard.read().config().cluster.0.to_vec().into();
         let lineage = worker.peers.map().vbucket(self.vbucket).map(|vbucket| vbucket.lineage.0);
         let joined = Some(Joined { epoch: self.epoch.0, cluster_id, lineage });
-        // The first response always fits.
+        // The response queue of a new call is empty, so it has room.
         let _ = responses.try_send(frame::encode(&ConsumeResponse { joined, ..ConsumeResponse::default() }));
         let call = state.next_call;
         state.next_call = CallId(call.0 + 1);
@@ -230,7 +230,7 @@ impl State {
     }
 
     /// Sends the assigned messages, gaps and heartbeats to the members. Removes each member whose queue is full.
-    /// Returns whether it removed any: then other members can get their messages.
+    /// Returns true if it removed a member: the group can then reassign that member's messages.
     fn respond(&mut self, worker: &Worker, now: Timestamp, name: &GroupName) -> bool {
         let mut slow = Vec::new();
         for message in self.out.assignments.drain(..) {
