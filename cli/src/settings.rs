@@ -48,8 +48,8 @@ fn drop_tls_variables(tls: &mut TlsArgs, matches: &clap::ArgMatches) {
     }
 }
 
-/// Replaces the usage line of an error with the line that the same arguments produce without environment variables.
-/// clap lists each flag that a variable sets, and the flag then looks mandatory.
+/// Removes flags that come from environment variables from the usage line of an error. clap lists these flags as if
+/// they were mandatory. The corrected line comes from parsing the arguments again without the variables.
 fn correct_usage(mut error: clap::Error, words: &[OsString]) -> clap::Error {
     let plain = map_args(Args::command(), |arg| arg.env(None::<&str>)).try_get_matches_from(words).err();
     let plain = plain.filter(|plain| plain.kind() == error.kind());
@@ -70,7 +70,7 @@ fn without_empty_variable(arg: Arg) -> Arg {
     if is_empty { arg.env(None::<&str>) } else { arg }
 }
 
-/// Returns the setting of a command that is a list of addresses, if it has one.
+/// The command's list of node addresses (`--join` or `--server`). `None` for a command without such a list.
 fn addresses(command: &mut Command) -> Option<&mut Vec<String>> {
     match command {
         Command::Serve(args) => Some(&mut args.join),

@@ -11,7 +11,7 @@ pub(crate) fn percentile(durations: &[Duration], percent: usize) -> Duration {
     sorted.get(rank - 1).copied().unwrap_or_default()
 }
 
-/// Describes the distribution of durations.
+/// Formats the median, the 99th percentile, the maximum and the number of the durations.
 pub(crate) fn spread(durations: &[Duration]) -> String {
     let [p50, p99, max] = [50, 99, 100].map(|percent| show(percentile(durations, percent)));
     format!("p50 {p50}, p99 {p99}, max {max} of {}", durations.len())

@@ -59,8 +59,8 @@ pub fn finish() {
     LINES.wait_until_written(FINISH_WITHIN);
 }
 
-/// Writes panic messages like all other lines. The standard library's own handler waits for the reader of stderr, so
-/// the process might not end.
+/// Installs a panic hook that queues panic messages like all other lines. The default hook blocks while stderr is a
+/// full pipe, which could keep the process from exiting.
 pub fn take_panics() {
     std::panic::set_hook(Box::new(|panic| {
         let thread = thread::current();
@@ -192,7 +192,7 @@ impl<W: Write> Writer<W> {
         Self { out, missing: 0, is_torn: false }
     }
 
-    /// Writes a line. When stderr rejects the line, counts it as missing and returns false.
+    /// Writes a line. If the write fails, adds one to `missing` and returns false.
     fn write(&mut self, next: &Waiting) -> bool {
         self.missing += next.missing;
         let is_written = self.mend() && self.put(&next.line);
@@ -202,7 +202,7 @@ impl<W: Write> Writer<W> {
         is_written
     }
 
-    /// Ends an incomplete line, and writes the number of missing lines.
+    /// Ends a partly written line, and reports on stderr how many lines were dropped. Returns false if the write fails.
     fn mend(&mut self) -> bool {
         let mut text = String::new();
         if self.is_torn {

@@ -1,8 +1,8 @@
-//! The async runtime of openraft: tokio, except that raft's ticks coincide with the heartbeats of an idle group
-//! ([`super::pulse`]).
+//! The async runtime for openraft. It is tokio with one change: raft's ticks coincide with the *pulses*, the heartbeats
+//! of quiet mode ([`super::pulse`]).
 //!
-//! openraft's tick timer keeps running while its ticks are disabled. If the timer fired between those heartbeats, it
-//! would wake an idle node five more times a second.
+//! openraft's tick timer keeps running while its ticks are disabled. If the timer fired between the pulses, it would
+//! wake an idle node five more times a second.
 
 use std::time::Duration;
 
@@ -26,8 +26,8 @@ impl AsyncRuntime for RaftRuntime {
     type OneshotReceiver<T: OptionalSend> = tokio::sync::oneshot::Receiver<T>;
     type OneshotReceiverError = tokio::sync::oneshot::error::RecvError;
 
-    /// In the pinned version of openraft, only the tick timer calls this. The sleep ends together with a heartbeat of
-    /// the idle group, so that the node wakes once for both.
+    /// Aligns the end of the sleep with a pulse, so that an idle node wakes once for both. In the pinned version of
+    /// openraft, only the tick timer calls this function.
     fn sleep_until(deadline: Instant) -> Sleep {
         timing::until_pulse(deadline)
     }

@@ -57,11 +57,11 @@ pub struct ControlConfig {
     pub dead_after: Duration,
     /// The certificate of this node. With `None`, the connections between nodes use no TLS.
     pub tls: Option<Arc<NodeTls>>,
-    /// The audit, which records the decisions of the control log.
+    /// Writes the decisions of the control plane to a file, for tests (`--audit`).
     pub audit: Option<Audit>,
 }
 
-/// The state of the control plane, in components. A method that needs only one component belongs to that component.
+/// The state that the tasks of the control plane share. Put a method that needs only one field on that field's type.
 pub(crate) struct Shared {
     pub(super) config: ControlConfig,
     pub(super) node: LocalNode,
@@ -72,7 +72,7 @@ pub(crate) struct Shared {
     pub(super) losses: Losses,
     pub(super) quiet: Quiet,
     pub(super) peers: Arc<PeerStats>,
-    /// Answers the questions of peers about this node.
+    /// The callback that answers when another node requests a report about this node.
     pub(super) reporter: OnceLock<Reporter>,
 }
 
@@ -82,7 +82,8 @@ pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Shared {
-    /// `suspicions` gets the reports of members that may be dead.
+    /// Creates the shared state. When a process seems dead, the control plane sends a report to the channel
+    /// `suspicions`.
     pub(super) fn new(
         config: ControlConfig,
         boot: BootId,
@@ -113,12 +114,13 @@ impl Shared {
         }
     }
 
-    /// The hello that begins a connection to the process `to`. With `None`, any process may accept the connection.
+    /// The first message on a connection to the process `to`. If `to` is `None`, any process may accept the connection.
     pub(super) fn hello(&self, to: Option<Member>) -> Hello {
         Hello { purpose: Purpose::Control, shard: 0, cluster: self.groups.cluster(), from: self.node.me(), to }
     }
 
-    /// Whether `member` is the raft leader, and this process has heard it a moment ago.
+    /// Whether `member` is the raft leader, and has contacted this process within the last two raft heartbeat
+    /// intervals.
     pub(super) fn hears(&self, member: Member) -> bool {
         let Some(group) = self.groups.joined() else { return false };
         let leader = group.leader().and_then(|(_, peer)| self.node.node_called(&peer.name));

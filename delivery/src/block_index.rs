@@ -50,8 +50,9 @@ impl BlockIndex {
     /// Adds a run (a range of offsets) of block `seq`. Extends the newest entry if possible, but only if that entry
     /// begins at block `complete_since` or later.
     ///
-    /// From block `complete_since` on, the caller must have added every block with messages of the vbucket. Otherwise,
-    /// evicting a block that is not in the index could remove the same offsets of an indexed block.
+    /// From block `complete_since` on, the caller must have added every block with messages of the vbucket. An omitted
+    /// block can hold the same offsets as an indexed block. If an entry spanned both blocks, evicting the omitted block
+    /// could remove these offsets too early.
     #[inline]
     pub(crate) fn append(&mut self, run: &Run, seq: BlockSeq, complete_since: BlockSeq) {
         let is_new_block = std::mem::replace(&mut self.latest, seq) < seq;
@@ -106,7 +107,8 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// A step evicts the oldest run, or appends a run after some blocks and skipped offsets.
+        /// A `None` step evicts the oldest block. A `Some` step appends a range of offsets, and may first skip some
+        /// blocks or an offset.
         #[test]
         fn index_agrees_with_a_list_of_all_runs(
             steps in prop::collection::vec(prop::option::weighted(0.6, (0..4_u64, 0..12_u64, 1..4_u32)), 0..200),

@@ -93,13 +93,13 @@ impl Delivery {
         self.feeds.view_mut(vbucket)
     }
 
-    /// The *relays*: other nodes that read messages here for their own clients.
+    /// The handler that relays messages from this shard to other nodes, for their subscribers.
     pub fn relays(&mut self) -> RelayHandler<'_> {
         let Self { relays, feeds, interests, stats, .. } = self;
         RelayHandler { relays, feeds, interests, stats }
     }
 
-    /// Whether another node reads messages here for its own clients.
+    /// Whether this shard relays messages to another node.
     #[must_use]
     pub fn has_relays(&self) -> bool {
         !self.relays.is_empty()
@@ -215,8 +215,8 @@ impl Delivery {
         true
     }
 
-    /// Makes a heartbeat due for one of [`crate::HEARTBEAT_SLOTS`] groups of subscriptions, and adds their readers to
-    /// `wake`. The next call takes the next group, so that the node does not send all heartbeats at once.
+    /// Makes a heartbeat due for the subscriptions of one slot, and adds their readers to `wake`. Each call takes the
+    /// next of the [`crate::HEARTBEAT_SLOTS`] slots, so that the node does not send all heartbeats at once.
     pub fn handle_heartbeat(&mut self, wake: &mut Vec<SubscriptionId>) {
         self.readers.handle_heartbeat(wake);
     }
@@ -258,9 +258,8 @@ impl Delivery {
         std::mem::take(&mut self.interests.wants)
     }
 
-    /// Records that other nodes now relay every message that matches an interest, for the vbuckets of one feed. `want`
-    /// names the interest: the patterns and key_partitions of some subscriptions. Starts the subscriptions that waited
-    /// for this.
+    /// Records that other nodes now relay all messages of the interest `want`, for the vbuckets of `feed`. Starts the
+    /// subscriptions that waited for these relays.
     pub fn set_covered(&mut self, want: WantId, feed: FeedId, wake: &mut Vec<SubscriptionId>) {
         if self.interests.cover(want, feed) {
             self.begin_waiting(wake);
@@ -272,8 +271,8 @@ impl Delivery {
         std::mem::take(&mut self.fills)
     }
 
-    /// The history and the retained values that a subscription must still receive before it reads the feeds. History is
-    /// the messages from before the subscription opened. `None` if it needs none.
+    /// The older messages and the retained values that a subscription must still receive before it reads the feeds.
+    /// `None` if the subscription needs neither.
     #[must_use]
     pub fn filling(&self, id: SubscriptionId) -> Option<&Filling> {
         self.readers.get(id)?.filling.as_deref()

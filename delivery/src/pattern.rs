@@ -3,7 +3,7 @@
 //! `*` matches any run of bytes, also an empty one; `?` matches one byte; `\` makes the next byte literal. Every other
 //! byte, NUL and non-UTF-8 included, matches itself. The empty pattern matches the empty key.
 //!
-//! A pattern is parsed once, at the edge, into three parts:
+//! A pattern is parsed once, into three parts:
 //! - The prefix: the literal bytes before the first wildcard.
 //! - The middle: from the first wildcard to the last.
 //! - The suffix: the literal bytes after the last wildcard.
@@ -48,7 +48,7 @@ pub enum PatternError {
 pub enum PatternKind {
     /// No wildcard: matches one key.
     Exact,
-    /// Literal bytes, at least one, then `*`.
+    /// One or more literal bytes and a final `*`, such as `orders/*`.
     Prefix,
     /// Any other pattern with wildcards.
     Glob,

@@ -26,13 +26,12 @@ pub(crate) struct Records {
     dirty: Vec<VBucketId>,
     /// Whether the stored roster (options and members) is missing or outdated.
     pub(crate) is_roster_dirty: bool,
-    /// For each record that the coordinator is storing now: the vbucket, and an offset below which no message is
-    /// unsettled.
+    /// One entry for each progress record that waits for its commit: the vbucket, and the offset below which all
+    /// messages are settled.
     floors: Vec<(VBucketId, Offset)>,
-    /// Whether the coordinator is storing a batch of records. Until all of them are committed, the group requests no
-    /// further batch.
+    /// Whether the coordinator is storing a batch of records. The next batch waits until this batch is committed.
     is_storing: bool,
-    /// The earliest time at which the group may request the next batch of records.
+    /// The earliest time at which the coordinator may store the next batch of records.
     next_at: Timestamp,
 }
 
@@ -78,11 +77,11 @@ impl Group {
 
     /// Handles all deadlines and delays that have expired:
     ///
-    /// - When a message is past its deadline, the group takes the message back from its member.
-    /// - When a member has had no credit and no message for one deadline, its key_partitions move to other members.
+    /// - When a message is past its ack deadline, the group takes the message back from its member.
+    /// - When a member has neither credit nor messages for the length of the ack deadline, its key_partitions move to
+    ///   other members.
     /// - When the delay of a returned message is over, the group can deliver the message again.
-    /// - After a change of the coordinator, the group stops waiting for missing members after
-    ///   [`REJOIN_MAX`](crate::REJOIN_MAX).
+    /// - When a new coordinator has waited [`REJOIN_MAX`](crate::REJOIN_MAX) for members to rejoin, it stops waiting.
     pub fn handle_timeout(&mut self, now: Timestamp) {
         self.policy.now = now;
         if self.take_over.take_if(|take_over| take_over.until <= now).is_some() {
@@ -122,7 +121,7 @@ impl Group {
         }
     }
 
-    /// Call this when all records of the group's progress and members that [`Group::flush`] requested are committed.
+    /// [`Group::flush`] returns records for the caller to store. Call this method when all of them are committed.
     pub fn handle_stored(&mut self) {
         self.records.is_storing = false;
         for (vbucket, floor) in self.records.floors.drain(..) {

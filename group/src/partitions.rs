@@ -10,7 +10,7 @@
 //! until that message is settled. While a message waits for a delay or for its dead letter, the whole partition waits.
 //!
 //! The group keeps only the first messages that wait behind a failed one. It reads the others again later
-//! ([`crate::postponed`]), so that a blocked partition cannot fill the group.
+//! ([`crate::postponed`]), so that a blocked partition cannot use up the group's memory.
 //!
 //! Two partitions with the same token (hash) count as one. They keep their order, but also wait for each other.
 
@@ -32,14 +32,15 @@ const CREDIT_PARTS: usize = 8;
 pub(crate) struct Partition {
     token: Token,
     queue: Queue,
-    /// The member that receives the messages of this key_partition. While no member holds such a message, the group may
-    /// choose another owner.
+    /// The member that receives the messages of this key_partition. The group may change the owner only while the owner
+    /// holds none of these messages.
     owner: Option<Key<Member>>,
-    /// Whether this partition is in the list of partitions with a message to deliver (`Member::ready`) of its owner.
+    /// Whether this key_partition is in its owner's `Member::ready`. That list holds the key_partitions with a message
+    /// to deliver.
     is_ready: bool,
     /// The number of unsettled messages with this key_partition.
     unsettled: usize,
-    /// The number of messages with this key_partition that the owner holds.
+    /// The number of messages with this key_partition that the member `owner` has received and still holds.
     outstanding: usize,
     /// While the owner holds this many messages of the key_partition, new messages wait. Each delivery computes the
     /// limit from the owner's credit. The limit does not fall while the owner holds messages.
@@ -80,8 +81,8 @@ pub(crate) struct Partitions {
 }
 
 impl Partitions {
-    /// Counts an unsettled message in the key_partition with this token (hash). Creates the entry of the key_partition
-    /// if there is none.
+    /// Adds one unsettled message to the key_partition with this token (hash). Creates the key_partition's entry if
+    /// needed.
     pub(crate) fn admit(&mut self, token: Token, is_retry: bool, now: Timestamp) -> Key<Partition> {
         let new = || Partition { token, outstanding_max: 1, failed_at: now, ..Partition::default() };
         let key = *self.by_token.entry(token).or_insert_with(|| self.all.insert(new()));
@@ -165,8 +166,8 @@ impl Partitions {
         self.place(key, members, is_free);
     }
 
-    /// Removes a settled message from the counts of its key_partition. Also removes the key_partition if it has no
-    /// other unsettled message.
+    /// Decrements the counters of a key_partition for a settled message. Removes the key_partition when no unsettled
+    /// message remains.
     pub(crate) fn handle_settled(&mut self, key: Key<Partition>, is_retry: bool, members: &mut Members) {
         let partition = &mut self.all[key];
         partition.unsettled -= 1;
@@ -192,7 +193,7 @@ impl Partitions {
         self.move_free(members, |partition, _| partition.owner == Some(member));
     }
 
-    /// Checks that each key_partition with a message to deliver is in the list of its owner.
+    /// Checks that each key_partition with a message to deliver is in its owner's `ready` list.
     pub(crate) fn check_invariants(&self) {
         for (_, partition) in self.all.iter() {
             let is_ready = partition.owner.is_some() && partition.next().is_some();
@@ -209,8 +210,8 @@ impl Partitions {
         moving.into_iter().for_each(|key| self.place(key, members, true));
     }
 
-    /// Puts a key_partition into the list of its owner if it has a message to deliver. If `is_free` is true, chooses
-    /// the owner again first.
+    /// If a key_partition has a message to deliver, adds the key_partition to its owner's `ready` list. With `is_free`,
+    /// first chooses the owner again.
     fn place(&mut self, key: Key<Partition>, members: &mut Members, is_free: bool) {
         let has_next = self.all[key].next().is_some();
         if is_free || !has_next {

@@ -11,7 +11,7 @@ use std::ops::Range;
 
 /// The lowest port for test nodes. Lower ports often belong to services.
 const FIRST: u16 = 10_000;
-/// The first port for outgoing connections, when the system does not report it.
+/// The assumed start of the ephemeral port range, if the kernel does not report that range.
 const EPHEMERAL_FIRST: u16 = 32_768;
 
 /// Hands out free loopback ports, each once.
@@ -21,15 +21,14 @@ pub struct Ports {
 }
 
 impl Ports {
-    /// Creates a range of ports that starts at an offset derived from the process id, so that two processes rarely try
-    /// the same ports.
+    /// Derives the first port to try from the process id, so that two processes rarely try the same ports.
     #[must_use]
     pub fn of_this_process() -> Self {
         Self::new(std::process::id().wrapping_mul(97))
     }
 
-    /// Creates a range of ports that starts at offset `start`. Give each process another `start`, so that the processes
-    /// try different ports.
+    /// `start` selects the first port to try. Give each process a different `start`, so that the processes try
+    /// different ports.
     #[must_use]
     pub fn new(start: u32) -> Self {
         let end = ephemeral_first().max(FIRST + 1_000);

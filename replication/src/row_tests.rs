@@ -1,4 +1,4 @@
-//! Tests of the messages that may be stored after a rejected one.
+//! Tests which later messages of a producer the leader may store after it has rejected one.
 
 use std::collections::VecDeque;
 
@@ -99,8 +99,8 @@ impl World {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(500))]
 
-    /// Streams break, and their delayed requests arrive at any time. The producer groups its messages into other
-    /// requests for each resend. The leader rejects some messages, and the producer stops retrying some.
+    /// Streams break, and their delayed requests arrive at any time. Each resend batches the messages differently. The
+    /// leader rejects some messages, and the producer stops retrying some.
     #[test]
     fn retries_are_never_overtaken_and_eventually_stored(
         steps in prop::collection::vec((0..10_u8, any::<prop::sample::Index>(), any::<u64>()), 1..120),
@@ -115,7 +115,7 @@ proptest! {
                     world.unsettled.push_back(world.next);
                 },
                 3..=5 if !world.unsettled.is_empty() => {
-                    // The leader takes a part of the stream. Then the stream breaks.
+                    // The leader receives only the first requests of the stream. Then the stream breaks.
                     let mut sent = world.go_back(1 + index.index(7));
                     for _ in 0..index.index(sent.len()) {
                         let (epoch, request) = sent.pop_front().unwrap();
@@ -144,7 +144,7 @@ proptest! {
                 }
             }
         }
-        // The leader must accept all remaining messages. That fails if a later message has overtaken one of them.
+        // The leader must accept all unsettled messages. It could not if it had already stored a later message.
         for (epoch, request) in world.go_back(1) {
             prop_assert!(world.take(epoch, &request, || false), "{:?}", world.row);
         }

@@ -41,14 +41,15 @@ const IN_FLIGHT_BYTES_MAX: usize = 1 << 20;
 /// Cost of reading, sending and storing a message, in addition to its bytes. The unit is the number of bytes that could
 /// be copied in the same time.
 const MESSAGE_WORK: usize = 512;
-/// Cost of skipping a block that the follower does not need, as the bytes that could be copied in the same time. The
-/// cost is low, because the leader checks only the block's offset ranges.
+/// Cost of skipping a block that the follower does not need, in the unit of [`MESSAGE_WORK`]. The cost is low, because
+/// the leader checks only the block's offset ranges.
 const SKIPPED: usize = 64;
 
 /// The leader sends the deduplication state of its vbuckets in frames of about this size: 1 MiB.
 const SYNCED_BYTES: usize = 1 << 20;
 
-/// Maximum number of steps in one call of [`Shard::catch_up`]. The next acknowledgement or tick continues the work.
+/// Maximum number of loop iterations in one call of [`Shard::catch_up`]. The next acknowledgement or tick continues the
+/// work.
 const STEPS_MAX: usize = 16;
 
 /// Messages that the leader collects for a follower, until it sends them in one frame.
@@ -73,8 +74,8 @@ impl SyncedChunk {
         self.vbuckets.push(vbucket);
     }
 
-    /// Sends the collected deduplication state, if there is any. Send no other frame first: the caller has already
-    /// recorded, in [`Stage::Live`], that the link's next frame carries this state.
+    /// Sends the collected deduplication state, if there is any. This must be the link's next frame, because the caller
+    /// has already stored that frame's sequence number in [`Stage::Live`].
     fn send(&mut self, session: &mut Session, id: SessionId, now: Timestamp, out: &mut Outbox) {
         let Self { vbuckets, bytes } = std::mem::take(self);
         if !vbuckets.is_empty() {
@@ -115,8 +116,8 @@ impl Shard {
             };
             let feed = self.feed();
             if pass.at >= self.delivery.feeds().tail(feed) {
-                // `finish` sends only sealed blocks, so seal the open ones. That can commit more blocks, so check again
-                // whether the leader has read all committed blocks.
+                // Seal the open blocks, because `finish` sends only sealed blocks. The flush can commit more blocks,
+                // and the pass must read those before it ends.
                 self.flush(out);
                 if pass.at >= self.delivery.feeds().tail(feed) {
                     if let Some(session) = self.leading.sessions.get_mut(&id) {
@@ -133,8 +134,8 @@ impl Shard {
         }
     }
 
-    /// Makes a vbucket *live* at once if the follower lacks no committed message of it. From then on, the follower gets
-    /// each new block.
+    /// Ends the catch-up of each vbucket in which the follower already holds all committed messages. From then on, the
+    /// follower gets each new block of these vbuckets.
     fn finish_current(&mut self, id: SessionId, out: &mut Outbox) {
         let lacks_nothing = |shard: &Self, stage: &(VBucketId, Stage)| match stage {
             (vbucket, Stage::Behind { next, turn: Turn::Waits, .. }) => {
@@ -150,8 +151,8 @@ impl Shard {
         if !is_current(self) {
             return;
         }
-        // `finish` sends only sealed blocks, so seal the open ones. That can commit more messages, so check again in
-        // which vbuckets the follower lacks none.
+        // Seal the open blocks, because `finish` sends only sealed blocks. The flush can commit messages that the
+        // follower lacks, so check the vbuckets again.
         self.flush(out);
         let Some(session) = self.leading.sessions.get(&id) else { return };
         let current: Vec<_> = session.stages().filter(|stage| lacks_nothing(self, stage)).collect();
@@ -206,7 +207,7 @@ impl Shard {
         let oldest = self.delivery.feeds().oldest(feed);
         if pass.at < oldest {
             // The shard has evicted the next block to send, so start the catch-up again. If the follower lacks evicted
-            // messages, `start_pass` restarts its log at the leader's log start.
+            // messages, `start_pass` restarts the follower's log at the leader's log start.
             if let Some(session) = self.leading.sessions.get_mut(&id) {
                 session.pass = None;
             }
@@ -270,7 +271,7 @@ impl Shard {
     }
 }
 
-/// Cost of scanning a block and sending its messages, as the bytes that could be copied in the same time.
+/// Cost of scanning a block and sending its messages, in the unit of [`MESSAGE_WORK`].
 fn work_of(block: &Block) -> usize {
     block.framed.len() + block.messages as usize * MESSAGE_WORK
 }

@@ -145,7 +145,8 @@ fn committed_positions(outcomes: &[v1::Outcome], positions: &[v1::Position]) -> 
     let mut kept = Vec::new();
     for outcome in outcomes.iter().filter(|outcome| outcome.kind() == OutcomeKind::Committed) {
         let outcome_end = outcome.first + outcome.count;
-        // Positions are sorted and do not overlap, so a binary search finds the first one of this outcome.
+        // Find the first position that belongs to this outcome. A binary search works, because the positions are sorted
+        // and do not overlap.
         let from = positions.partition_point(|position| position.first + position.count <= outcome.first);
         for position in positions.iter().skip(from).take_while(|position| position.first < outcome_end) {
             let first = position.first.max(outcome.first);

@@ -25,12 +25,12 @@ pub(super) enum Content {
     TooLong(u64),
 }
 
-/// The chunks that the thread reads from stdin.
+/// Receives chunks of stdin from a separate thread that reads them.
 pub(super) struct Input {
     chunks: mpsc::Receiver<io::Result<Content>>,
     /// The size of stdin, if stdin is a file.
     pub(super) bytes: Option<u64>,
-    /// A pipe to the thread. Closing it stops the thread.
+    /// Closing this pipe stops the thread that reads stdin.
     running: Option<PipeWriter>,
 }
 
@@ -61,7 +61,7 @@ impl Input {
         self.chunks.recv().await
     }
 
-    /// Stops the thread. [`Input::next`] still returns the content that was already read.
+    /// Stops the thread that reads stdin. [`Input::next`] still returns the content that was already read.
     pub(super) fn stop(&mut self) {
         self.running = None;
     }
@@ -144,7 +144,7 @@ impl Lines {
         Some(self.partial.take())
     }
 
-    /// Returns the last line of the input, if it has no line end.
+    /// Returns the bytes after the last line end of the input, if there are any.
     pub(super) fn rest(&mut self) -> Option<Content> {
         (self.partial.bytes > 0).then(|| self.partial.take())
     }

@@ -73,8 +73,8 @@ impl PositionFile {
     }
 }
 
-/// Follows symbolic links, and returns the path of the file itself. The position is written by renaming a new file,
-/// which would replace the link. The file need not exist.
+/// Follows symbolic links, and returns the path of the target file. The file need not exist. Saving a position renames
+/// a temporary file to this path. A rename to the link's own path would replace the link.
 fn target(name: &Path) -> PathBuf {
     let mut path = name.to_owned();
     for _ in 0..LINKS_MAX {

@@ -55,7 +55,7 @@ struct Inner {
     all: Option<Settled>,
     /// Outcomes by the message's index in the batch. Empty until an outcome covers only a part of the batch.
     each: Vec<Option<Settled>>,
-    /// One list of positions for each answered attempt, sorted by message index.
+    /// Where the broker stored the messages. Each push response adds one list, sorted by message index.
     positions: Vec<Vec<v1::Position>>,
     /// Wakers of the tickets that wait. Each wake-up empties the list.
     wakers: Vec<Waker>,
@@ -94,8 +94,8 @@ impl Outcomes {
         inner.all.is_some() || inner.each.get(index as usize).is_some_and(Option::is_some)
     }
 
-    /// Adds the positions that the answer to one attempt contains. When a message has two positions, the first one
-    /// counts.
+    /// Adds the positions from one push response. If two responses have a position for the same message, its ticket
+    /// reports the position from the earlier response.
     pub(crate) fn add_positions(&self, mut positions: Vec<v1::Position>) {
         if !positions.is_empty() {
             positions.sort_unstable_by_key(|run| run.first);

@@ -22,7 +22,7 @@ fn gap(vbucket: u32, lineage: u64, from: u64, to: u64) -> v1::Gap {
     v1::Gap { vbucket, lineage, from, to, reason: GapReason::Evicted.into() }
 }
 
-/// The positions of a confirmed subscription to four vbuckets. Only the first is known: offset 10.
+/// The cursors of a confirmed subscription to four vbuckets. Only vbucket 0 has a cursor, at offset 10.
 fn cursors() -> Cursors {
     let mut cursors = Cursors::new(true, Vec::new());
     cursors.handle_confirmed(&confirmed(4)).unwrap();

@@ -35,15 +35,15 @@ impl ResumeToken {
         Self { bytes: encode_token(&resume), resume }
     }
 
-    /// The bytes to store.
+    /// The encoded token. [`ResumeToken::from_bytes`] restores the token from these bytes.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8] {
         &self.bytes
     }
 
-    /// Whether the token's subscription asked for everything that `options` ask for. If not, the position may already
-    /// be after messages that the new subscription wants. The new subscription does not get these messages. Tokens from
-    /// older broky versions do not contain the patterns; then this returns true.
+    /// Whether the subscription that created this token matched all messages that `options` match. If not, resuming
+    /// with `options` can skip wanted messages. Always true for tokens from older broky versions, which store no
+    /// patterns.
     #[must_use]
     pub fn covers(&self, options: &SubscribeOptions) -> bool {
         let v1::Resume { patterns, key_partitions, .. } = &self.resume;
@@ -59,8 +59,8 @@ impl ResumeToken {
         &self.resume.patterns
     }
 
-    /// The key_partitions of the token's subscription. Empty when that subscription read all key_partitions, or when
-    /// the token does not contain them.
+    /// The key_partitions of the subscription that created the token. Empty if that subscription read all
+    /// key_partitions, or if the token does not store this list.
     #[must_use]
     pub fn key_partitions(&self) -> &[Bytes] {
         &self.resume.key_partitions
@@ -95,8 +95,7 @@ fn parts(pattern: &[u8]) -> Vec<Part> {
     parts
 }
 
-/// Whether `pattern` matches every key that `other` matches. In rare cases this function returns false although true is
-/// correct, as for `*?` and `?*`.
+/// Whether `pattern` matches every key that `other` matches. Rare false negatives are possible, as for `*?` and `?*`.
 fn covers(pattern: &[u8], other: &[u8]) -> bool {
     // Only a pattern that begins with the literal text `!system` matches system keys.
     if other.starts_with(SYSTEM_PREFIX) && !pattern.starts_with(SYSTEM_PREFIX) {

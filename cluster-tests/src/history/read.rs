@@ -61,7 +61,7 @@ pub struct Cursor {
     pub lineage: Lineage,
     /// The last epoch that the reader knows.
     pub epoch: Epoch,
-    /// The next offset.
+    /// The next offset to read.
     pub offset: Offset,
 }
 
@@ -93,8 +93,8 @@ pub struct Confirmed {
     /// The version of the node's cluster map, if the node sent it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub map_version: Option<MapVersion>,
-    /// The start position in each vbucket that can have messages for the session. The first delivery can also have gap
-    /// notices, whose records come just before or just after this record.
+    /// The start position in each vbucket that can have messages for the session. Gap notices can arrive together with
+    /// the confirmation. Their [`Gap`] records come just before or just after this record.
     pub cursors: Vec<Cursor>,
 }
 
@@ -148,7 +148,7 @@ pub struct Advance<'a> {
     pub lineage: Lineage,
     /// The last epoch that the reader knows.
     pub epoch: Epoch,
-    /// The next offset.
+    /// The next offset to read.
     pub offset: Offset,
 }
 

@@ -44,8 +44,8 @@ fn min_acked_default() -> u64 {
 pub struct Expectations {
     /// Whether at least one vbucket must change its leader, because the faults target leaders.
     pub leader_change: bool,
-    /// Whether all copies of a vbucket may be lost. Then a new lineage or cluster is no violation if readers get a gap
-    /// notice, even if no record proves that all nodes with the messages were dead.
+    /// Whether the run may lose all copies of a vbucket. If so, the checker accepts a new lineage or cluster, provided
+    /// that readers get a gap notice. It then needs no proof that all nodes with the messages were dead.
     pub total_loss: bool,
     /// Whether nodes may evict messages before all readers got them. If not, every missing message counts as lost, even
     /// a message below the start of the log.

@@ -178,8 +178,10 @@ impl Metadata {
         self.decisions > before
     }
 
-    /// Takes an operator's next step to remove a node. Drains a living node. Evicts a fenced node, so that other nodes
-    /// rebuild its copies. Forgets an evicted node.
+    /// Takes the next step to remove a node, as an operator would:
+    /// - A live node gets `Drain`.
+    /// - A fenced node gets `Evict`, which makes other nodes rebuild its copies.
+    /// - An evicted node gets `Forget`.
     pub(super) fn tidy(&mut self, id: NodeId) {
         let Some(node) = self.map().node(id).cloned() else { return };
         let member = Member { node: id, incarnation: node.incarnation };

@@ -37,7 +37,7 @@ pub struct ClusterOptions {
     pub vbuckets: u32,
     /// Memory for messages of each node (`--memory`), for example `64MiB`.
     pub memory: String,
-    /// Seed of the proxy between the processes and their clients. If `None`, there is no proxy, and they connect
-    /// directly. Containers always connect directly.
+    /// The random seed of the fault proxy. With `None`, nodes and clients connect without a proxy. Containers never use
+    /// the proxy.
     pub proxy_seed: Option<u64>,
 }

@@ -1,8 +1,8 @@
 //! The HTTP/2 pings that find dead links between nodes.
 //!
 //! On links for pushes and relayed deliveries, only these pings show that the peer lives. On a replication link, the
-//! leader's shard times out its own frames. So there the pings only free abandoned connections, and they can be rare.
-//! Frequent pings would wake an idle node.
+//! leader detects a dead follower by missing acknowledgements. There the pings only close abandoned connections, so
+//! they can be rare. Frequent pings would wake an idle node.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -25,17 +25,17 @@ pub(super) const SERVED_KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// On a replication link, the interval and the timeout of HTTP/2 pings are longer by this time.
 const REPLICATION_DELAY: Duration = Duration::from_secs(30);
 
-/// The timer for the pings of one connection.
+/// The timer for the pings of one connection. On a replication link, it adds [`REPLICATION_DELAY`] to each deadline.
 ///
-/// hyper fixes the interval when the connection begins, but only the first request shows the connection's purpose. So
-/// this timer delays hyper's deadlines instead.
+/// Configuring a longer ping interval in hyper does not work. hyper needs the interval before the first request shows
+/// whether the link is for replication.
 #[derive(Clone, Default)]
 pub(super) struct PingTimer {
     is_replication: Arc<AtomicBool>,
 }
 
 impl PingTimer {
-    /// Adapts all later deadlines to the purpose of the connection.
+    /// If `method` shows that this is a replication link, delays all later deadlines by [`REPLICATION_DELAY`].
     pub(super) fn adapt(&self, method: Method) {
         self.is_replication.store(method == Method::Replicate, Ordering::Relaxed);
     }

@@ -28,7 +28,7 @@ impl OwnShard {
         self.shard.borrow_mut()
     }
 
-    /// Changes the shard. The actions that it requests wait for [`OwnShard::take_actions`].
+    /// Runs `change` on the shard. Actions that the shard requests stay in the outbox until [`OwnShard::take_actions`].
     pub(super) fn change<T>(&self, change: impl FnOnce(&mut Shard, &mut Outbox) -> T) -> T {
         change(&mut self.shard.borrow_mut(), &mut self.outbox.borrow_mut())
     }

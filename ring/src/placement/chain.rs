@@ -1,8 +1,8 @@
 //! Chains of exchanges: node A gives a copy to node B, and B gives another copy to C. A [`Seat`] is a node.
 //!
-//! Often no copy of A can move to C directly, because C already holds these vbuckets or its zone is full. A chain over
-//! other nodes can still exist. Leaderships move along chains in the same way. Breadth-first search from the receiver
-//! finds the shortest one: the augmenting path of bipartite matching.
+//! Often A cannot give any copy directly to C, because C already holds the same vbuckets, or C's zone is full. A chain
+//! through other nodes can still exist. Breadth-first search from the receiver finds the shortest chain, like an
+//! augmenting path in bipartite matching. Leaderships move along chains in the same way.
 
 use std::collections::VecDeque;
 
@@ -18,9 +18,12 @@ pub(super) struct Hop {
     pub(super) to: Seat,
 }
 
-/// The shortest chain of moves (A gives to B, B gives to C) from a node for which `has_spare` is true to the node `to`.
-/// `None` when there is no such chain. `seats` is the number of nodes. `givers` returns the vbuckets that a node can
-/// receive, each with the node that gives it.
+/// Finds the shortest chain of moves (A gives to B, B gives to C) that ends at the node `to`. `None` when there is no
+/// chain.
+///
+/// - `seats` is the number of nodes.
+/// - `has_spare` selects the nodes at which a chain may begin.
+/// - `givers(node)` lists the possible moves to `node`, as pairs of a vbucket and the giving node.
 pub(super) fn shortest<I: Iterator<Item = (VBucketId, Seat)>>(
     seats: usize,
     to: Seat,

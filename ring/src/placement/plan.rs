@@ -18,7 +18,8 @@ pub struct VBucketMove {
     pub drops: Vec<NodeId>,
 }
 
-/// The changes that lead from `current` to `target`, both by vbucket ascending. Vbuckets without a change are left out.
+/// The changes that turn `current` into `target`. Both slices are indexed by vbucket. The result omits unchanged
+/// vbuckets.
 #[must_use]
 pub fn plan(current: &[Placement], target: &[Placement]) -> Vec<VBucketMove> {
     let nothing = Placement::default();

@@ -76,8 +76,8 @@ impl Client {
         &self.sender
     }
 
-    /// The next message. `None` when the connection has ended, or when the server sends something else than messages.
-    /// Cancelling the call loses nothing.
+    /// Waits for the next message. `None` when the connection has ended, or when the server sends data that is not a
+    /// message. This method is cancel safe.
     pub async fn recv(&mut self) -> Option<Message> {
         loop {
             if self.partial.advance(&self.buffer).ok()?.is_none() {
@@ -90,7 +90,8 @@ impl Client {
         }
     }
 
-    /// Connects again, and opens the subscriptions again. Messages in between are lost.
+    /// Reconnects, and restores the subscriptions. The client misses messages that were published while it was
+    /// disconnected.
     ///
     /// # Errors
     /// When the server cannot be reached. The client can try again.

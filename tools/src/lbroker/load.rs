@@ -26,7 +26,7 @@ const ROUNDS: usize = 500;
 /// Time between two reports.
 const REPORT_EVERY: Duration = Duration::from_secs(5);
 
-/// Messages of all clients.
+/// The total numbers of messages that the test clients have published and received.
 #[derive(Default)]
 struct Counts {
     published: Cell<u64>,

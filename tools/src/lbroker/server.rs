@@ -1,4 +1,4 @@
-//! `lbroker server`: listens for clients, and runs the gateway until a signal ends it.
+//! `lbroker server`: connects clients of the lbroker protocol to a broky cluster, until a signal stops the server.
 
 use std::convert::Infallible;
 use std::io;
@@ -19,11 +19,11 @@ use super::connection::Connection;
 use super::gateway::{Gateway, LogFormat};
 use crate::node::LocalNode;
 
-/// How long the server waits at its end until the cluster has stored the published messages.
+/// At shutdown, the server waits at most this long for the cluster to store the published messages.
 const FINISH_WITHIN: Duration = Duration::from_secs(2);
-/// How often to check that the node of this command still runs.
+/// If the server has started its own broky node, it checks at this interval that the node still runs.
 const CHECK_NODE_EVERY: Duration = Duration::from_millis(500);
-/// When a client sends nothing for this time, the system checks that its machine still answers.
+/// TCP keep-alive probes begin when a client has sent nothing for this long.
 const KEEP_ALIVE: Duration = Duration::from_secs(60);
 /// The pause after an error of the listener, for example when the process has too many open files.
 const ACCEPT_PAUSE: Duration = Duration::from_secs(1);
@@ -92,7 +92,7 @@ async fn accept(gateway: &Rc<Gateway>, listener: &TcpListener, connections_max: 
     }
 }
 
-/// Makes the system send messages at once, and end connections to machines that no longer answer.
+/// Turns off Nagle's algorithm, and turns on TCP keep-alive to detect dead clients.
 fn prepare(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     SockRef::from(stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEP_ALIVE))
@@ -110,6 +110,6 @@ async fn node_end(node: &mut Option<LocalNode>) -> anyhow::Error {
 /// Allows as many open files as the system permits this user. Each client needs one, and the usual limit is 1,024.
 fn raise_file_limit() {
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
-    // After an error the old limit holds, and `accept` reports when it is reached.
+    // If this call fails, the old limit stays. `accept` then reports an error when the server reaches that limit.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
 }

@@ -1,5 +1,5 @@
-//! Takes in the records of clients. The checker groups records into partitions. Records about pushes go to the
-//! partition of the message. Records of readers go to the partition of the vbucket and reader.
+//! Reads the history records of clients, and sorts them into the checker's partitions (see `spool`). Records of pushes
+//! are partitioned by message. Records of readers are partitioned by vbucket and reader.
 
 use std::hash::Hasher as _;
 

@@ -42,8 +42,8 @@ fn copy_of_a_refused_isr_change_is_refused() {
     let add = IsrChange { vbucket: VB, epoch: vb.epoch, expected: vb.isr_version, isr: all };
     let reason = Ineligible::Fenced;
     assert_eq!(cluster.alter_as(leader, add.clone()), Err(IsrRefusal::Ineligible { member: follower, reason }));
-    // The rejection has raised the ISR version, so the leader commits without the follower. Then the follower returns,
-    // and a duplicate of the rejected proposal arrives. The state must reject it too.
+    // After the rejection, the leader may commit without the follower. So a late duplicate of the proposal must fail,
+    // even if the follower has returned. It fails because the rejection has raised the ISR version.
     cluster.unfence(follower.node.0);
     let current = cluster.vb().isr_version;
     assert!(current > add.expected);
@@ -99,7 +99,8 @@ fn follower_whose_removal_breaks_min_isr_can_be_elected() {
     assert!(cluster.vb().eligible.is_empty(), "two in sync go on committing without the third");
     cluster.alter(&[leader]).unwrap();
     assert_eq!(cluster.vb().eligible, [b]);
-    // The leader's process dies and returns empty. Only the process that left the ISR last may lead next.
+    // The leader restarts with an empty log. Only `b` may lead next, because nothing was committed after `b` left the
+    // ISR.
     let name = cluster.state.map().node(leader.node).unwrap().name.clone();
     cluster.register(&name);
     assert_eq!((cluster.leader(), cluster.vb().lineage), (b, Lineage(0)));
@@ -117,7 +118,7 @@ fn eligibility_ends_when_the_watermark_may_move_again() {
     assert_eq!(cluster.vb().eligible, [b, c]);
     cluster.alter(&[leader, c]).unwrap();
     assert!(cluster.vb().eligible.is_empty());
-    // Eligibility also ends when a lower `min_isr` lets the high watermark move.
+    // A lower `min_isr` lets the leader commit without `c`. Then `c` may lack messages, and can no longer be elected.
     cluster.alter(&[leader]).unwrap();
     assert_eq!(cluster.vb().eligible, [c]);
     cluster.apply(Command::Configure { copies: Copies { replicas: 3, min_isr: 1 } });
@@ -143,8 +144,8 @@ fn total_loss_starts_a_lineage_above_everything_at_once() {
     let a = cluster.register("a");
     assert_eq!((cluster.vb().leader, cluster.vb().lineage), (None, Lineage(0)), "two holders may live");
     let b = cluster.register("b");
-    // After the first fence, two members stayed in the ISR and could commit messages. So only these two surely hold all
-    // committed messages.
+    // After `a` was fenced, `b` and `c` formed the ISR. The old process of `c` may still live and hold all committed
+    // messages. So the lineage ends only when `c` restarts too.
     let lineages = |cluster: &Cluster| cluster.state.map().vbuckets().map(|(_, vb)| vb.lineage).collect::<Vec<_>>();
     assert_eq!(lineages(&cluster), [Lineage(0); 4]);
     let c = cluster.register("c");

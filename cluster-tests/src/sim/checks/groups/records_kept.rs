@@ -1,4 +1,4 @@
-//! A new coordinator finds the newest committed records of its group among the retained values.
+//! Checks that a new coordinator finds its group's newest committed records, which are stored as retained values.
 
 use std::collections::BTreeMap;
 
@@ -8,8 +8,8 @@ use broky_proto::id::VBucketId;
 use super::{Broken, Groups};
 
 impl Groups {
-    /// Checks that the positions that a new coordinator has found are the committed positions. `found` is `None` if the
-    /// coordinator found no roster (the record of options and members), and so creates the group.
+    /// Checks that a new coordinator has loaded exactly the committed progress of its group. `found` is `None` if the
+    /// coordinator found no stored group, and therefore creates a new one.
     pub(in crate::sim) fn check_found(
         &self,
         group: usize,
