@@ -100,7 +100,8 @@ pub(crate) enum Command {
 }
 
 impl Args {
-    /// Reads the certificates and the token that a client of the command needs. A node reads its own certificates.
+    /// Loads the certificates and the token for subcommands that act as a client. `serve` loads the node's certificates
+    /// separately.
     pub(crate) fn prepare_identity(&self) -> anyhow::Result<()> {
         if matches!(
             self.command,
@@ -257,8 +258,8 @@ pub(crate) enum Format {
     Payload,
     /// The payload and a line feed, as `push --chunk lines` reads them.
     Lines,
-    /// A JSON object per line, with every field of the message. Bytes that are not UTF-8 are in base64. The field
-    /// `base64` lists these fields.
+    /// A JSON object per line, with every field of the message. A value that is not UTF-8 is encoded in base64, and its
+    /// field name is listed under `base64`.
     Json,
     /// A text with placeholders for fields, such as `%k %p`.
     Template(Template),
@@ -352,7 +353,7 @@ pub(crate) struct SubArgs {
     #[arg(long, value_name = "N", requires = "group", value_parser = clap::value_parser!(u64).range(1..=16_384))]
     pub(crate) credit: Option<u64>,
     /// Run this shell command once the subscription is active, so that messages it pushes are delivered. When the
-    /// command fails, the subscription ends with an error. Otherwise it does not end before the command.
+    /// command fails, the subscription ends with an error. Otherwise `broky sub` runs at least until the command exits.
     #[arg(long, value_name = "COMMAND")]
     pub(crate) then: Option<String>,
     /// How long to try to subscribe, in seconds. A later outage does not end the command.

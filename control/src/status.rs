@@ -208,13 +208,12 @@ impl Control {
     }
 }
 
-/// The name of a member of the raft group. `None` for a leader that was removed from the group but has not learned of
-/// that yet.
+/// The name of a member of the raft group. `None` for a removed member, which may still consider itself the leader.
 fn name_of(membership: &Membership, id: RaftId) -> Option<String> {
     membership.get_node(&id).map(|peer| peer.name.clone())
 }
 
-/// The number of vbuckets in which one node has each role.
+/// How many vbuckets a node has, by the role of its replica.
 #[derive(Clone, Copy, Default)]
 struct Counts {
     leads: usize,

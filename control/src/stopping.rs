@@ -7,7 +7,7 @@
 //! The map alone is not enough: a node that died a moment ago still counts as alive in the map. So this node first
 //! probes every other node. Nodes that do not answer count as dead.
 //!
-//! The answer reserves nothing. To stop several nodes, ask again before each one.
+//! The answer assumes that no other node stops at the same time. To stop several nodes, ask again before each one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -24,7 +24,8 @@ use super::{Control, Pending};
 /// Why a node must not stop now.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Obstacle {
-    /// The remaining voters could not elect a raft leader. Then the cluster could not react to further deaths.
+    /// The remaining voters would be too few to elect a raft leader. The cluster would then not react to further
+    /// deaths.
     Majority {
         /// The voters that would remain alive.
         remaining: Vec<String>,
@@ -92,7 +93,7 @@ impl fmt::Display for Verdict {
     }
 }
 
-/// The state of the cluster that decides whether a node may stop.
+/// The inputs for deciding whether a node may stop.
 pub(super) struct View<'a> {
     pub(super) map: &'a ClusterMap,
     pub(super) membership: &'a Membership,
@@ -147,14 +148,14 @@ impl View<'_> {
     /// until the node is back.
     fn copies_needed(&self) -> usize {
         let staying = self.map.nodes().filter(|(_, node)| !node.is_draining).count();
-        // Use the configured number of replicas, not the replicas that a vbucket has now. After a node was removed,
-        // some replicas may still have to be copied.
+        // Use the configured number of replicas, not a vbucket's current number. After the removal of a node, the
+        // current number is too low until the replicas are rebuilt.
         let Copies { replicas, min_isr } = self.map.copies().capped(staying);
         usize::from(min_isr.min(replicas.saturating_sub(1)))
     }
 
-    /// How many other living nodes hold all committed messages of a vbucket. `None` when `node` does not hold all of
-    /// them.
+    /// How many living nodes besides `node` hold all committed messages of a vbucket. `None` when `node` itself has no
+    /// complete replica, so that stopping it does not affect the vbucket.
     fn copies_without(&self, vbucket: &VBucket, node: NodeId) -> Option<usize> {
         // When a vbucket has too few in-sync replicas, it commits nothing. So members that have left its ISR since then
         // still hold all committed messages: the map lists them as `eligible`.
@@ -210,7 +211,7 @@ mod tests {
     use super::super::types::{Peer, RaftId};
     use super::*;
 
-    /// A cluster of the nodes `n1`, `n2` and so on. They hold eight vbuckets, and all of them vote.
+    /// A cluster with eight vbuckets and the nodes `n1`, `n2` and so on. Every node is a raft voter.
     struct World {
         cluster: Cluster,
         voters: u32,

@@ -1,4 +1,4 @@
-//! Start positions: where a subscription begins to read the feeds, and the history that other nodes must send before.
+//! Computes where a subscription starts in each feed, and which older messages it must first fetch from other nodes.
 
 use broky_proto::error::Refusal;
 use broky_proto::id::{Lineage, Offset, VBucketId};
@@ -47,8 +47,8 @@ impl Begin {
     pub(crate) fn earliest(feeds: &Feeds) -> Self {
         let start = |view: &View| if view.is_relayed() { view.seen().base } else { view.log().start() };
         let from = feeds.per_vbucket(start);
-        // A *stale* feed also holds relayed blocks, or blocks of replaced logs. So the reader must check each message
-        // up to the feed's present end.
+        // A *stale* feed may hold relayed blocks, or blocks of replaced logs. The reader must skip their messages, so
+        // it filters all blocks that the feed holds now.
         let until = feeds.per_feed(|feed| if feed.is_stale() { feed.tail() } else { BlockSeq(0) });
         let relayed = feeds.views().filter(|(_, view)| view.is_relayed()).map(|(vbucket, view)| {
             let seen = view.seen();
@@ -115,24 +115,25 @@ impl Begin {
     }
 }
 
-/// Returns a block for each feed: all offsets below `reach` are in earlier blocks. Returns [`AWAITED`] for a feed that
-/// has not reached these offsets.
+/// For each feed: a block number such that all offsets below `reach` lie in earlier blocks. The number is [`AWAITED`]
+/// while the feed has not received all these offsets.
 fn until(feeds: &Feeds, reach: &VBucketMap<Offset>) -> FeedMap<BlockSeq> {
     feeds.ids().map(|feed| if feeds.has_reached(feed, reach) { feeds.tail(feed) } else { AWAITED }).collect()
 }
 
-/// The filter that skips the offsets below `from`, in blocks before `until`. `None` if there is no such block.
+/// Builds a filter that skips offsets below `from`. In each feed, it applies only to blocks before `until`. `None` when
+/// no block needs filtering.
 fn limits(feeds: &Feeds, from: &VBucketMap<Offset>, until: FeedMap<BlockSeq>) -> Option<Box<Resuming>> {
     let has_any = until.values().any(|until| *until > BlockSeq(0));
     has_any.then(|| Box::new(Resuming::new(feeds, from.clone(), None, until)))
 }
 
-/// Whether readers can read the vbuckets of this node. The node computes this once for all subscriptions that wait to
-/// begin.
+/// A summary of whether this node can serve all vbuckets now. It is computed once, and then checked for each
+/// subscription that waits to start.
 pub(crate) struct Readiness {
     is_complete: bool,
-    /// By feed: whether other nodes relay some of its vbuckets. A subscription to these vbuckets waits until those
-    /// nodes have confirmed its interest.
+    /// For each feed: whether it has vbuckets that other nodes relay. A subscription to such vbuckets starts only after
+    /// the relaying nodes have confirmed the subscription's interest.
     relayed: FeedMap<bool>,
 }
 
@@ -145,7 +146,7 @@ impl Readiness {
         }
     }
 
-    /// Whether every vbucket that an interest can want is readable.
+    /// Whether this node can serve every vbucket that may hold messages for `interest`.
     pub(crate) fn is_enough_for(&self, interest: &Interest, feeds: &Feeds) -> bool {
         let Some(vbuckets) = &interest.vbuckets else {
             return self.is_complete

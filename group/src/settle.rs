@@ -1,5 +1,5 @@
-//! Handles the settlements of members: acknowledgements, returns and rejections of messages. A settlement has an effect
-//! only if its sender holds the message. The group counts all other settlements.
+//! Handles the settlements of members: acknowledgements, returns and rejections of messages. Only the member that holds
+//! a message can settle it. A settlement from another sender increments a counter, and leaves the message unchanged.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::message::{DeadReason, Message, State};
 use crate::pool::Key;
 use crate::vbucket::Known;
 
-/// The sender of a *settlement*: an ack or a nack.
+/// Identifies the sender of an ack or a nack. Both are called *settlements*.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Session {
     /// The member that sends the settlement.
@@ -34,7 +34,7 @@ pub enum Nack {
     DeadLetter,
 }
 
-/// Why a member cannot return a message in this way. The member still holds the message.
+/// Why the group rejects a [`Nack`]. The member still holds the message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub enum NackError {
     /// The group has no dead letter key. Acknowledge the message, or set the option `dead_letter_key`.
@@ -83,7 +83,8 @@ impl Group {
         self.scratch = acked;
     }
 
-    /// Takes a message back that a member returns. `nack` selects the next step for the message.
+    /// Handles a member's negative acknowledgement. `nack` says whether the message is redelivered or becomes a dead
+    /// letter.
     ///
     /// # Errors
     /// See [`NackError`].
@@ -120,8 +121,8 @@ impl Group {
         }
     }
 
-    /// Returns the message if the sender holds it. Otherwise counts the settlement as late, duplicate, foreign or
-    /// unknown, and returns `None`.
+    /// Returns the message if the sender holds it. Otherwise returns `None`, and increments the matching counter of
+    /// ignored acks.
     fn held(&mut self, from: Session, vbucket: VBucketId, offset: Offset) -> Option<Key<Message>> {
         let member = self.sender(from)?;
         let known = self.vbuckets.get(vbucket).map_or(Known::Ahead, |vbucket| vbucket.find(offset));
@@ -129,8 +130,8 @@ impl Group {
             Known::Unsettled(key) => key,
             Known::Settled => {
                 self.stats.duplicate_acks += 1;
-                // Even a duplicate ack shows that the member no longer hangs. It may have no other ack to send, because
-                // other members got its messages after it missed the deadline.
+                // Even a duplicate ack marks the member as active again. A member that missed the deadline has lost its
+                // messages to other members, so it may have only duplicate acks to send.
                 self.hear(member);
                 return None;
             }

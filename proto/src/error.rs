@@ -2,7 +2,7 @@
 
 use crate::v1::ErrorCode;
 
-/// The metadata key of a failed call that holds the name of its [`ErrorCode`]. The gRPC status is sent as well.
+/// A failed call carries the name of its [`ErrorCode`] under this metadata key, in addition to the gRPC status.
 pub const CODE_METADATA: &str = "broky-code";
 
 /// The gRPC status codes that broky uses, by number.

@@ -1,5 +1,5 @@
-//! Counts the producers that vbuckets remember to recognise retries. When they need too much memory, chooses a vbucket
-//! that has to forget one.
+//! Limits the memory for deduplication state. Tracks the number of producers per vbucket. When their total exceeds the
+//! limit, chooses a vbucket that must forget a producer.
 
 use broky_proto::id::{VBucketCount, VBucketId};
 use broky_proto::vbucket_map::VBucketMap;
@@ -18,7 +18,7 @@ pub(crate) struct ProducerCounts {
     counts: VBucketMap<usize>,
     sum: usize,
     sum_max: usize,
-    /// The first vbucket to consider in the next search for one that has to forget a producer.
+    /// Index of the vbucket at which `next_to_forget` continues its search.
     search_from: usize,
 }
 
@@ -42,8 +42,8 @@ impl ProducerCounts {
 
     /// The vbucket that has to drop a producer's deduplication state. `None` while the memory limit is not exceeded.
     ///
-    /// Compares the next [`FORGET_AMONG`] vbuckets that remember producers, and returns the one with the most. This
-    /// spares a vbucket with a single producer, which may still be pushing.
+    /// Among the next [`FORGET_AMONG`] vbuckets with such state, picks the vbucket with the most producers. This spares
+    /// a vbucket whose only producer may still be active.
     pub(crate) fn next_to_forget(&mut self) -> Option<VBucketId> {
         if self.sum <= self.sum_max {
             return None;

@@ -16,34 +16,35 @@ use rustc_hash::FxHashMap;
 /// the half of the producers whose last rejection is the oldest.
 const ROWS_MAX: usize = 1 << 16;
 
-/// Remembers the *rows* in which a message ever failed (rejected or `unknown`), by producer. A row is the messages of
-/// one producer in one vbucket.
+/// The ordering state for each pair of producer and vbucket (a *row*) that has had a failed message. A message has
+/// failed when its outcome is rejected or `unknown`.
 #[derive(Default, Debug)]
 pub(crate) struct Rows {
     producers: FxHashMap<ProducerId, Producer>,
-    /// Number of remembered rows. A row is the messages of one producer in one vbucket.
+    /// Number of remembered pairs of producer and vbucket.
     count: usize,
 }
 
-/// One producer's rows in which a message ever failed (rejected or `unknown`). A row is the producer's messages in one
-/// vbucket.
+/// One producer's ordering state, for each vbucket in which one of its messages has failed (rejected or `unknown`).
 #[derive(Default, Debug)]
 pub(crate) struct Producer {
     rows: FxHashMap<VBucketId, Held>,
-    /// The latest request with a failed message (rejected or `unknown`), by its number in order of arrival.
+    /// The arrival number of the producer's latest request with a failed message.
     broken_at: u64,
 }
 
 #[derive(Clone, Default, Debug)]
 struct Held {
     row: Row,
-    /// The producer epoch, sequence and request number of the failed message's retry. The router rejects higher
-    /// sequences of this epoch that arrived before the retry, because they could overtake rejected messages.
+    /// Identifies the retry of the failed message: producer epoch, sequence, and the arrival number of its request. The
+    /// router rejects messages of this epoch that have a higher sequence but arrived earlier. They could overtake
+    /// messages that the router has already rejected.
     fence: Option<(ProducerEpoch, Sequence, u64)>,
 }
 
 impl Held {
-    /// Records that a message is committed, or that the router sends it.
+    /// Updates the row for a message that is committed or about to be sent. If the message is an awaited retry, also
+    /// sets or widens `fence`.
     fn pass(&mut self, message: Numbered, arrival: u64) {
         let Numbered { epoch, sequence, .. } = message;
         let before = self.row;
@@ -67,8 +68,8 @@ impl Held {
 }
 
 impl Producer {
-    /// Whether the router may send a message without breaking its producer's order. `arrival` is the number of its
-    /// request, in order of arrival. The call records the message as sent.
+    /// Whether the router may send a message without breaking the producer's order. If so, records the message as sent.
+    /// `arrival` is the position of the message's request in the order of arrival.
     pub(crate) fn admit(&mut self, vbucket: VBucketId, message: Numbered, arrival: u64) -> bool {
         self.rows.get_mut(&vbucket).is_none_or(|held| held.admits(message, arrival))
     }
@@ -82,8 +83,7 @@ impl Producer {
 }
 
 impl Rows {
-    /// The remembered rows of a producer. A row is its messages in one vbucket. `None` when the router has seen no
-    /// failed message (rejected or `unknown`) of the producer.
+    /// The ordering state of a producer. `None` when the router remembers no failed message of the producer.
     #[inline]
     pub(crate) fn of(&mut self, producer: ProducerId) -> Option<&mut Producer> {
         if self.producers.is_empty() { None } else { self.producers.get_mut(&producer) }

@@ -50,7 +50,7 @@ pub enum GroupStart {
     Earliest,
 }
 
-/// A member of a consumer group that has not joined yet. Await this value to join. `Client::group` creates the value.
+/// The settings for joining a consumer group. `Client::group` creates this builder. Await it to join.
 ///
 /// The first member sets the options of the group. Every later member must bring the same patterns, key_partitions and
 /// options. Each member sets its own weight, credit and name.

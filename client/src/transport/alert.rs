@@ -39,7 +39,7 @@ impl Watched {
     /// After a failed write, reads the alert that the node may have sent before it closed the connection.
     fn after_write<T>(self: Pin<&mut Self>, cx: &mut Context<'_>, written: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         if matches!(written, Poll::Ready(Err(_))) && self.stream.is_encrypted() {
-            // This read may discard one byte of data. That is harmless, because the connection ends anyway.
+            // The read records a pending TLS alert. It may discard one byte of data, but the connection ends anyway.
             let _ = self.poll_read(cx, &mut ReadBuf::new(&mut [0]));
         }
         written

@@ -151,14 +151,14 @@ fn chosen(args: &Args) -> Result<Vec<&'static Scenario>, String> {
 fn alone<T>(work: impl Future<Output = T>) -> Result<T, String> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let runtime = runtime.map_err(|error| error.to_string())?;
-    // `block_on` runs the work on the main thread, which lives until the program ends. The kernel kills the nodes when
-    // the thread that started them ends.
+    // The kernel kills the nodes when the thread that started them ends. So run `work` with `block_on` on the main
+    // thread, which lives until the program ends.
     let done = runtime.block_on(work);
     runtime.shutdown_timeout(LEFTOVERS_LIMIT);
     Ok(done)
 }
 
-/// All scenarios that can run on the chosen host: processes, or containers with `--containers`.
+/// The available scenarios: those for containers with `--containers`, otherwise those for local processes.
 fn known(args: &Args) -> &'static [Scenario] {
     if args.containers { FOR_CONTAINERS } else { SCENARIOS }
 }

@@ -105,7 +105,8 @@ impl Members {
         self.phase.send_replace(Phase::Staying);
     }
 
-    /// Waits until the members have settled every acknowledged message. Then all members leave.
+    /// Waits until the members have settled every message that was pushed successfully, or until [`PATIENCE`] passes
+    /// without progress. Then all members leave.
     pub(super) async fn drain(&self, workload: &Workload) {
         if self.phase.receiver_count() == 0 {
             return;
@@ -157,13 +158,14 @@ struct Seat {
 
 impl Seat {
     fn run(mut self) {
-        // `has_changed` fails when the harness has dropped `Members`.
+        // Start one member after another, until the run is over or the harness drops `Members`. The drop makes
+        // `has_changed` fail.
         for life in 0.. {
             if *self.phase.borrow() == Phase::Over || self.phase.has_changed().is_err() {
                 return;
             }
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-            // The runtime fails to start only when the process has no free file descriptor, so retry.
+            // Building a runtime fails only while the process is out of file descriptors. Retry until one is free.
             let Ok(runtime) = runtime else { continue };
             let name = format!("member-{}-{life}", self.number);
             // After `block_on` returns, the client's tasks no longer run. Dropping the runtime then closes the client's
@@ -204,8 +206,8 @@ impl Seat {
                 LeaveReason::Refused
             }
         };
-        // The runtime has one thread, and there is no `await` between the `select!` and this record. So a dying member
-        // sends nothing between the end of its work and the record of its death.
+        // Do not `await` between the `select!` and this line. The client's tasks share this thread, so they then cannot
+        // send anything before the member's death is recorded.
         self.journal.note(Event::GroupLeave(GroupLeave { member: name.to_owned(), reason }));
         match reason {
             LeaveReason::Done | LeaveReason::Left => {
@@ -267,8 +269,8 @@ impl Seat {
     }
 }
 
-/// Waits until a member must stop, and returns the reason. `life` has the member's lifetime, and whether the member
-/// then leaves or dies. With `None`, the member stays until the end of the run.
+/// Waits until a member must stop, and returns the reason. `life` says after which time the member stops, and whether
+/// it leaves or dies. If `life` is `None`, the member stays until the end of the run.
 async fn end(phase: &mut watch::Receiver<Phase>, life: Option<(Duration, LeaveReason)>) -> LeaveReason {
     if let Some((time, reason)) = life
         && tokio::time::timeout(time, phase.wait_for(|phase| *phase != Phase::Changing)).await.is_err()

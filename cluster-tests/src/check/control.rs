@@ -84,8 +84,8 @@ impl ControlLog {
         }
     }
 
-    /// Corrects the times of the entries, so that they rise in log order. If an entry has a later time than the next
-    /// entry, it gets the time of the next entry.
+    /// Makes the entries' timestamps follow the order of the control log. An entry that is dated later than its
+    /// successor gets the successor's timestamp.
     pub(crate) fn settle(&mut self) {
         for versions in self.by_vbucket.values_mut() {
             let mut next = Nanos(u64::MAX);
@@ -126,7 +126,7 @@ impl ControlLog {
         self.by_vbucket.iter().map(|((cluster, vbucket), versions)| (*cluster, *vbucket, versions.as_slice()))
     }
 
-    /// The newest entry of a vbucket that each node recorded as applied.
+    /// For each node: the map version of the newest control log entry that it applied to this vbucket.
     pub(crate) fn newest_by_node(
         &self,
         cluster: ClusterNo,
@@ -173,7 +173,7 @@ impl ControlLog {
         voids
     }
 
-    /// Whether any entry of a lineage names a holder: a member that has every committed message.
+    /// Whether the control log ever lists a member that has every committed message of this lineage.
     pub(crate) fn was_held(&self, cluster: ClusterNo, vbucket: VBucketId, lineage: Lineage) -> bool {
         let mut versions = self.versions(cluster, vbucket).iter();
         versions.any(|version| version.meta.lineage == lineage && version.holders().next().is_some())
@@ -251,8 +251,8 @@ mod tests {
         log
     }
 
-    /// Creates the record of processes. `deaths` lists each node with the moment of its death, or with `None` if the
-    /// node lives.
+    /// Builds the process lifetimes for a test. `deaths` pairs each node with the time of its death, or with `None` if
+    /// it stays alive.
     fn lives(deaths: &[(u32, Option<u64>)]) -> Lives {
         let mut lives = Lives::default();
         for (node, death) in deaths {

@@ -43,7 +43,7 @@ use crate::history::Nanos;
 enum Fate {
     /// A reader got the message, or a dump shows it. A dump lists the messages in one node's copy of the log.
     Kept,
-    /// The message was evicted, and the run's header allows evictions.
+    /// The message was evicted, and the run's settings allow evictions.
     Trimmed,
     /// All nodes that held the message died after the push, so the loss of the message is no violation.
     Excused,
@@ -167,8 +167,8 @@ impl<'a> Judge<'a> {
     /// The proof that a message is gone. `None` if there is no proof.
     fn sign(&self, entry: &Entry, place: &Place) -> Option<Sign> {
         if entry.is_present {
-            // A reader got the message, so the skips of other readers prove no loss. Only a final reader, which reads
-            // the whole log after the faults, can show a later loss.
+            // One reader got the message, so it does not matter that others skipped it. The message may still have been
+            // lost later. Only a reader of the whole log after the faults can prove that.
             return self.sign_of_finals(entry, place);
         }
         if self.told.passed.contains(place.offset) {
@@ -294,8 +294,8 @@ fn judge_unplaced(log: &Log<'_>, facts: &Facts, coverage: &mut Coverage, finding
     if unplaced.is_empty() || is_announced || facts.run.expect.evictions {
         return;
     }
-    // The broker acknowledged the push as a duplicate, so it had stored an earlier attempt. If the vbucket lost its
-    // messages after the push, that explains why the message is missing.
+    // The acknowledgement as a duplicate proves that the broker stored the message. Its loss is excused only if all
+    // complete replicas of the vbucket were dead at one moment after the push.
     let lineages = facts.control.lineages(log.vbucket);
     let voids =
         lineages.into_iter().flat_map(|(cluster, it)| facts.control.voids(cluster, log.vbucket, it, &facts.lives));
@@ -357,8 +357,8 @@ fn given_up(at: Nanos, what: String, before: Origin, after: Option<Origin>) -> F
     Finding::new(Kind::UnsignalledLineageChange, at, what).with("before", before).maybe_with("after", after)
 }
 
-/// Reports each cluster that replaced an earlier cluster, although the run's header allows no total loss. If the
-/// control log was recorded, [`judge_changes`] judges this instead.
+/// In a run that allows no total loss, reports each cluster that replaced an earlier one. Does nothing if the control
+/// log was recorded, because [`judge_changes`] then checks the clusters.
 fn judge_clusters_of_clients(facts: &Facts, findings: &mut Findings) {
     if !facts.control.is_empty() || facts.run.expect.total_loss {
         return;
@@ -373,8 +373,8 @@ fn judge_clusters_of_clients(facts: &Facts, findings: &mut Findings) {
     }
 }
 
-/// Reports each vbucket with a new lineage, although the run's header allows no total loss. If the control log was
-/// recorded, [`judge_changes`] judges the vbuckets instead.
+/// In a run that allows no total loss, reports each vbucket that started a new lineage. Does nothing if the control log
+/// was recorded, because [`judge_changes`] then checks the lineages.
 fn judge_changes_of_clients(log: &Log<'_>, told: &Told, facts: &Facts, findings: &mut Findings) {
     if !facts.control.is_empty() || facts.run.expect.total_loss {
         return;

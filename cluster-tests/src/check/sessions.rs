@@ -1,7 +1,7 @@
 //! The sessions (subscriptions) of readers: the cluster, filter and end of each session.
 //!
-//! Sessions are few compared to deliveries, and stay in memory. All records of a session must come from one process, in
-//! order. This file checks this rule, because all other checks of readers rely on it.
+//! Sessions are few compared to deliveries, and stay in memory. This module verifies that all records of a session come
+//! from one process, in order. All other checks of readers rely on that.
 
 use std::collections::BTreeMap;
 
@@ -33,8 +33,8 @@ pub(crate) struct Session {
     pub(crate) begin: Begin,
     /// The node that the reader connects to, if known. For a dump of a node's log, the node that holds the log.
     pub(crate) node: Option<String>,
-    /// The session's cluster, from the resume position or else from the confirmation. `None` before either of them is
-    /// recorded.
+    /// The cluster that the session reads from. The resume position names it, or else the node's confirmation of the
+    /// subscription. `None` until one of them is recorded.
     pub(crate) cluster: Option<ClusterNo>,
     pub(crate) subscribed: Nanos,
     pub(crate) closed: Option<(Nanos, CloseReason)>,
@@ -94,8 +94,8 @@ impl Sessions {
         self.by_reader.iter().map(|((reader, number), session)| (*reader, *number, session))
     }
 
-    /// When and why a series of sessions ended. The series has the session `number`, and the later sessions that resume
-    /// from it. `None` while the last session of the series is open.
+    /// When and why a reader stopped reading. Follows the session `number` through all sessions that resume it, and
+    /// returns the end of the last one. `None` while that session is open.
     pub(crate) fn end_of_stretch(&self, reader: ReaderNo, number: SessionNumber) -> Option<(Nanos, CloseReason)> {
         let mut sessions = self.by_reader.range((reader, number)..=(reader, SessionNumber(u32::MAX)));
         let (_, first) = sessions.next()?;

@@ -1,4 +1,4 @@
-//! Dialling a peer: TCP, the hello, HTTP/2.
+//! Connects to a peer: opens a TCP connection, identifies this process with a [`Hello`], and starts HTTP/2.
 
 use std::io;
 use std::task::{Context, Poll};
@@ -36,9 +36,8 @@ pub enum DialError {
     /// The answer does not come from a broky node of this version.
     #[error("no peer answers there: {0}")]
     Stranger(#[from] PeerError),
-    /// The connection broke, there is no route, or the address does not resolve. Like silence, this does not prove that
-    /// the process is gone. For example, the name of a container that was cut off from its network does not resolve
-    /// either.
+    /// The connection broke, there is no route, or the address does not resolve. This does not prove that the process
+    /// is gone. For example, the name of a running container stops resolving when the container loses its network.
     #[error(transparent)]
     Io(io::Error),
     /// One of the two nodes rejects the other's certificate, or only this node uses TLS. The process lives.
@@ -60,7 +59,8 @@ impl DialError {
 impl From<io::Error> for DialError {
     fn from(error: io::Error) -> Self {
         match error.kind() {
-            // When a process ends, the system resets the connections that its listener has not accepted yet.
+            // Treat a reset as a refusal: when a process exits, the kernel resets all connections that were not
+            // accepted yet.
             io::ErrorKind::ConnectionRefused | io::ErrorKind::ConnectionReset => Self::Refused,
             // The TLS library reports its errors with this kind.
             io::ErrorKind::InvalidData => Self::Tls(error),
@@ -127,8 +127,8 @@ pub(crate) async fn dial(
     tokio::time::timeout(deadline, dialling).await.unwrap_or(Err(DialError::Silent(deadline)))
 }
 
-/// Connects to a peer through the process at `via`. The hello `detour` asks that process to forward the connection.
-/// Returns `None` when the connection fails. That does not show that the peer is dead.
+/// Connects to a peer through the process at `via`. Sends `detour` to that process to request forwarding, and then
+/// `hello` to the peer. Returns `None` on failure, which does not prove that the peer is dead.
 pub(crate) async fn dial_through(
     via: &str,
     detour: &Hello,
@@ -137,7 +137,7 @@ pub(crate) async fn dial_through(
     tls: Option<&NodeTls>,
 ) -> Option<Link> {
     let dialling = async {
-        // The process at `via` carries the TLS connection to the peer, and cannot read it.
+        // The inner TLS session ends at the peer. The process at `via` forwards its bytes, but cannot decrypt them.
         let mut stream = encrypt(greet(via, detour, tls).await?, tls).await?;
         greet_over(&mut stream, hello).await?;
         begin(stream).await

@@ -1,6 +1,6 @@
 //! The log, vote and snapshot of a raft group: a redb database, in a file or in memory.
 //!
-//! A process has one database for each raft group that it takes part in, so it leaves a group by deleting a file. The
+//! A process has one database for each raft group that it takes part in. To leave a group, it deletes that file. The
 //! database also holds the process's raft id in the group. When the file is lost, no process uses this id again. Log
 //! entries, votes and snapshots are synced to the disk before raft learns that they are stored. Every value has a
 //! checksum, and each read verifies it.
@@ -107,7 +107,8 @@ macro_rules! from_redb {
 from_redb!(DatabaseError, TransactionError, TableError, StorageError, CommitError);
 
 impl StoreError {
-    /// Whether the disk is full or fails: the next start succeeds when the disk works again.
+    /// Whether this error comes from a full or failing disk. Once the disk works again, a restart succeeds without
+    /// other changes.
     pub(crate) fn is_disk(&self) -> bool {
         match self {
             Self::Io { source, .. } => is_disk(source.kind()),
@@ -125,7 +126,7 @@ impl StoreError {
         }
     }
 
-    /// Adds the name of the file to this error. An error that is no disk failure means that the file is damaged.
+    /// Attaches the file's path to this error. A disk failure becomes `Io`, and any other error becomes `Damaged`.
     fn of_file(self, path: &Path) -> Self {
         let path = path.to_owned();
         if self.is_disk() {
@@ -251,8 +252,7 @@ impl Store {
         Ok(result)
     }
 
-    /// Does the same as `write`. But for a database on disk, another thread does the work. So a node with a slow disk
-    /// still answers its peers.
+    /// Like `write`, but disk writes run on another thread, so that a node with a slow disk still answers its peers.
     async fn write_aside<T: Send + 'static>(
         &self,
         durability: Durability,

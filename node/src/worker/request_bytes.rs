@@ -2,23 +2,24 @@
 
 use std::cell::Cell;
 
-/// The limit is at least this many bytes, even when the node has little memory.
+/// The lowest possible limit on the total size of requests. It applies to nodes with little memory.
 const BYTES_MAX_MIN: usize = 32 << 20;
 
-/// Counts the bytes of some requests against a limit.
+/// The total size of a worker's requests in one state, and the limit for that total. One instance tracks partly
+/// received requests. Another tracks requests that wait for other shards or nodes.
 pub(crate) struct RequestBytes {
     total: Cell<usize>,
     max: usize,
 }
 
 impl RequestBytes {
-    /// Limits the count to a quarter of the memory for messages, but allows at least [`BYTES_MAX_MIN`].
+    /// Limits the total size of the requests to a quarter of `memory_bytes`, but allows at least [`BYTES_MAX_MIN`].
     pub(super) fn new(memory_bytes: usize) -> Self {
         Self { total: Cell::new(0), max: (memory_bytes / 4).max(BYTES_MAX_MIN) }
     }
 
-    /// Updates the count when a request that had `before` bytes has `now` bytes. Returns whether the count is within
-    /// the limit.
+    /// Updates the total after one request's size has changed from `before` to `now` bytes. Returns whether the total
+    /// is within the limit.
     pub(crate) fn resize(&self, before: usize, now: usize) -> bool {
         self.total.set(self.total.get() - before + now);
         self.total.get() <= self.max
@@ -28,13 +29,13 @@ impl RequestBytes {
         self.total.get()
     }
 
-    /// Whether the count is below the limit. If not, push streams with requests in flight stop reading.
+    /// Whether the requests' total size is below the limit. If not, push streams with requests in flight stop reading.
     pub(crate) fn may_read(&self) -> bool {
         self.total.get() < self.max
     }
 
-    /// Whether the worker may accept a request of this size that it has already read. The count may reach twice the
-    /// limit here, because each stream may read one more request after the limit is reached.
+    /// Whether the worker may accept a request of `bytes` that is already read. This allows twice the limit in total,
+    /// because each stream may read one more request after the limit is reached.
     pub(super) fn may_wait(&self, bytes: usize) -> bool {
         self.total.get().saturating_add(bytes) <= 2 * self.max
     }

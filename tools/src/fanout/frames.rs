@@ -10,12 +10,12 @@ use bytes::{Buf as _, Bytes, BytesMut};
 use prost::Message as _;
 use thiserror::Error;
 
-/// Maximum length of the first line.
+/// Maximum length of a connection's first line, which holds the id of the service instance.
 pub(crate) const LINE_BYTES_MAX: usize = 1024;
 /// Maximum length of an instance's message. An acknowledgement has at most 22 bytes. The rest is room for fields that a
 /// later version could add.
 pub(crate) const ACK_BYTES_MAX: usize = 1024;
-/// Number of bytes before each message, which contain its length.
+/// Size of the length prefix before each message.
 const PREFIX_BYTES: usize = 4;
 
 /// The partition and offset of a record. The instance acknowledges the record with both.
@@ -133,7 +133,7 @@ mod tests {
         out.to_vec()
     }
 
-    /// Requirement CF-01 of fanout.
+    /// Requirement CF-01 of fanout: records are encoded exactly as by the original tool.
     #[test]
     fn records_have_the_bytes_of_the_original() {
         let abc = Bytes::from_static(b"abc");
@@ -145,7 +145,7 @@ mod tests {
         assert_eq!(frame(&Record::ack_request()), request);
     }
 
-    /// Requirement CF-01 of fanout.
+    /// Requirement CF-01 of fanout: acks in the original tool's encoding are decoded, even when they arrive in pieces.
     #[test]
     fn acks_of_the_original_are_understood_however_they_are_cut() {
         let minus_one = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1];

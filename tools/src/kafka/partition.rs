@@ -1,9 +1,8 @@
-//! Copies one partition.
+//! Copies one Kafka partition into broky.
 //!
-//! A *run* is a sequence of records with consecutive offsets, which is pushed in one request. While runs are pushed,
-//! the next records are fetched. So at most two fetches are in memory, and a slow broky slows the reading. A run is
-//! pushed only after the previous one is committed. So after any failure, all records before the latest run are stored,
-//! and a retry cannot change the order.
+//! A *run* is a sequence of records with consecutive offsets. Each run is one push request. The task fetches the next
+//! records while it pushes the previous fetch, and waits for both. So at most two fetches are in memory. A run is
+//! pushed only after the previous one is committed, so a retry cannot change the order.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -27,7 +26,7 @@ pub(crate) struct Partition {
     pub(crate) topic: Topic,
     pub(crate) number: i32,
     pub(crate) broky: Client,
-    /// The position after the committed records.
+    /// The position in Kafka up to which all records are committed in broky.
     pub(crate) position: watch::Sender<Position>,
     /// Whether to leave out records that are too large for broky.
     pub(crate) skips_large: bool,
@@ -50,15 +49,16 @@ impl Partition {
                 Ok((runs, next)) => {
                     (waiting, fetched.next) = (runs, next);
                     if waiting.is_empty() {
-                        // The fetch has no records to push, at most transaction markers or aborted records. All earlier
-                        // records are stored, so the position can advance.
+                        // The fetch returned nothing, or only transaction markers and aborted records. All earlier
+                        // records are committed in broky, so the position can advance.
                         self.position.send_modify(|position| position.next = next);
                     }
                 }
                 Err(start) => {
                     fetched = start;
                     self.position.send_replace(start);
-                    // Store the new position before pushing more records, so that a restart uses the same producer id.
+                    // The new position may have a new producer id. Store it before pushing. Otherwise a restart would
+                    // choose yet another id, and broky could not detect duplicates.
                     pusher.save_until_stored(start).await;
                 }
             }
@@ -89,7 +89,8 @@ impl Partition {
         }
     }
 
-    /// Returns the position to continue at, and reports lost records. `None` when Kafka has the offset after all.
+    /// Handles Kafka's `OffsetOutOfRange`: returns the position at which to continue, and warns of lost records. `None`
+    /// when a second check finds the offset in range.
     async fn handle_out_of_range(
         &self,
         kafka: &mut Reader,
@@ -110,7 +111,7 @@ impl Partition {
     }
 }
 
-/// Pushes the records of a partition, one request at a time, and stores the position.
+/// Pushes the records of a Kafka partition, one request at a time. Also stores in broky how far the copy has got.
 struct Pusher<'a> {
     partition: &'a Partition,
     epoch: u32,
@@ -150,8 +151,8 @@ impl<'a> Pusher<'a> {
             first += stored as u64;
             let Some(Err(error)) = outcomes.into_iter().nth(stored) else { continue };
             let is_old = matches!(error, PushError::Rejected { code: ErrorCode::OutOfSequence, .. });
-            // Continue in a new producer epoch. After `OutOfSequence`, raise the epoch exponentially: if the clock was
-            // set back, an earlier process can have a far higher one.
+            // After an error, continue in a new producer epoch. `OutOfSequence` can mean that an earlier process used a
+            // far higher epoch, because the clock was set back since. Raise the epoch exponentially to catch up.
             self.epoch = self.epoch.saturating_add(if is_old { 1 << attempts.failures().min(20) } else { 1 });
             if self.must_leave_out(&error) {
                 say!("kafka: {}: the record at offset {first} is left out: {error}", self.partition.place());
@@ -176,8 +177,8 @@ impl<'a> Pusher<'a> {
         let position = *self.partition.position.borrow();
         let (saved, tried_at) = self.saved;
         if saved != position && tried_at.elapsed() >= SAVE_EVERY {
-            // After an error, the next call tries again. An outdated stored position is harmless, because broky drops
-            // the records that a restart pushes again.
+            // After an error, the next call retries. An outdated position is harmless: a restart pushes some records
+            // again, and broky drops them as duplicates.
             let _ = self.save(position).await;
         }
     }

@@ -1,7 +1,7 @@
-//! The names of topics, their keys, and the list of `--static`.
+//! Maps the topics of `pubmsg` and `submsg` to message keys, and applies the `--static` list of allowed topics.
 //!
-//! All topics of these tools have keys with the same prefix. So `submsg` without topics reads all of them, and none of
-//! the broker's other messages. With an empty prefix, a topic is any key.
+//! A topic's key is `--prefix` plus the topic's name. So `submsg` can read all topics with one pattern, without getting
+//! the broker's other messages. With an empty prefix, every key is a topic.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -24,7 +24,7 @@ pub(crate) struct TopicArgs {
     list: Option<PathBuf>,
 }
 
-/// The topics that exist.
+/// Maps topic names to message keys, and limits the names to the `--static` list if there is one.
 #[derive(Debug)]
 pub(crate) struct Topics {
     prefix: String,
@@ -56,10 +56,10 @@ impl Topics {
         Self { prefix: prefix.to_owned(), known }
     }
 
-    /// The key of a topic.
+    /// The message key for a topic.
     ///
     /// # Errors
-    /// The reason, when the topic does not exist, or when `submsg` could not select it by this name.
+    /// The `--static` list lacks the topic, or its name could not appear in a comma-separated list for `submsg`.
     pub(crate) fn key(&self, topic: &str) -> Result<String, &'static str> {
         if topic.is_empty() || topic.trim() != topic || topic.contains([',', '\n']) {
             return Err("a name is not empty, and has no comma and no blanks around it");

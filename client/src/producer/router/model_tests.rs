@@ -39,11 +39,11 @@ enum Step {
     /// The stream of this lane breaks. The node has handled this many requests, and their answers are lost. The other
     /// requests are still on their way.
     Break(usize, usize),
-    /// A node handles the oldest request of this broken stream.
+    /// The oldest request in flight on a broken stream arrives late, and the node handles it.
     Stray(usize),
-    /// Connects a lane to the leader that it is for. When that node is down, connects to another node.
+    /// Connects a lane to the leader of its vbuckets, or to another node when the leader is down.
     Connect(usize, usize),
-    /// Moves the stream of a lane from another node to the leader that the lane is for.
+    /// Reconnects a lane from a substitute node to the leader of the lane's vbuckets.
     Move(usize),
     /// Removes a lane (stream to a node) without unsettled messages, as the driver does after a long idle time.
     Idle(usize),
@@ -261,7 +261,7 @@ impl World {
         self.version += 1;
         let is_up = self.is_up;
         let node = |node| v1::TopologyNode { address: address(node).to_string(), ..v1::TopologyNode::default() };
-        // Each map with an odd version omits the nodes that are down.
+        // Test both forms of map: odd versions omit the nodes that are down, and even versions list them.
         let listed: Vec<usize> = (0..NODES).filter(|node| is_up[*node] || self.version.is_multiple_of(2)).collect();
         let place = |leader| listed.iter().position(|node| *node == leader && is_up[leader]).map_or(0, |at| at + 1);
         let map = Topology::new(v1::TopologyResponse {
@@ -271,7 +271,8 @@ impl World {
             nodes: listed.iter().map(|at| node(*at)).collect(),
             leaders: self.vbuckets.iter().map(|vbucket| u32::try_from(place(vbucket.leader)).unwrap()).collect(),
             epochs: vec![1; VBUCKETS.into()],
-            // Every map reports other sets of followers, so that vbuckets change lanes (streams to nodes).
+            // Each map version changes which vbuckets share their replicas. This forces the router to move vbuckets
+            // between lanes.
             groups: (0..u64::from(VBUCKETS)).map(|at| u32::try_from((at + self.version) / 2 % 3).unwrap()).collect(),
             ..v1::TopologyResponse::default()
         });

@@ -55,7 +55,7 @@ impl Worker {
 }
 
 impl Seat {
-    /// Applies a request. Returns `Break` when the call ends.
+    /// Applies one request of the member to the group. Returns `Break` when the member's call must end.
     fn handle(&self, now: Timestamp, request: Bytes) -> Result<ControlFlow<()>, Refusal> {
         // When the member has reconnected, end this old call. Otherwise its late requests would change the credit and
         // settle the messages of the new call.
