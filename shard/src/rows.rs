@@ -43,8 +43,8 @@ struct Held {
 }
 
 impl Held {
-    /// Updates the row for a message that is committed or about to be sent. If the message is an awaited retry, also
-    /// sets or widens `fence`.
+    /// Updates the row for a message that is committed or about to be sent. An awaited retry or a new producer epoch
+    /// also sets or widens `fence`.
     fn pass(&mut self, message: Numbered, arrival: u64) {
         let Numbered { epoch, sequence, .. } = message;
         let before = self.row;
