@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 /// The shortest time between two log lines that one [`Seldom`] allows.
 const PERIOD: Duration = Duration::from_secs(60);
-/// How many causes a [`SeldomPerCause`] lets through in one period.
+/// How many different log lines a [`SeldomPerCause`] allows per [`PERIOD`].
 const CAUSES_MAX: usize = 16;
 
 /// Lets one log line a minute through.
@@ -13,7 +13,7 @@ const CAUSES_MAX: usize = 16;
 pub struct Seldom(Mutex<Option<Instant>>);
 
 impl Seldom {
-    /// Whether to write the line now. If so, the next line is due in a minute.
+    /// Whether the caller may write its log line now. Returns true at most once a minute.
     pub fn is_due(&self) -> bool {
         let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let is_due = last.is_none_or(|last| last.elapsed() >= PERIOD);
@@ -29,7 +29,7 @@ impl Seldom {
 pub(crate) struct SeldomPerCause(Mutex<Vec<(String, Instant)>>);
 
 impl SeldomPerCause {
-    /// Whether to write the line now. Texts that differ only in numbers, such as times, count as one cause.
+    /// Whether the caller may log `cause` now. Texts that differ only in digits, such as times, are the same cause.
     pub(crate) fn is_due(&self, now: Instant, cause: &str) -> bool {
         let cause = cause.replace(|c: char| c.is_ascii_digit(), "");
         let mut logged = self.0.lock().unwrap_or_else(PoisonError::into_inner);

@@ -33,7 +33,7 @@ use crate::view::Kind;
 pub enum Poll {
     /// A framed delivery to send. More deliveries may follow at once.
     Frame(Bytes),
-    /// There is nothing to send now. The node wakes the reader when it can read more.
+    /// There is nothing to send now. The node wakes the reader when there is more to read.
     Pending,
     /// This call found nothing, but more blocks are left to search. Poll other readers first, then this one again.
     Yield,
@@ -43,7 +43,7 @@ pub enum Poll {
     Ended(Refusal),
 }
 
-/// One call searches about this many bytes of old blocks: 1 MiB. Then it returns, so that other readers do not wait.
+/// One poll of a reader searches about this many bytes of old blocks: 1 MiB. Then the poll yields to other readers.
 pub(crate) const SCAN_BYTES_MAX: usize = 1 << 20;
 /// For a reader that is behind, deliveries below this size are copied into one frame. The copy costs no extra memory,
 /// because a transport needs about this many bytes of bookkeeping for each queued frame.
@@ -126,8 +126,8 @@ impl Reader<'_> {
         Poll::Frame(frame)
     }
 
-    /// Builds a heartbeat. It carries cursors (the reader's positions) if enough new blocks or heartbeats have passed
-    /// since the last cursors.
+    /// Builds a heartbeat. Adds the reader's cursors only now and then: after `cursor_interval_bytes` of new blocks, or
+    /// after [`CURSORS_EVERY_HEARTBEATS`] heartbeats.
     fn heartbeat(&mut self) -> Bytes {
         let bytes = self.feeds.bytes_total();
         let heartbeats = &mut self.subscription.heartbeats;
@@ -136,8 +136,8 @@ impl Reader<'_> {
         let moved = bytes.saturating_sub(heartbeats.cursors_at_bytes);
         let is_due =
             moved >= self.info.config.cursor_interval_bytes || heartbeats.since_cursors >= CURSORS_EVERY_HEARTBEATS;
-        // The cursors are this shard's end offsets, so only a reader at exactly these offsets gets them. A reader that
-        // resumes from another node may be ahead of them.
+        // The cursors name the end of each vbucket, as this shard sees it. So send them only to a reader that is
+        // exactly there. A resuming reader may have read further at another node.
         if moved == 0
             || !is_due
             || !self.subscription.is_live()
@@ -205,8 +205,8 @@ impl Reader<'_> {
         }
     }
 
-    /// Moves the reader's position past the messages that it was sent. `at` has their block, and the number of wanted
-    /// messages of this block that the reader had received before.
+    /// Moves the reader's position past the messages in `part`. `at` is the old position: a block, and how many
+    /// messages the reader had already received from that block.
     fn note_read(&mut self, feed: FeedId, at: (BlockSeq, u32), part: &Part) {
         let (seq, skip) = at;
         self.subscription.transport.may_expire |=
@@ -289,8 +289,9 @@ impl Reader<'_> {
         let wants = resuming.map(|resuming| resuming.wants_at(feed, seq));
         let is_history = wants.is_some_and(|wants| wants.is_history);
         if let Some(gaps) = &slot.gaps {
-            // Skip gap notes from before the subscription opened: that part comes from this node's log, which has no
-            // holes. `SkipGap` is a deliberate bug that tests the simulator: readers skip all gap notes.
+            // Skip gap notes from before the subscription opened. In those older blocks, the reader reads only this
+            // node's own logs, which have no holes.
+            // `SkipGap` is a deliberate bug that tests the simulator: readers skip all gap notes.
             if is_history || Bug::SkipGap.is_planted() {
                 return None;
             }
@@ -351,7 +352,7 @@ impl Reader<'_> {
         Step::Frame(frame)
     }
 
-    /// Counts gaps that are reported to the reader.
+    /// Adds reported gaps to the shard's statistics, and to the subscription's number of missed messages.
     pub(crate) fn count_gaps(&mut self, gaps: &[v1::Gap]) {
         self.subscription.progress.missed_messages += self.stats.count_gaps(gaps);
     }

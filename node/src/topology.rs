@@ -38,10 +38,10 @@ pub(crate) fn leaders(map: &ClusterMap) -> Vec<Option<usize>> {
     map.vbuckets().map(|(_, vbucket)| leader_of(vbucket).and_then(index)).collect()
 }
 
-/// Vbuckets with the same leader and the same replicas form a group, and a client pushes to each group on a separate
-/// stream. This is the highest number of groups for one leader.
+/// The maximum number of vbucket groups per leader. Vbuckets with the same leader and the same replicas form a group. A
+/// client pushes to each group on a separate stream.
 const GROUPS_MAX: usize = 8;
-/// The number that [`groups`] gives to all vbuckets that will soon get another leader.
+/// The group number of all vbuckets that will soon get another leader; see [`groups`].
 const MOVING: u32 = 0;
 
 /// Returns a group number for each vbucket. Vbuckets with the same leader and with replicas on the same nodes have the

@@ -59,11 +59,12 @@ impl EpochHistory {
         &self.starts
     }
 
-    /// The offset up to which this log and another one agree. `log_end` and `other_end` are their ends. It is the end
-    /// of the latest common epoch, in the log where that epoch ends first. `None` when they have no epoch in common.
+    /// The offset up to which this log and the `other` log agree. The logs end at `log_end` and `other_end`.
     ///
-    /// Only one leader writes in an epoch. So two logs with a common epoch agree on the messages that both have of this
-    /// epoch, and on all earlier ones.
+    /// The result is the end of the latest common epoch, in the log where that epoch ends first. `None` when the logs
+    /// have no epoch in common.
+    ///
+    /// Only one leader writes in an epoch. So both logs have the same messages below the result.
     #[must_use]
     pub fn common_end(&self, log_end: Offset, other: &Self, other_end: Offset) -> Option<Offset> {
         let common = other.starts.iter().rev().find_map(|(epoch, _)| {

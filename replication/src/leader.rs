@@ -112,7 +112,7 @@ impl Leader {
         log_end < self.limit
     }
 
-    /// Takes the ISR that the control plane has committed. If its version is newer, the pending proposal is decided.
+    /// Applies the ISR that the control plane has committed. A newer ISR version also clears the pending proposal.
     ///
     /// Returns whether the ISR changed.
     ///
@@ -170,7 +170,7 @@ impl Leader {
         if Bug::AckBeforeIsr.is_planted() {
             return Some(log_end);
         }
-        // The ISR contains the leader, so a lone leader need not read the list.
+        // Fast path: an ISR with one member is the leader alone, so the leader's whole log can commit.
         if self.isr.members.len() == 1 && self.proposed.is_none() && self.awaited.is_empty() {
             return Some(log_end);
         }
@@ -202,9 +202,10 @@ impl Leader {
         !self.isr.members.contains(&member) && self.log_end_of(member).is_some_and(|log_end| log_end >= enough)
     }
 
-    /// Makes the high watermark wait for these followers outside the ISR, instead of those of the previous call.
+    /// Makes the high watermark also wait for `members`, which are followers outside the ISR. Each call replaces the
+    /// previous list.
     ///
-    /// Returns whether the list has changed. The high watermark may then be able to advance.
+    /// Returns whether the list has changed. After a change, the high watermark may be able to advance.
     pub fn wait_for(&mut self, members: Vec<Member>) -> bool {
         std::mem::replace(&mut self.awaited, members) != self.awaited
     }

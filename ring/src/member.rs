@@ -50,8 +50,8 @@ pub struct Copies {
     /// Copies of each vbucket, the leader's included. From 1 to [`REPLICAS_MAX`], default 3. A higher value costs more
     /// memory and traffic.
     pub replicas: u8,
-    /// Copies that must be in sync before a message commits. From 1 to `replicas`, default 2. With a higher value the
-    /// leader rejects pushes sooner.
+    /// Copies that must be in sync before a message commits. From 1 to `replicas`, default 2. With a higher value,
+    /// fewer failed nodes suffice to make the leader reject pushes.
     pub min_isr: u8,
 }
 
@@ -59,7 +59,7 @@ impl Copies {
     /// Three copies; two must hold a message before it is committed.
     pub const DEFAULT: Self = Self { replicas: 3, min_isr: 2 };
 
-    /// Whether both numbers are in range.
+    /// Whether `replicas` and `min_isr` are within their documented ranges.
     #[must_use]
     pub fn is_valid(self) -> bool {
         (1..=REPLICAS_MAX).contains(&self.replicas) && (1..=self.replicas).contains(&self.min_isr)

@@ -1,9 +1,8 @@
 //! Parts of blocks: copies of some of a block's messages.
 //!
-//! A block holds vbuckets with the same replicas, so in steady state it commits and is sent as a whole. Sometimes only
-//! some of its messages are affected: while the ISRs of the vbuckets differ, or when a follower truncates one log. Then
-//! the shard copies these messages into a part, which has its own buffer. Parts are rare, so the copies cost nothing in
-//! steady state.
+//! A block holds vbuckets with the same replicas, so in steady state it commits and is sent as a whole. But while the
+//! ISRs of its vbuckets differ, only some messages may commit. And when a follower truncates one log, only some
+//! messages remain. The shard then copies these messages into a *part*, which has its own buffer.
 
 use broky_delivery::{ArenaId, Block, Entry, Run, is_system_key};
 use broky_proto::frame::{PREFIX_LEN, prefix};
@@ -47,7 +46,7 @@ fn entry(start: usize, end: usize, fields: &Fields, message: &[u8]) -> Entry {
 /// Some messages of a block, copied into a block of their own.
 pub(crate) struct Part {
     pub(crate) block: Block,
-    /// Indices of these messages in the whole block, ascending.
+    /// The indices of the copied messages in the original block, ascending.
     pub(crate) numbers: Vec<u32>,
 }
 
@@ -93,8 +92,8 @@ pub(crate) fn stored_of(encoded: &[u8]) -> impl Iterator<Item = StoredMessage<'_
     })
 }
 
-/// Returns the [`Origin`]s (producer and request) of some messages of a block. `numbers` has the indices of these
-/// messages in the block, ascending. The result counts them from 0.
+/// Returns the [`Origin`]s (producer and request) for a part of a block. `numbers` has the indices of the part's
+/// messages in the whole block, ascending. In the result, `Origin::first` is an index into the part.
 pub(crate) fn origins_of(origins: &[Origin], numbers: &[u32]) -> Vec<Origin> {
     let mut kept = Vec::new();
     let mut at = 0;
@@ -110,7 +109,8 @@ pub(crate) fn origins_of(origins: &[Origin], numbers: &[u32]) -> Vec<Origin> {
     kept
 }
 
-/// Appends an origin. When its messages continue those of the last origin, extends the last origin instead.
+/// Appends `next` to `origins`. Merges `next` into the last entry when both describe consecutive messages of one
+/// request.
 pub(crate) fn add_origin(origins: &mut Vec<Origin>, next: Origin) {
     match origins.last_mut() {
         Some(last)

@@ -32,7 +32,7 @@ impl Shard {
     /// Handles a frame from a node to which this node relays messages.
     ///
     /// # Errors
-    /// The node breaks the protocol: close the link.
+    /// The other node has broken the protocol. The caller must close the link.
     pub fn handle_to_owner(&mut self, id: RelayId, frame: to_owner::Frame, out: &mut Outbox) -> Result<(), PeerError> {
         match frame {
             to_owner::Frame::Want(want) => {
@@ -67,8 +67,8 @@ impl Shard {
         out.wake_relays.append(&mut self.delivery.relays().take_woken());
     }
 
-    /// Serves another node's request for history: messages from before one of its clients subscribed. Returns a
-    /// subscription, which the caller reads like any other.
+    /// Serves another node's request for history: messages from before a client subscribed at that node. Returns a
+    /// subscription, which the caller polls like any other.
     ///
     /// # Errors
     /// This node cannot serve the history.

@@ -10,15 +10,15 @@ use rustc_hash::FxHashMap;
 
 use super::ledger::MessageId;
 
-/// The number of settled messages to remember. They take about 4 MiB. When the group redelivers an older settled
-/// message, the application gets it a second time.
+/// How many settled messages a member remembers. The full list takes about 4 MiB. When the group redelivers a message
+/// that has left the list, the application gets the message a second time.
 const RECENT_MAX: usize = 65_536;
 /// A coordinator stores each settlement within this time. The time counts from the settlement, or from the member's
 /// join if that is later. The time includes the start of a new coordinator, which stores nothing while it waits for the
 /// other members to rejoin.
 const STORED_WITHIN: Duration = Duration::from_secs(5);
 
-/// A settled message, with the fields that the member sends for it when it rejoins (`HeldMessage`).
+/// A settled message. A rejoining member reports the message to the coordinator as a `HeldMessage`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Settled {
     pub(super) id: MessageId,
@@ -75,10 +75,10 @@ impl Recent {
     }
 }
 
-/// Decides which settlements a member must repeat when it joins again.
+/// Decides which settlements a member must resend when it joins again.
 ///
-/// When several coordinators die within a short time, none of them may have stored a settlement. So the member repeats
-/// it until one coordinator has lived long enough to store it.
+/// Several coordinators in a row can die before they store a settlement. So the member resends the settlement at each
+/// join, until one coordinator has lived for [`STORED_WITHIN`].
 #[derive(Default)]
 pub(super) struct Unstored {
     /// Settlements from before this time are stored. `None` while no settlement is certainly stored.

@@ -1,8 +1,8 @@
 //! The inbox of a client: one subscription, which receives the replies to all requests of the client.
 //!
-//! A background task reads the subscription, because several requests wait at the same time. It ends when the inbox is
-//! dropped. The subscription reconnects by itself. When it fails permanently, all waiting requests get the error, and
-//! the next request opens another inbox.
+//! A background task reads the subscription, because several requests wait at the same time. The task ends when the
+//! inbox is dropped. The subscription reconnects by itself. When the subscription fails permanently, all waiting
+//! requests get the error, and the next request opens another inbox.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -84,7 +84,7 @@ pub(super) struct Expected {
 }
 
 impl Expected {
-    /// Waits for the reply. Cancelling the call loses nothing.
+    /// Waits for the reply. Cancel safe: dropping the future does not lose the reply.
     pub(super) async fn reply(&mut self) -> Result<Received, RequestError> {
         // When the subscription fails, the inbox drops the senders of all waiting requests.
         let failure = || lock(&self.waiting.0).failure.clone().unwrap_or(SubscribeError::Connect(ConnectError::Closed));
@@ -130,7 +130,7 @@ async fn receive(mut subscription: Subscription, waiting: Arc<Waiting>) {
     let error = loop {
         match poll_fn(|cx| Pin::new(&mut subscription).poll_next(cx)).await {
             Some(Ok(Event::Message(message))) => waiting.handle_message(message),
-            // Replies were lost. Their requests end at their deadlines.
+            // Replies were lost. The requests that wait for them will time out.
             Some(Ok(Event::Gap(_))) => {}
             Some(Err(error)) => break error,
             None => break SubscribeError::Connect(ConnectError::Closed),

@@ -26,13 +26,14 @@ pub enum SubscribeError {
     /// A pattern does not parse. Correct the pattern.
     #[error("bad pattern: {0}")]
     BadPattern(String),
-    /// The position belongs to another cluster. Either the token comes from another cluster, or a new cluster has
-    /// replaced the old one, whose messages are lost. Nothing was skipped silently. To continue, call
-    /// `Subscription::restart` with a start, or subscribe with `Start::Earliest`. After
+    /// The resume position belongs to another cluster. Either the resume token comes from another cluster, or a new
+    /// cluster has replaced the old one, whose messages are lost. Nothing was skipped silently.
+    ///
+    /// To continue, call `Subscription::restart` with a new `Start`, or subscribe with `Start::Earliest`. After
     /// `Subscription::follow_new_clusters`, a subscription continues by itself.
     #[error("the position belongs to another cluster: {0}")]
     ForeignCluster(String),
-    /// The position is ahead of every position that this cluster has reported. If the node may lag behind, retry later.
+    /// The resume position is beyond the end of the log that the node knows. If the node may lag behind, retry later.
     /// Otherwise proceed as for `ForeignCluster`.
     #[error("the position lies ahead of the cluster: {0}")]
     PositionAhead(String),
@@ -66,7 +67,7 @@ pub enum SubscribeError {
 }
 
 impl SubscribeError {
-    /// Converts the error of a failed call that the subscription does not retry.
+    /// Converts a call's error when the subscription ends instead of retrying the call.
     pub(super) fn refused(error: CallError) -> Self {
         match error {
             CallError::Refused { code: ErrorCode::BadPattern, message, .. } => Self::BadPattern(message),

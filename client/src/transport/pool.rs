@@ -49,10 +49,10 @@ struct Kept {
     is_closed: bool,
 }
 
-/// How long a caller waits for another caller's attempt to connect, before it starts a second attempt. Connecting
-/// normally takes far less time. The timeout for an address that drops packets is far longer.
+/// How long a caller waits for another caller's attempt to connect, before it starts its own. Connecting normally takes
+/// far less time. Without this limit, an address that drops packets would block all callers until the connect timeout.
 const DIALING_WAIT: Duration = Duration::from_millis(100);
-/// How long the client waits for one address before it also tries the next address.
+/// How long an attempt to connect runs before the client also tries the next address.
 const STAGGER: Duration = Duration::from_millis(250);
 /// Number of unread announcements that `Pool::silent` keeps. A receiver that misses announcements assumes that one of
 /// them was about its own address.
@@ -214,8 +214,8 @@ impl Pool {
         addresses
     }
 
-    /// A shared connection to this address, if there is one. The [`Lease`] reserves room for a stream of the cluster
-    /// map.
+    /// A shared connection to this address, if there is one. The [`Lease`] reserves room for the stream on which the
+    /// client receives cluster maps.
     pub(crate) fn shared_at(&self, address: &str) -> Option<(Connection, Lease)> {
         let kept = lock(&self.kept);
         let mut usable = kept.connections.iter().filter(|connection| connection.is_usable());
@@ -255,8 +255,8 @@ impl Pool {
 
     /// Announces that the node at this address is late with its answer to a push. The node may be slow, or dead.
     pub(crate) fn handle_silence(&self, address: &Arc<str>) {
-        // An error means that there is no receiver. Then the client does not follow the cluster map, and needs no
-        // notice.
+        // The only receiver is the task that follows the cluster map. When that task does not listen, the send fails
+        // and does no harm.
         let _ = self.silent.send(Arc::clone(address));
     }
 

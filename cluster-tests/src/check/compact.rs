@@ -37,7 +37,8 @@ pub(crate) struct PartitionNo {
     pub(crate) hash: u64,
 }
 
-/// The position of a message in a run that can have several clusters. Positions sort in log order.
+/// The log position of a message. The position includes the cluster, because one test run can have several clusters.
+/// Positions sort in log order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub(crate) struct Spot {
     pub(crate) cluster: ClusterNo,
@@ -143,7 +144,7 @@ pub(crate) struct GroupStep {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum GroupStepKind {
-    /// The member got the message from the coordinator with this epoch.
+    /// The member got the message. `coordinator` is the epoch of the coordinator that sent the message.
     Deliver {
         coordinator: Epoch,
     },
@@ -203,8 +204,8 @@ pub(crate) struct Entry {
     pub(crate) is_first: bool,
     /// Whether a reader got the message, at this place in the log or at another place.
     pub(crate) is_present: bool,
-    /// Whether a reader of the whole log got the message after the faults, at this place in the log or at another
-    /// place.
+    /// Whether a final reader got the message, at any log position. A final reader reads the whole log after the
+    /// faults.
     pub(crate) is_final: bool,
     pub(crate) place: Option<Place>,
     /// The file and line of the record that findings cite for this message: its acknowledgement, or else its push, or

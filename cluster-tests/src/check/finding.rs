@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::kind::Kind;
 use crate::history::Nanos;
 
-/// The position of a record: its source and its line, from 1 on.
+/// Where a record was read: its source and its line number.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct Origin {
     /// Index of the source: the file, or another list of records.
@@ -25,7 +25,7 @@ pub struct Origin {
 pub struct Evidence {
     /// The record's part in the finding, for example `acked` or `delivered`.
     pub role: &'static str,
-    /// The position of the record.
+    /// The source and line number of the record.
     pub origin: Origin,
     /// The name of the source, usually a file. Empty until the report is complete.
     pub source: String,

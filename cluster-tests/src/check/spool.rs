@@ -1,11 +1,11 @@
-//! Stores compact records by partition: in memory if they are few, on disk if they are many.
+//! Stores the checker's compact records: in memory if they are few, on disk if they are many.
 //!
-//! Partitions limit the checker's memory. Records that are judged together are in one partition. The checker loads,
-//! judges and drops one partition at a time, even with fifty million records. A small history, such as the simulator's,
-//! never uses the disk.
+//! Records that are checked together go into the same *partition*, which is unrelated to a key_partition. The checker
+//! loads one partition at a time, which limits its memory even with fifty million records. A small history, such as the
+//! simulator's, never uses the disk.
 //!
-//! The records are in postcard's format. This format encodes small numbers, which are the most frequent ones in
-//! histories, in one or two bytes.
+//! The records are in postcard's format. Most numbers in a history are small, and postcard encodes them in one or two
+//! bytes.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};

@@ -1,7 +1,7 @@
 //! The trace of a run: a hash over every event and, on request, the last events as text.
 //!
-//! The texts cost more time than the run itself. The same seed gives the same run, so the simulator only creates them
-//! when it repeats a failed run.
+//! Formatting the events takes longer than the run itself. So the simulator formats them only when it repeats a failed
+//! run with the same seed.
 
 use std::collections::VecDeque;
 

@@ -1,4 +1,4 @@
-//! Tests of processes that were replaced or forgotten: they end, and do not return with their data directories.
+//! Tests that a process ends when the cluster has removed it, and cannot rejoin with its old data directory.
 
 use super::*;
 use crate::store::Scratch;

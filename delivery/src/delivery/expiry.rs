@@ -26,8 +26,8 @@ impl Delivery {
         self.readers.get(id).is_some_and(|subscription| subscription.transport.may_expire && subscription.is_local)
     }
 
-    /// Removes the expired messages from a frame of a subscription, and writes their number into the frame. `now` is
-    /// the time of the wall clock, in nanoseconds since the Unix epoch.
+    /// Removes the expired messages from a frame of a subscription. Sets the delivery's field `expired` to the count of
+    /// removed messages. `now` is the time of the wall clock, in nanoseconds since the Unix epoch.
     pub fn drop_expired(&mut self, id: SubscriptionId, frame: Bytes, now: i64) -> Bytes {
         let Some(Fresh { mut framed, expired, passed }) = fresh_part(&frame, now) else { return frame };
         // Add cursors, so that the client's resume position moves past the expired messages.
@@ -52,7 +52,8 @@ struct Fresh {
     /// Placeholder bytes for the gRPC prefix, followed by the encoded delivery.
     framed: Vec<u8>,
     expired: u64,
-    /// The vbuckets of the expired log messages, each with the offset after the last message in the delivery.
+    /// For each vbucket with an expired log message: the offset after that vbucket's last message in the original
+    /// delivery.
     passed: BTreeMap<VBucketId, Offset>,
 }
 

@@ -18,8 +18,9 @@ use crate::start::{Begin, Readiness};
 use crate::subscription::{Position, Resuming, Subscription, SubscriptionId};
 
 impl Delivery {
-    /// Opens a subscription. The first frame confirms it, and names its start offset in each vbucket (its cursors). The
-    /// node sends this frame when it can serve every vbucket that the subscription can want ([`Delivery::has_begun`]).
+    /// Opens a subscription. The first frame confirms the subscription, and carries its start offset in each vbucket.
+    /// The node sends this frame when it can serve every vbucket that may hold matching messages
+    /// ([`Delivery::has_begun`]).
     ///
     /// # Errors
     /// The node cannot serve the request, and the refusal says why. No subscription was opened. If the subscription has
@@ -39,19 +40,20 @@ impl Delivery {
         Ok(id)
     }
 
-    /// Opens a subscription for another node, which requests messages from before one of its clients subscribed. The
-    /// subscription ends after the offsets in `ranges`. The first frame carries gaps and start positions. Messages
-    /// follow, then [`crate::Poll::Done`].
+    /// Opens a subscription that sends past messages to another node, for a subscriber at that node. The subscription
+    /// ends after the offsets in `ranges`. The first frame carries gaps and start positions. Messages follow, then
+    /// [`crate::Poll::Done`].
     ///
     /// # Errors
-    /// A vbucket is not in sync here, or a position is ahead of the log.
+    /// A vbucket is not in sync at this node, or a requested position is ahead of the log.
     pub fn open_part(&mut self, key: InterestKey, ranges: &[(VBucketId, Range)]) -> Result<SubscriptionId, Refusal> {
         let mut from = self.feeds.per_vbucket(|_| Offset(u64::MAX));
         let mut to = self.feeds.per_vbucket(|_| Offset::ZERO);
         let (mut gaps, mut cursors) = (Vec::new(), Vec::new());
         for (vbucket, range) in ranges {
             let view = self.feeds.view(*vbucket);
-            // The retained values come from this node's log, so the log must have reached the requested end.
+            // `is_latest` requests retained values. They come from this node's log, so the log must have reached
+            // `range.to`.
             let lacks_values = range.is_latest && view.seen().end() < range.to;
             if !view.is_ready() || !view.is_whole() || view.is_relayed() || lacks_values {
                 let reason = format!("vbucket {vbucket} is not in sync at this node");
@@ -84,7 +86,7 @@ impl Delivery {
         Ok(id)
     }
 
-    /// Starts the waiting subscriptions for which this node can now serve every vbucket that they can want.
+    /// Starts each waiting subscription if this node can now serve all vbuckets of that subscription.
     pub(super) fn begin_waiting(&mut self, wake: &mut Vec<SubscriptionId>) {
         if self.readers.waiting.is_empty() {
             return;
@@ -134,8 +136,8 @@ impl Delivery {
         let Begin { positions, mut resuming, mut gaps, from, mut elsewhere } = begin;
         let Some(subscription) = self.readers.get_mut(id) else { return Ok(()) };
         let interest = self.interests.at(subscription.interest);
-        // The resume position may come from a subscription with a wider interest. Drop gaps in vbuckets that this
-        // subscription cannot want.
+        // The resume position may come from a subscription with a wider interest. Drop gaps in vbuckets that cannot
+        // hold messages for this subscription.
         gaps.retain(|gap| interest.may_want_vbucket(vbucket_of(gap)));
         subscription.progress.missed_messages += self.stats.count_gaps(&gaps);
         elsewhere.retain(|(vbucket, _)| interest.may_want_vbucket(*vbucket));
@@ -172,7 +174,7 @@ impl Delivery {
     ) {
         let Some(subscription) = self.readers.get_mut(id) else { return };
         subscription.positions = positions;
-        // A subscription with end offsets is done at once if all feeds have reached them and never held a block.
+        // A subscription with end offsets is done at once if no feed has a block to read or to wait for.
         subscription.is_done = resuming.as_ref().is_some_and(|resuming| resuming.to.is_some() && resuming.is_over());
         subscription.resuming = resuming.filter(|resuming| !resuming.is_over());
         subscription.confirmation = first;

@@ -17,7 +17,7 @@ use super::{FromWorker, Worker};
 use crate::access::Access;
 use crate::config::StartError;
 
-/// Time that open calls have to end when the node stops.
+/// When the node stops, the worker waits at most this long for open calls to end.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The settings and channels of a worker.

@@ -31,7 +31,7 @@ fn varint_len(value: u64) -> usize {
 pub struct Stored {
     /// CRC-32 of key_partition, key and payload.
     pub crc32: u32,
-    /// Time of the broker, in Unix nanoseconds.
+    /// When the leader stored the message, in Unix nanoseconds.
     pub ts_broker: i64,
     /// Epoch of the leader that stores the message.
     pub epoch: Epoch,

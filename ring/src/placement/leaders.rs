@@ -1,7 +1,8 @@
 //! Chooses the leader of each vbucket among the nodes that hold a copy, so that no node leads more than its fair share.
 //!
-//! When a node with a copy becomes the leader, no data has to be copied. Sometimes a node leads too many vbuckets, and
-//! all other nodes with copies of them lead enough already. Then leaderships move along a chain ([`chain`]).
+//! A leadership moves only to a node with a copy, so no data moves. Sometimes an overloaded node shares its vbuckets
+//! only with nodes that lead enough already. Then such a node takes one leadership, and passes another one on
+//! ([`chain`]).
 
 use broky_proto::id::VBucketId;
 
@@ -10,8 +11,8 @@ use super::draft::Draft;
 use super::field::Seat;
 
 impl Draft<'_> {
-    /// Chooses a leader for every vbucket without one: the node with a copy that leads the fewest vbuckets. Among
-    /// equals, the first node wins.
+    /// Chooses a leader for every vbucket without one. Among the vbucket's replicas, the node that leads the fewest
+    /// vbuckets wins. In a tie, the first node wins.
     pub(super) fn choose_leaders(&mut self) {
         for vbucket in self.field.vbuckets.iter() {
             if self.leader(vbucket).is_none()
@@ -41,8 +42,8 @@ impl Draft<'_> {
         }
     }
 
-    /// Makes `to` lead one more vbucket, and a node with more than `over` leaderships one fewer. Other nodes in between
-    /// may each take one leadership and give another. Returns false when that is impossible.
+    /// Moves one leadership to the node `to`, from a node that leads more than `over` vbuckets. The move can run along
+    /// a chain of nodes, each of which takes one vbucket and gives up another. Returns false when no such chain exists.
     fn pass_leadership(&mut self, to: Seat, over: u64) -> bool {
         let has_spare = |seat: Seat| self.lead_load(seat) > over;
         let givers = |next: Seat| {

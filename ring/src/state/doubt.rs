@@ -6,9 +6,8 @@ use super::ClusterState;
 use crate::lineage::LINEAGE_END;
 use crate::member::LogIndex;
 
-/// Lost entries of the control log may have begun new lineages. So the recovery skips this many lineage numbers in each
-/// vbucket. The lost entries cannot have begun more, because a lineage begins only when every copy of a vbucket is
-/// lost.
+/// The recovery skips this many lineage numbers in each vbucket, because lost entries of the control log may have used
+/// some. The margin is ample: a new lineage begins only when every copy of a vbucket is lost.
 const UNKNOWN_LINEAGES: u64 = 64;
 
 impl ClusterState {

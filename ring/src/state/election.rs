@@ -20,9 +20,9 @@ use crate::lineage::LINEAGE_END;
 use crate::map::VBucket;
 use crate::member::Member;
 
-/// Numbers about the whole cluster, computed once per entry of the control log. `leads` counts the vbuckets that each
-/// node leads, so that elections spread the vbuckets of a dead leader. `min_isr` is the configured value, or less if
-/// the cluster has fewer nodes.
+/// Cluster-wide inputs of elections, computed once per entry of the control log.
+/// - `leads` is the number of vbuckets that each node leads. Elections use it to spread a dead leader's vbuckets.
+/// - `min_isr` is the configured value, capped at the number of nodes.
 pub(super) struct Tally {
     leads: BTreeMap<NodeId, usize>,
     min_isr: u8,
@@ -137,15 +137,16 @@ impl ClusterState {
 }
 
 impl VBucket {
-    /// Removes members from the ISR. If fewer than `min_isr` remain, no further message commits, so the removed members
-    /// stay eligible as leaders.
+    /// Removes members from the ISR. If fewer than `min_isr` remain, no further message commits. The removed members
+    /// then still hold all committed messages, and stay eligible as leaders.
     pub(super) fn shrink(&mut self, leaves: impl Fn(&Member) -> bool) {
         let (left, stay) = self.isr.iter().partition(|member| leaves(member));
         self.isr = stay;
         self.keep_eligible(left);
     }
 
-    /// If the ISR is below `min_isr`, no message commits. So the processes that just left it can still be elected.
+    /// If the ISR is below `min_isr`, keeps the former ISR members in `left` eligible as leaders. No further message
+    /// commits, so they still hold all committed messages.
     pub(super) fn keep_eligible(&mut self, left: Vec<Member>) {
         if self.is_frozen() {
             self.eligible.extend(left);
@@ -154,16 +155,19 @@ impl VBucket {
         }
     }
 
-    /// Removes a node's processes from the ISR, from the other candidates for leader (`eligible`), and as the leader.
+    /// Removes a node's processes from the ISR and from `eligible`. If the node was the leader, the vbucket now has no
+    /// leader.
     pub(super) fn strip(&mut self, node: NodeId) {
         self.isr.retain(|member| member.node != node);
         self.eligible.retain(|member| member.node != node);
         self.leader = self.leader.filter(|leader| leader.node != node);
     }
 
-    /// Makes a *holder* (a process with all committed messages) the leader. A leader from outside the ISR (`eligible`)
-    /// starts as the only ISR member, because the other logs must first be compared with its own log. Meanwhile the
-    /// high watermark does not move, so the replaced members stay eligible.
+    /// Makes `leader` the vbucket's leader. The process must hold all committed messages.
+    ///
+    /// A leader from outside the ISR starts as the only ISR member, because it must first compare the other logs with
+    /// its own. If the ISR is then below `min_isr`, no message commits, and the former members stay eligible as
+    /// leaders.
     pub(super) fn install(&mut self, leader: Member) {
         if !self.isr.contains(&leader) {
             let left = std::mem::replace(&mut self.isr, vec![leader]);

@@ -42,9 +42,9 @@ use clap::{ArgAction, Subcommand, ValueEnum};
 use self::chunker::Unit;
 use self::files::Files;
 
-/// The largest accepted `--block-size`. A producer holds a chunk in memory.
+/// The largest accepted `--block-size`. The limit exists because a producer holds a whole chunk in memory.
 const BLOCK_BYTES_MAX: usize = 1 << 30;
-/// `--sleep-interval 0` means this time, so that a waiting process does not use a whole core.
+/// The interval that is used for `--sleep-interval 0`, so that a waiting process does not use a whole core.
 const INTERVAL_MIN: Duration = Duration::from_millis(1);
 /// The longest `--sleep-interval`: more than 30 years.
 const INTERVAL_SECONDS_MAX: f64 = 1e9;
@@ -72,7 +72,7 @@ pub struct FilebusArgs {
     /// Publish a smaller chunk when there is no more input for N seconds. Also look at FILE at least that often.
     #[arg(long, global = true, value_name = "N", default_value = "0.1", value_parser = parse_interval)]
     sleep_interval: Duration,
-    /// Which original to follow: `python` divides the input anywhere, `bash` only between lines.
+    /// Which original filebus to imitate: `python` divides the input anywhere, `bash` only between lines.
     #[arg(long = "impl", global = true, visible_alias = "implementation", value_name = "NAME")]
     #[arg(value_enum, default_value_t = Implementation::Python)]
     implementation: Implementation,

@@ -13,9 +13,9 @@ const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// A problem that lasts for this long is reported once.
 const REPORT_AFTER: Duration = Duration::from_secs(3);
 
-/// The failed attempts of a step since its last success.
+/// The consecutive failures of a retried operation, such as a fetch from Kafka.
 pub(crate) struct Attempts {
-    /// The topic or partition that the reports name.
+    /// The Kafka topic or partition, for error messages on stderr.
     place: String,
     failures: u32,
     /// The time of the first failure.
@@ -32,7 +32,8 @@ impl Attempts {
         self.failures
     }
 
-    /// Waits before the next attempt.
+    /// Records a failure, and sleeps for the backoff time. Prints the error once when the failures have lasted for
+    /// [`REPORT_AFTER`].
     pub(crate) async fn handle_failure(&mut self, error: &impl Display) {
         let since = *self.since.get_or_insert_with(Instant::now);
         if !self.is_reported && since.elapsed() >= REPORT_AFTER {

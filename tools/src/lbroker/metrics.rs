@@ -24,9 +24,9 @@ pub(super) struct Counters {
 pub(super) struct Report {
     pub(super) counters: Counters,
     pub(super) connections: usize,
-    /// The connection that missed the most messages, and their number.
+    /// The connection that missed the most messages, and how many it missed.
     pub(super) slowest: Option<(SocketAddr, u64)>,
-    /// Messages that were not retained for later subscribers, because the memory for them is full.
+    /// Number of messages that the gateway did not retain, because its memory for retained messages was full.
     pub(super) omitted: u64,
     /// The length of the interval.
     pub(super) elapsed: Duration,

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, HashMap};
 
 const SYSTEM_PREFIX: &str = "!system";
 
-/// Whether only patterns that begin with `!system` match this topic.
+/// Whether a topic or pattern begins with `!system`. Only such patterns match such topics.
 pub(super) fn is_system(topic: &str) -> bool {
     topic.starts_with(SYSTEM_PREFIX)
 }
@@ -21,8 +21,8 @@ pub(super) fn matches(pattern: &str, topic: &str) -> bool {
 
 /// Whether the pattern matches the whole topic, without special treatment of `!system` topics.
 ///
-/// The time is at most proportional to the product of the lengths. Only the position after the last `*` is ever tried
-/// again: an earlier `*` that took more characters could not match more.
+/// Takes O(pattern length × topic length) time, because it backtracks only to the latest `*`. That suffices: the latest
+/// `*` can take any extra characters in place of an earlier `*`.
 fn matches_text(mut pattern: &str, mut topic: &str) -> bool {
     // Where to backtrack: the pattern after the latest `*`, and the topic after the characters that this `*` matched.
     let mut last_star: Option<(&str, &str)> = None;
@@ -222,7 +222,7 @@ mod tests {
         assert_eq!((set.id("ab*"), set.id("ab?")), (None, Some(PatternId(3))));
     }
 
-    /// The definition of a match, without regard to time.
+    /// A slow but obviously correct matcher, as the reference for tests.
     fn is_defined_match(pattern: &[char], topic: &[char]) -> bool {
         match (pattern.split_first(), topic.split_first()) {
             (None, None) => true,

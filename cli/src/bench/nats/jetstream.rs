@@ -124,7 +124,7 @@ impl Tally {
     }
 }
 
-/// Decides how many messages may be unanswered.
+/// Limits how many published messages may wait for JetStream's acknowledgement.
 struct Pacing {
     unanswered_max: u64,
     burst: Option<u64>,
@@ -133,8 +133,8 @@ struct Pacing {
 }
 
 impl Pacing {
-    /// Counts `messages` more messages that the publisher is about to send. Returns how many earlier messages may still
-    /// be unanswered at that moment.
+    /// Records that the publisher is about to send `messages` messages. The publisher must first wait until at most the
+    /// returned number of earlier messages is unanswered.
     fn begin(&mut self, messages: u64) -> u64 {
         let ends_burst = self.burst.is_some_and(|burst| self.of_burst + messages > burst);
         self.of_burst = if ends_burst { messages } else { self.of_burst + messages };

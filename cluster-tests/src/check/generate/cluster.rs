@@ -1,4 +1,4 @@
-//! Three nodes that start and die, and the control log's entries about them.
+//! Generates the history records of three modelled nodes: their starts, their deaths, and the control log's entries.
 
 use broky_proto::id::{Epoch, Incarnation, IsrVersion, Lineage, MapVersion, Member, NodeId, VBucketId};
 use broky_ring::lineage::lineage_base;

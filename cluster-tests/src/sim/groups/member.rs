@@ -44,7 +44,7 @@ pub(super) struct Member {
     unstored: Unstored,
     /// The messages that the program is processing, each with the time at which the processing ends.
     work: Vec<(Delivery, Timestamp)>,
-    /// The messages that the program has acknowledged. It must not get them again.
+    /// The messages that the program has acknowledged. The program must not get these messages again.
     acked: FxHashSet<MessageId>,
     /// The gap notices that wait until the program takes them.
     gaps: Vec<Gap>,
@@ -196,7 +196,7 @@ impl World {
         self.send(id, Side::Listener, Item::Frame(request));
     }
 
-    /// Handles the end of a member's connection. The program keeps its messages.
+    /// Handles the end of a member's connection. The program keeps the messages that it is processing.
     pub(in crate::sim) fn lose_group(&mut self, at: usize, id: StreamId) {
         let this = &mut self.groups.members[at];
         if this.stream == Some(id) {
@@ -233,7 +233,7 @@ impl World {
                 self.fail("settled once", words);
                 continue;
             }
-            // For some messages, the work takes longer than the deadline.
+            // Some messages take longer to process than the group's `ack_deadline`.
             let work = if rng.chance(20) { rng.around(2 * all[this.group].ack_deadline) } else { Duration::ZERO };
             this.work.push((delivery, now.plus(work)));
         }
@@ -242,7 +242,7 @@ impl World {
         }
     }
 
-    /// Confirms the gap notices, and settles the messages that the program has finished.
+    /// Confirms a member's gap notices, and settles the messages that its simulated application has processed.
     fn work_on(&mut self, at: usize) {
         let now = self.now();
         let instant = self.groups.instant(now);

@@ -5,14 +5,15 @@ use broky_group::Assignment;
 use super::Broken;
 use super::view::Position;
 
-/// Checks a delivery to a member against the other messages of the same key_partition. No other member may hold one of
-/// them. The earlier ones must be settled, or held by the same member. After a failed delivery of a message, no later
-/// message may get its first delivery until the failed one is settled.
+/// Checks a delivery to a member against the other messages of the same key_partition:
+/// - No other member holds a message of the key_partition.
+/// - Each earlier message is settled, or held by the receiving member.
+/// - While a failed message is unsettled, no later message gets its first delivery.
 pub(super) fn check(position: &Position, assigned: &Assignment) -> Result<(), Broken> {
     let Assignment { member, vbucket, offset, .. } = assigned;
     let Some(token) = position.open.get(&offset.0).and_then(|message| message.token) else { return Ok(()) };
     let is_new = assigned.attempt == 1 && offset.0 >= position.delivered;
-    // Later messages need no check: members hold only messages below the offset `delivered`.
+    // Skip messages that follow the assigned one and were never delivered, because no member can hold them.
     let known = position.open.range(..position.delivered.max(offset.0));
     let same = known.filter(|(other, message)| **other != offset.0 && message.token == Some(token));
     for (other, message) in same {

@@ -1,11 +1,11 @@
-//! Each message has one holder at a time, as long as the group has the same coordinator.
+//! At most one member holds each message, as long as the consumer group keeps its coordinator.
 
 use broky_group::Assignment;
 
 use super::Broken;
 use super::view::Position;
 
-/// Checks a message that the group delivers to a member.
+/// Checks that a delivered message is not already settled, lost, or held by a member.
 pub(super) fn check(position: &Position, assigned: &Assignment) -> Result<(), Broken> {
     let Assignment { member, vbucket, offset, .. } = assigned;
     let words = match position.open.get(&offset.0) {
