@@ -55,7 +55,7 @@ fn parse(filter: &str) -> Result<EnvFilter, tracing_subscriber::filter::ParseErr
     EnvFilter::try_new(directives.join(","))
 }
 
-/// Drops lines of openraft that were logged within the last minute.
+/// A log filter that passes at most one line per minute from each log statement of openraft.
 struct Repeats {
     is_on: bool,
     /// When each log statement in openraft's code last wrote a line.

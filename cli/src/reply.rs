@@ -30,7 +30,7 @@ use crate::units::parse_seconds;
 use backlog::Backlog;
 use command::Job;
 
-/// How often to extend the deadline of a request while its command runs. The group's deadline is 30 s.
+/// With `--group`: how often to extend the ack deadline of a request while its command runs. The ack deadline is 30 s.
 const EXTEND_EVERY: Duration = Duration::from_secs(10);
 
 #[derive(Debug, clap::Args)]
@@ -153,7 +153,8 @@ async fn serve<'a>(
         }
         let may_read = match requests {
             Requests::All(_) => backlog.has_room(),
-            // A group member reads no requests ahead. They stay at the coordinator, which skips the expired ones.
+            // A group member takes a request only when it can run the command at once. The other requests wait at the
+            // coordinator, which drops those that expire.
             Requests::Shared(member) => running.len() < jobs || member.has_ended(),
         };
         tokio::select! {

@@ -37,8 +37,8 @@ impl Backoff {
     }
 }
 
-/// Random bits from the system. When the system has none, the bits come from the clock. They suffice for jitter and
-/// producer ids, not for secrets.
+/// A random number from the operating system, or from the clock if that fails. Good enough for jitter and producer ids,
+/// but not for secrets.
 pub(crate) fn random() -> u64 {
     getrandom::u64().unwrap_or_else(|_| {
         let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();

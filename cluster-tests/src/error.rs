@@ -1,4 +1,4 @@
-//! Errors that stop a test run before it has a result. A broken rule is no error, but a part of the result.
+//! Errors that stop a test run before it has a result. A failed check is not such an error: the result reports it.
 
 use std::io;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! A TCP relay: a fixed address in front of a node. The node can fail, and a test can replace it.
+//! A TCP relay in front of a node. Clients keep using the relay's address when a test replaces the node behind it.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};

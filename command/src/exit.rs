@@ -11,7 +11,7 @@ pub const FAILED: u8 = 1;
 pub const USAGE: u8 = 2;
 /// A file that the user named cannot be read.
 pub const NO_INPUT: u8 = 66;
-/// No node has this name.
+/// The cluster has no node with the name that the user gave.
 pub const NO_NODE: u8 = 68;
 /// No server answers.
 pub const UNAVAILABLE: u8 = 69;
@@ -22,8 +22,8 @@ pub const NOT_IN_TIME: u8 = 75;
 /// The cluster does not accept this node: another process has its name, or `broky forget` removed it, or the cluster
 /// rejected it.
 pub const NOT_PERMITTED: u8 = 77;
-/// The settings cannot work on this machine. For example, a port is in use, the memory is too small, or an address is
-/// unsafe.
+/// The settings cannot work on this machine. For example, a port is in use, the memory is too small, or a certificate
+/// is invalid.
 pub const CONFIG: u8 = 78;
 /// SIGINT ended the command. Shells use the same code.
 pub const INTERRUPTED: u8 = 130;

@@ -2,8 +2,8 @@
 //!
 //! A process without a cluster contacts the addresses of `--join`, and the addresses that the answering nodes know.
 //! When one of these nodes is in a cluster, the process asks to join that cluster. The nodes form a new cluster only
-//! when the expected number of them have met, and no node is in a cluster. The node with the smallest boot id, a random
-//! id of each process, is the founder.
+//! when the expected number of them have met, and no node is in a cluster. Each process has a random boot id, and the
+//! process with the smallest one founds the cluster.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,7 +26,7 @@ use super::{settings, timing};
 
 /// A registered process waits this long before it checks again whether it is still registered.
 const SETTLED: std::time::Duration = std::time::Duration::from_secs(1);
-/// How many addresses the search for a cluster contacts at the same time.
+/// The maximum number of addresses that one round of the search for a cluster contacts.
 const ADDRESSES_MAX: usize = 64;
 
 /// Keeps this process registered in a cluster, until it has to end. When the cluster has founded a new raft group, the
@@ -63,8 +63,8 @@ pub(super) async fn keep_seeking(shared: Arc<Shared>) {
 }
 
 impl Shared {
-    /// Whether this process is registered under its current raft id. Until the group's initial state arrives, the raft
-    /// id cannot be checked, and having a member id is enough.
+    /// Whether this process is registered under its current raft id. That check needs the raft group's initial state.
+    /// Until this state arrives, a process with a member id counts as registered.
     fn is_registered(&self, group: &Group) -> bool {
         let known =
             |me| group.replicated.with(|machine| !machine.is_seeded() || machine.raft_id(me) == Some(group.raft_id));
@@ -167,7 +167,8 @@ impl Shared {
     }
 
     /// Founds a cluster when all expected nodes have met and have equal settings, and this process has the smallest
-    /// boot id. `faults` lists the unusable addresses of `--join` and the reasons.
+    /// boot id. `faults` describes the unusable addresses of `--join`. The node shows these texts while it waits for a
+    /// cluster.
     async fn found_if_complete(self: &Arc<Self>, answers: &[(pb::MeetResponse, String)], mut faults: Vec<String>) {
         let wait_for = |reason: String, faults: Vec<String>| {
             self.node.waiting.set(std::iter::once(reason).chain(faults).collect::<Vec<_>>().join("; "));
@@ -269,8 +270,8 @@ impl Shared {
         self.ask(address, timing::COMMIT + timing::CALL, call).await.ok()
     }
 
-    /// Handles the leader's answer to a successful join. `None` when the answer is invalid, or when this process cannot
-    /// take part in the raft group.
+    /// Handles the raft leader's answer to a successful join. `None` when the answer is invalid, or when this process
+    /// cannot take part in the raft group.
     async fn joined(self: &Arc<Self>, answer: &pb::JoinResponse, raft: RaftId) -> Option<()> {
         let id = group_id(&answer.group)?;
         let cluster = ClusterId::from_bytes(&answer.cluster)?;

@@ -67,8 +67,8 @@ impl Node {
         }
     }
 
-    /// Starts a node without waiting for a cluster. When this returns, the node looks for a cluster and answers
-    /// operators. [`started`](Self::started) waits until it accepts calls.
+    /// Starts a node without waiting for a cluster. When this returns, the node looks for a cluster and serves its
+    /// admin HTTP. [`started`](Self::started) waits until it accepts calls.
     ///
     /// # Errors
     /// See [`StartError`]. When this returns an error, no thread of the node is left.
@@ -354,8 +354,8 @@ impl Shell {
             FromWorker::Propose { command } => {
                 let control = self.control.clone();
                 tokio::spawn(async move {
-                    // The worker sees the effect in the cluster map. When the effect does not appear, the worker
-                    // proposes the command again.
+                    // The worker needs no answer. It watches the cluster map, and proposes the command again if the map
+                    // does not show the change.
                     if let Err(error) = control.propose(command).await {
                         tracing::debug!(%error, "a proposal has no outcome");
                     }

@@ -2,7 +2,7 @@
 //!
 //! When every copy of a vbucket is lost, its log starts again. If it started at 0, an old resume token (offset 5000)
 //! would point to unrelated messages (KIP-320). So each history starts above all offsets that clients can have seen in
-//! the one before.
+//! the previous history.
 //!
 //! No surviving node knows the last offset of a lost history, and the control log cannot carry an entry per message. So
 //! leaders reserve ranges of offsets (*stretches*) in advance, as a sequence generator reserves ids.
@@ -37,10 +37,10 @@ pub const fn lineage_base(lineage: Lineage) -> Offset {
     if lineage.0 < LINEAGE_END.0 { Offset(lineage.0 << STRETCH_BITS) } else { Offset(u64::MAX) }
 }
 
-/// The `end` to propose in `Command::ExtendLineage`, for a log that ends at `log_end`. `reserved` is the first lineage
-/// not reserved yet.
+/// Decides whether a leader must reserve more offsets. If so, returns the `end` for `Command::ExtendLineage`.
+/// `reserved` is the exclusive end of the lineage numbers that the vbucket has reserved.
 ///
-/// `None` while more than 2^39 reserved offsets are left, and when no lineage number is left.
+/// `None` while more than 2^39 reserved offsets are left above `log_end`, and when no lineage number is left.
 #[must_use]
 pub fn extension_due(reserved: Lineage, log_end: Offset) -> Option<Lineage> {
     let left = lineage_base(reserved).since(log_end);

@@ -99,8 +99,9 @@ impl Shard {
         open.is_some_and(|(id, vbuckets)| self.delivery.filling(*id).is_some_and(|it| it.is_unheard(vbuckets)))
     }
 
-    /// For a request for older messages: the number of deliveries that wait for the subscriber's transport. 0 until the
-    /// leader has reported the first offset. `None` when the subscription no longer needs the messages.
+    /// The number of deliveries of older messages that wait to be sent to the subscriber. `None` when the subscription
+    /// no longer needs the messages. 0 until the leader has reported the first offset, so that the caller keeps reading
+    /// the leader's stream.
     #[must_use]
     pub fn history_backlog(&self, name: HistoryId) -> Option<usize> {
         let (id, vbuckets) = self.upstreams.histories.open.get(&name)?;

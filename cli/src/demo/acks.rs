@@ -1,16 +1,15 @@
-//! Measures how long pushes to some key_partitions get no ack, after a node was killed.
+//! Measures how long pushes to a watched set of key_partitions get no ack, after a node was killed.
 //!
-//! The result has two durations. One is the longest time without an ack for any of the watched key_partitions. The
-//! other is the longest time without an ack for one and the same key_partition.
+//! The result has two durations: the longest pause of the whole set, and the longest pause of a single key_partition.
 
 use std::time::{Duration, Instant};
 
 /// The longest times without an ack.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(super) struct Interruption {
-    /// The longest time in which no push to any watched key_partition was acked.
+    /// The longest time in which none of the watched key_partitions got an ack.
     pub(super) all: Duration,
-    /// The longest time in which no push to one and the same watched key_partition was acked.
+    /// The longest time between two acks of a single watched key_partition.
     pub(super) slowest: Duration,
 }
 

@@ -1,7 +1,7 @@
 //! `broky status`: the state of a node, of its cluster, and of each other node.
 //!
-//! Every node knows the members of the cluster, the leaders and the copies. But only the node itself knows its lag and
-//! its current work. So the command asks each node that may be alive, at its address in the cluster map.
+//! Every node knows the members of the cluster, the leaders and the copies. But a node knows only its own lag and
+//! activity. So the command asks each node that may be alive, at its address in the cluster map.
 
 mod gather;
 mod model;

@@ -32,11 +32,11 @@ use crate::transport::{CallError, Connection, Dialing, Lease, Method, Pool, Requ
 
 /// How long the node may take to end a stream that the client has ended.
 const END_WAIT: Duration = Duration::from_secs(1);
-/// After a stream broke, the producer waits before it returns to the leader, because a node can answer probes and still
-/// not serve pushes. With each broken stream the wait doubles, from `RETURN_FIRST` to `RETURN_MAX`.
+/// After a stream breaks, the driver waits before it probes the lane's target node again. A node can answer probes and
+/// still fail pushes, so each broken stream doubles the wait, from `RETURN_FIRST` to `RETURN_MAX`.
 const RETURN_FIRST: Duration = Duration::from_millis(500);
 const RETURN_MAX: Duration = Duration::from_secs(30);
-/// When a stream lasts this long before it breaks, the wait starts again at `RETURN_FIRST`.
+/// A stream that lasts this long resets the wait before probes to `RETURN_FIRST`.
 const STREAM_OF_USE: Duration = Duration::from_secs(10);
 /// Minimum and maximum of the interval between two timeout checks.
 const TICK_MIN: Duration = Duration::from_millis(1);
@@ -54,19 +54,20 @@ pub(super) struct Driver {
     connected: Option<Arc<str>>,
     /// A running attempt to reach the target (the leader that this lane is for), while another node serves the stream.
     probe: Option<JoinHandle<Option<Connection>>>,
-    /// The connection from a successful `probe`. The stream moves to it once every sent request is answered.
+    /// The connection that a successful `probe` has opened. The driver switches to this connection once every sent
+    /// request is answered.
     found: Option<Connection>,
     /// The earliest time for the next `probe`. Each lost stream postpones this time.
     return_at: Instant,
     return_backoff: Backoff,
-    /// Number of lost streams. When the unsettled messages have several leaders, this counter selects the leader to
-    /// connect to, so that the driver tries them in turn.
+    /// Number of streams that broke or that the driver abandoned. When the unsettled messages have several leaders, the
+    /// driver uses this number to try these leaders in turn.
     lost: usize,
     /// The time since which every answer has asked for a retry. `None` when the latest answer asked for none.
     refused_since: Option<Instant>,
     /// Whether the latest answer asked for a retry.
     was_refused: bool,
-    /// Whether the latest timeout check found that the node owes an answer for too long ([`Tick::Silent`]).
+    /// Whether the latest timeout check found an unanswered request and a silent node ([`Tick::Silent`]).
     is_silent: bool,
 }
 
@@ -74,15 +75,16 @@ pub(super) struct Driver {
 enum Stop {
     /// The lane (the messages for one node) was removed, so its driver ends too.
     Done,
-    /// The stream can move to the leader that this lane is for: that node answers, and no request is unanswered.
+    /// The driver must move the stream to the lane's target node. That node has answered a probe, and the current
+    /// stream has no unanswered request.
     Move,
-    /// The connected node rejects messages that it should forward to their leader. So the driver connects to that
-    /// leader. Every request on this stream is answered.
+    /// The driver must connect directly to the leader of the unsettled messages, because the connected node rejects
+    /// them instead of forwarding them. The current stream has no unanswered request.
     Elsewhere,
     /// The stream broke.
     Broken(CallError),
-    /// The node is shutting down, owes an answer for too long, or has rejected messages for too long. Contains the
-    /// reason as text.
+    /// The driver must try another node. The connected node is shutting down, has been silent for too long, or has
+    /// rejected messages for too long. Contains the reason as text.
     Leave(String),
 }
 
@@ -238,7 +240,7 @@ impl Driver {
                     self.was_refused = false;
                     return Err(Stop::Elsewhere);
                 }
-                // A node that rejects messages for this long may be cut off from the other nodes. Leave it, and try
+                // A node that keeps rejecting messages for `silence_timeout` may be cut off from the other nodes. Try
                 // another node.
                 let since = *self.refused_since.get_or_insert_with(Instant::now);
                 if since.elapsed() > self.lane.lanes.silence_timeout {
@@ -247,8 +249,8 @@ impl Driver {
                 }
                 self.pause().await?;
                 if !self.lane.handle_retry() {
-                    // Nothing is left to resend, so no answer will reset these fields. Reset them now, or the next
-                    // rejection, however much later, would make the driver leave the node.
+                    // Nothing is left to resend, so no successful answer will end this series of rejections. End it
+                    // now. Otherwise a single rejection, much later, would make the driver leave the node.
                     self.refused_since = None;
                     self.was_refused = false;
                 }
@@ -289,7 +291,8 @@ impl Driver {
                 tick @ (Tick::Busy | Tick::Silent) => {
                     self.is_ticking = true;
                     self.sleep.as_mut().reset(now + self.tick);
-                    // The report makes the client ask other nodes for the cluster map. Send it once per silence.
+                    // Report a silent node to the pool, so that the client asks other nodes for the cluster map. Report
+                    // it only when the silence begins.
                     let was_silent = std::mem::replace(&mut self.is_silent, tick == Tick::Silent);
                     if let Some(connected) = self.connected.as_ref().filter(|_| self.is_silent && !was_silent) {
                         self.pool.handle_silence(connected);

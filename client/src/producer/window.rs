@@ -9,8 +9,8 @@
 //! When a node rejects a message with `retry`, the window stops sending, because later messages of the vbucket must not
 //! overtake it. The window waits for the outstanding answers, and pauses. Then it sends only the oldest unsettled batch
 //! (`Phase::Probing`). Once an answer asks for no retry, the other batches follow. The window always resends a whole
-//! batch. The broker reports the messages that it has already stored as duplicates. A message that has an outcome keeps
-//! it.
+//! batch. If the broker has already stored a resent message, it reports a duplicate. A resend never changes the outcome
+//! of a settled message.
 //!
 //! **Invariant:** a message has one outcome. "Rejected" is reported only when every attempt was answered with a
 //! rejection and no attempt follows. When one attempt has no answer, the outcome is "unknown".
@@ -54,7 +54,8 @@ enum Phase {
     Disconnected,
     /// The window sends requests normally.
     Sending,
-    /// The window sends one request at a time. Once an answer asks for no retry, the window sends normally again.
+    /// The window is retrying, one request at a time. It returns to `Sending` once an answer contains no
+    /// retryable rejection.
     Probing,
     /// The window sends nothing. An answer asked for a retry, and the wait before the retry is not over.
     Holding,
@@ -69,7 +70,7 @@ pub(crate) enum Next {
     Continue,
     /// Wait before the retry, then call [`Window::handle_retry`].
     Wait,
-    /// Leave this node, wait, and connect to another node.
+    /// Close the stream, wait for the backoff, and connect to another node.
     Leave,
     /// [`Window::handle_drain`] has stopped the sending, and the last answer has arrived. The stream can now move to
     /// another node.
@@ -96,15 +97,15 @@ pub(crate) struct Window {
     front: u64,
     /// Number of the batch to send next.
     next: u64,
-    /// Number of the first batch that the window holds back, with all later batches. They wait until another stream of
-    /// the producer has settled earlier messages of their vbuckets.
+    /// The window sends no batch from this number on. These batches wait until another lane has settled earlier
+    /// messages of their vbuckets.
     held_from: Option<u64>,
     /// Numbers of the batches sent on this stream and not answered, in the order they were sent.
     awaiting: VecDeque<u64>,
     /// Whether the node rejected messages with `SHUTTING_DOWN`. The retry then goes to another node.
     is_leave_wanted: bool,
-    /// The latest rejection other than a retryable `OUT_OF_SEQUENCE`. Messages that the node rejected only because of
-    /// an earlier message report this error.
+    /// The latest rejection, not counting a retryable `OUT_OF_SEQUENCE`. That code only says that an earlier message
+    /// was rejected. So a message that fails with that code reports this error instead.
     cause: Option<PushError>,
     /// Bytes of messages that were settled since the last call of [`Window::take_released`].
     released: usize,
@@ -140,8 +141,8 @@ impl Window {
         std::mem::take(&mut self.released)
     }
 
-    /// Appends a message to the open batch. Passes the batch's outcomes and the message's index to `handle`. Returns
-    /// the result of `handle`, and whether a full batch was closed.
+    /// Appends a message to the open batch. Calls `handle` with the table that will receive the batch's outcomes, and
+    /// the message's index in that table. Returns the result of `handle`, and whether a full batch was closed.
     #[inline]
     pub(crate) fn append<T>(
         &mut self,
@@ -190,9 +191,8 @@ impl Window {
         self.held_from = None;
     }
 
-    /// Takes over a vbucket from another window (the unsettled messages of another stream). That window sent the
-    /// vbucket's messages in the producer epoch `epoch` or a lower one. So this window must send its next request in a
-    /// higher epoch.
+    /// Prepares for a vbucket that moves here from another lane, which used producer epochs up to `epoch`. Nodes reject
+    /// lower epochs. So if this window's epoch is lower, its next request raises it.
     pub(crate) fn go_on_from(&mut self, epoch: ProducerEpoch) {
         self.must_raise_epoch |= self.epoch < epoch;
     }
@@ -202,7 +202,7 @@ impl Window {
         self.epoch
     }
 
-    /// Whether the window has a stream, and waits neither for a retry nor for a move to another node.
+    /// Whether the window sends normally: it is connected, and is not retrying or moving to another node.
     pub(crate) fn is_flowing(&self) -> bool {
         self.phase == Phase::Sending
     }
@@ -292,9 +292,9 @@ impl Window {
         }
     }
 
-    /// Stops sending on this stream, so that the stream can move to another node. Returns whether every request is
-    /// answered. If not, [`Window::handle_response`] returns [`Next::Drained`] for the last unanswered request, unless
-    /// an answer asks for a retry.
+    /// Stops sending, so that the lane can move to another node. Returns true when the lane can move now: no request is
+    /// unanswered, and no retry is under way. Otherwise [`Window::handle_response`] returns [`Next::Drained`] after the
+    /// last answer, unless an answer asks for a retry.
     pub(crate) fn handle_drain(&mut self) -> bool {
         if self.phase == Phase::Sending {
             self.phase = Phase::Draining;
@@ -332,8 +332,8 @@ impl Window {
         })
     }
 
-    /// Gives up batches that are past the delivery timeout; `reason` says why there was no answer. Returns whether the
-    /// stream must be closed, because the node still owes an answer to a batch that was given up.
+    /// Fails batches that are past the delivery timeout, with `reason` as the error text. Returns true when one of them
+    /// is still unanswered on the current stream. The caller must then close the stream.
     pub(crate) fn handle_timeout(&mut self, now: Instant, reason: &str) -> bool {
         if self.open.as_ref().is_some_and(|open| open.deadline <= now) {
             self.close_open();
@@ -341,14 +341,14 @@ impl Window {
         self.give_up_while(|batch| batch.deadline <= now, reason)
     }
 
-    /// Gives up all messages. Messages in unanswered requests may still be stored.
+    /// Fails all unsettled messages. The broker may still store the messages of unanswered requests.
     pub(crate) fn give_up_all(&mut self, reason: &str) {
         self.close_open();
         self.give_up_while(|_| true, reason);
     }
 
-    /// Gives up the oldest batches, as long as `is_due` returns true. Returns whether the node still owes an answer to
-    /// one of these batches.
+    /// Fails batches from the oldest on, as long as `is_due` returns true. Returns whether one of the failed batches is
+    /// still unanswered on the current stream.
     fn give_up_while(&mut self, is_due: impl Fn(&Batch) -> bool, reason: &str) -> bool {
         let mut is_owed = false;
         for (number, batch) in (self.front..).zip(&mut self.queue).take_while(|(_, batch)| is_due(batch)) {
@@ -364,8 +364,8 @@ impl Window {
         is_owed
     }
 
-    /// Gives up the messages of the oldest unanswered request. The node ended the stream with a permanent error, which
-    /// concerns that request.
+    /// Handles a permanent error with which the node has ended the stream. Fails the messages of the oldest unanswered
+    /// request, because the error concerns that request.
     pub(crate) fn handle_refusal(&mut self, error: &CallError) {
         let Some(at) = self.awaiting.front().and_then(|number| self.place(*number)) else { return };
         if let Some(batch) = self.queue.get_mut(at) {
@@ -384,8 +384,8 @@ impl Window {
         self.drop_settled();
     }
 
-    /// Tokens (hashes of keys) of the unsettled messages in the oldest batch. The router uses them to find the leaders
-    /// of these messages.
+    /// The tokens of the unsettled messages in the oldest batch. A token is the hash that selects a message's vbucket,
+    /// so the router can find the leaders of these messages.
     pub(crate) fn oldest_tokens(&self) -> Vec<Token> {
         self.queue.front().map(Batch::unsettled_tokens).unwrap_or_default()
     }

@@ -36,15 +36,16 @@ pub struct Gap {
 }
 
 impl Gap {
-    /// Converts a gap from a node's message. Returns `None` when the vbucket or the range of the gap is impossible.
+    /// Converts a gap from its protobuf form. Returns `None` when the vbucket number is out of range, or `from` is
+    /// above `to`.
     pub(crate) fn new(gap: &v1::Gap) -> Option<Self> {
         let vbucket = VBucketId(u16::try_from(vbucket(gap.vbucket).ok()?).ok()?);
         let (lineage, from, to) = (Lineage(gap.lineage), Offset(gap.from), Offset(gap.to));
         (from <= to).then_some(Self { vbucket, lineage, from, to, reason: gap.reason() })
     }
 
-    /// Maximum number of missed messages. `None` when the number is unknown: a vbucket that lost all replicas continues
-    /// at a far higher offset.
+    /// Maximum number of missed messages. `None` when the vbucket has lost all replicas: its offsets then jump far
+    /// ahead, so the length of the range is meaningless.
     #[must_use]
     pub fn messages(&self) -> Option<u64> {
         Some(self.to.since(self.from)).filter(|messages| *messages < COUNTED_GAP_MAX)
@@ -111,7 +112,7 @@ pub(super) struct Cursors {
     narrowed: Vec<Token>,
     /// Number of received messages that the client dropped, because the application already had them.
     pub(super) duplicates: u64,
-    /// Number of offsets that a node skipped without a gap, although every message should match.
+    /// Number of offsets for which the client got neither a message nor a gap. Counted only when `is_complete` is set.
     pub(super) skipped: u64,
 }
 
@@ -158,9 +159,8 @@ impl Cursors {
 
     /// Where the next stream starts: at the known positions, or at `wanted` while no position is known.
     ///
-    /// On a resume, a vbucket without a position starts with new messages. That is wrong when the application asked for
-    /// the earliest messages, and the stream broke before the node had sent the vbucket's position. In this case the
-    /// request contains offset 0 for the vbucket.
+    /// A stream can break before the node has sent the positions of all vbuckets. On the resume, the node would send
+    /// only new messages of the remaining vbuckets. So if `wanted` is `Earliest`, the request names offset 0 for them.
     pub(super) fn start(&self, wanted: v1::start::Start) -> v1::Start {
         let Some(cluster) = self.cluster else { return v1::Start { start: Some(wanted) } };
         let is_earliest = matches!(wanted, v1::start::Start::Earliest(_));
@@ -172,10 +172,10 @@ impl Cursors {
         v1::Start { start: Some(v1::start::Start::Resume(resume)) }
     }
 
-    /// The positions for a resume token. The client may have received messages that the application has not taken yet.
-    /// `before` contains the positions before these messages, and they replace the client's positions in their
-    /// vbuckets. When `before` has several positions of a vbucket, the last position counts. Returns `None` until a
-    /// node has confirmed the subscription.
+    /// The positions for a resume token. `None` until a node has confirmed the subscription.
+    ///
+    /// The token must not skip messages that the client has received, but the application has not taken. So each entry
+    /// of `before` moves a vbucket's position back to such a message. The last entry for a vbucket wins.
     pub(super) fn positions(&self, before: impl Iterator<Item = (VBucketId, Slot)>) -> Option<v1::Resume> {
         let mut slots = self.slots.clone();
         for (vbucket, slot) in before {
@@ -198,7 +198,8 @@ impl Cursors {
         wanted
     }
 
-    /// Applies a node's confirmation of the subscription: checks the cluster id, and makes room for each vbucket.
+    /// Applies a node's confirmation of the subscription: checks the cluster id, and creates a [`Slot`] for each
+    /// vbucket.
     pub(super) fn handle_confirmed(&mut self, confirmed: &v1::Confirmed) -> Result<(), Violation> {
         let theirs = ClusterId::from_bytes(&confirmed.cluster_id).ok_or(Violation::ClusterId)?;
         let count = VBucketCount::new(confirmed.vbuckets).ok_or(Violation::Count(confirmed.vbuckets))?;
@@ -213,9 +214,10 @@ impl Cursors {
         Ok(())
     }
 
-    /// Checks the vbuckets and ranges of a delivery; `vbucket_max` is the highest vbucket of its messages. The client
-    /// applies no part of a delivery that fails this check, so no position skips a message that the application has not
-    /// received.
+    /// Checks the vbuckets and gap ranges of a delivery. `vbucket_max` is the highest vbucket of its messages.
+    ///
+    /// Call this before applying any part of the delivery. Otherwise an error halfway could leave positions past
+    /// messages that the application never receives.
     pub(super) fn check(&self, delivery: &v1::Delivery, vbucket_max: Option<u32>) -> Result<(), Violation> {
         let gaps = delivery.gaps.iter().map(|gap| gap.vbucket);
         let cursors = delivery.cursors.iter().map(|cursor| cursor.vbucket);
@@ -250,8 +252,8 @@ impl Cursors {
         Admission::Fresh
     }
 
-    /// Applies a gap. Returns the part of the gap that the client has not reported to the application, with the
-    /// position before that part. Returns `None` when the client has reported the whole gap.
+    /// Moves the position past a gap. Returns the part of the gap that is new to the application, and the position
+    /// before the move. Returns `None` when no part is new.
     pub(super) fn apply_gap(&mut self, gap: &v1::Gap) -> Option<(Gap, Slot)> {
         let slot = self.slots.get_mut(gap.vbucket as usize)?;
         let before = *slot;
@@ -296,8 +298,8 @@ impl Cursors {
     }
 }
 
-/// Builds the position for a resume from the known positions. A vbucket without a position is included, at offset 0,
-/// when its entry in `unknown` is true.
+/// Builds a `Resume` with a cursor for each vbucket whose position is known. Any other vbucket gets a cursor at offset
+/// 0 if its entry in `unknown` is true, and no cursor otherwise.
 fn resume(cluster: ClusterId, slots: &[Slot], unknown: &[bool]) -> v1::Resume {
     let slots = slots.iter().zip(unknown).zip(0_u32..).filter(|((slot, unknown), _)| slot.is_known || **unknown);
     let cursors = slots.map(|((slot, _), vbucket)| v1::Cursor {

@@ -66,7 +66,7 @@ pub struct Subscription {
     taken_from_stream: Taken,
     reconnects: u64,
     messages: u64,
-    /// Wait before the next reconnect. Each delivery resets it.
+    /// Computes the wait before the next reconnect. Each delivery resets the backoff.
     backoff: Backoff,
     /// When the latest stream was lost. `None` while a stream is open.
     lost_at: Option<Instant>,
@@ -93,9 +93,9 @@ pub struct SubscriptionStats {
     pub reconnects: u64,
     /// Messages dropped because the application already had them. After a reconnect, a node may repeat messages.
     pub duplicates: u64,
-    /// Offsets skipped without a gap. Counted only when every message matches: one pattern is `*`, and there are no
-    /// key_partitions. `*` does not match keys that begin with `!system`, so their offsets count too. Any other skipped
-    /// offset is a bug.
+    /// Offsets for which the subscription got neither a message nor a gap. Counted only when one pattern is `*`, and
+    /// the subscription is not limited to key_partitions. Messages whose keys begin with `!system` raise this number,
+    /// because `*` does not match them. Any other skipped offset is a bug.
     pub skipped: u64,
 }
 
@@ -169,8 +169,8 @@ impl Subscription {
     }
 
     /// The position after everything that the application has received. To continue at this position later, store the
-    /// token, and pass it to [`Start::Resume`]. `None` before any position is known, and before the application has all
-    /// retained values.
+    /// token, and pass it to [`Start::Resume`]. `None` before any position is known. If the subscription starts with
+    /// retained values, also `None` until the application has received all of them.
     #[must_use]
     pub fn resume_token(&self) -> Option<ResumeToken> {
         let left = self.left.as_ref().map(|left| (&left.batch, left.gap, left.message));
@@ -184,8 +184,8 @@ impl Subscription {
     /// [`SubscribeError::ForeignCluster`]. A broker that keeps nothing on disk founds a new cluster when it restarts.
     ///
     /// The subscription first reports the loss, as a [`Gap`] for each vbucket; see [`Gap::is_cluster_lost`]. Then it
-    /// delivers the messages of the new cluster, from the oldest one in memory. This happens only when no reachable
-    /// node knows the position.
+    /// delivers the messages of the new cluster, from the oldest one in memory. The subscription switches only when no
+    /// reachable node still serves the old cluster.
     pub fn follow_new_clusters(&mut self) {
         self.follows_new_clusters = true;
     }
@@ -200,8 +200,8 @@ impl Subscription {
         }
     }
 
-    /// When the subscription lost its node, and why no other node serves it. `None` when there is no outage. The value
-    /// changes only while the application polls.
+    /// The current outage: when the stream broke, and why reconnecting has failed so far. `None` when there is no
+    /// outage. The value changes only while the application polls.
     #[must_use]
     pub fn outage(&self) -> Option<Outage> {
         match &self.state {
@@ -247,14 +247,15 @@ impl Subscription {
         self.intake.expired
     }
 
-    /// Counts a batch that the application takes.
+    /// Records that the application has taken all messages of a batch. Reports the progress to the node when due.
     fn take_batch(&mut self, batch: &Batch) {
         let last = batch.entries.last().map_or(0, |entry| entry.fields.ts_broker);
         self.take(batch.entries.len() as u64, last);
         self.report_progress();
     }
 
-    /// Counts messages that the application takes. `ts_broker` is the time when the last of them was stored.
+    /// Records that the application has taken this many messages, and renews the credit when due. `ts_broker` is the
+    /// time when the broker stored the last of them.
     fn take(&mut self, messages: u64, ts_broker: i64) {
         self.messages += messages;
         self.taken_from_stream.add(messages, ts_broker);

@@ -1,4 +1,4 @@
-//! Finds a node that has the cluster map, and opens a stream of map updates to it.
+//! Finds a node that has the cluster map, and opens a stream on which this node sends each new map.
 //!
 //! The client asks one node after the other. A node that does not answer may be paused: its kernel still accepts
 //! connections and requests. So after a short wait, the client also asks the next node, and uses the first answer. The

@@ -44,20 +44,22 @@ pub struct Setup {
     pub member_life_max: Option<Duration>,
     /// Time under load before the first fault. Default 5 s.
     pub warm: Duration,
-    /// Events that may happen, such as a total loss, and events that must happen, such as a new leader.
+    /// Events that may happen, such as the loss of all copies of a vbucket, and events that must happen, such as a
+    /// leader change.
     pub expect: Expectations,
     /// Kinds of faults that the scenario must inject. If the scenario does not inject one of these kinds, the run is
     /// invalid.
     pub faults: Vec<String>,
     /// Minimum number of acknowledged pushes during the faults. Default 1,000.
     pub min_acked_during_faults: u64,
-    /// Time limits and other options of the history checker. Without a limit for interruptions of pushes, the checker
-    /// only reports them.
+    /// Time limits and other options of the history checker. Interruptions of pushes fail this check only if these
+    /// options set a limit for them.
     pub bounds: CheckOptions,
     /// For each vbucket, the harness takes the longest interruption of pushes. The 99th percentile of these times must
     /// not exceed this limit. Default: no limit.
     pub interruption_p99_max: Option<Duration>,
-    /// Adds rules about the checker's report, for example about interruptions after one kind of fault. Default: none.
+    /// Adds the scenario's own checks of the report to the verdict, such as a limit for interruptions after a kill.
+    /// Default: none.
     pub judge: fn(&Report, &mut Verdict),
     /// Options from the command line, which do not depend on the scenario.
     pub conditions: Conditions,
@@ -110,7 +112,7 @@ impl Setup {
         }
     }
 
-    /// Describes in reports how the nodes run.
+    /// The text for the report that says whether the nodes run as processes or in containers.
     pub(super) fn host_words(&self) -> &'static str {
         match self.conditions.host {
             Host::Processes { .. } if self.is_direct => "processes",

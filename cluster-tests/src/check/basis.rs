@@ -1,5 +1,5 @@
-//! Names the kinds of records that the checker used to judge each invariant. With fewer kinds of records, the checker
-//! finds fewer violations.
+//! Lists, for the report, the kinds of records with which the checker tested each invariant. When a run lacks a kind of
+//! record, the checker can miss violations.
 
 use super::coverage::Coverage;
 use super::facts::Facts;

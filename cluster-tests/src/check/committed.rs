@@ -66,8 +66,8 @@ pub(super) fn judge_isr(entries: &[Entry], acts: &[Act], facts: &Facts, findings
     }
 }
 
-/// For each member: the end of the member's log over time. Before the member's first record, the end is unknown. But if
-/// the first record is an append, the end before that record is the first appended offset.
+/// The log end of each replica over time. Before a replica's first record, its log end is unknown. The exception is a
+/// first record that is an append: its first offset is the earlier log end.
 type Ends = BTreeMap<(ClusterNo, Member), Vec<(Nanos, Offset)>>;
 
 fn log_ends(acts: &[Act]) -> Ends {

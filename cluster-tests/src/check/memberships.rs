@@ -1,7 +1,7 @@
 //! The consumer groups of a run and their memberships.
 //!
-//! Memberships are few compared to deliveries, and stay in memory. All records of a membership must come from one
-//! process, in order.
+//! A membership lasts from a member's join until it leaves. The checker keeps all memberships in memory, because they
+//! are few. All records of a membership must come from one process, in order.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Links to other processes that stay open as long as the shard wants them.
+//! Keeps a stream open to each process that the shard needs, and reconnects when a stream breaks.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -14,7 +14,7 @@ use crate::data::{FrameQueue, Method, Outbound};
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
 
-/// The tasks that keep a link to each process open, or try to open one.
+/// One task for each linked process. The task opens the link, and reopens it after a break.
 #[derive(Default)]
 pub(super) struct Links(RefCell<BTreeMap<Member, AbortHandle>>);
 
@@ -23,7 +23,8 @@ impl Links {
         self.0.borrow().is_empty()
     }
 
-    /// Starts `keep` for each wanted process that has no task, and ends the tasks of all others.
+    /// Spawns the task `keep` for each process in `wanted` that has no task. Aborts the tasks of processes that are not
+    /// in `wanted`.
     pub(super) fn update<F>(&self, wanted: &[Member], keep: impl Fn(Member) -> F)
     where
         F: Future<Output = ()> + 'static,

@@ -4,9 +4,9 @@
 //! The *mean* of a node is its fair share of copies, and its limits are 5 % below and above the mean. A node below its
 //! lower limit takes copies until it reaches the mean. So a joining node ends with its full share, not with 95 % of it.
 //!
-//! Each copy comes from the node that is farthest above its mean at that moment. This node first gives copies that this
-//! computation has placed, because no data has to move for them. Among the other copies, it prefers vbuckets whose
-//! token range starts closest to the receiver on the ring.
+//! Each copy comes from the node that is farthest above its mean at that moment. That donor first gives copies that
+//! were only just assigned to it, because they have no data there yet. Among its other copies, the donor prefers
+//! vbuckets whose token range starts closest to the receiver on the ring.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -66,8 +66,9 @@ impl Draft<'_> {
         self.load(to) > before
     }
 
-    /// Gives `to` one more copy through other nodes: A gives a copy to B, and B gives another one to `to`. A is a node
-    /// for which `has_spare` returns true. Returns false when no such chain exists.
+    /// Gives `to` one more copy through a chain of moves. For example, node A gives a copy to node B, and B gives
+    /// another copy to `to`. The chain starts at a node for which `has_spare` returns true. Returns false when no such
+    /// chain exists.
     fn chain_to(&mut self, to: Seat, has_spare: impl Fn(&Self, Seat) -> bool) -> bool {
         let seats = self.field.seats().count();
         let Some(hops) = chain::shortest(seats, to, |seat| has_spare(self, seat), |next| self.givers(next)) else {
@@ -75,8 +76,8 @@ impl Draft<'_> {
         };
         for (done, hop) in hops.iter().enumerate() {
             if !self.field.can_replace(self.set(hop.vbucket), hop.from, hop.to) {
-                // An earlier exchange of the chain changed the same vbucket. This is rare, so undo the chain instead of
-                // searching for another one.
+                // An earlier move of this chain has changed the same vbucket, so this move is no longer allowed. That
+                // is rare, so undo the chain instead of searching for another one.
                 hops.iter().take(done).rev().for_each(|hop| self.replace(hop.vbucket, hop.to, hop.from));
                 return false;
             }
@@ -148,7 +149,8 @@ impl Draft<'_> {
         })
     }
 
-    /// Moves one copy from `from` to the node with the most room that may hold it. Returns false when no node may.
+    /// Moves one copy from `from` to another node. Of the nodes that may hold the copy, picks the one with the most
+    /// room. Returns false when there is no such node.
     fn push_one(&mut self, from: Seat) -> bool {
         let best = |to: Seat| {
             self.held(from)
@@ -163,7 +165,8 @@ impl Draft<'_> {
         true
     }
 
-    /// Moves one copy from `from` to a node that passes another copy on ([`chain`]). Returns whether that was possible.
+    /// Takes one copy off `from` through a [`chain`] of moves that ends at a node with room. Returns false when no such
+    /// chain exists.
     fn push_along(&mut self, from: Seat) -> bool {
         self.receivers(from).into_iter().any(|to| self.chain_to(to, |_, seat| seat == from))
     }

@@ -1,11 +1,12 @@
-//! The connected instances by id. The newest connection of an id ends the older one.
+//! Allows one connection per instance id. An *instance* is a client of `fanout`. When an id connects again, its older
+//! connection ends.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::oneshot;
 
-/// The connected instances of a daemon, by id. Dropping a sender ends the connection of the instance.
+/// One channel for each connected instance id. Dropping the channel's sender ends that instance's connection.
 #[derive(Default)]
 pub(crate) struct Slots(Mutex<HashMap<String, oneshot::Sender<()>>>);
 
@@ -36,7 +37,7 @@ impl Slots {
 impl Slot<'_> {
     /// Waits until a newer connection has this id.
     pub(crate) async fn replaced(&mut self) {
-        // The sender never sends. The channel ends when the sender is dropped.
+        // No value ever arrives. The wait ends when `Slots::take` replaces the sender, which drops it.
         let _ = (&mut self.replaced).await;
     }
 }
@@ -44,7 +45,8 @@ impl Slot<'_> {
 impl Drop for Slot<'_> {
     fn drop(&mut self) {
         let mut senders = self.slots.lock();
-        // Closing the receiver identifies this slot's sender: the sender of a newer connection stays open.
+        // Free the id only if no newer connection has taken it. After `close`, this slot's sender reports `is_closed`,
+        // but a newer connection's sender does not.
         self.replaced.close();
         if senders.get(&self.id).is_some_and(oneshot::Sender::is_closed) {
             senders.remove(&self.id);

@@ -79,7 +79,7 @@ impl Drop for Connection {
 async fn read(connection: &Connection, stream: &TcpStream) -> Result<(), End> {
     let Connection { gateway, id, .. } = connection;
     let mut decoder = Decoder::new(gateway.command_bytes_max);
-    // Idle connections have no buffer.
+    // The loop frees this buffer whenever it is empty, so that idle connections take little memory.
     let mut buffer = BytesMut::new();
     let mut last = None;
     loop {
@@ -118,8 +118,8 @@ async fn read(connection: &Connection, stream: &TcpStream) -> Result<(), End> {
     }
 }
 
-/// Waits until the gateway has received this client's last published message from the cluster. So a later `Subscribe`
-/// or `Unsubscribe` does not affect that message.
+/// Waits until this client's last published message has come back from the cluster. This keeps the order of commands: a
+/// later `Subscribe` or `Unsubscribe` must not change whether the client receives that message.
 async fn wait_for(gateway: &Gateway, last: &mut Option<Published>) {
     if let Some(last) = last.take() {
         gateway.backlog.wait_for(last).await;

@@ -5,7 +5,7 @@
 //!
 //! A command passes these modules: [`connection`] reads bytes, and [`command`] finds the commands in them. [`gateway`]
 //! sends a published message to the cluster, and receives the messages of all gateways. [`hub`] matches them with the
-//! subscriptions ([`interests`], [`pattern`]) and puts them into the [`queue`] of each connection, which writes them.
+//! subscriptions ([`interests`], [`pattern`]) and puts them into the [`queue`] of each subscribed connection.
 
 mod args;
 mod backlog;

@@ -68,10 +68,11 @@ struct Lane {
     is_live: bool,
     /// Whether the lane's node has left the cluster. The lane then ends once every message in it has an outcome.
     is_leaving: bool,
-    /// Number of the first batch that was opened after the latest changeover (forced move of busy vbuckets) began.
+    /// Number of this lane's first batch after the start of the latest [`changeover`]. A changeover moves vbuckets to
+    /// new lanes while they still have unsettled messages.
     split_mark: u64,
-    /// For vbuckets that have moved to this lane: the end of their messages in the old lanes. To keep the order, this
-    /// lane holds back its newest batches until all messages before these positions have an outcome.
+    /// Positions in other lanes, from which vbuckets have moved to this lane. To keep each vbucket's order, this lane
+    /// holds back its newest batches until all messages before these positions have an outcome.
     waits_for: Vec<Mark>,
 }
 
@@ -126,8 +127,8 @@ impl Router {
         self.charge == 0 || self.charge + field_len <= self.options.in_flight_bytes_max
     }
 
-    /// Appends a message to the open batch of its lane (stream to a node). Passes the batch's outcomes and the
-    /// message's index to `handle`. Returns the lane, the result of `handle`, and whether a full batch was closed.
+    /// Picks the lane (stream to a node) for a message, and calls [`Window::append`] there. Returns the lane, the
+    /// result of `handle`, and whether a full batch was closed.
     #[inline]
     pub(crate) fn append<T>(
         &mut self,
@@ -144,8 +145,8 @@ impl Router {
         (slot, handle, is_closed)
     }
 
-    /// Returns the lane (stream to a node) for a message with this token (hash of its key). Also returns the vbucket if
-    /// the caller must record the lane with [`Router::set_pin`].
+    /// Returns the lane (stream to a node) for a message. `token` is the hash that selects the message's vbucket. Also
+    /// returns the vbucket if the caller must record the lane with [`Router::set_pin`].
     #[inline(never)]
     fn route(&mut self, token: Token) -> (Slot, Option<VBucketId>) {
         let Some(routes) = &self.routes else { return (self.home, None) };
@@ -178,8 +179,8 @@ impl Router {
         }
     }
 
-    /// Returns the lane for a vbucket's next message, when the previous message did not take the current leader's lane.
-    /// `right` is the leader's lane, if there is one.
+    /// Picks the lane for a vbucket whose previous message did not go to its current leader. `pin` says where that
+    /// message went. `right` is the lane to the current leader, if it is open.
     fn change_lane(&mut self, pin: Pin, destination: Option<usize>, right: Option<Slot>) -> Slot {
         let pinned = pin.lane.filter(|lane| !self.lane(*lane).window.is_settled(pin.mark));
         let Some(destination) = destination else {
@@ -231,8 +232,8 @@ impl Router {
         self.adopt(slot);
     }
 
-    /// Reuses a stream that the producer opened before it knew the leaders. When the connected node leads vbuckets that
-    /// have no lane yet, this lane takes them.
+    /// Gives a target to a lane that the producer opened before it knew the leaders. If the connected node leads
+    /// vbuckets without a lane, they use this lane. That saves opening another stream.
     fn adopt(&mut self, slot: Slot) {
         let Some(routes) = &mut self.routes else { return };
         let Some(lane) = self.lanes.get_mut(slot.at()).filter(|lane| lane.is_live && lane.target.is_none()) else {
@@ -250,8 +251,8 @@ impl Router {
         }
     }
 
-    /// Calls `act` with the window of a lane: its unsettled messages. Then subtracts the bytes of the messages that
-    /// `act` has settled from the bytes in flight.
+    /// Calls `act` with the window of a lane. If `act` settles messages, subtracts their size from the producer's bytes
+    /// in flight.
     pub(crate) fn act<T>(&mut self, slot: Slot, act: impl FnOnce(&mut Window) -> T) -> T {
         let window = &mut self.lane_mut(slot).window;
         let done = act(window);
@@ -275,9 +276,8 @@ impl Router {
         self.lane(slot).target.clone().filter(|_| self.routes.is_some())
     }
 
-    /// Another address for a lane (stream to a node) after its stream to `avoid` failed. In the newest cluster map, the
-    /// node at that address leads a vbucket of the lane's oldest unsettled messages. When there are several leaders,
-    /// `turn` selects one.
+    /// Picks the address to connect to after a lane's stream to `avoid` has failed. The candidates are the other nodes
+    /// that lead a vbucket of the lane's oldest unsettled batch. `turn` selects one of them, round robin.
     pub(crate) fn way_out(&self, slot: Slot, avoid: &str, turn: usize) -> Option<Arc<str>> {
         let routes = self.routes.as_ref()?;
         let tokens = self.lane(slot).window.oldest_tokens();
@@ -290,7 +290,7 @@ impl Router {
         leaders.get(at).map(|address| Arc::clone(address))
     }
 
-    /// Whether the connected node of a lane (stream to a node) leads no vbucket, by the newest cluster map.
+    /// Whether a lane is connected to a node that leads no vbucket in the newest cluster map.
     pub(crate) fn is_deserted(&self, slot: Slot) -> bool {
         let (Some(routes), Some(connected)) = (&self.routes, &self.lane(slot).connected) else { return false };
         !routes.destinations.is_empty()

@@ -30,8 +30,8 @@ pub(super) const OF_FIVE: Scenario = Scenario {
         setup.nodes = 5;
         setup.judge = |report, verdict| {
             judge(report, verdict);
-            // Some vbuckets have no copy on the killed node, so its death must not interrupt pushes to them. Pushes
-            // also pause briefly without any fault. So the limit is twice the 99th percentile of these pauses.
+            // Killing a node must not interrupt pushes to vbuckets that have no copy there. But pushes pause briefly
+            // even without a fault. So allow twice the 99th percentile of those ordinary pauses.
             let noise = percentile(report.interruptions.after("no fault"), 99);
             let others = report.interruptions.after("kill of another node");
             verdict.bound("interruption, no copy on the killed node", others, 99, noise * 2);

@@ -2,7 +2,7 @@
 //! may stop.
 //!
 //! Operators replace nodes in this way when machine images or container names change. The cluster must survive one more
-//! death at any moment. So in every second round, another node is killed.
+//! death at any moment. To test that, the scenario kills another node during every second replacement.
 
 use std::collections::VecDeque;
 use std::time::Duration;

@@ -15,8 +15,8 @@ impl CommittedOnly {
     }
 }
 
-/// Runs after each event of a node. If the node shows messages that no node has shown to readers before, every ISR
-/// member must have these messages.
+/// Runs after each event of a node. When the node is the first to make messages visible to readers, checks that every
+/// ISR member has these messages.
 pub(super) fn look(world: &mut World, at: usize) -> Result<(), Broken> {
     let Some(process) = &world.nodes[at].process else { return Ok(()) };
     for vbucket in world.vbuckets.iter() {

@@ -23,7 +23,7 @@ const HASH_EVERY: u64 = 16;
 /// The signal that a kill sends to the process.
 const SIGKILL: i32 = 9;
 
-/// The state of a replica that the recorder has already recorded.
+/// The last recorded state of a replica.
 #[derive(Clone, Copy, Debug)]
 struct Seen {
     lineage: Lineage,
@@ -40,7 +40,7 @@ struct Chain {
     hash: u64,
 }
 
-/// The state of every node that the recorder has already recorded. Nodes are identified by their index.
+/// The last recorded state and the running log hash of each replica, by node index and vbucket.
 #[derive(Default)]
 pub(super) struct Nodes {
     seen: BTreeMap<(usize, VBucketId), Seen>,
@@ -109,8 +109,8 @@ impl World {
         self.record(|| Event::IncarnationStart(IncarnationStart { node, pid, cluster, member }));
     }
 
-    /// Records the acknowledgements in an outcome, for the vbuckets that this node leads. The leaders of the other
-    /// vbuckets record the other acknowledgements.
+    /// Records that the node with the index `at` has acknowledged the committed messages of a push. Skips vbuckets that
+    /// this node does not lead, because their leaders record those acknowledgements.
     pub(in crate::sim) fn record_answer(&mut self, at: usize, outcome: &PartOutcome) {
         if self.recorder.is_none() {
             return;
@@ -169,8 +169,8 @@ impl World {
         if lineage_base(lineage).0 == from {
             recorder.nodes.chains.insert(key, Chain { next: from, hash: 0 });
         }
-        // A replica can skip missing offsets, and continue its log at a higher offset. The hash would lack the skipped
-        // messages, so record no hash for this log.
+        // If the replica has skipped offsets, its hash would differ from those of the other replicas. Stop hashing this
+        // log then.
         let Some(mut chain) = recorder.nodes.chains.remove(&key).filter(|chain| chain.next == from) else { return };
         for (epoch, payload) in held {
             let mut hasher = FxHasher::default();
@@ -239,7 +239,8 @@ fn look_at(
         let (cluster, from, to, why) = (cluster(), end, known.end, "its leader's log goes on elsewhere".to_owned());
         events.push(Event::Truncate(Truncate { cluster, member, vbucket, lineage, from, to, why }));
     }
-    // A replica can skip missing offsets, and continue its log at a higher start. Record no append below this start.
+    // A replica can skip messages that it cannot get. Its log then begins at a higher `start`. Record no append for the
+    // skipped offsets.
     let mut from = known.end.max(start);
     let epochs = if from < end { replica.summary().epochs } else { EpochHistory::default() };
     while from < end {

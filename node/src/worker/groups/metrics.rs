@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use super::report::GroupReport;
 
-/// Each node reports at most this many groups, in the order of their names.
+/// A node exports metrics for at most this many groups: the first ones by name.
 const GROUPS_MAX: usize = 1_024;
 
 /// Name, type and help text of a metric, and its value.

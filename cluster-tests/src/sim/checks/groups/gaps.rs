@@ -6,8 +6,9 @@ use broky_proto::id::VBucketId;
 use super::Broken;
 use super::view::Position;
 
-/// Checks a gap that the group reports to a member. Does not check the number of lost messages if the gap may contain
-/// postponed messages. The group drops postponed messages from its memory, to read them again later.
+/// Checks that a gap notice has the right number of lost messages, and that a resent notice is unchanged. Skips the
+/// first check when the gap may cover messages of a postponed key_partition, because the group does not keep those in
+/// memory.
 pub(super) fn check(position: &mut Position, vbucket: VBucketId, gap: Gap) -> Result<(), Broken> {
     match position.unconfirmed.replace(gap) {
         Some(sent) if sent == gap => return Ok(()),
