@@ -118,7 +118,7 @@ fn send(stream: &mut (impl Read + Write), request: &str) -> io::Result<String> {
     Ok(answer)
 }
 
-/// Connects to the first address of the host that accepts a connection.
+/// Resolves `address`, and tries each IP address until one accepts the connection.
 fn connect(address: &str, timeout: Duration) -> io::Result<TcpStream> {
     let mut failed = io::Error::new(io::ErrorKind::NotFound, "the host has no address");
     for address in address.to_socket_addrs()? {

@@ -40,7 +40,8 @@ struct Member {
     weight: u32,
     credit: u64,
     outstanding_messages: u64,
-    /// Whether the member has stalled: it missed an ack deadline or, with `--affinity`, gave no credit for that long.
+    /// Whether the member has stalled: it missed an ack deadline. With `--affinity`, also true after it gave no credit
+    /// for the length of an ack deadline.
     is_silent: bool,
 }
 

@@ -27,7 +27,7 @@ use crate::exit::{INTERRUPTED, fail};
 pub enum Ending {
     /// The user interrupts the command with Ctrl-C: SIGINT.
     Interrupt,
-    /// Another program ends the command (SIGTERM), or its terminal was closed (SIGHUP).
+    /// Another program ends the command (SIGTERM), or the command's terminal was closed (SIGHUP).
     Terminate,
 }
 
@@ -51,7 +51,7 @@ pub enum NodeSignal {
     Stop,
     /// SIGHUP, which by convention asks a service to read its files again. A node only logs a line.
     Reload,
-    /// A signal without a use in a node, which only logs a line. Contains the signal's name.
+    /// The node logs this signal, and otherwise ignores it. Contains the signal's name.
     Unused(&'static str),
 }
 
@@ -84,8 +84,8 @@ impl Signals<NodeSignal> {
     /// # Panics
     /// Outside of a tokio runtime.
     pub fn of_node() -> io::Result<Self> {
-        // A shell starts the background jobs of a script with SIGQUIT ignored, because Ctrl-\ sends it to all processes
-        // of the terminal. A handler would undo that.
+        // Ctrl-\ sends SIGQUIT also to the background jobs of a script, so a shell starts them with SIGQUIT ignored. In
+        // that case install no handler, so that the signal stays ignored.
         let quit = (!is_ignored(Number::QUIT)).then_some((NodeSignal::Stop, Number::QUIT));
         let others = [
             (NodeSignal::Stop, Number::INT),
@@ -120,7 +120,7 @@ impl<T: Copy> Signals<T> {
     }
 }
 
-/// Whether the process has ignored this signal since its start.
+/// Whether this process ignores the signal. A process inherits this setting from its parent.
 fn is_ignored(number: Number) -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));

@@ -102,10 +102,11 @@ impl Evidence {
         unreachable.iter().filter(|(_, report)| is_fresh(report)).map(|(member, _)| pb_member(*member)).collect()
     }
 
-    /// Records that a peer cannot be reached, and reports that to the leader at once.
+    /// Records that a peer cannot be reached, and reports that to the raft leader at once.
     pub(super) fn report_unreachable(&self, member: Member, how: NoAnswer, by: Option<Member>) {
         self.note_unreachable(member, how);
-        // If this process is the raft leader, it sends no heartbeats. So it passes the report to its own detector.
+        // Heartbeats carry the report to the raft leader. This process may be the raft leader itself, so also notify
+        // its own detector.
         self.suspect(Suspicion { member, how, by });
         self.heartbeat_due.notify_one();
     }
@@ -129,14 +130,14 @@ impl Evidence {
         }
     }
 
-    /// Records that a majority of the voters finds the leader silent. `since` is when this process last heard the
+    /// Records that a majority of the voters finds the raft leader silent. `since` is when this process last heard that
     /// leader.
     pub(super) fn note_lost_leader(&self, member: Member, since: Instant) {
         *lock(&self.lost_leader) = Some(LostLeader { member, since, agreed: Instant::now() });
     }
 
-    /// Deletes the record of a silent former leader, because a leader has answered. From now on, that leader detects
-    /// silent members.
+    /// Forgets the [`LostLeader`]. Call this when a raft leader has answered: the answering leader now detects silent
+    /// members.
     pub(super) fn forget_lost_leader(&self) {
         *lock(&self.lost_leader) = None;
     }

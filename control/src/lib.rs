@@ -146,8 +146,8 @@ impl From<GroupError> for ControlError {
                 Self::Ended(End::Retired { directory: path, reason })
             }
             GroupError::Store(error) if error.is_disk() => Self::Disk(error.into()),
-            // Raft failed to start from a database that has just passed a full check. So the disk has failed since
-            // then.
+            // The database passed a full check just before raft started. So a raft error means that the disk failed
+            // after that check.
             error @ GroupError::Raft(_) => Self::Disk(error.into()),
             error @ (GroupError::Store(_) | GroupError::System(_)) => Self::Group(error.into()),
         }
@@ -168,9 +168,11 @@ impl Control {
         Box::pin(Self::start(config, listener, data))
     }
 
-    /// Waits until this process is registered in a cluster and has applied its own registration. If all other nodes
-    /// died, this process would re-found the cluster from its own state. So this state must contain the process itself.
+    /// Waits until this process is registered in a cluster, and has applied the registration to its local state.
     /// Returns `Err` when the process can never be registered.
+    ///
+    /// If all other nodes die, this process rebuilds the cluster from its local state. That is why the local state must
+    /// contain the registration.
     pub fn registered(&self) -> Pending<'_, Result<Member, End>> {
         Box::pin(async move {
             let (mut me, mut ended, mut map) = (self.0.node.watch_me(), self.0.node.watch_end(), self.map());
@@ -319,8 +321,8 @@ async fn reopen(shared: &Arc<Shared>, directory: &Path) -> Result<Option<Arc<Gro
         }
         newest = Some(keep);
     }
-    // A group without a seed, its initial state, is left over from an interrupted founding or join. No other process
-    // waits for this raft id, so the database can be deleted.
+    // A raft group without its initial state (the *seed*) is left over from an interrupted founding or join. No other
+    // process waits for this raft member, so its database can be deleted.
     if let Some(unfounded) = newest.take_if(|group| !group.is_seeded()) {
         unfounded.retire().await;
     }

@@ -23,7 +23,7 @@ use super::voters::{Change, View};
 /// A member of the raft group that lacks at most this many log entries counts as caught up.
 const LAG_MAX: u64 = 50;
 
-/// Runs the steward while this process leads the group. Never returns.
+/// Runs the steward whenever this process is the raft leader. Never returns.
 pub(super) async fn keep_in_order(shared: Arc<Shared>, group: Arc<Group>) {
     let mut map = group.replicated.map();
     let mut metrics = group.raft.server_metrics();
@@ -55,8 +55,8 @@ struct Steward {
     /// The raft ids that this steward has ever seen registered. When such a raft id is not registered any more, its
     /// process was forgotten or replaced. The steward then removes the raft id from the group at once.
     registered: BTreeSet<RaftId>,
-    /// The version of the map in which no replica or vbucket leader had to move. The steward looks for moves again when
-    /// the map is newer.
+    /// The map version at which the steward last found nothing to move. The steward looks for moves again when the map
+    /// is newer.
     settled: Option<MapVersion>,
     /// The epoch of each vbucket, and when it began. The time is `None` when the epoch is older than this steward.
     epochs: BTreeMap<VBucketId, (Epoch, Option<Instant>)>,
@@ -103,8 +103,8 @@ impl Steward {
             self.group.write(Request::Seed(Box::new(seed.clone()))).await?;
             return Ok(true);
         }
-        // A new leader may not have applied every committed entry yet, so this decision may be based on an old state.
-        // That is safe, because the state checks each command again when it is applied.
+        // A new raft leader may not have applied every committed entry yet, so it may decide on outdated state. That is
+        // safe, because the state machine validates each command when applying it.
         match self.next_step() {
             Next::Resign(successors) => {
                 self.shared.resign(&self.group, |id| successors.contains(id)).await;

@@ -55,9 +55,9 @@ impl Run {
 /// prefix included.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Entry {
-    /// Start of the message's tag and length.
+    /// Start of the message's protobuf field: the tag, the length prefix, and then the message.
     pub start: u32,
-    /// Length of the message, its tag and length included.
+    /// Length of the whole protobuf field, with the tag and the length prefix.
     pub len: u32,
     /// Start of the key.
     pub key_start: u32,
@@ -143,14 +143,15 @@ pub(crate) struct Feed {
     notes: VecDeque<BlockSeq>,
     /// Below this block, the feed has dropped the cached results of pattern matching (`Slot::matches`).
     matches_floor: BlockSeq,
-    /// Bytes of cached deliveries: copies of the messages that match an interest, which its readers share.
+    /// Total size of the cached deliveries. Each is a copy of a block's messages that match one interest. The readers
+    /// of that interest share the copy.
     gathered_bytes: usize,
     /// Blocks below this one may belong to an earlier lineage, be hidden from readers, or repeat messages of another
-    /// block. So a subscription that reads messages from before it opened must check each message in these blocks. All
-    /// gap notes are below this block, too.
+    /// block. So a subscription that starts in the past must filter these blocks message by message. All gap notes are
+    /// below this block, too.
     stale_until: BlockSeq,
-    /// A lower bound for the next block of every reader, and at most [`Feed::tail`]. While the bound is above the
-    /// oldest block, no reader needs that block. The feed can then evict it without checking each reader.
+    /// No reader's position is below this block. The feed can evict earlier blocks without checking each reader. At
+    /// most [`Feed::tail`].
     pub(crate) behind_floor: BlockSeq,
     /// Bytes of all blocks ever added.
     pub(crate) bytes_total: u64,
@@ -158,26 +159,26 @@ pub(crate) struct Feed {
     messages_total: u64,
 }
 
-/// A feed caches which messages of its newest blocks match each interest, and copies of these messages. When the copies
-/// exceed 4 MiB, the feed drops the oldest results. Readers then match those blocks themselves.
+/// For its newest blocks, a feed caches a copy of the messages that match each interest. When the copies exceed 4 MiB,
+/// the feed drops the match results of the oldest blocks. Readers then match those blocks themselves.
 const GATHERED_BYTES_MAX: usize = 4 << 20;
 /// The feed caches the results of pattern matching for at most this many of its newest blocks.
 const MATCHED_BLOCKS_MAX: u64 = 256;
 
 impl Feed {
-    /// Whether the feed may hold blocks that are not part of the current logs (see `stale_until`). A subscription that
-    /// reads messages from before it opened must then check each message.
+    /// Whether the feed may hold hidden blocks, relayed blocks, or blocks of a replaced log. A subscription that starts
+    /// in the past must then filter the blocks message by message.
     pub(crate) fn is_stale(&self) -> bool {
         self.oldest < self.stale_until
     }
 
-    /// Records that some blocks in the feed are hidden, relayed, or belong to a replaced log. Subscriptions that start
-    /// in the past must then check each message in the present blocks.
+    /// Marks all blocks so far as stale ([`Feed::is_stale`]).
     pub(crate) fn note_stale(&mut self) {
         self.stale_until = self.tail();
     }
 
-    /// Records that a reader continues at block `next`, so that the eviction of this block checks the readers.
+    /// Records that a reader continues at block `next`. Evicting this block or a later one then requires a check for
+    /// readers that have not read it.
     pub(crate) fn note_behind(&mut self, next: BlockSeq) {
         self.behind_floor = self.behind_floor.min(next);
     }
@@ -238,7 +239,7 @@ impl Feed {
         scan_stored(self.slot(seq)?.block.encoded()).map(|(_, fields)| fields.ts_broker)
     }
 
-    /// Counts `bytes` that a reader copied to build a delivery. The feed keeps the copy for further readers.
+    /// Records that a reader added a delivery of this size to the feed's cache.
     pub(crate) fn note_gathered(&mut self, bytes: usize) {
         self.gathered_bytes += bytes;
     }
@@ -247,8 +248,8 @@ impl Feed {
         seq >= self.matches_floor
     }
 
-    /// Drops the match results of the oldest blocks, while too many blocks have them ([`MATCHED_BLOCKS_MAX`]) or their
-    /// copied messages are too large ([`GATHERED_BYTES_MAX`]).
+    /// Drops cached match results, oldest block first, until the cache is within [`MATCHED_BLOCKS_MAX`] and
+    /// [`GATHERED_BYTES_MAX`]. Always keeps the results of the block `newest`.
     fn forget_matches(&mut self, newest: BlockSeq) {
         self.matches_floor = self.matches_floor.max(self.oldest);
         while self.matches_floor < newest

@@ -25,7 +25,7 @@ use crate::poll::Reader;
 /// from the leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Range {
-    /// The latest lineage of the vbucket that the reader knows.
+    /// The vbucket's newest lineage, as far as the reader knows.
     pub lineage: Lineage,
     /// The first offset. `None` for the oldest one that the leader has in memory.
     pub from: Option<Offset>,
@@ -42,13 +42,13 @@ pub struct Range {
 pub struct Filling {
     lacking: BTreeMap<VBucketId, Range>,
     queue: VecDeque<Queued>,
-    /// The start cursors of the subscription, ascending by vbucket. They keep the lineages from when it opened. The
-    /// reader learns of a newer lineage from the feed, after the older messages from other nodes.
+    /// The start cursors of the subscription, ascending by vbucket. Their lineages never change. The reader learns of a
+    /// newer lineage from the feed, after the history from other nodes.
     starts: Vec<v1::Cursor>,
     /// Whether the subscription's confirmation waits for leaders to report their start offsets.
     is_unconfirmed: bool,
-    /// The position in this node's retained values (the last message with `retain` of each key). The reader gets these
-    /// values last. `None` when it needs no more of them.
+    /// How far the reader has read this node's retained values, which follow the history from other nodes. `None` when
+    /// the reader needs no more retained values.
     latest: Option<Latest>,
 }
 
@@ -56,8 +56,8 @@ pub struct Filling {
 enum Queued {
     /// An encoded `Delivery`.
     Delivery(Bytes),
-    /// The stream on which another node sent the history of these vbuckets has ended. The flag is false if the stream
-    /// broke early. The node then requests the rest again.
+    /// The leader's history stream for these vbuckets has ended. The flag is false if the stream broke early. This node
+    /// then requests the rest again.
     End(Vec<VBucketId>, bool),
 }
 
@@ -119,9 +119,9 @@ impl Filling {
         self.queue.push_back(Queued::Delivery(delivery));
     }
 
-    /// Handles the end of a stream from another node. Returns the ranges that the node must request again at once,
-    /// because the stream ended before it reported their start offsets. The confirmation and all messages wait for
-    /// these offsets.
+    /// Handles the end of a leader's history stream. Returns the ranges whose start offsets the leader has not
+    /// reported. The caller must request these ranges again at once, because the confirmation and all messages wait for
+    /// the start offsets.
     pub(crate) fn end(&mut self, mut vbuckets: Vec<VBucketId>, is_whole: bool) -> Vec<(VBucketId, Range)> {
         let mut unheard = Vec::new();
         if self.is_unconfirmed() {
@@ -151,7 +151,7 @@ impl Filling {
         Some(self.starts.clone())
     }
 
-    /// Records the start offsets that a leader reports in its first delivery of older messages.
+    /// Records the start offsets that a leader reports at the beginning of its history stream.
     fn hear_begin(&mut self, delivery: &Bytes) {
         if self.is_unconfirmed()
             && !is_messages(delivery)
@@ -168,8 +168,8 @@ impl Filling {
 }
 
 impl Reader<'_> {
-    /// Returns the next delivery of history (messages from before a subscription opened) that other nodes sent. After
-    /// the last delivery, returns the retained values of this node.
+    /// Returns the next frame that the reader needs before it reads the feeds. A pending confirmation comes first, then
+    /// the history from other nodes, then the retained values of this node.
     pub(crate) fn poll_fill(&mut self) -> Filled {
         loop {
             let allowance = self.subscription.allowance();
@@ -188,8 +188,8 @@ impl Reader<'_> {
                     filling.latest = None;
                 }
                 let messages = values.messages;
-                // A client needs a flag in the last frame to know that it has all retained values. Another node needs
-                // none, because its stream ends.
+                // For a client, a flag marks the last frame of retained values. When the reader is another node, the
+                // end of the stream has this role.
                 let Some(framed) = values.into_frame(self.subscription.is_local) else {
                     return if allowance == 0 { Filled::Waits } else { continue };
                 };
@@ -240,8 +240,9 @@ fn take(filling: &mut Filling, delivery: Bytes, allowance: u64) -> Option<Taken>
             note(&mut filling.lacking, gap.vbucket, Offset(gap.to));
         }
         for cursor in &mut told.cursors {
-            // Report the lineage in which the subscription started. The leader's lineage may be newer than this node's.
-            // Then this node's next cursor would take the client back to an older lineage.
+            // Report the lineage in which the subscription started, not the leader's. The leader may be in a newer
+            // lineage than this node. With the leader's lineage, the client would see the lineage go back at this
+            // node's next cursor.
             cursor.lineage = start_of(&mut filling.starts, cursor.vbucket).map_or(cursor.lineage, |it| it.lineage);
             note(&mut filling.lacking, cursor.vbucket, Offset(cursor.offset));
         }

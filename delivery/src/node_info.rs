@@ -17,8 +17,8 @@ pub struct DeliveryConfig {
     pub vbuckets: VBucketCount,
     /// Number of feeds. Feed `n` carries the vbuckets with a number that is `n` modulo the number of feeds.
     pub feeds: u16,
-    /// After this many bytes of new blocks, the next heartbeat carries the reader's cursors (its positions), if the
-    /// reader has caught up. So a client's resume position also advances while no message matches.
+    /// After this many bytes of new blocks, a reader that has caught up gets its cursors with the next heartbeat. So a
+    /// client's resume position also advances while no message matches.
     pub cursor_interval_bytes: u64,
 }
 

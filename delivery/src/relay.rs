@@ -27,14 +27,14 @@ use crate::poll::SCAN_BYTES_MAX;
 use crate::stats::DeliveryStats;
 use crate::view::{History, Kind};
 
-/// Identifies a relay: another node that reads here.
+/// Identifies a *relay*: another node that reads messages from this node, for its own subscribers.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct RelayId(usize);
 
 /// The next frame for a *relay*: another node that reads here for its own subscribers.
 #[derive(Clone, Debug)]
 pub enum Relayed {
-    /// Messages, framed as a delivery. The relay wants no other message in the offsets of `spans`.
+    /// Messages, framed as a delivery. They are all the messages in `spans` that the relay wants.
     Block {
         /// A gRPC prefix, and an encoded `Delivery` that contains only messages.
         framed: Bytes,
@@ -47,12 +47,13 @@ pub enum Relayed {
         /// The offsets that this frame covers.
         spans: Vec<Span>,
     },
-    /// Confirms a new interest: from now on, the other node receives the matching messages. Has that node's number for
-    /// the interest, and the offsets that were skipped since the last frame.
+    /// Confirms a new interest: from now on, the relay receives the matching messages. The first field is the relay's
+    /// id for the interest. The second has the offsets that were skipped since the last frame.
     Wanted(u64, Vec<Span>),
-    /// These offsets contain no message that the relay wants. No other frame covers them.
+    /// Advances the relay's positions past these offsets, which hold no message that the relay wants. No other frame
+    /// covers them.
     Passed(Vec<Span>),
-    /// The answer to a request for a vbucket: from now on, the relay receives its messages.
+    /// Confirms the relay's request for a vbucket: from now on, the relay receives the vbucket's messages.
     Watching {
         /// The vbucket.
         vbucket: VBucketId,
@@ -65,8 +66,8 @@ pub enum Relayed {
         /// Offsets that the relay requested, but that are lost or evicted.
         gaps: Vec<v1::Gap>,
     },
-    /// The relay receives no more messages of this vbucket until it requests the vbucket again. The number is the one
-    /// that the relay chose for its last request.
+    /// The relay receives no more messages of this vbucket until it requests the vbucket again. The second field is the
+    /// id (`watch`) of the relay's last request.
     Left(VBucketId, u64),
 }
 
@@ -75,7 +76,7 @@ struct Watched {
     watch: u64,
     /// The first offset that the relay has not read.
     next: Offset,
-    /// The other node knows all offsets below this one: it got their messages, or a notice that they were skipped.
+    /// For each offset below this one, the relay got either the message or a notice that the offset was skipped.
     told: Offset,
 }
 
@@ -165,7 +166,7 @@ impl RelayHandler<'_> {
         relay.asked.into_iter().for_each(|interest| self.interests.release(interest));
     }
 
-    /// Returns the relays that got something to read since the last call. Poll them.
+    /// Returns the relays that have become ready since the last call. The caller must poll each of them.
     pub fn take_woken(&mut self) -> Vec<RelayId> {
         std::mem::take(&mut self.relays.woken)
     }
@@ -178,7 +179,7 @@ impl RelayHandler<'_> {
         let interest = self.interests.acquire(key, self.feeds.per_feed(Feed::tail));
         relay.interests.insert(name, interest);
         if !relay.asked.insert(interest) {
-            // The other node already has this interest under another number. Keep only one reference per node.
+            // The relay already has this interest under another `name`. Keep only one reference per relay.
             self.interests.release(interest);
         }
         let passed = relay.pass();
@@ -195,11 +196,11 @@ impl RelayHandler<'_> {
         }
     }
 
-    /// Starts to relay a vbucket, at `from` or at the vbucket's end if `from` is `None`. `watch` is a number that the
-    /// relay chose for this request. Answers repeat it.
+    /// Starts to relay a vbucket at `from`. Without `from`, starts at the end of the log. `watch` is the relay's id for
+    /// this request, and the answer repeats this id.
     ///
-    /// If the vbucket is not in sync here, or `from` is ahead of this node, the relay receives [`Relayed::Left`]. It
-    /// must then read from the current leader.
+    /// If the vbucket is not in sync here, or `from` is ahead of this node, the relay receives [`Relayed::Left`]. The
+    /// relay must then read from the current leader.
     pub fn watch(&mut self, id: RelayId, vbucket: VBucketId, watch: u64, from: Option<(Lineage, Offset)>) {
         let view = self.feeds.view(vbucket);
         let mut gaps = Vec::new();
@@ -231,8 +232,8 @@ impl RelayHandler<'_> {
         }
     }
 
-    /// Reports to each relay the offsets that were skipped since its last frame, because it wants none of their
-    /// messages. So the other node's positions advance while nothing matches.
+    /// Reports to each relay the offsets without a matching message since the relay's last frame. So a relay's
+    /// positions advance even while nothing matches.
     pub fn pass(&mut self) {
         for (at, relay) in &mut self.relays.table {
             let passed = relay.pass();
@@ -245,8 +246,8 @@ impl RelayHandler<'_> {
         }
     }
 
-    /// Returns the next frame for a relay. Returns `None` if the relay has read everything. When the relay can read
-    /// more, [`RelayHandler::take_woken`] returns it.
+    /// Returns the next frame for a relay, or `None` if the relay has read everything. When there is more to read,
+    /// [`RelayHandler::take_woken`] returns the relay's id.
     pub fn poll(&mut self, id: RelayId) -> Option<Relayed> {
         let relay = self.relays.table.get_mut(id.0)?;
         let next = relay.control.pop_front();
@@ -339,8 +340,8 @@ impl Relay {
         }
     }
 
-    /// Finds the messages of a block that the relay, a node that reads here, must get. `is_matched` is true if the
-    /// block was already matched with all interests of the relay. Otherwise this function matches each message itself.
+    /// Finds the messages of a block that the relay must get. `is_matched` says whether the block's cached match
+    /// results cover all interests of the relay. If not, this function matches each message itself.
     fn found_in(&self, slot: &Slot, is_matched: bool, wanted: Wanted, interests: &Interests) -> Option<Found> {
         let found = match slot.matches.as_ref().filter(|_| is_matched) {
             Some(matches) => matches.union(|interest| self.asked.contains(&interest), &slot.block),
@@ -380,8 +381,9 @@ impl Relay {
         (!pieces.is_empty()).then_some(Found::Some(pieces))
     }
 
-    /// Whether the other node needs all offsets of a block, or only some. `None` if it needs none. It needs no offsets
-    /// that it has read, that belong to a replaced log, or that are in a vbucket that it did not request.
+    /// Whether the relay needs all offsets of a block, some, or none (`None`). The relay needs a run of offsets only if
+    /// its position in that vbucket is within the run. This excludes offsets already read, replaced logs, and
+    /// unrequested vbuckets.
     fn wanted_runs(&self, block: &Block) -> Option<Wanted> {
         let goes_on = |vbucket, first: Offset, end: Offset| {
             self.watched.at(vbucket).map(|watched| (first <= watched.next && watched.next < end, first == watched.next))
@@ -403,8 +405,8 @@ impl Relay {
         run.is_some_and(|run| run.first <= watched.next) && fields.offset >= watched.next.0
     }
 
-    /// Moves the relay's positions past a block. If the relay gets a frame for the block (`is_told`), returns the
-    /// offsets that this frame covers.
+    /// Moves the relay's positions past a block. `is_told` says whether the caller sends the relay a frame for this
+    /// block. If so, returns the offsets that the frame covers.
     fn come_to(&mut self, block: &Block, is_told: bool) -> Vec<Span> {
         let mut spans = Vec::new();
         for run in block.runs.iter() {

@@ -1,8 +1,8 @@
 //! The limits of the machine and the container for this process: memory, open files, cores.
 //!
-//! A container's memory limit is that of its control group (cgroup), version 1 or 2. A group is also bound by the
-//! limits of the groups above it. `ulimit -v` and `-d` limit the memory of a process on any machine. The least of all
-//! these counts.
+//! A container's memory limit is that of its control group (cgroup), version 1 or 2. A cgroup is also bound by the
+//! limits of its ancestors. `ulimit -v` and `-d` limit the memory of a process on any machine. The lowest of these
+//! limits applies.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -50,8 +50,8 @@ impl MemoryLimit {
     }
 }
 
-/// An allowance for address space that a node reserves without using it, which counts against `ulimit -v`. A node on
-/// two cores reserves 300 MiB.
+/// A node reserves address space that it does not use: 300 MiB on two cores. `ulimit -v` includes such space, so this
+/// much of that limit is set aside.
 const UNUSED_ADDRESS_BYTES: u64 = 350 << 20;
 /// How much memory a busy node uses at most in addition to `--memory`. Measured with a `--memory` of 512 MiB, 32
 /// publishers of 1 MiB messages, one fast subscriber and one stalled subscriber. With one publisher, the extra memory
@@ -90,8 +90,8 @@ pub(crate) fn cores() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }
 
-/// The least memory limit of a process' control group and the groups above it. `cgroup` and `mountinfo` are the files
-/// of these names in `/proc/self`.
+/// The lowest memory limit of a process's cgroup and its ancestors. The arguments are the contents of
+/// `/proc/self/cgroup` and `/proc/self/mountinfo`.
 fn control_group_bytes(cgroup: &str, mountinfo: &str, read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
     let mut limits = Vec::new();
     for line in cgroup.lines() {
@@ -104,12 +104,12 @@ fn control_group_bytes(cgroup: &str, mountinfo: &str, read: impl Fn(&Path) -> Op
             _ => continue,
         };
         let Some((root, mount_point)) = mount else { continue };
-        // In a container, `path` can be the group's path on the host, although only the container's own group is
-        // mounted. Then the mount point is the group.
+        // A container may mount only its own cgroup, while `path` is the cgroup's path on the host. Then the mount
+        // point itself is the cgroup's directory.
         let group = mount_point.join(Path::new(path).strip_prefix(root).unwrap_or(Path::new("")));
         let groups = group.ancestors().take_while(|group| group.starts_with(&mount_point));
-        // When there is no limit, version 2 writes "max", which is no number and is skipped. Version 1 writes a number
-        // that is greater than the memory of any machine.
+        // Without a limit, cgroup v2 reports "max", which does not parse and is skipped. Cgroup v1 reports a number
+        // that exceeds the memory of any machine.
         limits.extend(groups.filter_map(|group| read(&group.join(limit_file))?.trim().parse::<u64>().ok()));
         // Version 1 also reports the lowest limit of the parent groups, even if they are not mounted here.
         let stat = read(&group.join("memory.stat")).unwrap_or_default();
@@ -144,7 +144,7 @@ mod tests {
     const V1: &str = "31 23 0:28 / /sys/fs/cgroup/cpu rw - cgroup cgroup rw,cpu\n\
                       32 23 0:29 / /sys/fs/cgroup/memory rw - cgroup cgroup rw,memory";
 
-    /// The memory limit of a process whose system has only these files.
+    /// The cgroup memory limit, read from a fake file system. `files` has pairs of path and content.
     fn limit(cgroup: &str, mountinfo: &str, files: &[(&str, &str)]) -> Option<u64> {
         let read = |path: &Path| {
             let file = files.iter().find(|(name, _)| Path::new(name) == path);

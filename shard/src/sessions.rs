@@ -65,7 +65,7 @@ impl Stage {
         }
     }
 
-    /// Whether the follower has caught up in this vbucket, in a replication that began after frame number `seq`.
+    /// Whether the vbucket is live, and its replication on this link started or restarted after frame `seq`.
     pub(crate) fn is_newer_than(self, seq: u64) -> bool {
         matches!(self, Self::Live { begun, .. } if begun > seq)
     }
@@ -79,8 +79,7 @@ impl Stage {
     }
 }
 
-/// The log ends that a follower confirms when it acknowledges a frame: none, the ends of a block's messages, or given
-/// offsets.
+/// The offsets that a follower's logs reach with a frame. The leader relies on them once the frame is acknowledged.
 #[derive(Clone, Debug)]
 pub(crate) enum Ends {
     Nothing,
@@ -131,8 +130,8 @@ impl InFlight {
     }
 }
 
-/// Retained values of a vbucket that the leader still has to send, because they are older than the follower's log. The
-/// leader continues at offset `next`, and stops at `below`, the start of the follower's log.
+/// The offsets `[next, below)`, whose retained values the leader still has to send. `below` is the start of the
+/// follower's log, so the follower cannot get these values from blocks.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Lacking {
     pub(crate) next: Offset,
@@ -154,8 +153,8 @@ pub(crate) struct Pass {
     pub(crate) at: BlockSeq,
 }
 
-/// Commits that the next notice reports to the follower: numbers of whole frames (`seqs`), and high watermarks of
-/// vbuckets (`highs`).
+/// The commits that the leader has not yet reported to the follower. `seqs` identifies the frames whose messages are
+/// all committed. `highs` has new high watermarks of single vbuckets.
 #[derive(Debug, Default)]
 pub(crate) struct Notices {
     pub(crate) seqs: Vec<u64>,
@@ -311,7 +310,8 @@ impl Session {
         seq
     }
 
-    /// Handles an acknowledgement. Calls `holds` with each log end that the follower confirms by it.
+    /// Handles the acknowledgement of all frames up to `seq`. Calls `holds` with each vbucket in these frames, and the
+    /// offset that the follower's log has reached.
     ///
     /// Returns false when the follower breaks the protocol: the leader never sent a frame with the number `seq`.
     pub(crate) fn handle_ack(&mut self, seq: u64, mut holds: impl FnMut(VBucketId, Offset)) -> bool {

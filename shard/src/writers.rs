@@ -16,7 +16,7 @@ pub(crate) struct SetId(pub(crate) u16);
 
 #[derive(Debug)]
 struct Writer {
-    /// The nodes of the replica set, without this one, ascending.
+    /// The nodes of the replica set, without the local node, ascending.
     nodes: Vec<NodeId>,
     /// Number of vbuckets with this replica set.
     vbuckets: usize,
@@ -43,8 +43,8 @@ impl Writers {
         *self.set_of.at(vbucket)
     }
 
-    /// Sets the other nodes that hold copies of a vbucket. When no vbucket is left in its former replica set, returns
-    /// the arena of that set's open block, for the caller to close.
+    /// Moves a vbucket to the replica set of this node and `others`. If the former set now has no vbuckets, returns the
+    /// arena of that set's open block. The caller must close this arena.
     ///
     /// # Panics
     /// When the open block has messages of the vbucket: the caller has to flush first.

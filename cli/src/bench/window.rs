@@ -11,8 +11,7 @@ use tokio::sync::Notify;
 
 use super::units::{narrow, wide};
 
-/// Number of segments in a window (the messages that publishers may be ahead). So the publishers' limit rises in steps
-/// of an eighth of the window.
+/// The capacity of a [`Window`] is divided into this many segments. The publishers' limit rises one segment at a time.
 const SEGMENTS: u64 = 8;
 
 /// Limits how far the publishers of a run may be ahead of the slowest subscriber.

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// After a failure, the client tries an address last for this long. The time starts at `SHUN_FIRST`, and doubles with
-/// each failure up to `SHUN_MAX`.
+/// After a failure, an address moves to the end of the connection order for some time. The time starts at `SHUN_FIRST`,
+/// and doubles with each failure up to `SHUN_MAX`.
 const SHUN_FIRST: Duration = Duration::from_millis(500);
 const SHUN_MAX: Duration = Duration::from_secs(30);
 

@@ -106,8 +106,8 @@ impl Arena {
         Ok(Instant::now() < self.until)
     }
 
-    /// Fails the run if any of the durations exceeds `limit`. `what` names the durations in the report. With
-    /// `--untimed`, the harness only reports the durations.
+    /// Fails the run if a duration exceeds `limit`, or if `durations` is empty. `what` names the durations in the
+    /// report. With `--untimed`, the harness only reports the durations.
     pub fn within(&mut self, what: &str, durations: &[Duration], limit: Duration) {
         self.verdict.bound(what, durations, 100, limit);
         self.verdict.spread(what, durations);

@@ -13,7 +13,7 @@ use crate::subscription::SubscriptionId;
 use crate::view::{History, Line, View};
 
 impl Delivery {
-    /// Starts an empty log for this node's copy of a vbucket. Its first offset is `base`. Readers see the log when it
+    /// Starts an empty log at offset `base` for this node's replica of a vbucket. Readers see the log once the replica
     /// is in sync ([`Delivery::set_in_sync`]).
     pub fn set_view(
         &mut self,
@@ -26,7 +26,7 @@ impl Delivery {
         let since = self.feeds.tail(self.feeds.feed_of(vbucket));
         self.feeds.view_mut(vbucket).begin_log(lineage, epoch, base, since);
         // The feed may still hold blocks of this node's previous replica. Subscriptions that start in the past must
-        // skip their messages.
+        // skip that replica's messages.
         self.feeds.note_stale(vbucket);
     }
 
@@ -48,7 +48,7 @@ impl Delivery {
         }
     }
 
-    /// Handles the start of a relay: another node sends this vbucket from offset `next` on, and readers see these
+    /// Records that another node now relays this vbucket to this node, from offset `next` on. Readers see the relayed
     /// messages. Adds `gaps` to the feed, so that each reader receives them in order.
     pub fn begin_relayed(
         &mut self,
@@ -64,8 +64,8 @@ impl Delivery {
         self.begin_waiting(wake);
     }
 
-    /// Ends the subscriptions that can match messages of a vbucket, with `NotReady`. Their clients then resume at
-    /// another node.
+    /// Sends the error `NotReady` to each subscription that can match messages of the vbucket, and ends the
+    /// subscription. Its client then resumes at another node.
     pub fn end_readers_of(&mut self, vbucket: VBucketId, wake: &mut Vec<SubscriptionId>) {
         let reason = format!("vbucket {vbucket} is not available at this node at present");
         self.readers.end_where(&Refusal::new(ErrorCode::NotReady, reason), wake, |subscription| {
@@ -83,8 +83,8 @@ impl Delivery {
         });
     }
 
-    /// Ends the subscriptions that still read history (messages from before they opened) from a vbucket's log. Call
-    /// this before replacing the log.
+    /// Ends the subscriptions that started in the past and still catch up from the vbucket's log. Call this before
+    /// replacing the log.
     fn end_readers_of_history(&mut self, vbucket: VBucketId, wake: &mut Vec<SubscriptionId>) {
         let since = self.feeds.view(vbucket).since;
         let refusal = Refusal::new(ErrorCode::NotReady, format!("vbucket {vbucket} came anew to this node"));
@@ -112,8 +112,8 @@ impl Delivery {
     /// Restarts this node's log of a vbucket at `next`, because the leader no longer has the messages before this
     /// offset.
     pub fn skip_to(&mut self, vbucket: VBucketId, next: Offset, wake: &mut Vec<SubscriptionId>) {
-        // Subscriptions that start in the past ignore earlier gap notes, so they would miss a hole in the log without
-        // notice. Replace the log with an empty one instead, which has no hole.
+        // Replace the log with an empty one, so that it has no hole before `next`. A subscription that starts in the
+        // past ignores earlier gap notes, and would skip a hole without a gap.
         let log = self.feeds.view(vbucket).log().anew_at(next);
         self.replace_log(vbucket, log, GapReason::Evicted, wake);
     }

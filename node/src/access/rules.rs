@@ -109,7 +109,7 @@ impl User {
             return 0;
         }
         let before = push.rejected.len();
-        // Most batches have few keys, and equal keys often follow each other.
+        // Cache the result for the previous key, because consecutive messages often have the same key.
         let mut last: Option<(&[u8], bool)> = None;
         push.entries.retain(|entry| {
             let key = entry.key.of(entry.message.of(request));
@@ -152,7 +152,8 @@ pub(super) struct Rules {
     by_certificate: HashMap<String, Arc<User>>,
     /// The rights of clients without credentials.
     anonymous: Option<Arc<User>>,
-    /// The rights of every client with a certificate, or on a port without TLS. `None` when there is an access file.
+    /// The rights that apply without an access file, to clients with a certificate and to clients of a port without
+    /// TLS. `None` when there is an access file.
     without_file: Option<Arc<User>>,
     /// The first part of the access file's SHA-256 in hexadecimal digits, or `none`. `broky status` uses it to find
     /// nodes with different files.
@@ -225,7 +226,7 @@ impl Rules {
         let content = text.trim_start_matches('\u{feff}');
         let file: File = toml::from_str(content).map_err(|error| explain(content, &error))?;
         if file.users.is_empty() && file.anonymous.is_none() {
-            // An empty file would lock all users out, although it may only be empty because it is still being copied.
+            // Reject a file without users: it would lock out all clients. A file can be empty while it is being copied.
             return Err("this file names no user".to_owned());
         }
         let file_hash =
@@ -311,7 +312,8 @@ fn explain(text: &str, error: &toml::de::Error) -> String {
     let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
     let line = before.matches('\n').count() + 1;
     let message = error.message();
-    // A wrong type has this form: invalid type: string "the value", expected a sequence
+    // The parser's text for a wrong type quotes the value: `invalid type: string "the value", expected a sequence`.
+    // Keep only the expected type.
     let expected = message.strip_prefix("invalid ").and_then(|rest| rest.rsplit_once(", expected "));
     match expected {
         Some((_, expected)) => format!("line {line}: this value has a wrong type: expected {expected}"),

@@ -1,7 +1,7 @@
-//! Reads the requests of a push call at the rate of its user.
+//! Applies a user's rate limit to the requests of a push call.
 //!
-//! While a user exceeds its rate limit, the node reads none of its requests. HTTP/2 then stops the client as soon as
-//! the window of the stream is full.
+//! While the user exceeds the limit, the node reads no request of that user. HTTP/2 flow control then stops the client
+//! as soon as the stream's window is full.
 
 use std::future::Future as _;
 use std::pin::Pin;

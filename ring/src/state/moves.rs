@@ -23,10 +23,10 @@ pub enum MoveRefusal {
     /// The same command has already changed the vbucket. Propose the next step in another command.
     #[error("one step per entry")]
     OneStepPerEntry,
-    /// The vbucket is not assigned to this node ([`VBucket::target`]). Do not retry: the assignment has changed.
+    /// The node is not in the vbucket's target placement ([`VBucket::target`]). Do not retry: the target has changed.
     #[error("not a target")]
     NotTarget,
-    /// The vbucket is assigned to this node ([`VBucket::target`]), so the copy must stay. Do not retry.
+    /// The node is in the vbucket's target placement ([`VBucket::target`]), so its copy must stay. Do not retry.
     #[error("a target")]
     Target,
     /// The node already holds a copy. Do not retry.

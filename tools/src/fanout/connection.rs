@@ -53,7 +53,7 @@ impl End {
         if unread.is_empty() { Self::Closed } else { Self::Truncated }
     }
 
-    /// Whether the end is a part of normal operation, so that only `-v` shows it.
+    /// Whether the connection ended in a normal way. Normal ends are logged only with `-v`.
     fn is_normal(&self) -> bool {
         match self {
             Self::Closed | Self::Replaced | Self::Silent | Self::Io(_) => true,

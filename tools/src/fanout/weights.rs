@@ -5,10 +5,10 @@ use std::str::FromStr;
 /// The largest weight of a group's member.
 const WEIGHT_MAX: u32 = 10_000;
 
-/// A weight, and the pattern for the ids of its instances.
+/// The weight of the instances whose ids match `pattern`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Weight {
-    /// A whole id, or the beginning of ids followed by `*`.
+    /// An exact instance id, or a prefix followed by `*`.
     pattern: String,
     weight: u32,
 }
@@ -24,7 +24,7 @@ impl FromStr for Weight {
     }
 }
 
-/// All weights, in the order of the flag.
+/// All weights, in the order in which `--weight` lists them.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Weights(pub(crate) Vec<Weight>);
 

@@ -25,8 +25,8 @@ use super::msgpack::Cursor;
 use super::queue::{Chunk, Memory, Queue};
 use super::retained::Retained;
 
-/// At this size, a chunk (a buffer of encoded messages) is queued for its connections. A slow connection misses whole
-/// chunks.
+/// When a chunk (a buffer of encoded messages) reaches this size, the hub queues it for the subscribed connections. For
+/// a slow connection, the hub drops whole chunks.
 const CHUNK_BYTES: usize = 32 << 10;
 /// Number of bytes that a connection takes from its queue for one write. [`Hub::trim`] cannot drop messages that have
 /// left the queue.
@@ -60,7 +60,7 @@ pub(super) struct Hub {
 struct Connection {
     peer: SocketAddr,
     queue: Queue,
-    /// The task that waits for messages.
+    /// Wakes the connection's task when `queue` gets messages.
     waker: Option<Waker>,
     /// Messages that the connection has missed since the last report.
     missed: u64,
@@ -68,7 +68,7 @@ struct Connection {
 
 #[derive(Debug)]
 struct Route {
-    /// The start of each frame for this topic: the header of the array, and the topic.
+    /// The first bytes of each frame for this topic: the msgpack array header, and the encoded topic.
     frame_start: Vec<u8>,
     interests: Box<[InterestId]>,
 }
@@ -110,7 +110,8 @@ impl Hub {
         self.connections.try_remove(connection.0);
     }
 
-    /// Adds a subscription. The connection gets the retained messages first, except for topics that it already gets.
+    /// Adds a subscription, and queues the retained messages that match `pattern`. Skips the retained messages of
+    /// topics to which the connection is already subscribed.
     pub(super) fn subscribe(&mut self, connection: ConnectionId, pattern: &str) -> Result<(), Fault> {
         debug_assert!(self.pending.is_empty(), "each delivery ends with a flush");
         let retained = self.retained.iter().flat_map(|retained| retained.matching(pattern));
@@ -190,8 +191,8 @@ impl Hub {
         self.trim();
     }
 
-    /// Drops messages when the memory for them is full. The longest queues belong to the slowest clients, so they lose
-    /// their oldest half first.
+    /// Drops queued messages until they fit into `buffer_bytes_max`. The longest queues, those of the slowest clients,
+    /// are cut first. A queue loses its oldest messages.
     fn trim(&mut self) {
         if self.memory.used() <= self.buffer_bytes_max {
             return;

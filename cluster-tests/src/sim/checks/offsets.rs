@@ -37,7 +37,7 @@ impl Offsets {
         self.at.retain(|_, place| place.0 != vbucket || place.1 >= below);
     }
 
-    /// The first offset in `[from, to)` with a message that matches the reader's filter.
+    /// The first offset in `[from, to)` whose message matches the filter of `sight`.
     pub(super) fn find(&self, sight: Sight, from: u64, to: u64) -> Option<u64> {
         if from >= to {
             return None;
@@ -46,8 +46,8 @@ impl Offsets {
         range.find(|(_, (id, _))| sight.wants(*id)).map(|((_, offset), _)| *offset)
     }
 
-    /// The offsets in `[from, to)` with messages that producers pushed. With a `tag`, only the messages whose key
-    /// begins with this byte count.
+    /// The offsets in `[from, to)` with messages that producers pushed. With a `tag`, returns only those whose key
+    /// begins with this byte.
     pub(super) fn pushed(&self, vbucket: VBucketId, tag: Option<u8>, from: u64, to: u64) -> impl Iterator<Item = u64> {
         let range = self.placed.range((vbucket, from)..(vbucket, to.max(from)));
         let is_wanted = move |id: &MessageId| !id.is_of_group() && tag.is_none_or(|tag| tag == id.tag());

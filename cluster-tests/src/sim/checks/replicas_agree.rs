@@ -30,7 +30,7 @@ struct Held {
     place: Place,
     key: Vec<u8>,
     payload: Vec<u8>,
-    /// The whole message, if a node pushed it for a consumer group.
+    /// The whole message, if a group's coordinator pushed it. `None` for a producer's message.
     of_group: Option<v1::Message>,
 }
 

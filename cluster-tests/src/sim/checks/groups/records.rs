@@ -1,13 +1,17 @@
-//! The stored progress of a group must not skip an unsettled message. A committed record may declare a message as
-//! settled in three cases only. A member has processed the message, or its dead letter is committed, or the log lost it
-//! before the coordinator could read it.
+//! The stored progress of a group must not skip an unsettled message. A committed record may mark a message as settled
+//! in three cases only:
+//!
+//! - A member has processed the message.
+//! - The message's dead letter is committed.
+//! - The log lost the message before the coordinator could read it.
 
 use broky_group::Progress;
 use broky_proto::id::VBucketId;
 
 use super::{Broken, Facts, Offsets};
 
-/// Notes and checks a committed record of a group. `name` is the end of the record's key, for example `/roster`.
+/// Checks a committed record of a consumer group, and adds it to `facts`. `name` is the end of the record's key, for
+/// example `/roster`.
 pub(super) fn see(facts: &mut Facts, offsets: &Offsets, name: &[u8], payload: &[u8]) -> Result<(), Broken> {
     if name == b"/roster" {
         facts.has_begun = true;
