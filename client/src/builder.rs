@@ -48,7 +48,7 @@ impl ClientBuilder {
         self
     }
 
-    /// Adds client addresses, `host:port` each.
+    /// Adds addresses at which nodes accept clients, `host:port` each.
     #[must_use]
     pub fn addresses(mut self, addresses: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.addresses.extend(addresses.into_iter().map(Into::into));

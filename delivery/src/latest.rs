@@ -27,10 +27,10 @@ const HAS_LATEST: [u8; 2] = [7 << 3, 1];
 /// The progress of a subscription through the retained values.
 #[derive(Debug)]
 pub(crate) struct Latest {
-    /// Per vbucket: the subscription gets the values below this offset. Zero for vbuckets whose values other nodes
-    /// send.
+    /// Per vbucket: the subscription gets the retained values below this offset. Zero when another node sends the
+    /// vbucket's retained values.
     below: VBucketMap<Offset>,
-    /// The subscription continues in this vbucket, at offset `next`.
+    /// The search for retained values continues in this vbucket, at offset `next`.
     vbucket: VBucketId,
     next: Offset,
 }

@@ -12,8 +12,8 @@ const WARN_BEFORE: Duration = Duration::from_secs(14 * 86_400);
 /// The time between two warnings that the certificate expires soon.
 const WARN_EVERY: Duration = Duration::from_secs(86_400);
 
-/// Reads the certificate again whenever its files change. `address` is the address at which clients look for this node.
-/// Never returns.
+/// Reloads the certificate whenever its files change. Warns when the certificate is not valid for `address`, the node's
+/// advertised address for clients. Never returns.
 pub(crate) async fn keep_fresh(tls: Arc<NodeTls>, address: String) {
     let (mut complaint, mut warned) = (String::new(), None);
     warn_of_address(&tls, &address);

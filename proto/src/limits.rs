@@ -1,18 +1,18 @@
 //! Limits of the protocol. An operator can change a limit only if its description names a flag. All other limits are
 //! fixed, so that every client can rely on them.
 
-/// Default limit of one encoded message: 1 MiB. `--message-max` changes it.
+/// Default maximum size of one encoded message: 1 MiB. `--message-max` changes it.
 pub const MESSAGE_BYTES_MAX: usize = 1 << 20;
 /// The greatest value of `--message-max`: such a message still fits into a batch.
 pub const MESSAGE_BYTES_HARD_MAX: usize = BATCH_BYTES_MAX - 1024;
-/// Limit of one encoded `PushRequest`: 4 MiB.
+/// Maximum size of one encoded `PushRequest`: 4 MiB.
 pub const BATCH_BYTES_MAX: usize = 4 << 20;
-/// Limit of one encoded `Delivery`: 2 MiB. Only a delivery with a single, larger message exceeds it. By default,
-/// standard gRPC clients reject messages of more than 4 MiB.
+/// Maximum size of one encoded `Delivery`: 2 MiB. Only a delivery with a single, larger message exceeds it. The limit
+/// exists because standard gRPC clients reject responses above 4 MiB by default.
 pub const DELIVERY_BYTES_MAX: usize = 2 << 20;
 /// The most messages in one `PushRequest`. Without this limit, a batch could hold two million empty messages.
 pub const BATCH_MESSAGES_MAX: usize = 65_536;
-/// Limit of one encoded `SubscribeRequest`: 4 MiB.
+/// Maximum size of one encoded `SubscribeRequest`: 4 MiB.
 pub const SUBSCRIBE_REQUEST_BYTES_MAX: usize = 4 << 20;
 /// The most patterns in one subscription.
 pub const PATTERNS_MAX: usize = 4_096;

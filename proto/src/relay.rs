@@ -18,20 +18,20 @@ pub const TO_OWNER_BYTES_MAX: usize = 8 << 20;
 const TAG_BLOCK: u8 = 1 << 3 | 2;
 const TAG_MESSAGES: u8 = 15 << 3 | 2;
 
-/// Encodes a frame to an *owner* (the leader of a vbucket), with its gRPC prefix.
+/// Encodes a frame for an *owner* (the leader of a vbucket), including the gRPC prefix.
 #[must_use]
 pub fn encode_to_owner(frame: to_owner::Frame) -> Bytes {
     crate::frame::encode(&ToOwner { frame: Some(frame) })
 }
 
-/// Encodes a frame to a *relay* (a node that receives messages for its subscribers), with its gRPC prefix.
+/// Encodes a frame for a *relay* (a node that receives messages for its subscribers), including the gRPC prefix.
 #[must_use]
 pub fn encode_to_relay(frame: to_relay::Frame) -> Bytes {
     crate::frame::encode(&ToRelay { frame: Some(frame) })
 }
 
-/// Encodes the header of a block, with the gRPC prefix. Send the block's `messages` bytes directly after it, and leave
-/// `meta.messages` empty.
+/// Encodes the header of a block, with the gRPC prefix. `meta.messages` must be empty: the caller sends the
+/// `messages_len` bytes of the messages directly after the header.
 #[must_use]
 pub fn encode_relayed(meta: &RelayedBlock, messages_len: usize) -> Bytes {
     debug_assert!(meta.messages.is_empty(), "the messages are sent behind");

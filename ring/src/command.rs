@@ -37,8 +37,8 @@ pub enum Command {
         /// The number of nodes that must register before the vbuckets are placed, so that they are placed only once.
         expect: u16,
     },
-    /// Registers a process. The same entry removes all older processes of the node from every ISR, from the processes
-    /// that may be elected, and from leadership.
+    /// Registers a process. All older processes of the same node lose their leaderships, leave every ISR, and can no
+    /// longer be elected.
     Register {
         /// The node's name. A new name gets a new node id.
         name: String,
@@ -57,14 +57,14 @@ pub enum Command {
         member: Member,
     },
     /// Ends a fence, because the process answers again. As a follower, the process must catch up before it returns to
-    /// an ISR. A vbucket without a leader can elect it at once, if it holds all committed messages.
+    /// an ISR. If the process holds all committed messages of a leaderless vbucket, it can become the leader at once.
     Unfence {
         /// The process.
         member: Member,
     },
-    /// Rebuilds the copies of a process on other nodes, because it was declared dead (*fenced*) too long ago. The
-    /// process stays registered. If it answers again, it can lead the vbuckets for which it holds all committed
-    /// messages.
+    /// Rebuilds the copies of a process on other nodes, because the process has been declared dead (*fenced*) for too
+    /// long. The process stays registered. If it answers again, it can lead the vbuckets for which it holds all
+    /// committed messages.
     Evict {
         /// The process.
         member: Member,
@@ -170,7 +170,7 @@ pub enum Step {
 }
 
 impl Step {
-    /// The vbucket that takes the step.
+    /// The vbucket that this step changes.
     #[must_use]
     pub fn vbucket(&self) -> VBucketId {
         match self {

@@ -37,7 +37,7 @@ impl PartOutcome {
         }
     }
 
-    /// Converts a leader's answer to messages that this node forwarded. An unrecognised outcome becomes `unknown`.
+    /// Decodes the leader's answer for messages that this node forwarded. An unrecognised outcome becomes `unknown`.
     #[must_use]
     pub fn of_forwarded(told: Forwarded) -> (PartId, Self) {
         let exception = |it: ForwardException| {

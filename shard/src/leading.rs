@@ -1,7 +1,7 @@
 //! The leader's side of replication.
 //!
-//! The leader finds out where each follower's log has to continue (*attaches* it), sends blocks, and handles the
-//! acknowledgements. When blocks are committed, it notifies the followers.
+//! First the leader *attaches* each follower: it determines the offset at which the follower's log continues. Then the
+//! leader sends blocks and handles the acknowledgements. When blocks are committed, it notifies the followers.
 
 use std::time::Duration;
 
@@ -183,7 +183,8 @@ impl Shard {
         let vbuckets = begins.iter().filter_map(entry).collect();
         let now = self.now;
         let Some(session) = self.leading.sessions.get_mut(&id) else { return };
-        // Send the waiting commit notices first: they refer to the follower's logs before it truncates them.
+        // `Begin` can truncate the follower's logs. Waiting commit notices refer to the untruncated logs, so send these
+        // notices first.
         send_notice(id, session, out);
         let offsets = begins.iter().map(|(vbucket, attachment)| (*vbucket, attachment.next())).collect();
         let seq = session.send(now, FRAME_OVERHEAD, false, Ends::Offsets(offsets));
@@ -197,8 +198,8 @@ impl Shard {
         }
         let frame = to_follower::Frame::Begin(Begin { seq, vbuckets });
         out.to_followers.push((id, encode_to_follower(frame).into()));
-        // If the follower is not in the ISR, it may have replaced its log with a new, empty one. So the
-        // acknowledgements for the earlier log no longer count.
+        // A follower outside the ISR may have discarded its log, and with it messages that it had acknowledged. So
+        // forget its earlier acknowledgements.
         for (vbucket, _) in begins {
             let leader = self.replica_mut(*vbucket).and_then(Replica::leader_mut);
             if let Some(leader) = leader.filter(|leader| !leader.isr().members.contains(&member)) {
@@ -207,7 +208,8 @@ impl Shard {
         }
     }
 
-    /// Sends a sealed block to its followers. Omits the messages of vbuckets in which a follower is still catching up.
+    /// Sends a sealed block to the followers of its replica set. A follower that is still catching up in a vbucket gets
+    /// the block without that vbucket's messages.
     pub(crate) fn send_block(&mut self, set: SetId, sealed: &mut Sealed, out: &mut Outbox) {
         if self.leading.sessions.is_empty() || self.writers.nodes(set).is_empty() {
             return;
@@ -237,14 +239,14 @@ impl Shard {
         }
     }
 
-    /// Records a commit, so that the next notices report it to the followers.
+    /// Queues a commit notice for this block on each link to a follower.
     pub(crate) fn note_commit(&mut self, sealed: &Sealed) {
         for (id, session) in &mut self.leading.sessions {
             match sealed.sent.iter().find(|(sent, _)| sent == id) {
                 Some((_, seq)) => {
                     session.notices.seqs.push(*seq);
-                    // The leader may have restarted a vbucket's replication after frame `seq`, and resent the messages
-                    // in another frame. The number `seq` does not cover that frame, so report the high watermark too.
+                    // This notice commits only the messages of frame `seq`. If a vbucket's replication restarted since,
+                    // a later frame may have resent them. So also report that vbucket's high watermark.
                     let runs = sealed.block.runs.iter().filter(|run| session.stage(run.vbucket).is_newer_than(*seq));
                     let highs: Vec<_> = runs.map(|run| (run.vbucket, run.end())).collect();
                     session.notices.highs.extend(highs);

@@ -11,8 +11,8 @@ use crate::args::Chunk;
 use crate::exit::{IO_ERROR, OrExit as _};
 use crate::say::say;
 
-/// The file of failed messages. It has a temporary name until the end, because stdin may be the `--failed` file of the
-/// previous push.
+/// The file of failed messages. It has a temporary name until the push ends. A retry may read stdin from the same path,
+/// and must not overwrite its own input.
 pub(super) struct FailedFile {
     path: PathBuf,
     temporary: PathBuf,

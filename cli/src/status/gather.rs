@@ -48,7 +48,7 @@ struct Answers {
 /// Asks every node that may be alive. The results are in the order of the nodes in `status`.
 pub(super) fn gather(status: &Status, admin: &str) -> Vec<Facts> {
     let nodes = &status.cluster.nodes;
-    // Ask the node of `--admin` at that address again, because its advertised address may not work from here.
+    // Reuse `admin` for the node that sent `status`, because its advertised address may not work from here.
     let address = |node: &Node| if node.is_me { admin.to_owned() } else { node.admin.clone() };
     let mut answers = Vec::new();
     for nodes in nodes.chunks(ASKED_AT_ONCE) {

@@ -148,8 +148,8 @@ impl Names {
         Ok(Self { watch, latest })
     }
 
-    /// Returns the name of the node at an address. Returns the address itself when the cluster map does not contain it,
-    /// because a node may have several addresses.
+    /// Returns the name of the node at `address`, or else `address` itself. The lookup can fail because a node may have
+    /// more addresses than the cluster map lists.
     fn at(&mut self, address: &str) -> String {
         while let Some(Some(newer)) = self.watch.next().now_or_never() {
             self.latest = Some(newer);

@@ -32,7 +32,7 @@ pub(super) struct Then {
 }
 
 impl Then {
-    /// Starts a command. `broky` commands in it use the same servers. The command's stdout is the stderr of `sub`,
+    /// Starts a shell command, with `BROKY_SERVER` set to `servers`. The command's stdout is the stderr of `sub`,
     /// because the stdout of `sub` carries only messages.
     pub(super) fn start(command: &str, servers: &[String], stdin: Stdio) -> anyhow::Result<Self> {
         let start = || {
@@ -63,15 +63,15 @@ impl Then {
         self.ended.is_some()
     }
 
-    /// Sends a signal to all processes of the command, and waits until they have ended. On further signals, sends
-    /// SIGTERM and then SIGKILL.
+    /// Forwards the signal `ending` to all processes of the command, and waits until they have ended. When `sub`
+    /// receives a second signal, the processes get SIGTERM. After a third signal, they get SIGKILL.
     pub(super) async fn stop(&mut self, ending: Ending, signals: &mut Signals<Ending>) {
         let Some(mut processes) = self.processes.take() else { return };
         let first = match ending {
             Ending::Interrupt => Signal::INT,
             Ending::Terminate => Signal::TERM,
         };
-        // Only the third signal causes SIGKILL, because programs such as `timeout` send their signal twice.
+        // Send SIGKILL only when `sub` receives a third signal, because programs such as `timeout` signal twice.
         for (signal, next) in [(first, "SIGTERM"), (Signal::TERM, "SIGKILL")] {
             if self.is_gone(&mut processes) {
                 return;
@@ -91,7 +91,7 @@ impl Then {
         }
     }
 
-    /// Refreshes `processes`, and returns whether the shell and all of them have ended.
+    /// Refreshes `processes`, and returns whether the shell and all tracked processes have ended.
     fn is_gone(&self, processes: &mut ProcessTree) -> bool {
         processes.refresh();
         processes.is_empty() && !self.ended.as_ref().is_some_and(oneshot::Receiver::is_empty)

@@ -18,12 +18,12 @@ use crate::subscription::MessageView;
 /// none of this before the group's deadline, the group delivers the message again. Settlements are sent in the
 /// background.
 ///
-/// The message may move to another task or thread. It keeps the buffer of the whole response that it arrived in.
+/// The message may move to another task or thread. While it exists, the whole gRPC response stays in memory.
 #[must_use = "dropping a message returns it to the group"]
 pub struct GroupMessage {
     session: Arc<Session>,
     delivered: Delivered,
-    /// The decision that the member sends when the value is dropped.
+    /// The settlement to send to the group when this `GroupMessage` is dropped.
     decision: Decision,
 }
 
@@ -95,8 +95,8 @@ impl GroupMessage {
         self.decision = Decision::Nack(delay);
     }
 
-    /// Rejects the message: the group pushes it to its dead letter key, and does not deliver it again. In a group
-    /// without such a key, this is the same as [`nack`](Self::nack).
+    /// Rejects the message. The group pushes it to the group's dead letter key, and does not deliver it again. In a
+    /// group without such a key, this is the same as [`nack`](Self::nack).
     pub fn dead_letter(mut self) {
         if self.session.has_dead_letters {
             self.decision = Decision::DeadLetter;

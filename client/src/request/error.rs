@@ -18,10 +18,10 @@ pub enum RequestError {
     /// The responder could not process the request. The text is the responder's reason.
     #[error("the responder reports an error: {0}")]
     Failed(String),
-    /// The request was not committed. Whether it may be stored, and whether to retry, follows from the inner error.
+    /// The push of the request failed, or its outcome is unknown. The inner error tells which, and whether to retry.
     #[error("request not pushed: {0}")]
     Push(#[source] PushError),
-    /// The client cannot receive replies. If this happened before the request was pushed, nothing was sent. Retry once
+    /// The client's subscription to replies failed. If it failed before the push, the request was not sent. Retry once
     /// a node is up.
     #[error("no subscription to replies: {0}")]
     Inbox(#[source] SubscribeError),
@@ -34,7 +34,7 @@ pub enum ReplyError {
     /// The message has no key for a reply, because it was pushed as an ordinary message. Nothing was sent.
     #[error("the message is not a request")]
     NotARequest,
-    /// The reply was not committed. Whether it may be stored, and whether to retry, follows from the inner error.
+    /// The push of the reply failed, or its outcome is unknown. The inner error tells which, and whether to retry.
     #[error("reply not pushed: {0}")]
     Push(#[source] PushError),
 }

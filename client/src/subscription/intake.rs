@@ -65,7 +65,7 @@ impl Intake {
         Batch { bytes: Bytes::new(), entries: Vec::new(), gaps, has_latest: false, spare: Arc::clone(&self.spare) }
     }
 
-    /// Checks a delivery and applies it to the positions.
+    /// Checks a delivery, and advances the subscription's position in each of the delivery's vbuckets.
     ///
     /// # Errors
     /// When the delivery breaks the protocol. Then the application gets no message of this delivery.
@@ -132,8 +132,8 @@ impl Intake {
         Ok(())
     }
 
-    /// The positions for a resume token. `left` is a batch that the application has partly taken, with the indexes of
-    /// the next gap and the next message. The positions are then before that gap and that message.
+    /// The positions for a resume token. When the application has read only a part of a batch, `left` is `(batch, first
+    /// unread gap, first unread message)`. A resume then delivers the unread part again.
     ///
     /// `None` while retained values are missing, because a resumed subscription would not get them.
     pub(super) fn positions(&self, left: Option<(&Batch, usize, usize)>) -> Option<v1::Resume> {

@@ -15,8 +15,8 @@ use super::kind::Kind;
 use super::offsets::offset_of;
 use super::vbucket::Log;
 
-/// Reports two replicas whose logs have different hashes up to the same offset. `acts` are the records of nodes about
-/// one vbucket, in order of time.
+/// Reports two replicas whose logs have different hashes up to the same offset. `acts` are the events that nodes
+/// recorded for one vbucket, in order of time.
 pub(super) fn judge_chains(acts: &[Act], findings: &mut Findings) {
     let mut known = BTreeMap::new();
     for act in acts {

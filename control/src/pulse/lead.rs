@@ -17,8 +17,7 @@ use crate::peer::greet;
 use crate::shared::Shared;
 use crate::timing;
 
-/// The leader's state must be the same before and after a pause of this length. Only then the leader begins to send
-/// pulses.
+/// The raft leader begins to send pulses only after its vote, log and cluster map have been unchanged for this long.
 const STABLE: Duration = Duration::from_secs(1);
 /// When pulses fail soon after their start, the pause before the next attempt doubles, up to this length.
 const PAUSE_MAX: Duration = Duration::from_secs(16);
@@ -30,7 +29,7 @@ struct Follower {
     stream: Stream,
 }
 
-/// Sends pulses whenever this process leads a group that has nothing to decide. Never returns.
+/// Sends pulses whenever this process is the raft leader and the raft log is idle. Never returns.
 pub(crate) async fn keep_pulsing(shared: Arc<Shared>, group: Arc<Group>) {
     let mut pause = STABLE;
     loop {
@@ -42,7 +41,7 @@ pub(crate) async fn keep_pulsing(shared: Arc<Shared>, group: Arc<Group>) {
         };
         let (begun, mut metrics) = (Instant::now(), group.raft.metrics());
         pause = tokio::select! {
-            // Check the state first, so that no pulse confirms an outdated offer.
+            // A pulse tells followers that `offer` still holds, so check for a change before the next pulse.
             biased;
             _ = metrics.wait_for(|metrics| !offer.matches(metrics)) => STABLE,
             Err(error) = pulse(&shared, &group, offer) => {
@@ -55,11 +54,12 @@ pub(crate) async fn keep_pulsing(shared: Arc<Shared>, group: Arc<Group>) {
     }
 }
 
-/// The state of this process, if it leads the group and every node is alive and has the whole log.
+/// The raft state that pulses would confirm. `None` unless this process is the raft leader, and every node is alive and
+/// has the whole raft log.
 fn offer(shared: &Shared, group: &Group) -> Option<Offer> {
     let (metrics, map) = (group.metrics(), shared.node.map());
     let offer = Offer { group: group.id, vote: metrics.vote, last: metrics.last_applied?, map: map.version() };
-    // Only a raft leader has these metrics. They list every member of the group.
+    // Only a raft leader has replication metrics. They show the log end of every raft member.
     let logs = metrics.replication.as_ref()?;
     let has_log = |node| {
         let raft = group.replicated.with(|machine| machine.raft_id(node));
@@ -67,7 +67,7 @@ fn offer(shared: &Shared, group: &Group) -> Option<Offer> {
     };
     let is_whole =
         logs.len() == map.nodes().count() && map.nodes().all(|(id, _)| map.alive(id).is_some() && has_log(id));
-    // A leader that has lost its vote needs raft's timer to step down.
+    // A raft leader that is no longer a voter must step down. That needs raft's timer, which quiet mode stops.
     let is_voter = group.voters().contains(&group.raft_id);
     (is_whole && is_voter && shared.node.me().is_some() && offer.matches(&metrics)).then_some(offer)
 }

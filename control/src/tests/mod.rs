@@ -94,7 +94,7 @@ impl Spec {
         Self { config, address }
     }
 
-    /// Nodes that found a cluster together. Each knows the addresses of all.
+    /// Nodes that will form a new cluster together. Each knows the addresses of all.
     fn many(count: usize) -> Vec<Self> {
         let mut specs: Vec<Self> = (0..count).map(|at| Self::lone(&format!("n{at}"))).collect();
         let join: Vec<String> = specs.iter().map(|spec| spec.address.to_string()).collect();

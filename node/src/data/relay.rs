@@ -54,7 +54,7 @@ enum State {
     Over,
 }
 
-/// The response body with the *history* for a subscription at another node: messages from before it opened.
+/// The response body that sends *history* to another node: messages committed before that node's subscription opened.
 pub(crate) struct HistoryBody {
     worker: Rc<Worker>,
     request: Incoming,

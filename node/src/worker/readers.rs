@@ -63,7 +63,8 @@ pub(crate) struct ReaderReport {
     delivered_messages: u64,
     pub(crate) missed_messages: u64,
     connected_seconds: f64,
-    /// The reader's next offset in the vbucket of the requested key. `None` in a report that is not about a key.
+    /// When the report lists the subscribers of one key: the reader's next offset in that key's vbucket. Otherwise
+    /// `None`.
     #[serde(skip_serializing_if = "Option::is_none")]
     offset: Option<u64>,
 }
@@ -79,7 +80,7 @@ impl ReaderReport {
 /// The largest lags among several readers.
 #[derive(Clone, Copy, PartialEq, Default, Debug)]
 pub(crate) struct Lag {
-    /// The unread messages of the reader that has the most of them.
+    /// The largest number of unread messages that any reader has.
     pub(crate) messages_max: u64,
     /// The age in seconds of the oldest message that any of the readers has not read.
     pub(crate) seconds_max: f64,
@@ -223,7 +224,7 @@ fn lag(reader: Option<&Reader>, progress: &ReaderProgress, now: i64) -> (u64, f6
     let taken = reader.and_then(|reader| reader.taken.as_ref());
     let waiting = taken.map_or(0, |taken| progress.sent_messages.saturating_sub(taken.messages));
     let waiting_since = taken.and_then(|taken| taken.waiting_since.map(|since| since.max(taken.ts_broker)));
-    // Sent messages are older than unsent ones. So if some of them wait for the program, their age is the lag.
+    // The oldest unread message determines the lag. Prefer sent messages, which are older than unsent ones.
     let since = waiting_since.filter(|_| waiting > 0).or(progress.unread_since);
     #[expect(clippy::cast_precision_loss, reason = "shown with three digits")]
     let seconds = since.map_or(0.0, |since| now.saturating_sub(since).max(0) as f64 / 1e9);

@@ -11,9 +11,9 @@ use crate::v1::{Acks, ErrorCode};
 pub struct Entry {
     /// Index of the message in its request.
     pub index: u32,
-    /// The range of the message in the request.
+    /// The byte range of the message in the request.
     pub message: Span,
-    /// The range of the key in the message.
+    /// The byte range of the key in the message.
     pub key: Span,
     /// The message's position on the token ring.
     pub token: Token,
@@ -51,9 +51,9 @@ pub struct Push {
     pub want_positions: bool,
     /// The producer's epoch.
     pub producer_epoch: ProducerEpoch,
-    /// Whether a message has `retain`.
+    /// Whether any message of the request has `retain`.
     pub has_retained: bool,
-    /// Whether a message has a time to live.
+    /// Whether any message of the request has a time to live.
     pub has_ttl: bool,
 }
 

@@ -1,8 +1,8 @@
 //! The cluster map: the one description of the cluster that every node and client follows.
 //!
-//! It is one versioned table, and only control-log entries change it. Each component that uses the map compares the
-//! newest map with its current state and acts on the difference. So it may miss any number of versions. It also makes
-//! no difference whether a version comes as entries, as a snapshot or as a [`MapDiff`] from a peer.
+//! The map is one versioned table, and only control-log entries change it. Each component compares the newest map with
+//! the component's own state, and acts on the difference. So a component can safely skip versions. A version can arrive
+//! as entries, as a snapshot or as a [`MapDiff`] from a peer, with the same effect.
 //!
 //! Versions, epochs and ISR versions are indices of control-log entries. So they rise, are never reused, and can be
 //! compared across vbuckets.
@@ -81,19 +81,19 @@ pub struct VBucket {
     pub learners: Vec<NodeId>,
     /// The in-sync replicas: processes that hold all committed messages, by node ascending. All of them are alive.
     pub isr: Vec<Member>,
-    /// The version that the next proposed ISR change must name. It is the index of the control-log entry that last
-    /// changed the ISR or the learners, or that last rejected a change based on the current version.
+    /// The version that the next proposed ISR change must name. It is the index of a control-log entry, and rises when
+    /// the ISR or the learners change. It also rises when the state rejects a proposal that named the current version.
     pub isr_version: IsrVersion,
-    /// Processes outside the ISR that still hold all committed messages, by node ascending. The ISR has had fewer than
-    /// `min_isr` members ever since they left, so the high watermark has not moved. One of them can be elected if no
-    /// member of the ISR is alive (KIP-966).
+    /// Processes outside the ISR that still hold all committed messages, sorted by node. Since these processes left the
+    /// ISR, it has stayed below `min_isr`, so the high watermark has not moved. When no ISR member is alive, one of
+    /// these processes can be elected (KIP-966).
     pub eligible: Vec<Member>,
     /// Copies that must be in sync before a message commits.
     pub min_isr: u8,
     /// The current history of the vbucket; see [`crate::lineage`].
     pub lineage: Lineage,
-    /// The limit of the reserved offsets: the leader assigns only offsets below the first offset of lineage
-    /// `lineage_end`. If all copies are lost, the next lineage gets this number.
+    /// The first lineage number that is not reserved. Each lineage number stands for a range of offsets, and the leader
+    /// assigns only offsets below this number's range. If all copies are lost, the next lineage gets this number.
     pub lineage_end: Lineage,
     /// The nodes that should hold the copies. `Command::Move` changes `replicas` step by step until it equals this
     /// list.
@@ -107,7 +107,7 @@ impl ClusterMap {
         self.cluster
     }
 
-    /// The map's version: the index of the last entry that changed the map.
+    /// The map's version: the index of the last control-log entry that changed the map.
     #[must_use]
     pub fn version(&self) -> MapVersion {
         self.version
@@ -198,10 +198,10 @@ impl ClusterMap {
         self.vbuckets.iter().filter(|vb| vb.target.contains(member.node) && !vb.isr.contains(&member)).count()
     }
 
-    /// Whether this process is alive and in sync for every vbucket that should have a copy there.
+    /// Whether `member` is alive, and in the ISR of every vbucket whose `target` names its node.
     ///
-    /// False for a new node until vbuckets are assigned to it. The exception is a cluster with more nodes than copies
-    /// of all vbuckets together, because there some nodes never get a copy.
+    /// False for a new node that no target names yet. But when a cluster has more nodes than vbucket copies, some nodes
+    /// never get a copy. Such a node is settled as soon as it is alive.
     #[must_use]
     pub fn is_settled(&self, member: Member) -> bool {
         let copies: usize = self.vbuckets.iter().map(|vb| vb.target.0.len()).sum();
@@ -224,8 +224,8 @@ impl VBucket {
         self.isr.len() < usize::from(self.min_isr)
     }
 
-    /// Whether any process holds all committed messages, as far as the map shows. If none does, the current lineage
-    /// never had a leader and has no messages.
+    /// Whether the map lists a process that holds all committed messages. When the last such process is lost, a new
+    /// lineage begins. So `false` means that the current lineage has had no leader yet, and has no messages.
     #[must_use]
     pub fn has_holders(&self) -> bool {
         !self.isr.is_empty() || !self.eligible.is_empty()

@@ -32,14 +32,16 @@ impl Share {
         self.things.div_ceil(self.nodes)
     }
 
-    /// The upper limit of one node: 5 % above the mean, or the mean rounded up if that is more.
+    /// The most copies or leaderships that a node should have: 5 % above the mean, or the mean rounded up if that is
+    /// more.
     #[must_use]
     pub fn most(self) -> u64 {
         self.ceil().max(self.things * 105 / (self.nodes * 100))
     }
 
-    /// The lower limit of one node: 5 % below the mean, or the mean rounded down if that is less. Without this limit a
-    /// node that joins a large cluster would stay empty, because no other node is above its upper limit.
+    /// The fewest copies or leaderships that a node should have: 5 % below the mean, or the mean rounded down if that
+    /// is less. Without this limit, a node that joins a large cluster would stay empty, because no other node exceeds
+    /// [`Share::most`].
     #[must_use]
     pub fn least(self) -> u64 {
         self.floor().min((self.things * 95).div_ceil(self.nodes * 100))
@@ -57,11 +59,11 @@ pub(super) struct ZoneRule {
     pub(super) share: Share,
 }
 
-/// The limits and fair shares of copies, for zones with these numbers of nodes. Every zone has at least one node.
+/// The limits and the fair share of copies for each zone. `sizes` has the number of nodes in each zone, at least 1.
 ///
-/// `deep` is the number of copies of a vbucket that its fullest zone must hold. Every zone holds at least `deep - 1`
-/// copies of each vbucket, or one per node if the zone has fewer nodes. Some zones hold one more. With enough zones
-/// `deep` is 1, so all copies are in distinct zones.
+/// The copies of a vbucket spread over the zones as evenly as possible. Let `deep` be the number of them in the fullest
+/// zone. Then every zone holds `deep - 1` or `deep` copies, but at most one per node. With enough zones `deep` is 1, so
+/// all copies are in distinct zones.
 pub(super) fn zone_rules(sizes: &[u64], vbuckets: u64, replicas: u64) -> Vec<ZoneRule> {
     let room = |deep: u64| -> u64 { sizes.iter().map(|size| deep.min(*size)).sum() };
     let deep = (1..=replicas).find(|deep| room(*deep) >= replicas).unwrap_or(replicas);
@@ -93,8 +95,10 @@ struct Bounds {
     at_most: u64,
 }
 
-/// How the limits of a zone affect the share of its nodes. `Free`: the nodes get the common share. `Low`: the zone's
-/// lower limit forces more copies on them. `Full`: the zone's upper limit allows them only fewer copies.
+/// How a zone's limits affect the number of copies on each of its nodes:
+/// - `Free`: no limit applies. The nodes of all `Free` zones get equal shares.
+/// - `Low`: the zone's minimum forces a larger share.
+/// - `Full`: the zone's maximum forces a smaller share.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
     Free,
@@ -110,7 +114,8 @@ struct Level<'a> {
 }
 
 impl Level<'_> {
-    /// Whether a zone is at its lower limit, at its upper limit, or in between, when all zones hold `copies` in total.
+    /// Whether `zone` holds its minimum number of copies, its maximum, or a number in between. `copies` is the total of
+    /// all zones.
     fn state(&self, zone: &Bounds, copies: u64) -> State {
         if self.held_at(self.vbuckets * zone.at_least, zone.nodes) >= u128::from(copies * zone.nodes) {
             State::Low

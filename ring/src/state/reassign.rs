@@ -1,8 +1,8 @@
 //! Targets: the nodes that should hold the copies of each vbucket.
 //!
-//! The controller computes a placement and proposes it as data, so nodes with different placement code still agree. A
-//! new target alone moves no copy: the controller proposes the moves one by one. Only a vbucket without any data takes
-//! its new replicas at once (see `election`). A new cluster gets its first replicas in this way.
+//! The raft leader computes the targets and lists them in a command, so nodes with different placement code still
+//! agree. A new target alone moves no copy: the raft leader proposes the moves one by one. Only a vbucket without any
+//! data takes its new replicas at once (see `election`). A new cluster gets its first replicas in this way.
 
 use broky_proto::id::{NodeId, VBucketId};
 use serde::{Deserialize, Serialize};

@@ -21,7 +21,7 @@ struct Cluster {
 }
 
 impl Cluster {
-    /// A founded cluster with these nodes. Its vbuckets are placed once all of them are registered.
+    /// A founded cluster with these nodes. The vbuckets are placed once all nodes are registered.
     fn of(names: &[&str], vbuckets: u32, copies: Copies) -> Self {
         let mut cluster = Self { state: ClusterState::new(), index: 0 };
         let vbuckets = VBucketCount::new(vbuckets).unwrap();
@@ -365,12 +365,12 @@ fn recovery_skips_the_epochs_and_lineages_of_lost_entries() {
             assert!(now.lineage > before.lineage_end, "another lineage may have begun and ended");
         }
     };
-    // Only one node is alive, so every vbucket keeps its leader.
+    // First case: one node survives, and leads every vbucket.
     let mut cluster = Cluster::three(16);
     cluster.fence(2);
     cluster.fence(3);
     doubted(&mut cluster);
-    // No process leads, and the next lineage has not begun.
+    // Second case: no vbucket has a leader. Recover once before and once after the eviction of the only node.
     let mut cluster = Cluster::of(&["a"], 16, Copies::DEFAULT);
     cluster.fence(1);
     doubted(&mut cluster);
@@ -384,7 +384,7 @@ fn recovery_skips_the_epochs_and_lineages_of_lost_entries() {
 fn recovered_map_replaces_a_map_with_lost_entries() {
     let mut cluster = Cluster::three(16);
     let survivor = cluster.state.clone();
-    // These entries are committed and then lost, but a surviving process has their map.
+    // The control log commits the next four entries and then loses them. A surviving process keeps the resulting map.
     cluster.fence(2);
     cluster.register("c");
     cluster.register("d");

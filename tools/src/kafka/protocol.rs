@@ -1,6 +1,6 @@
-//! Connections to Kafka brokers, and the calls that the copy needs. The crate `kafka-protocol` encodes the messages.
+//! Connections to Kafka brokers, and the API calls that `broky kafka` needs. The crate `kafka-protocol` encodes them.
 //!
-//! The versions of the calls are fixed. Kafka 0.11 and all later releases support them.
+//! The API versions are fixed. Kafka 0.11 and all later releases support them.
 
 use std::io;
 use std::time::Duration;
@@ -38,7 +38,7 @@ const CONNECT_WITHIN: Duration = Duration::from_secs(3);
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 /// How long a broker waits for new records.
 const FETCH_WAIT_MS: i32 = 500;
-/// The maximum size of a fetch. Kafka returns a larger batch of records if it is the first one.
+/// The maximum size of a fetch. Kafka always returns the first batch of records, even if that batch is larger.
 const FETCH_BYTES: i32 = 1 << 20;
 /// The maximum size of an answer. Kafka's own limit for a batch is usually 1 MiB.
 const ANSWER_BYTES_MAX: usize = 256 << 20;
@@ -203,7 +203,8 @@ impl Reader {
         api: Api,
         request: &(impl Encodable + HeaderVersion),
     ) -> Result<A, KafkaError> {
-        // The connection is only put back after a complete answer. So a cancelled call leaves no half answer behind.
+        // Put the connection back only after a complete answer. A cancelled call thus drops the connection, and the
+        // next call cannot read the rest of an old answer.
         let mut connection = match self.connection.take() {
             Some(connection) => connection,
             None => self.kafka.leader(self.partition).await?,
@@ -213,7 +214,7 @@ impl Reader {
         Ok(answer)
     }
 
-    /// Checks the error code of a partition. After an error, another broker can be the leader.
+    /// Checks the error code of a partition. On an error, drops the connection, because the leader may have changed.
     fn check(&mut self, code: i16) -> Result<(), KafkaError> {
         check(code).inspect_err(|_| self.connection = None)
     }

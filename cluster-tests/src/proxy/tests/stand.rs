@@ -23,7 +23,7 @@ pub(super) struct Stand {
     pub(super) proxy: Proxy,
     /// Addresses of the nodes.
     pub(super) places: [Place; 2],
-    /// The first node's client socket. A test sets it to `None` to stop listening.
+    /// The socket on which the first node accepts clients. A test sets it to `None` to stop listening.
     pub(super) listener: Option<TcpListener>,
 }
 
@@ -64,7 +64,7 @@ impl Stand {
         in_time("the connection comes through", accepted).await.unwrap().0
     }
 
-    /// Sets the faults of data from clients to the first node.
+    /// Sets the faults that the proxy injects on the link from clients to the first node.
     pub(super) fn set(&self, faults: Faults) {
         self.proxy.set(LINK.0, LINK.1, faults);
     }

@@ -22,7 +22,7 @@ impl Worker {
     /// Starts the group that a member wants to join.
     ///
     /// # Errors
-    /// This worker does not coordinate the group, its records cannot be read, or those of a new group cannot be stored.
+    /// When this worker does not coordinate the group, or the group's records cannot be read or stored.
     pub(super) async fn start_group(self: &Rc<Self>, joining: &Joining) -> Result<Rc<Running>, Refusal> {
         let name = &joining.group;
         let vbucket = self.vbucket_of_group(name);
@@ -50,9 +50,9 @@ impl Worker {
         Ok(running)
     }
 
-    /// Waits until all messages that are now in the vbucket's log are visible to readers. Only then do the retained
-    /// values have the newest records of the groups. The wait occurs at a new leader, which may not know yet that the
-    /// former leader's last messages are committed.
+    /// Waits until readers can see all messages that are now in the vbucket's log. Groups store their records as
+    /// retained values, which can be outdated until then. The wait matters at a new leader, which may not know yet that
+    /// the former leader's last messages are committed.
     pub(super) async fn until_readable(&self, vbucket: VBucketId) {
         let Some(end) = self.shard.read().log(vbucket).map(|log| log.end()) else { return };
         while self.shard.read().delivery().feeds().view(vbucket).log().end() < end {
