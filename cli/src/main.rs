@@ -68,7 +68,7 @@ fn run(args: Args) -> anyhow::Result<()> {
 }
 
 /// Makes the kernel use pages of 4 KiB only. With huge pages of 2 MiB, an idle node takes twice the memory, and a busy
-/// node needs more CPU time for each delivery. mimalloc's feature `no_thp` does the same for the time before this call.
+/// node needs more CPU time per delivery. Until this call, mimalloc's feature `no_thp` avoids huge pages.
 fn disable_huge_pages() {
     // A kernel without huge pages refuses this call, and needs no change.
     let _ = rustix::thread::disable_transparent_huge_pages(true);

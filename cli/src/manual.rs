@@ -18,7 +18,7 @@ const SHELLS: [(Shell, &str); 3] = [
     (Shell::Fish, "share/fish/vendor_completions.d"),
 ];
 
-/// Writes the pages and the completions below a prefix such as `/usr`.
+/// Writes the manual pages and the shell completions below a directory such as `/usr`.
 pub(crate) fn run(args: &ManualArgs) -> anyhow::Result<()> {
     write(&args.prefix).with_context(|| format!("cannot write to {}", args.prefix.display())).or_exit(IO_ERROR)
 }

@@ -92,8 +92,8 @@ async fn until_empty(args: &DrainArgs) -> anyhow::Result<()> {
     }
 }
 
-/// The replicas and roles that a draining node still has: `seen` in the latest status, and `said` in the latest report
-/// to the user.
+/// The replicas and roles that a draining node still has. `seen` comes from the latest status. `said` was last printed
+/// for the user, at the given time.
 #[derive(Default)]
 struct Progress {
     seen: Option<Left>,

@@ -83,7 +83,7 @@ pub fn closed() -> std::pin::Pin<Box<dyn Future<Output = ()>>> {
         // An error means that the command has already ended.
         let _ = closed.send(());
     };
-    // If the thread cannot be started, the next write notices the missing reader.
+    // If the thread cannot start, the command still notices a closed stdout at its next write.
     let _ = std::thread::Builder::new().name("broky-stdout".to_owned()).spawn(watch);
     Box::pin(async move {
         if is_closed.await.is_err() {

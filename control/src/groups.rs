@@ -15,7 +15,8 @@ use super::types::GroupId;
 #[derive(Clone)]
 pub(super) struct Promised {
     pub(super) group: Arc<Group>,
-    /// When the promise ends, unless the new group's log has an entry by then.
+    /// The time at which the promise expires. Once the new group's raft log has an entry, the promise no longer
+    /// expires.
     pub(super) expires: Instant,
 }
 
@@ -58,13 +59,12 @@ impl Groups {
         self.joined().map(|group| group.cluster)
     }
 
-    /// Records a promise to take part in the founding of `group`.
+    /// Records that this process has promised to help create the raft group `group` (see [`super::founding`]).
     pub(super) fn promise(&self, group: Arc<Group>) {
         lock(&self.current).promised = Some(Promised { group, expires: Instant::now() + timing::PROMISE });
     }
 
-    /// Deletes the promise to take part in a founding, if `is_expected` is true for the promised group. Returns that
-    /// group.
+    /// Ends this process's [promise](Promised) if `is_expected` accepts the promised raft group. Returns that group.
     pub(super) fn take_promised(&self, is_expected: impl Fn(&Group) -> bool) -> Option<Arc<Group>> {
         let promised = lock(&self.current).promised.take_if(|promised| is_expected(&promised.group));
         promised.map(|promised| promised.group)
@@ -75,8 +75,8 @@ impl Groups {
         lock(&self.current).joined = Some(group);
     }
 
-    /// Makes `group` the raft group of this process's cluster, and deletes the previous group. Does nothing unless this
-    /// process has promised to take part in the founding of `group`.
+    /// Switches this process to the newly founded raft group `group`, and deletes the previous group. Does nothing
+    /// unless the process's current [promise](Promised) is for `group`.
     pub(super) async fn adopt(&self, group: &Arc<Group>) {
         let old = {
             let mut current = lock(&self.current);

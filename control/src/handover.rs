@@ -20,10 +20,9 @@ use super::shared::Shared;
 use super::timing;
 use super::types::{Metrics, RaftId};
 
-/// The chosen successor of a draining raft leader repeats its election after this pause.
+/// The pause between two elections that the chosen successor starts during a handover.
 const PERIOD: Duration = Duration::from_millis(100);
-/// The most elections that the chosen successor of a draining raft leader begins. If the old leader still leads after
-/// that, the old leader asks for elections again.
+/// The chosen successor starts at most this many elections per request. If all fail, the old leader asks again.
 const ELECTIONS_MAX: u32 = 10;
 
 impl Shared {

@@ -1,10 +1,12 @@
 //! Retained values: for each key and key_partition, the last committed message with `retain`.
 //!
-//! A value stays in memory when its block is evicted, so each value has a copy of its message. The values of a vbucket
-//! are ordered by offset. A reader, or a link to a follower, continues after the offset of its last value. If a value
-//! is replaced in the meantime, the new value has a higher offset, and the reader gets it from the log.
+//! A value must outlive the eviction of its block, so each value is a copy of the message.
 //!
-//! Expired values are freed when further values arrive, because only then their memory is needed. This needs no timer.
+//! The values of a vbucket are ordered by offset. Readers and followers get them in portions, and each portion
+//! continues after the last offset sent. If a value is replaced between two portions, the new value has a higher
+//! offset, and arrives through the log.
+//!
+//! Expired values are freed when new values arrive, because only then is the memory needed. This needs no timer.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -95,8 +97,8 @@ impl Retained {
         let Some(values) = self.vbuckets.at(vbucket) else { return false };
         let known = values.by_identity.get(&Identity::of(message, fields, Bytes::copy_from_slice));
         let Some(old) = known.and_then(|offset| values.by_offset.get(offset)) else { return false };
-        // The new message has no broker-assigned fields yet. Only epoch and vbucket vary in length, so estimate the
-        // stored length with those of the old value.
+        // The stored length includes the broker-assigned fields, which the new message lacks so far. Of these, only
+        // epoch and vbucket vary in length. Assume the epoch of the old value.
         let epoch = Epoch(scan_stored(old).map_or(0, |(_, fields)| fields.epoch));
         stored_len(message.len(), &Stored { crc32: 0, ts_broker: 0, epoch, vbucket, offset: Offset::ZERO }) <= old.len()
     }

@@ -13,7 +13,7 @@ use crate::pool::{Key, Pool};
 use crate::postponed::Postponed;
 use crate::record::{Progress, UnsettledRun};
 
-/// The list of a vbucket's messages keeps settled entries between unsettled ones while it is shorter than this.
+/// [`Ring::trim`] removes settled entries from the middle of a list only when the list has at least this many entries.
 const COMPACT_MIN: usize = 64;
 
 struct Entry {
@@ -36,7 +36,7 @@ pub(crate) enum Known {
     Unsettled(Key<Message>),
     /// The message is settled, or it does not match the group's patterns.
     Settled,
-    /// The group has not read the log up to this offset, and does not know the message from a record or a member.
+    /// The group has not read this offset yet. Neither the stored progress nor a member has reported the message.
     Ahead,
 }
 
@@ -53,17 +53,17 @@ pub(crate) struct VBucket {
     /// The offset after the last message that a member received from an earlier coordinator. The group postpones no
     /// message below this offset, because a later message that a member already has would overtake the postponed one.
     pub(crate) claimed: Offset,
-    /// Whether the latest stored record of the vbucket is outdated.
+    /// Whether the group's progress in this vbucket has changed since the last progress record.
     pub(crate) is_dirty: bool,
-    /// [`Progress::end`] of the last record that the group requested to store. `None` before the first record.
+    /// [`Progress::end`] of the last progress record that the group submitted for storage. `None` before the first one.
     pub(crate) stored_end: Option<Offset>,
     /// No message below this offset is unsettled, according to the latest committed record.
     pub(crate) stored_floor: Offset,
-    /// Messages of blocked key_partitions that the group has dropped, and reads again later.
+    /// Tracks messages that the group dropped because their key_partition is blocked. The group rereads them later.
     pub(crate) postponed: Postponed,
     read: Ring,
-    /// Messages at or after `next` that the group knows from a record, from a member's report, or because it has read
-    /// them before, by offset. The value is `None` when the message is already settled.
+    /// Messages at or after `next` whose state is already known, by offset. The state comes from the stored progress,
+    /// from a member's report, or from an earlier read. The value is `None` for a settled message.
     expected: BTreeMap<Offset, Option<Key<Message>>>,
 }
 
@@ -125,8 +125,8 @@ impl VBucket {
         }
     }
 
-    /// Whether the coordinator has yet to read offsets that the group already knows: after a failover, or when it
-    /// rereads postponed messages.
+    /// Whether the coordinator is rereading offsets that the group has read before. That happens after a failover, and
+    /// for postponed messages.
     pub(crate) fn is_restoring(&self) -> bool {
         self.next < self.recorded || !self.expected.is_empty()
     }
@@ -161,8 +161,8 @@ impl VBucket {
         self.postponed.is_returning(token, offset) && !self.expected.contains_key(&offset)
     }
 
-    /// The first offset that the group still needs from the log, as a new or a postponed message. When messages from
-    /// this offset on are evicted, the group counts them as lost.
+    /// The first offset that the group must still read from the log, as a new or a postponed message. When the log has
+    /// a gap, the group counts lost messages from this offset on.
     pub(crate) fn first_unknown(&self) -> Offset {
         let unread = self.next.max(self.recorded);
         self.postponed.first_returning(self.next).map_or(unread, |first| first.min(unread))
@@ -179,19 +179,19 @@ impl VBucket {
         self.expected.insert(offset, Some(key));
     }
 
-    /// Removes a message from the known but unread ones. The group has just read it, or reads it later as a new
-    /// message.
+    /// Removes an offset from `expected`. Either the group has just read the message, or it will read the message later
+    /// as a new one.
     pub(crate) fn forget(&mut self, offset: Offset) {
         self.expected.remove(&offset);
     }
 
-    /// Removes and returns the first message below `end` that the group knows of, but has yet to read.
+    /// Removes and returns the first entry of `expected`, if its offset is below `end`.
     pub(crate) fn pop_expected(&mut self, end: Offset) -> Option<(Offset, Option<Key<Message>>)> {
         let first = self.expected.first_entry().filter(|entry| *entry.key() < end)?;
         Some(first.remove_entry())
     }
 
-    /// The number of messages in this range of offsets that the group knows of, but has yet to read.
+    /// The number of entries of `expected` in `from..end`.
     pub(crate) fn expected_in(&self, from: Offset, end: Offset) -> u64 {
         if from < end { self.expected.range(from..end).count() as u64 } else { 0 }
     }
@@ -229,8 +229,8 @@ impl VBucket {
         self.read.entries.len() - self.read.settled + self.expected.values().flatten().count()
     }
 
-    /// Creates the record of the current state. The record ends at the first message that was never delivered, or at
-    /// the read position.
+    /// Creates the progress record to store for this vbucket. It covers the offsets below the first message that was
+    /// never delivered. Without such a message, it covers all offsets that the group has read.
     pub(crate) fn progress(&self, messages: &Pool<Message>, gap: Option<Gap>) -> Progress {
         let mut end = self.next.max(self.recorded);
         let mut unsettled = Vec::<UnsettledRun>::new();
@@ -255,7 +255,7 @@ impl VBucket {
     }
 }
 
-/// The vbuckets of a group, by number. `at` creates an entry when the vbucket has none.
+/// A consumer group's state for each vbucket, indexed by vbucket id. [`VBuckets::at`] creates missing entries.
 #[derive(Default)]
 pub(crate) struct VBuckets(Vec<Option<Box<VBucket>>>);
 

@@ -33,8 +33,8 @@ pub struct NodeConfig {
     /// The address of the admin HTTP server, which serves the status page, `/metrics` and the health checks. Default:
     /// 127.0.0.1:7402.
     pub admin_listen: SocketAddr,
-    /// The host, or host:port for clients, that other machines use to reach this node. Default: the address that the
-    /// node listens on. When that is the wildcard address, the default is this machine's name.
+    /// The `host` or `host:port` at which other machines reach this node. The port applies only to clients. Default:
+    /// the address that the node listens on, or this machine's name if that is the wildcard address.
     pub advertise: Option<String>,
     /// Memory for messages and their index, in bytes. All shards of the node share it. Default: 512 MiB. With more
     /// memory, slow and resuming subscribers miss fewer messages.
@@ -75,8 +75,8 @@ pub struct NodeConfig {
     /// Whether this node publishes cluster events as messages, with keys that begin with `!system/events/`. Default:
     /// yes.
     pub publishes_events: bool,
-    /// The node's certificate, for all ports. Other nodes must then show a certificate too. The admin port uses it only
-    /// when other machines can reach that port. Default: none, so that nothing is encrypted.
+    /// The node's TLS certificate. When it is set, other nodes must show a certificate too. All ports use TLS, except
+    /// an admin port that other machines cannot reach. Default: none, so that nothing is encrypted.
     pub tls: Option<Arc<NodeTls>>,
     /// The users and their permissions. Default: every client with a certificate may do everything, and so may every
     /// client of a port without TLS.
@@ -140,7 +140,7 @@ pub enum StartError {
     Listen {
         /// The address on which the node cannot listen.
         address: SocketAddr,
-        /// The kind of connections for which the address is meant, with the flag that sets the address.
+        /// The purpose and the flag of the address, for example `clients (--listen)`.
         purpose: &'static str,
         /// The error of the operating system.
         source: io::Error,

@@ -1,13 +1,12 @@
-//! Receives messages that other nodes relay to this one. They belong to vbuckets that clients of this node subscribe
-//! to, but that have no in-sync copy here.
+//! Receives messages that other nodes relay to this node. A vbucket needs a relay when clients of this node subscribe
+//! to it, but this node has no in-sync copy.
 //!
-//! Each shard does this for the vbuckets that it owns. It sends their leaders the interests (patterns and key
-//! partitions) of all clients of the node, and asks them to relay the vbuckets: it *watches* them there. It puts the
-//! relayed messages into its feed, beside the logs, so they reach the node's readers.
+//! Each shard handles the vbuckets that it owns. It sends the interests of all the node's clients to the leaders. Then
+//! it sends a *watch* for each vbucket: a request to relay the vbucket. Relayed messages go into the shard's feed,
+//! where readers find them, but into no log.
 //!
-//! The shard repeatedly compares its watches with the cluster map and the interests. When the leader of a vbucket
-//! changes, the shard watches the vbucket at the new leader, from its current offset. So readers do not notice a
-//! failover.
+//! The shard repeatedly compares its watches with the cluster map and the interests. When a vbucket gets a new leader,
+//! the shard asks that leader to continue after the last relayed offset. So readers do not notice a failover.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -32,10 +31,12 @@ use crate::memory::cost;
 use crate::outbox::{Mirror, MirrorBlock, Outbox, UpstreamId};
 use crate::shard::Shard;
 
-/// When no node relays a vbucket for this long, its subscriptions end, so that the clients try another node.
+/// When no node relays a needed vbucket for this long, the shard ends the subscriptions to that vbucket. Their clients
+/// then try another node.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// The link on which a leader relays a vbucket to this shard, and the number of the shard's request (a *watch*).
+/// The state of this shard's request (*watch*) that a leader relays a vbucket. The fields are the link to the leader
+/// and the id of the request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Source {
     None,
@@ -86,8 +87,8 @@ pub(crate) struct Upstreams {
     /// By vbucket: the number of interests that name a key partition of this vbucket.
     narrow: VBucketMap<u32>,
     sources: VBucketMap<Source>,
-    /// When readers began to wait for the vbucket, because no node relays it and this node has no in-sync copy. `None`
-    /// while no reader waits.
+    /// Per vbucket: since when readers have waited for it. Readers wait while no node relays the vbucket and this node
+    /// has no in-sync copy. `None` while no reader waits.
     missing_since: VBucketMap<Option<Timestamp>>,
     /// Whether a subscription waits for a vbucket that this node can neither read locally nor from its leader.
     pub(crate) lacks_vbuckets: bool,
@@ -162,7 +163,7 @@ impl Shard {
         self.cluster.assignment(vbucket).leader.filter(|leader| *leader != self.config.me)
     }
 
-    /// Applies the interests that readers of one of this node's shards added or dropped.
+    /// Handles the interests that began or ended at `from`, a shard of this node.
     pub(crate) fn handle_wants(&mut self, from: ShardId, wants: Vec<Want>, out: &mut Outbox) {
         let were_here = self.upstreams.is_read();
         for want in wants {
@@ -217,8 +218,8 @@ impl Shard {
         }
     }
 
-    /// Notifies readers that all leaders know their interest. From now on, other nodes relay every message that matches
-    /// it.
+    /// Tells the shards in `holders` that all leaders have confirmed an interest. From now on, the leaders relay every
+    /// message that matches this interest.
     fn cover(&mut self, holders: &[(ShardId, WantId)], out: &mut Outbox) {
         for (shard, want) in holders {
             if *shard == self.config.shard {
@@ -359,7 +360,7 @@ impl Shard {
             to_relay::Frame::Watching(watching) => self.take_watching(id, watching, out)?,
             to_relay::Frame::Left(left) => {
                 let vbucket = vbucket_of(left.vbucket, vbuckets)?;
-                // The node has stopped relaying the vbucket. At the next tick, this shard requests the vbucket again
+                // The sender has stopped relaying the vbucket. At the next tick, this shard requests the vbucket again
                 // from the leader in the newest map.
                 if self.upstreams.sources.at(vbucket).is(id, left.watch) {
                     self.leave_source(vbucket, out);
@@ -392,8 +393,8 @@ impl Shard {
         Ok(())
     }
 
-    /// The offset ranges (*spans*) of a frame, without vbuckets that this shard no longer requests on this link. The
-    /// flag is true when no range was left out.
+    /// Returns the frame's offset ranges for the vbuckets that this shard still receives on link `id`. Also returns
+    /// whether these are all of the frame's ranges.
     fn attached_spans(&self, id: UpstreamId, spans: &Spans) -> Result<(Vec<Span>, bool), PeerError> {
         let mut spans = spans.all(self.config.vbuckets)?;
         let all = spans.len();

@@ -45,7 +45,7 @@ const HTTP2: &[u8] = b"h2";
 const HTTP1: &[u8] = b"http/1.1";
 
 /// The algorithms of the `ring` library, without the P-384 key exchange. rustls would prefer P-384 to X25519, although
-/// P-384 takes many times the CPU time. Most clients would also have to repeat their first handshake message.
+/// P-384 takes many times the CPU time. With P-384, most clients would also need a second `ClientHello`.
 #[expect(deprecated, reason = "the successor, aws-lc-rs, adds C code that takes longer to compile than all of broky")]
 fn provider() -> Arc<CryptoProvider> {
     use rustls::crypto::ring::{default_provider, kx_group};

@@ -9,7 +9,7 @@ impl Numbers {
         Self(vec![0; usize::try_from(end.div_ceil(64)).unwrap_or(0)])
     }
 
-    /// Adds a number. Returns false when the set already contains it, or when it exceeds the bound.
+    /// Adds a number. Returns false when the number is already in the set, or lies beyond the allocated bits.
     pub(super) fn insert(&mut self, number: u64) -> bool {
         let (at, bit) = place(number);
         let Some(word) = self.0.get_mut(at) else { return false };

@@ -9,11 +9,11 @@ use std::io;
 
 use crate::stdout::Writer;
 
-/// When the buffer for new messages has this size, it is full. The last message in it may exceed this size.
+/// The buffer for new messages counts as full from this size on. Its last message may take it beyond this size.
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// The buffers between the subscription and stdout. Each buffer carries a receipt `R`: the position to store, or the
-/// messages to acknowledge, once the buffer is written.
+/// The buffers between the subscription and stdout. Each buffer carries a receipt `R`, which the caller gets back once
+/// the buffer is written. The receipt is a position to store, or messages to acknowledge.
 pub(super) struct Output<R> {
     gathered: Vec<u8>,
     /// Whether a message was added since the last write. An empty payload may leave `gathered` empty, but
@@ -64,7 +64,7 @@ impl<R: Send + 'static> Output<R> {
         !self.writer.is_writing() && !self.has_messages
     }
 
-    /// Passes the collected messages to the thread that writes to stdout, unless it is still writing. Once they are
+    /// Passes the collected messages to the stdout thread. Does nothing while the thread is busy. Once the messages are
     /// written, [`Output::written`] returns the result of `receipt`.
     pub(super) fn send(&mut self, receipt: impl FnOnce() -> R) {
         if self.writer.is_writing() || !self.has_messages {

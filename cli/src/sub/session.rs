@@ -87,7 +87,7 @@ impl<'a> Session<'a> {
         Ok(session)
     }
 
-    /// Writes the messages of `--last` first. If `is_over` is true, the session writes no further messages.
+    /// Queues the messages of `--last` as the first output. If `is_over` is true, the session ends after them.
     pub(super) fn begin_with(&mut self, recent: Recent, is_over: bool) {
         for message in recent.messages {
             if !self.is_over {
@@ -214,8 +214,8 @@ impl<'a> Session<'a> {
 
     /// Whether a message is older than the requested start.
     ///
-    /// When a new cluster replaces the old one, the subscription continues at its oldest message, to miss nothing. But
-    /// the cluster at `--server` may have messages from before this command started. `--from live` must skip those.
+    /// When a new cluster replaces the old one, the subscription reads the new cluster from its oldest message, to miss
+    /// nothing. The new cluster may have messages from before this command started. `--from live` must skip those.
     fn is_too_old(&self, message: &Received) -> bool {
         let oldest = match self.args.from {
             Begin::Since(moment) if !self.is_resumed => moment,

@@ -84,8 +84,8 @@ impl Producer {
         }
     }
 
-    /// Pushes a message like [`Producer::push`], but saves the cost of a ticket. Only the counts in the
-    /// [`FlushSummary`] include the message's outcome.
+    /// Pushes a message like [`Producer::push`], but saves the cost of a ticket. The message's outcome shows only in
+    /// the totals of [`FlushSummary`].
     ///
     /// # Errors
     /// The same errors as [`Producer::push`].
@@ -115,8 +115,8 @@ impl Producer {
         self.push(message).await?.await
     }
 
-    /// Waits until every message pushed before the call has an outcome, at most the delivery timeout. Returns the
-    /// counts since the producer was created.
+    /// Waits until every message pushed before the call has an outcome, but no longer than the delivery timeout.
+    /// Returns the number of messages with each outcome since the producer was created.
     pub async fn flush(&self) -> FlushSummary {
         self.lanes.flush().await
     }

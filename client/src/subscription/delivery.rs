@@ -19,7 +19,7 @@ use crate::sync::lock;
 pub(super) struct Entry {
     pub(super) message: Span,
     pub(super) fields: Fields,
-    /// Whether the message is a retained value from the start of the subscription.
+    /// Whether the message is one of the retained values that the subscription started with.
     pub(super) is_retained: bool,
 }
 
@@ -27,7 +27,7 @@ pub(super) struct Entry {
 #[derive(Default, Debug)]
 pub(super) struct Spare(Mutex<Vec<Vec<Entry>>>);
 
-/// Number of lists to keep: one for the current batch, and one for the next batch.
+/// Number of lists that [`Spare`] keeps: one for the current batch, and one for the next batch.
 const SPARE_MAX: usize = 2;
 
 impl Spare {
@@ -115,7 +115,7 @@ pub struct MessageView<'a> {
 }
 
 impl<'a> MessageView<'a> {
-    /// The partition key. Empty when the producer set none, so that the message key selected the vbucket.
+    /// The partition key. Empty when the producer set none. In that case, the message's key selected the vbucket.
     #[inline]
     #[must_use]
     pub fn key_partition(&self) -> &'a [u8] {
@@ -171,8 +171,8 @@ impl<'a> MessageView<'a> {
         self.fields.retain
     }
 
-    /// Whether this is a retained value that the subscription got at its start. Otherwise the subscription got the
-    /// message when it was pushed. See `Opener::latest`.
+    /// Whether this is one of the retained values that the subscription started with (see `Opener::latest`). False for
+    /// a message from the log, even if it has the `retain` flag.
     #[must_use]
     pub fn is_retained(&self) -> bool {
         self.is_retained

@@ -10,8 +10,8 @@ use super::finding::Origin;
 use super::names::ClusterNo;
 use crate::history::{GapReason, Nanos};
 
-/// Maximum number of skipped ranges in each list of one vbucket. The checker drops further ranges, because they would
-/// not change the verdict.
+/// Maximum length of [`ToldOf::passes`] and of [`ToldOf::unknown`]. The checker drops further ranges, because they
+/// would not change the verdict.
 const PASSES_MAX: usize = 1 << 16;
 
 /// The gap notices and skipped offsets of all readers of one vbucket, by cluster.
@@ -28,8 +28,8 @@ pub(super) struct ToldOf {
     pub(super) passes: Vec<Pass>,
     /// Offset ranges that a reader of all messages skipped without a gap notice, and in which no message is known.
     pub(super) unknown: Vec<Pass>,
-    /// All offsets in the ranges of `passes`, including the ranges that `passes` had no room for. A range does not
-    /// count if it is missing only from dumps. A dump lists the messages in one node's copy of the log.
+    /// The union of the ranges in `passes`, and of those dropped because of [`PASSES_MAX`]. Excludes ranges that only a
+    /// *dump* (a listing of one node's log) skipped.
     pub(super) passed: Ranges,
     /// Offset ranges that gap notices report as lost, each with the time and the record of its first notice.
     lost: BTreeMap<(Offset, Offset), (Nanos, Origin)>,
@@ -78,7 +78,7 @@ pub(super) struct FinalSpan {
     /// Whether the reader waited at the end of the log until no more messages arrived.
     pub(super) is_done: bool,
     pub(super) subscribed: Nanos,
-    /// The file and line of the reader's last record.
+    /// The file and line of this reader's last entry in the recorded history.
     pub(super) origin: Origin,
 }
 

@@ -72,7 +72,7 @@ fn founders_that_crash_while_forming_do_no_harm() {
     let specs = Spec::many(3);
     for round in 0..6 {
         let instances = start_all(&specs);
-        // In each round, a node is killed at another moment: from before the promises to after the founding.
+        // Each round kills a node a little later, to hit every phase of the cluster's founding.
         std::thread::sleep(Duration::from_millis(40 * round));
         let mut instances = instances;
         drop(instances.remove(usize::try_from(round).unwrap() % 3));
@@ -150,7 +150,7 @@ fn nodes_with_different_settings_found_no_cluster_and_name_the_difference() {
     until_waiting(&instances[..1], &["the same settings", "--replicas is 3 here and 2 at n1", "--min-isr is 2 here"]);
     until_waiting(&instances[1..], &["the same settings", "--replicas is 2 here and 3 at n0"]);
     assert!(instances.iter().all(|node| node.control().me().is_none()));
-    // After a restart with equal settings, the nodes found a cluster.
+    // After a restart with equal settings, the nodes form a cluster.
     drop(instances.pop());
     specs[1].config.copies = specs[0].config.copies;
     instances.push(specs[1].start());

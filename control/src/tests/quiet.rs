@@ -18,7 +18,8 @@ fn until_quiet_for(instances: &[Instance], time: Duration) {
     });
 }
 
-/// A cluster of three whose last usual heartbeat is older than the limit for silence. The first instance leads.
+/// A cluster of three that has been in quiet mode for `timing::SILENCE`. Without pulses, its nodes would count as dead
+/// by now. The first instance is the raft leader.
 fn quiet_three() -> Vec<Instance> {
     let (_, mut instances, _) = three();
     until_quiet_for(&instances, timing::SILENCE);
@@ -27,7 +28,8 @@ fn quiet_three() -> Vec<Instance> {
     instances
 }
 
-/// Kills and restarts the `others`. Returns whether the re-founded cluster has the survivor's lineages.
+/// Kills and restarts the `others`, and waits until the cluster has formed again. Returns whether all vbuckets have
+/// kept their lineages.
 fn keeps_lineages(survivor: Instance, others: Vec<Instance>) -> bool {
     let before = lineages(&survivor);
     let specs: Vec<Spec> = others.iter().map(|instance| instance.spec.clone()).collect();
@@ -41,7 +43,7 @@ fn keeps_lineages(survivor: Instance, others: Vec<Instance>) -> bool {
 #[test]
 fn decision_after_a_long_quiet_time_causes_no_election_and_no_death() {
     let instances = quiet_three();
-    // Without heartbeats, raft begins an election after the leader's lease and the election timeout.
+    // Wait for the leader's lease plus the election timeout. Outside quiet mode, such a silence causes an election.
     until_quiet_for(&instances, timing::RAFT_ELECTION_MAX * 2);
     assert!(instances.iter().all(|instance| group(instance).living_leader().is_some()));
     let state = || (group(&instances[1]).metrics().vote, instances[1].map().version());

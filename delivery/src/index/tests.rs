@@ -204,7 +204,7 @@ fn text(bytes_max: usize) -> impl Strategy<Value = Vec<u8>> {
     (any::<bool>(), bytes).prop_map(|(is_system, bytes)| if is_system { [b"!system", &*bytes].concat() } else { bytes })
 }
 
-/// Generates patterns that have the same literal prefix and suffix, and often share literal bytes in the middle.
+/// Generates patterns that begin and end with `*`, and often share literal bytes in the middle.
 fn crowded_text() -> impl Strategy<Value = Vec<u8>> {
     let part = prop::sample::select(vec!["*", "*", "?", "ab", "ba", "aab", "bb"]);
     prop::collection::vec(part, 1..7).prop_map(|parts| format!("*{}*", parts.concat()).into_bytes())

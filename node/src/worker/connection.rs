@@ -48,10 +48,9 @@ const STREAM_WINDOW_BYTES: u32 = 512 << 10;
 /// How many bytes a client may send on all streams of a connection together before the node reads them. This is much
 /// more than one stream may send. So a stream that the node does not read leaves room for the other streams.
 ///
-/// The window also sets how many unread small frames the h2 library tolerates before it ends the connection. A frame of
-/// n < 256 bytes counts 256 - n bytes, and the sum may reach half of this window. When the smallest pushes, of 10
-/// bytes, fill the window of one stream, they count 12.3 MiB. So a connection survives five streams that are full of
-/// the smallest pushes.
+/// The window also limits unread small frames. The h2 library charges a penalty of 256 - n bytes for each unread frame
+/// of n < 256 bytes. It ends the connection when the penalties exceed half of this window. A stream full of the
+/// smallest pushes (10 bytes) has a penalty of 12.3 MiB, so a connection survives five such streams.
 const CONNECTION_WINDOW_BYTES: u32 = 128 << 20;
 /// The largest HTTP/2 frame. A batch that fits into one frame arrives in one piece, so the node need not join its
 /// parts.
@@ -88,7 +87,7 @@ struct Connection {
     /// Each credential that a call on this connection has used, with the user that it identified. Most connections have
     /// one.
     users: Vec<(Credential, Arc<User>)>,
-    /// One guard for each user with a limit. Until the guard is dropped, this connection counts towards that limit.
+    /// One guard for each user that has a connection limit. The guard counts this connection towards that limit.
     counted: Vec<CountedConnection>,
 }
 
@@ -100,7 +99,7 @@ pub(crate) struct Clients {
     /// tonic's services: health checks, reflection, and the answer to unknown methods.
     routes: Routes,
     pub(crate) stop: Rc<Stop>,
-    /// Bytes of messages that have not arrived completely.
+    /// Counts the bytes of partly received gRPC messages against a limit.
     pub(crate) incomplete: RequestBytes,
     /// The certificate of this node. `None` without TLS.
     tls: Option<Arc<NodeTls>>,

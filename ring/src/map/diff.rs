@@ -1,8 +1,8 @@
-//! Differences of maps: the entries that a peer with an older map lacks.
+//! Incremental updates of the cluster map, for a peer that has an older version.
 //!
-//! A difference contains each entry that changed after the version `since`, and always the whole entry. So a merge
-//! replaces entries, and a difference that starts earlier than needed does no harm. A node that was removed from the
-//! cluster has no entry, so each difference also lists the ids of all registered nodes.
+//! A *difference* ([`MapDiff`]) contains the whole entry of each node and vbucket that changed after the version
+//! `since`. A merge replaces entries, so a difference that starts earlier than needed does no harm. A removed node has
+//! no entry, so each difference also lists the ids of all registered nodes.
 
 use std::num::NonZeroU16;
 
@@ -39,7 +39,7 @@ pub struct MapDiff {
 /// Why a difference was not merged. The map did not change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub enum DiffError {
-    /// The difference comes from another cluster. Drop the link to that peer.
+    /// The [`MapDiff`] comes from another cluster. Drop the link to the sender.
     #[error("map of cluster {theirs}; ours is {ours}")]
     OtherCluster {
         /// The receiver's cluster.
@@ -56,8 +56,8 @@ pub enum DiffError {
         /// The version of the receiver's map.
         ours: MapVersion,
     },
-    /// The difference contains a node that its list of registered nodes lacks, a vbucket that does not exist, or a
-    /// wrong number of vbuckets. Drop the link.
+    /// The [`MapDiff`] has a wrong number of vbuckets, a vbucket id out of range, or a node that is not in
+    /// `registered`. Drop the link.
     #[error("difference contradicts itself")]
     Malformed,
 }

@@ -26,7 +26,7 @@ pub(crate) struct Input {
 
 impl Input {
     pub(crate) fn new(unit: Unit, block_size: usize, idle_after: Duration) -> anyhow::Result<Self> {
-        // The standard library's stdin would read ahead, which `poll` cannot see.
+        // Read the descriptor directly: `io::Stdin` buffers input, and `poll` cannot see buffered bytes.
         let stdin = io::stdin().as_fd().try_clone_to_owned().context("cannot open stdin").or_exit(IO_ERROR)?;
         Ok(Self {
             stdin,

@@ -1,4 +1,7 @@
-//! Copies the chunks of stdin to FILE.
+//! Publishes stdin in chunks through FILE, the file that producers and consumers share.
+//!
+//! FILE holds one chunk at a time. In lossy mode, each chunk replaces the previous one. In lossless mode, the producer
+//! first waits until a consumer has removed FILE.
 
 use std::fs::File;
 
@@ -9,8 +12,8 @@ use super::lock::{Guard, Lock};
 use super::stream::Stream;
 use super::watch::{Change, Watch};
 
-/// Runs a producer until the end of its input. With `ends_for_all`, the producer then ends a lossless stream even if
-/// other producers still write.
+/// Publishes chunks until the input ends. In lossless mode, the last producer to finish signals the end to the
+/// consumers. With `ends_for_all`, this producer signals the end even if other producers still write.
 pub(crate) fn run(files: &Files, args: &FilebusArgs, mut input: Input, ends_for_all: bool) -> anyhow::Result<()> {
     let mut lock = Lock::new(&files.lock);
     if !args.back_pressure {
@@ -34,9 +37,8 @@ pub(crate) fn run(files: &Files, args: &FilebusArgs, mut input: Input, ends_for_
     Ok(())
 }
 
-/// Joins the stream. First waits until a consumer has read the previous stream's end marker (an empty FILE). Otherwise
-/// the consumer would miss that end, because consumers skip end markers while a producer is in the stream
-/// ([`super::stream`]).
+/// Joins the stream as a producer. If FILE is empty, it is the end marker of the previous stream: then first waits
+/// until a consumer has read it. Consumers skip end markers once a producer has joined ([`super::stream`]).
 fn join(files: &Files, args: &FilebusArgs, lock: &mut Lock, watch: &Watch) -> anyhow::Result<Stream> {
     let mut has_reported = false;
     loop {
@@ -59,12 +61,12 @@ struct Producer<'a> {
     lock: Lock,
     watch: Watch,
     stream: Stream,
-    /// The last chunk of this producer.
+    /// The file of the chunk that this producer published last. It stays open, to detect when a consumer has taken it.
     last: Option<File>,
 }
 
 impl Producer<'_> {
-    /// Waits until there is no FILE, and then publishes this chunk.
+    /// Waits until a consumer has removed FILE, and then publishes `chunk` as the new FILE.
     fn publish(&mut self, chunk: &[u8]) -> anyhow::Result<()> {
         let guard = self.wait_until_free()?;
         // Close the previous chunk first: an open file uses disk space even after its removal.
@@ -76,8 +78,8 @@ impl Producer<'_> {
 
     fn wait_until_free(&mut self) -> anyhow::Result<Guard> {
         loop {
-            // FILE usually exists, so check without the lock first. Check again with the lock, because another producer
-            // may have published in between.
+            // Usually FILE still holds an unread chunk, so check without the lock first. Check again with the lock,
+            // because another producer may have published in between.
             if self.files.size()?.is_none() {
                 let guard = self.lock.acquire()?;
                 if self.files.size()?.is_none() {
@@ -114,7 +116,8 @@ impl Producer<'_> {
         }
     }
 
-    /// Joins the next stream when this one has ended, or when another program has removed `FILE.__stream__`.
+    /// Joins the next stream when the current stream has ended, or when another program has removed its file
+    /// `FILE.__stream__` (see [`super::stream`]).
     fn join_current(&mut self, guard: &Guard) -> anyhow::Result<()> {
         if !self.stream.is_current()? {
             self.stream = Stream::join_as_producer(self.files, guard)?;

@@ -1,8 +1,8 @@
 //! Finds the records in fetched data.
 //!
-//! Kafka stores records in batches, and returns whole ones. A batch can begin before the requested offset, and the last
-//! one can be incomplete. The batch of a *marker* ends a transaction. It has an offset, but no record for applications.
-//! Kafka also returns the records of aborted transactions, together with a list of these transactions.
+//! Kafka stores and returns records in batches. The first batch can begin before the requested offset, and the last
+//! batch can be cut short. A control batch (*marker*) ends a transaction. It takes an offset, but has no record for
+//! applications. Kafka also returns the records of aborted transactions, together with a list of these transactions.
 
 use std::collections::HashSet;
 

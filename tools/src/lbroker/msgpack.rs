@@ -1,10 +1,10 @@
 //! Reads msgpack from a buffer that may end in the middle of a value.
 //!
-//! [`Cursor::value`] returns a whole value in its shortest encoding. The original lbroker also sends this encoding to
-//! subscribers. Most clients already use it, and then the result is a slice of the buffer. [`Partial`] remembers how
-//! far an incomplete value was read. So each part of a long value is read once, and not again with every segment.
+//! [`Cursor::value`] returns a whole value in its shortest encoding, which the original lbroker also sends to
+//! subscribers. Most clients already use this encoding, and then the result is a slice of the buffer. [`Partial`]
+//! remembers how far an incomplete value was read. So when more bytes arrive, the parser does not start over.
 //!
-//! No length from the input leads to an allocation. Nested values are counted and not read by recursion.
+//! No length field of the input causes an allocation. The parser tracks nested values with counters, without recursion.
 
 use std::borrow::Cow;
 
@@ -12,8 +12,8 @@ use rmp::{Marker, encode};
 
 use super::fault::Fault;
 
-/// Maximum nesting depth of arrays and maps. Subscribers get the value one level deeper, and common msgpack libraries
-/// reject 1,024 levels.
+/// Maximum nesting depth of arrays and maps. Common msgpack libraries reject 1,024 levels, and the message to a
+/// subscriber wraps the value in one more level.
 const DEPTH_MAX: usize = 1_000;
 
 /// Why no value was read.
@@ -106,7 +106,7 @@ impl Token<'_> {
     }
 }
 
-/// Size of a marker and the shortest length field for data of this length.
+/// Size of the header for `len` bytes of data: msgpack's type byte, and the shortest length field.
 fn long_header(len: usize) -> usize {
     match len {
         0..0x100 => 2,
@@ -192,7 +192,7 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// Reads past a whole value. Returns a position before the value.
+    /// Advances past a whole value. Returns a cursor at the start of that value.
     pub(super) fn skip(&mut self) -> Result<Self, Stop> {
         let start = *self;
         let mut nesting = Nesting::default();
@@ -240,10 +240,10 @@ fn signed(value: i64) -> Token<'static> {
     u64::try_from(value).map_or(Token::Negative(value), Token::Unsigned)
 }
 
-/// The arrays and maps around a position.
+/// The arrays and maps that the parser has entered and not yet finished.
 #[derive(Clone, Debug)]
 struct Nesting {
-    /// Number of values that are missing in the innermost array or map.
+    /// Number of values still to read in the innermost array or map.
     missing: u64,
     /// The value of `missing` for each enclosing level, the outermost first.
     outer: Vec<u64>,

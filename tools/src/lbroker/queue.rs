@@ -1,8 +1,8 @@
 //! The messages that wait for one connection.
 //!
-//! A slow client must not slow down others, and must not fill the memory. So the hub limits the memory of all queues
-//! together, and then trims the longest ones. A trimmed queue drops its oldest messages and counts them. The client
-//! gets the remaining messages in order.
+//! A slow client must not slow down others, and must not fill the memory. So all queues share one memory limit. When
+//! they exceed it, [`super::hub`] trims the longest queues. A trimmed queue drops its oldest messages and counts them.
+//! The client gets the remaining messages in order.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -20,7 +20,7 @@ impl Memory {
     }
 }
 
-/// Encoded messages for all connections with the same interest, one after the other. Clones share the bytes.
+/// A buffer of consecutive encoded messages. All connections with the same patterns get clones, which share the bytes.
 #[derive(Clone, Debug)]
 pub(super) struct Chunk {
     pub(super) bytes: Bytes,
@@ -63,7 +63,7 @@ impl Queue {
         self.chunks.push_back(chunk);
     }
 
-    /// The memory of the waiting chunks, in bytes. Other queues may share it.
+    /// The memory of the waiting chunks, in bytes. A chunk counts in full, even if other queues share it.
     pub(super) fn memory_bytes(&self) -> usize {
         self.memory_bytes
     }
@@ -78,7 +78,7 @@ impl Queue {
         dropped
     }
 
-    /// Moves the oldest chunks to `out`: at least one if there is any, and then up to this number of bytes.
+    /// Moves the oldest chunks to `out` until their total size reaches `bytes_max`. The last chunk may overshoot.
     pub(super) fn take(&mut self, bytes_max: usize, out: &mut VecDeque<Chunk>) {
         let mut taken = 0;
         while taken < bytes_max

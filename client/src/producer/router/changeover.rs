@@ -29,8 +29,8 @@ const WAIT: Duration = Duration::from_millis(500);
 /// of the next one.
 #[derive(Default, Debug)]
 pub(super) struct Changeover {
-    /// Pushes since the last check whose vbucket still had unsettled messages in the stream to its old leader. While
-    /// the count is zero, no changeover is needed.
+    /// The number of pushes, since the last check, that found their vbucket still tied to its old leader's lane. While
+    /// this is zero, no changeover is needed.
     strays: u64,
     /// When to check next whether a changeover is needed. `None` before the first cluster map.
     due: Option<Instant>,
@@ -63,9 +63,9 @@ impl Router {
         }
     }
 
-    /// Chooses a lane (stream to a node) for a message of a vbucket that has a new leader. The vbucket has unsettled
-    /// messages in lane `former`. `right` is the lane to the new leader, if there is one. Returns the new leader's lane
-    /// if the message may go there now, or `None` if it must stay in `former`.
+    /// Tries to move a vbucket to the lane of its new leader, although lane `former` still has unsettled messages of
+    /// it. `right` is the new lane, if that is already open. Returns the new lane, or `None` if the next message must
+    /// still use `former`.
     pub(super) fn change_over(
         &mut self,
         former: Slot,

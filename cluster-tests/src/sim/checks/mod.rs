@@ -107,8 +107,8 @@ impl Checks {
         }
     }
 
-    /// Notes that a message is at a place, and checks the rules for it. An acknowledgement, a replica or a reader
-    /// showed the message there.
+    /// Records that an acknowledgement, a replica or a reader reported message `id` at `place`. Checks this position
+    /// against the rules.
     fn place(&mut self, id: MessageId, place: Place) -> Result<(), Broken> {
         self.no_phantom.check(id, place)?;
         if self.offsets.note(id, place)? {
@@ -120,7 +120,7 @@ impl Checks {
         Ok(())
     }
 
-    /// Notes and checks a message that a reader got.
+    /// Records that a reader received a message, and checks this delivery against the rules.
     pub(super) fn show(&mut self, sight: Sight, place: Place, key: &[u8], payload: &[u8]) -> Result<(), Broken> {
         self.coverage.shown += 1;
         let id = self.no_phantom.read(place, key, payload)?;

@@ -9,7 +9,7 @@
 //! itself cannot reach the node either.
 //!
 //! The engine must run on this machine, outside of a virtual machine. The checker identifies processes by pid and
-//! orders records by time. Both need one common kernel.
+//! orders records by time. Pids and times are comparable only under one kernel.
 
 mod container;
 mod engine;
