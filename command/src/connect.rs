@@ -60,14 +60,14 @@ pub async fn connect(servers: impl IntoIterator<Item = impl Into<String>>) -> Re
     builder(servers).connect().await
 }
 
-/// The settings of a client of these nodes, with the TLS settings and the token of this process.
+/// Returns a client builder for `servers`, with the TLS settings and the token of this process.
 pub fn builder(servers: impl IntoIterator<Item = impl Into<String>>) -> ClientBuilder {
     let builder = Client::builder().addresses(servers);
     let builder = match tls() {
         Some(tls) => builder.tls(tls.clone()),
         None => builder,
     };
-    // `use_token` has checked the token.
+    // Setting the token cannot fail, because `use_token` has validated it.
     token().and_then(|token| builder.clone().token(token).ok()).unwrap_or(builder)
 }
 

@@ -114,13 +114,13 @@ struct State {
 }
 
 impl Port {
-    /// The port of clients.
+    /// The port that clients connect to.
     pub fn clients() -> Arc<Self> {
         let max = Shares::of(files_max()).clients;
         Self::new(max, max)
     }
 
-    /// The port of other nodes.
+    /// The port that other nodes connect to.
     pub fn peers() -> Arc<Self> {
         Self::new(Shares::of(files_max()).peers, UNUSED_PEERS_MAX)
     }

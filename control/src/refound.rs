@@ -2,8 +2,9 @@
 //!
 //! Without a disk, a process that restarts does not know how it voted before. So it returns under a new raft id, and
 //! the old id never votes again. When most voters die at once, the group can therefore never elect a leader again. But
-//! its decisions survive as long as one member lives. The member with the newest log founds a new group from its state.
-//! The indices of the new group begin above every log index that the old group can have used.
+//! its decisions survive as long as one member lives. The member with the newest log founds a new group from its own
+//! copy of the cluster state. The indices of the new group begin above every log index that the old group can have
+//! used.
 //!
 //! This is safe only when the old group can never elect a leader again. So this process looks for *every* old voter,
 //! not only for a majority. Either the voter answers, or a newer process answers under its node's name. The newer
@@ -12,8 +13,8 @@
 //! new one.
 //!
 //! Decisions that only dead members had stored are lost. Epochs and incarnations derive from log indices, so they stay
-//! unique. If no survivor was in contact with the group when it lost its majority ([`super::contact`]), every vbucket
-//! begins a new lineage. Then readers get a notice of the loss, and the new lineage uses only higher offsets.
+//! unique. If no survivor was in contact with a raft leader when the majority was lost ([`super::contact`]), every
+//! vbucket begins a new lineage. Then readers get a notice of the loss, and the new lineage uses only higher offsets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -33,8 +34,7 @@ use super::types::{LogId, Peer, RaftId};
 /// When the raft group has had no leader for this long, this process begins to look for the other survivors.
 const PATIENCE: Duration = Duration::from_millis(500);
 
-/// Watches whether the raft group loses its majority for good, and then founds a new group. Ends when this process has
-/// to end.
+/// Founds a new raft group when the current one has lost its majority for good. Runs until the node stops.
 pub(super) async fn keep_ready(shared: Arc<Shared>) {
     let mut leaderless: Option<Instant> = None;
     while !shared.node.has_ended() {
@@ -64,15 +64,15 @@ pub(super) async fn keep_ready(shared: Arc<Shared>) {
 #[derive(Clone, Debug)]
 struct Answer {
     process: pb::Process,
-    /// The raft id of the process, in the group to which the process belongs.
+    /// The id of the answering process in its own raft group.
     raft: RaftId,
-    /// Whether the process is in the same raft group as this process.
+    /// Whether the answering process is in our raft group.
     is_in_group: bool,
-    /// Whether the process is in another group of this cluster, and that group has a leader.
+    /// Whether the answering process is in another raft group of this cluster, and that group has a leader.
     is_elsewhere: bool,
     /// The newest log entry that the process has.
     last: Option<LogId>,
-    /// Whether the process is in the same raft group as this process, and hears a leader there.
+    /// Whether the answering process is in our raft group, and is in contact with a leader of that group.
     has_leader: bool,
     knew_every_decision: bool,
 }
@@ -112,8 +112,8 @@ fn plan(shared: &Arc<Shared>, group: &Group, answers: &[Answer]) -> Option<Plan>
     let heirs = missing.iter().filter_map(|peer| heir(&peer.name, answers)).filter(|heir| !heir.is_in_group);
     let others = members.values().copied().chain(heirs).map(|answer| answer.process.clone()).collect();
     let machine = group.newest_state().ok()?;
-    // This process has the newest log of all survivors. So if any survivor knew every decision of the old group, the
-    // log of this process has them all.
+    // This process has the newest log of all survivors. So if any survivor had every entry that the old raft group
+    // committed, this process has them all too.
     let knew_every_decision =
         shared.knew_every_decision(group) || members.values().any(|answer| answer.knew_every_decision);
     if !knew_every_decision {
@@ -201,8 +201,8 @@ mod tests {
         let is_newest = |mine: Option<LogId>, me, other: Option<LogId>| {
             is_newest(mine, RaftId(me), [Answer { last: other, raft: RaftId(5), ..answer("b") }].iter())
         };
-        // openraft allows two leaders in one term, here 9 and 3. Only entries of the leader with the higher id can be
-        // committed, so its log is newer although it is shorter.
+        // openraft allows two leaders in one term. Here their ids are 9 and 3. Only entries of the leader with the
+        // higher id can be committed, so its log is newer although it is shorter.
         assert!(is_newest(last(2, 9, 10), 7, last(2, 3, 12)));
         assert!(!is_newest(last(2, 3, 12), 7, last(2, 9, 10)));
         assert!(is_newest(last(3, 1, 4), 7, last(2, 9, 10)));

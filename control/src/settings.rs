@@ -1,4 +1,4 @@
-//! The settings that must be equal on all nodes that found a cluster.
+//! The settings that must be equal on all nodes that form a new cluster.
 //!
 //! The node that founds a cluster determines the settings, and users cannot know which node will be the founder. So
 //! nodes with different settings refuse to form a cluster, and report the differences. A node that joins later uses the

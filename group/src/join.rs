@@ -71,8 +71,8 @@ pub enum JoinError {
     Full,
 }
 
-/// After a change of the coordinator: the wait for the members of the previous one. A member that joins during this
-/// wait keeps its messages.
+/// The period in which a new coordinator waits for the group's members to rejoin. A member that rejoins in this period
+/// keeps its messages.
 pub(crate) struct TakeOver {
     /// Id and name of the members that the group still waits for.
     pub(crate) awaited: Vec<(MemberId, String)>,
@@ -193,7 +193,8 @@ impl Group {
     }
 
     /// Lets a member keep a message that it received from the previous coordinator. Ignores the claim when the message
-    /// is settled, when another member holds the message or its `key_partition`, or when the group is full.
+    /// is settled, or when another member holds the message or its `key_partition`. Also ignores it when the group
+    /// would exceed `MESSAGES_HELD_MAX`.
     fn claim(&mut self, now: Timestamp, member: Key<Member>, held: Held) {
         let Held { vbucket: id, offset, token, attempt } = held;
         let has_affinity = self.options.mode == Mode::KeyAffinity;

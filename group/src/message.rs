@@ -48,10 +48,11 @@ pub(crate) struct Message {
     /// Whether a member received the message before and did not settle it, perhaps under an earlier coordinator. Such a
     /// message waits in [`Queue::again`].
     pub(crate) is_retry: bool,
-    /// The member from which the group last took the message back. An acknowledgement from this member counts as late.
+    /// The member from which the group last took the message back. If this member still acknowledges the message, the
+    /// `late_acks` counter increases.
     pub(crate) last_holder: Option<MemberId>,
-    /// Why the message becomes a dead letter. `None` for all other messages. The coordinator may still have to read the
-    /// message from the log before it can push the dead letter.
+    /// Why the message becomes a dead letter. `None` if it does not. The coordinator may still have to read the message
+    /// from the log before it can push the dead letter.
     pub(crate) dead: Option<DeadReason>,
     /// The `key_partition` of the message. `None` in all modes except `key_affinity`, and until the coordinator knows
     /// the message's token (hash of the `key_partition`).

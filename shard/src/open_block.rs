@@ -14,9 +14,9 @@ use crate::replies::ReplyKey;
 /// The producer and the request of consecutive messages in a block. The messages are consecutive in the request, too.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Origin {
-    /// Index of the first message in the block.
+    /// The index in the block at which these messages begin.
     pub(crate) first: u32,
-    /// Index of the first message in the request.
+    /// The index in the request at which these messages begin.
     pub(crate) index: u32,
     pub(crate) count: u32,
     pub(crate) producer: ProducerId,
@@ -183,7 +183,7 @@ impl OpenBlock {
             Some(run) => run.count += count,
             None => {
                 self.runs.push(Run { vbucket, count, first });
-                // The block has at most one run per vbucket, and a cluster has at most 32,768 vbuckets.
+                // The conversion cannot fail: a block has at most one run for each of at most 32,768 vbuckets.
                 *run_of = u32::try_from(self.runs.len()).unwrap_or_default();
             }
         }

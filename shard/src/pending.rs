@@ -28,14 +28,15 @@ enum Status {
 pub(crate) struct Pending {
     blocks: VecDeque<Sealed>,
     is_uneven: bool,
-    /// The arenas of blocks that were split into copies. The caller has to release each original block in its arena.
+    /// The arena of each block that was split. The parts are copies, so the shard must release the original block
+    /// (`note_gone`).
     gone: Vec<ArenaId>,
 }
 
 /// How far a vbucket is delivered and committed.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Progress {
-    /// Readers have all messages below this offset.
+    /// All messages below this offset are visible to readers.
     pub(crate) readable: Offset,
     /// All messages below this offset are committed.
     pub(crate) committed: Offset,
@@ -154,7 +155,7 @@ fn split(sealed: Sealed, takes: impl Fn(VBucketId, Offset) -> bool) -> (Option<S
         block: part.block,
         waiting,
         // Followers got the whole block in one frame, so a commit notice with that frame's number would commit both
-        // parts. Without frame numbers, the leader reports high watermarks instead.
+        // parts. With an empty `sent`, the leader sends them high watermarks instead.
         sent: Vec::new(),
     };
     match rest {

@@ -7,8 +7,8 @@
 //! | `dead-letter ID` | the group pushes the message to its dead letter key |
 //! | `extend ID` | the deadline of the message begins anew |
 //!
-//! ID is `VBUCKET:OFFSET`. So a program in any language can be a member of a group, without a client library. When
-//! stdin ends, the command ends, and the group delivers the open messages to other members.
+//! ID is `VBUCKET:OFFSET`. With these lines, a program in any language can be a member of a group, without a client
+//! library. When stdin ends, the command ends, and the group delivers the unsettled messages to other members.
 
 use std::collections::HashMap;
 use std::future::pending;
@@ -26,9 +26,9 @@ use crate::stdin::read_on_thread;
 use crate::stdio::when_ready;
 use crate::units::parse_time;
 
-/// The maximum length of a line. Valid lines are far shorter.
+/// The maximum length of a line on stdin. Valid lines are far shorter.
 const LINE_BYTES_MAX: u64 = 1_024;
-/// The number of lines that the thread reads ahead.
+/// How many lines the stdin thread reads ahead.
 const READ_AHEAD: usize = 256;
 
 type MessageId = (VBucketId, Offset);

@@ -6,8 +6,8 @@
 //! messages ([`Recent`]). When the member joins again, it reports them as held, and then repeats their settlements. If
 //! such a message still arrives again, the ledger settles it, and the application does not get it.
 //!
-//! When the stream of a member breaks, the coordinator can take its messages back, and then deliver them to the same
-//! member again. If the application still has such a message, it does not get the message a second time.
+//! When the stream of a member breaks, the coordinator can take the member's messages back, and then deliver them to
+//! the same member again. If the application still has such a message, it does not get the message a second time.
 //!
 //! **Invariant:** the messages that the member holds, plus those that the node may still send, are at most the credit.
 //! The exception is a member that joins again when it has no credit left: a join must allow at least one message.
@@ -75,9 +75,9 @@ impl Ledger {
         Self { credit_max, ..Self::default() }
     }
 
-    /// Handles a message from the node. Returns `None` for a duplicate that the application must not get. If the
-    /// application has already settled the message, the next request repeats the settlement. A message is also a
-    /// duplicate if the application still holds it from before a rejoin.
+    /// Handles a message from the node. Returns `None` for a duplicate, which the application must not get:
+    /// - The application has already settled the message. The next request repeats the settlement.
+    /// - The application still holds the message from before a rejoin.
     pub(super) fn handle_message(&mut self, id: MessageId, token: Token, attempt: u32) -> Option<Delivery> {
         self.credit_left = self.credit_left.saturating_sub(1);
         if let Some(kind) = self.recent.kind(id) {
@@ -100,8 +100,8 @@ impl Ledger {
         self.held.get(&delivery.id).is_some_and(|held| held.delivery == delivery.number)
     }
 
-    /// Settles a message. An acknowledgement also counts when the message was delivered again in the meantime, because
-    /// the message is processed. Any other decision about an earlier delivery has no effect.
+    /// Settles a message. If the message was redelivered after `delivery`, only an ack takes effect, because it proves
+    /// that the message is processed.
     pub(super) fn settle(&mut self, delivery: Delivery, decision: Decision, now: Instant) {
         let id = delivery.id;
         if decision != Decision::Ack && !self.is_current(delivery) {
@@ -120,7 +120,7 @@ impl Ledger {
         }
     }
 
-    /// Forgets a delivery that the application has not taken, without a settlement.
+    /// Forgets a delivery that never reached the application. Sends no settlement for it.
     pub(super) fn forget(&mut self, delivery: Delivery) {
         if self.is_current(delivery) {
             self.held.remove(&delivery.id);

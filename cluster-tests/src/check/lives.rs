@@ -55,7 +55,7 @@ impl Lives {
         self.members.insert((cluster, member), (node, pid));
     }
 
-    /// The name of a member's node. `None` when no record names the member's process.
+    /// The node name of a cluster member. `None` when no record names the member's process.
     pub(crate) fn node_of(&self, cluster: ClusterNo, member: Member) -> Option<&str> {
         self.members.get(&(cluster, member)).map(|(node, _)| node.as_str())
     }
@@ -85,7 +85,7 @@ impl Lives {
         there.map(|((node, _), _)| node).collect::<BTreeSet<_>>().len()
     }
 
-    /// Whether a process of this node had not ended at the time `at`. A process that starts later also counts.
+    /// Whether this node has a process that is alive at the time `at` or later.
     pub(crate) fn has_process(&self, node: &str, at: Nanos) -> bool {
         let own = self.processes.iter().filter(|((name, _), _)| name == node);
         own.map(|(_, life)| life).any(|life| life.exited.is_none_or(|exited| exited > at))

@@ -1,8 +1,8 @@
 //! Invariant I13: values that may only grow never go back.
 //!
 //! This file judges the records of nodes about their replicas. A high watermark must not fall, and a log must not be
-//! truncated below it. Other files judge the values that sessions of readers see: the first pass judges map versions,
-//! and [`super::walk`] judges epochs and high watermarks.
+//! truncated below it. Other files judge the values that sessions of readers see: [`super::intake`] judges map
+//! versions, and [`super::walk`] judges epochs and high watermarks.
 //!
 //! The comparison starts again for each lineage and each process, and after a replica was removed.
 
@@ -13,7 +13,8 @@ use super::finding::{Finding, Findings};
 use super::kind::Kind;
 use crate::history::Role;
 
-/// Judges the replicas of one vbucket. `acts` are the records of nodes about these replicas, in order of time.
+/// Reports replicas of one vbucket that lower their high watermark, or truncate their log below it. `acts` are the
+/// records about these replicas, in order of time.
 pub(super) fn judge_acts(acts: &[Act], findings: &mut Findings) {
     let mut highest = BTreeMap::new();
     for act in acts {

@@ -1,7 +1,7 @@
 //! Numbers for names, so that compact records have a small and fixed size.
 //!
-//! The number of a name depends on the order of the files, but the verdict must not depend on this order. Hence no
-//! decision compares two numbers by size, and reports use the names.
+//! The number of a name depends on the order in which the checker reads the history files, but the verdict must not
+//! depend on this order. Hence no decision compares two numbers by size, and reports use the names.
 
 use rustc_hash::FxHashMap;
 use serde::{Deserialize, Serialize};

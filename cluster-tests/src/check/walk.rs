@@ -49,7 +49,7 @@ pub(super) fn walk(
 }
 
 struct Walk<'a> {
-    /// The messages of the cluster, by offset.
+    /// The messages that one cluster stored in this vbucket, sorted by offset.
     entries: &'a [Entry],
     facts: &'a Facts,
     matches: &'a mut Matches,
@@ -65,7 +65,7 @@ struct Walk<'a> {
 
 struct Stand<'a> {
     next: Offset,
-    /// The reader's progress. It continues across resumed sessions, and starts anew with every other session.
+    /// The reader's progress. A session that resumes keeps it, and a session that does not resume resets it.
     stretch: Stretch<'a>,
 }
 
@@ -198,8 +198,8 @@ impl<'a> Walk<'a> {
         self.entries.get(first..end).unwrap_or_default()
     }
 
-    /// Reports an epoch or high watermark that goes back within a session. Also reports a message at or above the high
-    /// watermark that came with the message.
+    /// Reports an epoch or high watermark that goes back within a session. Also reports an uncommitted message: its
+    /// offset is at or above the high watermark of its delivery.
     fn view(&mut self, step: &Step, offset: Offset, epoch: Epoch, hw: Option<Offset>) {
         let name = || self.facts.sessions.name(step.reader, step.session);
         let mut add = |kind: Kind, what: String| {
@@ -249,7 +249,7 @@ fn newest<T>(known: Option<(Lineage, T)>, lineage: Lineage) -> Option<T> {
     known.filter(|(of, _)| *of == lineage).map(|(_, value)| value)
 }
 
-/// Collects the skipped offsets at which no message is known.
+/// Collects the offsets that the reader skipped and for which the history records no message.
 struct Unknown {
     next: Offset,
     ranges: Ranges,

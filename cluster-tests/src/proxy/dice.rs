@@ -1,8 +1,9 @@
 //! Random decisions of the proxy. Each kind of fault has its own stream of random numbers. So when a test adds a kind
 //! of fault, the decisions about the other kinds stay the same.
 //!
-//! Each connection also has its own streams, because the kernel decides which of two connections is read first. A
-//! stream is seeded by the master seed, the link, and the number of earlier connections on the link.
+//! Each connection also has its own streams. With shared streams, the decisions would depend on the order in which the
+//! kernel serves the connections. A stream is seeded by the master seed, the link, and the number of earlier
+//! connections on the link.
 //!
 //! The same seed gives the same decisions for the same sequence of chunks. But two runs can divide the data into
 //! different chunks, because the division depends on the time of each read.
@@ -27,8 +28,7 @@ const STALL_MS: RangeInclusive<u64> = 200..=1_000;
 struct Stream(SmallRng);
 
 impl Stream {
-    /// Creates the stream of random numbers for a seed and a combination of numbers. Each combination gives other
-    /// random numbers.
+    /// Derives a stream of random numbers from `seed` and `words`. Different `words` give different streams.
     fn new(seed: u64, words: &[u64]) -> Self {
         // SplitMix64, by Sebastiano Vigna. Similar numbers give very different seeds.
         let mix = |state: u64, word: &u64| {

@@ -106,8 +106,7 @@ pub(super) struct Stream {
     listener: End,
     /// Whether the dialler, which opened the connection, knows that the listener accepted it.
     pub(super) is_welcome: bool,
-    /// The number of frames that the listener sent and that the dialler has not taken. The dialler opened the
-    /// connection.
+    /// The number of frames that the listener has sent and the dialler has not read yet.
     pub(super) unread: u64,
 }
 

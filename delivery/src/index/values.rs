@@ -1,4 +1,4 @@
-//! Sorted lists of values, and their union.
+//! The sorted list of values that the pattern index stores for each pattern, and the union of such lists.
 //!
 //! One message may match a pattern with ten thousand subscribers, and another pattern with only one. So [`Hits`] does
 //! not sort all values that it finds. It keeps a long list as it is, because that list is already sorted and without
@@ -70,7 +70,7 @@ impl<'a, V: Copy + Ord> Hits<'a, V> {
         let count = values.0.len();
         self.out.extend_from_slice(&values.0);
         // Keep a long list at the front, because `finish` sorts only the values after it. Replace that list only with
-        // one at least twice as long, so that the number of moves is logarithmic.
+        // one at least twice as long, so that `rotate_right` runs only O(log n) times.
         if count / 2 >= self.sorted.max(1) || self.sorted == 0 {
             self.sorted = count;
             self.found().rotate_right(count);
@@ -94,8 +94,8 @@ impl<'a, V: Copy + Ord> Hits<'a, V> {
     }
 }
 
-/// Moves the values that are not in `sorted` to the front of `rest`, each once. Returns their number. Both lists
-/// ascend.
+/// Finds the distinct values of `rest` that are not in `sorted`, and moves them to the front of `rest`. Returns how
+/// many there are. Both slices must be in ascending order.
 #[expect(clippy::indexing_slicing, reason = "kept <= at < rest.len(), and kept - 1 is looked at only when kept > 0")]
 fn keep_news<V: Copy + Ord>(sorted: &[V], rest: &mut [V]) -> usize {
     let mut kept = 0;

@@ -157,7 +157,7 @@ const HEARTBEAT_PERIOD: std::time::Duration = std::time::Duration::from_millis(9
 #[expect(clippy::cast_possible_truncation, reason = "a small constant")]
 const HEARTBEAT_PARTS: u32 = broky_delivery::HEARTBEAT_SLOTS as u32;
 
-/// Runs a closure when the task that holds it ends or is aborted.
+/// Runs a closure on drop. A task uses it to clean up when the task ends or is aborted.
 struct OnDrop<F: Fn()>(F);
 
 impl<F: Fn()> Drop for OnDrop<F> {

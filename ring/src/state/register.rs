@@ -1,8 +1,8 @@
 //! Registration: how a process becomes a member of the cluster.
 //!
-//! Every start of a process is a new incarnation, and it starts empty. So the entry that registers it removes all
-//! earlier processes of its node from every ISR, eligible list and leadership (KIP-903). The process serves no request
-//! before that entry is applied.
+//! Every start of a process is a new incarnation, and it starts empty. So the raft entry that registers a process
+//! removes the node's earlier processes from every ISR, leadership and list of eligible leaders (KIP-903). The process
+//! serves no request before that entry is applied.
 //!
 //! Registrations are retried and may arrive late. So a process draws a [`BootId`] when it starts. When the same boot id
 //! arrives again, it gets the same answer. But if a newer process of the node has registered in the meantime, the
@@ -23,9 +23,8 @@ pub const NODES_MAX: usize = 4096;
 /// The greatest length of a name, zone or address, in bytes.
 pub const NAME_BYTES_MAX: usize = 255;
 
-/// How many of a node's latest processes are remembered, each by its random boot id. When the registration of an even
-/// earlier process arrives late, it counts as new. Then the node's living process is replaced, and the node has to copy
-/// its data again.
+/// How many boot ids the cluster remembers per node. A delayed registration with an older, forgotten boot id looks like
+/// a new process. It then replaces the node's living process, and the node has to copy its data again.
 const BOOTS_MAX: usize = 8;
 
 /// The identity that a registered process keeps until it ends.
@@ -44,7 +43,7 @@ pub enum RegisterRefusal {
     /// The cluster already has [`NODES_MAX`] nodes. Remove a node with `Forget`.
     #[error("the cluster has {NODES_MAX} nodes")]
     Full,
-    /// A newer process has registered under this name. Exit: two processes must not share a name.
+    /// A newer process has registered under this name. The rejected process must exit, because names are unique.
     #[error("replaced by incarnation {current}")]
     Replaced {
         /// The incarnation of the newer process.

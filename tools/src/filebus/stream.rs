@@ -8,8 +8,9 @@
 //! 2. It renames the file to FILE, because an empty FILE is the end marker in the original filebus.
 //!
 //! The next stream gets a new file, so late consumers of the old stream take nothing from the new one. The original
-//! ignores `FILE.__stream__` and writes an end marker of its own. While one of our producers writes, our consumers skip
-//! such a marker. Otherwise the first consumer that reads the marker ends the stream for the others.
+//! filebus ignores `FILE.__stream__` and writes an end marker of its own. While one of our producers writes, our
+//! consumers skip such a marker. When none of our producers writes, the first consumer that reads the marker ends the
+//! stream for the others.
 //!
 //! When a process is killed between the two steps, the consumers end all the same, and the next stream replaces the
 //! truncated file. When another program removes the file, the next process that needs it makes a new one.
@@ -23,8 +24,8 @@ use broky_command::exit::{IO_ERROR, fail};
 use super::files::{Files, OrFail as _, is_at, open_existing};
 use super::lock::Guard;
 
-/// Size of `FILE.__stream__` until its stream ends. The file is sparse, so a consumer can create it and take chunks
-/// even when the disk is full.
+/// Size of `FILE.__stream__` until its stream ends. The file is sparse and needs no disk block. So a consumer can
+/// create it, and join the stream, even when the disk is full.
 const LIVE_BYTES: u64 = 1;
 
 /// This process's membership in a stream: its open handle of `FILE.__stream__`.
@@ -85,7 +86,7 @@ impl Stream {
         Ok(!is_free.or_fail("lock", &self.path)?)
     }
 
-    /// Leaves the stream as a producer, unless this is the last one. Returns whether it has left.
+    /// Removes this producer from the stream, unless it is the last producer. Returns whether it was removed.
     pub(crate) fn leave(&self, guard: &Guard) -> anyhow::Result<bool> {
         self.file.unlock().or_fail("unlock", &self.path)?;
         let has_left = self.has_producer(guard)?;

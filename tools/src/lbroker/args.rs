@@ -1,4 +1,4 @@
-//! The command line: the flags of both versions of the original lbroker, and the flags of the gateway.
+//! The command line of `broky lbroker`: the flags of both versions of the original lbroker, and broky's own flags.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
@@ -7,7 +7,8 @@ use broky_command::units::{parse_bytes, parse_host_port, parse_seconds};
 
 /// Serve clients of the lbroker protocol: a small broker with msgpack over TCP.
 ///
-/// `broky lbroker server` needs no other program: it starts a node by itself. With --server, it serves a cluster.
+/// `broky lbroker server` needs no other program: it starts a node by itself. With --server, it uses an existing
+/// cluster.
 #[derive(Debug, clap::Args)]
 pub struct LbrokerArgs {
     /// Without an effect; accepted for old scripts.
@@ -58,14 +59,14 @@ pub(super) struct ServerArgs {
     /// Memory for messages that wait for slow clients. When it is full, the slowest clients miss their oldest messages.
     #[arg(long, value_name = "SIZE", default_value = "256MiB", value_parser = parse_bytes)]
     pub(super) buffer: usize,
-    /// Send the last message of each matching topic to new subscribers. The server retains them from its start on, in as
-    /// much memory as --buffer.
+    /// Send the last message of each matching topic to new subscribers. This covers only messages since the server
+    /// started, and takes at most as much memory as --buffer.
     #[arg(long)]
     pub(super) retain: bool,
-    /// Limit of one command. A greater value also needs a greater --message-max of the nodes.
+    /// Maximum size of one command from a client. If you raise it, also raise --message-max on the nodes.
     #[arg(long, value_name = "SIZE", default_value = "1MiB", value_parser = parse_bytes)]
     pub(super) message_max: usize,
-    /// Limit of connections.
+    /// Maximum number of client connections. The server refuses further clients.
     #[arg(long, value_name = "N", default_value_t = 10_000)]
     pub(super) connections_max: usize,
     /// Time between two reports of the metrics, in seconds.
@@ -102,14 +103,14 @@ pub(super) struct TestClientArgs {
 }
 
 impl ServerArgs {
-    /// Whether the server uses an existing cluster. An empty variable counts as unset.
+    /// Whether the server uses an existing cluster. An empty `BROKY_SERVER` is treated as unset.
     pub(super) fn has_cluster(&self) -> bool {
         self.server.iter().any(|server| !server.is_empty())
     }
 }
 
 impl LbrokerArgs {
-    /// The nodes of the cluster, if the command serves one.
+    /// The addresses in `--server`. `None` for subcommands without that flag.
     pub(crate) fn servers(&mut self) -> Option<&mut Vec<String>> {
         match &mut self.action {
             LbrokerAction::Server(args) => Some(&mut args.server),

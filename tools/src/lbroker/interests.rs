@@ -20,7 +20,7 @@ pub(super) const PATTERNS_MAX: usize = 4_096;
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
 pub(super) struct ConnectionId(pub(super) usize);
 
-/// The number of an interest. Another interest may get the number after the last connection has left this one.
+/// Identifies an interest. The id can be reused after the last connection has left the interest.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
 pub(super) struct InterestId(pub(super) usize);
 

@@ -14,11 +14,11 @@ pub(super) struct Retained {
     /// Memory of the topics and frames, in bytes.
     memory_bytes: usize,
     memory_bytes_max: usize,
-    /// Number of messages that did not fit since the last report.
+    /// Number of messages since the last report that were not retained because of `memory_bytes_max`.
     pub(super) omitted: u64,
 }
 
-/// Memory that an entry takes besides its bytes.
+/// Memory overhead of one retained message, in addition to its topic and frame.
 const ENTRY_BYTES: usize = 64;
 
 impl Retained {

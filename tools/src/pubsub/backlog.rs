@@ -51,7 +51,8 @@ impl Backlog {
         self.gathered.clear();
     }
 
-    /// Adds a line. After an overrun of `--buffer-size`, counts it as lost, until stdout accepts bytes again.
+    /// Adds a line to the backlog. After an overrun of `--buffer-size`, new lines are dropped and counted until stdout
+    /// accepts bytes again.
     #[inline]
     pub(crate) fn add(&mut self, line: &[u8], end: &[u8]) {
         if self.is_overrun {

@@ -153,7 +153,7 @@ impl<'o, S: FnMut(Process, &Record<'_>) -> Result<(), HistoryError>> World<'o, S
         let faults = self.options.kills + self.options.total_losses;
         self.write(0, Event::Run(self.head()))?;
         self.found()?;
-        // The faults divide the pushes into equal parts.
+        // Spread the faults evenly over the pushes.
         let every = (self.options.pushes / u64::from(faults + 1)).max(1);
         let (mut pushed, mut done) = (0, 0);
         while pushed < self.options.pushes {
@@ -242,7 +242,7 @@ fn key_of(key: u8) -> &'static str {
     KEYS.get(usize::from(key)).copied().unwrap_or_default()
 }
 
-/// A key_partition that belongs to a vbucket.
+/// Finds a key_partition that hashes to `vbucket`.
 fn partition(vbuckets: VBucketCount, vbucket: VBucketId) -> String {
     let names = (0_u32..).map(|number| format!("p{number}"));
     let mut own = names.filter(|name| vbuckets.vbucket_of(Token::of(name.as_bytes(), b"")) == vbucket);

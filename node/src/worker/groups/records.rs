@@ -192,7 +192,7 @@ mod tests {
         assert_eq!(keys, [progress(0), progress(1), progress(31), "!system/group/g/roster".to_owned()]);
         assert!(request.messages.iter().all(|message| message.retain && message.key_partition == "!system/group/g"));
         assert_eq!(positions.take_request(&group, &mut out), None);
-        // The other positions of a changed record stay in it.
+        // When one position changes, the rewritten record still contains its unchanged positions.
         out.progress.push((VBucketId(1), Progress::default()));
         let request = PushRequest::decode(positions.take_request(&group, &mut out).unwrap()).unwrap();
         let [record] = request.messages.as_slice() else { panic!("{request:?}") };

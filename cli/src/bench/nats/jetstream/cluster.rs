@@ -6,8 +6,8 @@
 //! JetStream places a consumer at a random server. So the benchmark creates consumers until one is at the wanted
 //! server, and deletes the others.
 //!
-//! Each worker deletes all messages of the stream when it opens the stream. All workers do so before any of them
-//! publishes.
+//! Each worker thread of the benchmark deletes all messages of the stream when it opens the stream. All workers do so
+//! before any of them publishes.
 
 use std::time::{Duration, Instant};
 
@@ -23,8 +23,8 @@ use super::super::connection::{connect, request};
 const STREAM: &str = "BROKY_BENCH";
 /// Name of the NATS queue group that the members join. The server sends each message to one member.
 pub(super) const QUEUE: &str = "members";
-/// Maximum size of the stream. It has room for the messages of some seconds. In a full stream, JetStream would remove
-/// an old message for each new one, which costs time.
+/// Maximum size of the stream: enough for several seconds of load. A full stream would slow JetStream down, because it
+/// must remove an old message for each new one.
 const STREAM_BYTES: u64 = 1 << 30;
 /// JetStream removes a consumer without a subscriber after this long.
 const INACTIVE: Duration = Duration::from_secs(60);
@@ -134,8 +134,8 @@ pub(super) fn subscriber_config(inbox: &str) -> Value {
     })
 }
 
-/// The settings of a consumer with members, which acknowledge each message. With an inbox (a subject for deliveries),
-/// this is a push consumer, and otherwise a pull consumer.
+/// The settings of a JetStream consumer that acts as a consumer group: its members acknowledge each message. With
+/// `inbox`, the server pushes the messages to that subject. Without it, the members pull them.
 pub(super) fn group_config(inbox: Option<&str>, replicas: usize, unacknowledged_max: u32) -> Value {
     let mut config = json!({
         "deliver_policy": "new",
