@@ -1,7 +1,7 @@
 //! Messages to push: [`Message`] owns its bytes, [`MessageRef`] borrows them.
 //!
-//! A producer takes either, by value or by reference, through [`AsMessage`]. An application that repeats one key, or
-//! keeps payloads in its own buffer, pushes a [`MessageRef`] and copies nothing.
+//! A producer takes either, by value or by reference, through [`AsMessage`]. With [`MessageRef`], an application can
+//! reuse one key or payload buffer for many messages, without first copying it.
 
 use std::time::SystemTime;
 
@@ -90,8 +90,7 @@ impl Message {
     }
 }
 
-/// A message to push that borrows its bytes, so that a push from a buffer copies nothing. It has the same fields as
-/// [`Message`].
+/// Like [`Message`], but it borrows its bytes. So the caller can push from its own buffer without first making a copy.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct MessageRef<'a> {
     /// The partition key, which selects the vbucket (partition). When it is empty, `key` selects the vbucket.

@@ -39,7 +39,7 @@ use super::types::{GroupId, LogId, Machine, Peer, RaftId};
 pub(super) struct Plan {
     pub(super) cluster: ClusterId,
     pub(super) seed: Machine,
-    /// The participants of the founding, without this process.
+    /// All participants of the founding except this process.
     pub(super) others: Vec<pb::Process>,
     /// The raft group that has lost its majority and that the new group replaces: its id, and its newest log entry at
     /// this process. `None` for a new cluster.
@@ -188,8 +188,8 @@ impl Shared {
         let group = match Group::create(self, cluster, id, raft_id, Some(seed)).await {
             Ok(group) => group,
             Err(error) => {
-                // This process cannot store raft's state. Without a cluster, the process ends, because it can never
-                // join one. In a cluster, the process keeps running: it may hold the last replica of some messages.
+                // This process cannot store raft's state. If the process is in no cluster yet, it can never join one,
+                // so it exits. A member of a cluster keeps running: it may hold the last replica of some messages.
                 if self.groups.joined().is_none() {
                     self.node.end(super::End::storage(&error));
                 }
@@ -201,8 +201,7 @@ impl Shared {
         Ok(raft_id)
     }
 
-    /// Watches over a promise to take part in a founding. Releases this process from the promise when the founding
-    /// makes no progress.
+    /// Releases this process from its promise to take part in a founding, if the founding makes no progress.
     async fn keep_promise(self: Arc<Self>, id: GroupId) {
         loop {
             let Some(promised) = self.groups.promised().filter(|promised| promised.group.id == id) else {
@@ -220,8 +219,8 @@ impl Shared {
     async fn release(self: &Arc<Self>, id: GroupId) {
         let _changing = self.groups.changing.lock().await;
         let Some(group) = self.groups.take_promised(|group| group.id == id) else { return };
-        // A log entry shows that the founding has begun. Stop raft before looking at the log, so that no entry can
-        // arrive after the check.
+        // An entry in the raft log shows that the founding has begun. Stop raft before checking the log, so that no
+        // entry can arrive after the check.
         group.halt().await;
         if !group.log.has_entries() || self.is_abandoned(&group).await {
             group.retire().await;

@@ -4,10 +4,11 @@
 //! wait for raft's timeout. They ask one another whether they reach the leader, and begin elections at once, one after
 //! the other.
 //!
-//! Each voter has to begin an election itself. A voter that has recently heard a leader rejects every candidate, until
-//! it has been a candidate itself. Raft calls this the leader's lease. openraft 0.9 orders votes by term and then by
-//! raft id. So within a term, a candidate changes its vote to a candidate with a higher id. The voters begin in the
-//! order of their ids, so each later candidate takes over the votes of the earlier ones.
+//! Each voter has to begin an election itself. Until then, the old leader's lease makes the voter reject every
+//! candidate.
+//!
+//! These elections do not split the vote. In openraft 0.9, a candidate changes its vote to a candidate of the same term
+//! with a higher raft id. The voters begin in the order of their ids, so each later candidate wins the earlier votes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -32,7 +33,7 @@ const ELECTIONS_MAX: u32 = 6;
 /// The raft leader to which this process sends its heartbeats.
 struct Seen {
     raft: RaftId,
-    /// The leader's silence counts from this moment. Usually this is the time of the leader's latest answer.
+    /// The moment from which this process measures the leader's silence: usually the leader's latest answer.
     answered: Instant,
     /// Whether this process has already logged that the leader refuses connections.
     is_known_gone: bool,
@@ -44,8 +45,8 @@ pub(super) async fn keep_beating(shared: Arc<Shared>) {
     let mut last = Instant::now();
     while !shared.node.has_ended() {
         let mut link = match (&seen, shared.groups.joined().and_then(|group| group.leader())) {
-            // If there is no open connection to the leader, do not dial here. Dialling can take a second, and this loop
-            // would mistake that second for a pause of the process.
+            // Use only a connection that is already open. Dialling can take a second, and `was_paused` below would
+            // mistake that delay for a pause of this process.
             (Some(seen), Some((raft, peer))) if seen.raft == raft => {
                 shared.links.path(&peer.address, Use::Other).link().map(|link| link.ending())
             }
@@ -129,8 +130,8 @@ pub(super) async fn beat(shared: &Arc<Shared>, group: &Group, me: Member, leader
         pb::Standing::Ok | pb::Standing::NotLeader | pb::Standing::Unspecified => true,
         pb::Standing::Replaced | pb::Standing::Forgotten => false,
     };
-    // Raft usually delivers the map. A new learner, or a process that raft does not reach, gets it sooner by this pull.
-    // A process that was removed from the group learns of its removal only here.
+    // Raft usually delivers the map. Fetching it here is faster for a new learner, or when raft does not reach this
+    // process. A process that was removed from the raft group learns of its removal only from the fetched map.
     if (response.map_version > map_version || !may_stay)
         && let Err(error) = shared.pull_map(&leader.address).await
     {
@@ -139,8 +140,8 @@ pub(super) async fn beat(shared: &Arc<Shared>, group: &Group, me: Member, leader
     Ok(())
 }
 
-/// Begins elections until the raft group has another leader than `old`. Does nothing unless a majority of the voters
-/// confirms that `old` is gone or silent. `since` is the start of its silence.
+/// Begins elections to replace the raft leader `old`, if a majority of the voters confirms that `old` is gone or
+/// silent. `since` is the time at which `old` fell silent.
 async fn replace_leader(
     shared: &Arc<Shared>,
     group: &Arc<Group>,

@@ -24,7 +24,7 @@ pub enum FrameError {
     TooLarge {
         /// The announced length, in bytes.
         len: usize,
-        /// The limit, in bytes.
+        /// The maximum length of a message, in bytes.
         max: usize,
     },
     /// The body ended inside a message.
@@ -149,7 +149,8 @@ impl Deframer {
         Self { message_bytes_max, chunk: Bytes::new(), partial: BytesMut::new() }
     }
 
-    /// Adds the next chunk of the body. Before the next call, call [`Deframer::next_message`] until it returns `None`.
+    /// Adds the next chunk of the body. Before you add another chunk, call [`Deframer::next_message`] until it returns
+    /// `None`.
     pub fn push(&mut self, chunk: Bytes) {
         if self.partial.is_empty() && self.chunk.is_empty() {
             self.chunk = chunk;

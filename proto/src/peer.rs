@@ -32,8 +32,8 @@ pub enum Purpose {
     Control,
     /// Replication, forwarded pushes and relayed deliveries. A shard's thread serves it.
     Data,
-    /// A connection to a third process, [`Hello::to`], that the dialing node cannot reach directly. The listener relays
-    /// all later bytes between both.
+    /// The dialing node cannot reach the process [`Hello::to`] directly. After the greeting, the listener relays all
+    /// bytes between the dialing node and that process.
     Detour,
     /// The raft leader's one-byte heartbeats, while the raft group has nothing to decide. No HTTP/2 follows the hello.
     Pulse,
@@ -68,7 +68,7 @@ pub enum Reply {
     Forgotten,
     /// The listener is not the process in [`Hello::to`], so that process no longer runs at this address.
     NotMe,
-    /// The listener uses this version of the peer protocol, and the hello has another one.
+    /// The two nodes use different versions of the peer protocol. The value is the listener's version.
     Version(u16),
     /// The hello was invalid.
     Malformed,

@@ -12,13 +12,13 @@ use std::time::Duration;
 
 /// Mean pause before a node compares its map with another node's map, while the map does not change.
 const QUIET: Duration = Duration::from_secs(1);
-/// Pause before each of the first comparisons after a change of the map.
+/// Pause before a node compares its map with another node's map, when the map has just changed.
 const NEWS: Duration = Duration::from_millis(50);
-/// Number of comparisons that follow a change quickly. In a cluster of three nodes, two comparisons reach both other
-/// nodes.
+/// After a change of the map, this many comparisons use the short pause [`NEWS`]. In a cluster of three nodes, two
+/// comparisons reach both other nodes.
 const NEWS_ROUNDS: u32 = 2;
 
-/// The schedule of one node's comparisons. `P` identifies a peer.
+/// Decides when a node compares cluster maps, and with which peer. `P` identifies a peer.
 #[derive(Debug)]
 pub struct Rounds<P> {
     /// State of the random number generator. Never zero, because xorshift would then return only zeros.
@@ -26,12 +26,13 @@ pub struct Rounds<P> {
     /// The peers that are left in this round. The last peer in the list is next. Each round contains every peer once,
     /// in random order.
     order: Vec<P>,
-    /// Number of quick comparisons that are left after the latest change.
+    /// How many more map comparisons use the short pause [`NEWS`].
     urgent: u32,
 }
 
 impl<P: Ord + Clone> Rounds<P> {
-    /// Creates a schedule. Pass another `seed` on each node, so that the nodes do not all choose the same peers.
+    /// Creates a schedule. Give each node a different random `seed`, so that the nodes do not all choose the same
+    /// peers.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self { random: seed | 1, order: Vec::new(), urgent: 0 }
@@ -42,8 +43,8 @@ impl<P: Ord + Clone> Rounds<P> {
         self.urgent = NEWS_ROUNDS;
     }
 
-    /// The pause before the next comparison. Its length varies at random, so that nodes that started together do not
-    /// all compare at the same time.
+    /// The pause before the next map comparison. After a change of the map, the pause is short and fixed. Otherwise it
+    /// varies at random, so that nodes that started together do not all compare at the same time.
     pub fn next_wait(&mut self) -> Duration {
         if self.urgent > 0 {
             self.urgent -= 1;

@@ -1,10 +1,10 @@
 //! The token ring: the order in which nodes are candidates for a vbucket.
 //!
-//! Every node owns [`TOKENS_PER_NODE`] tokens, derived from its id alone. They lie on the same circle as the hashes of
-//! message keys. To find the candidates of a vbucket, walk clockwise from the first token of its range.
+//! Every node owns [`TOKENS_PER_NODE`] tokens, derived from its id alone. The tokens lie on the same circle as the
+//! hashes of message keys. To find the candidates of a vbucket, walk clockwise from the first token of its range.
 //!
-//! Each node has many tokens, and different nodes follow them on the ring. So when a node dies, each other node takes
-//! over a small part of its load (consistent hashing, Karger et al. 1997; virtual nodes, Dynamo 2007).
+//! The tokens of one node have many different nodes as clockwise neighbours. So the load of a dead node is spread over
+//! the other nodes (consistent hashing, Karger et al. 1997; virtual nodes, Dynamo 2007).
 
 use broky_proto::id::{NodeId, Token, VBucketCount, VBucketId};
 

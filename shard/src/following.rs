@@ -42,12 +42,12 @@ pub enum InboundError {
         /// Why the replica rejected the messages.
         source: broky_replication::AcceptError,
     },
-    /// The log cannot continue at the leader's offset.
+    /// The leader chose an offset below the follower's high watermark. Continuing there would lose committed messages.
     #[error("vbucket {vbucket}: {source}")]
     Attach {
         /// The vbucket whose log cannot continue.
         vbucket: VBucketId,
-        /// Why the replica rejected the leader's offset.
+        /// Why the replica cannot continue at the offset that the leader chose.
         source: broky_replication::AttachError,
     },
     /// The frame's header does not match its messages.
@@ -62,8 +62,8 @@ pub enum InboundError {
 #[derive(Debug)]
 struct Inbound {
     leader: Member,
-    /// A leader's request for the ends of this node's logs, if it names a newer map than this node has. The answer
-    /// waits for that map.
+    /// The leader's request for this node's log end offsets. The request waits here until this node has the map version
+    /// that the request names.
     waiting: Option<Attach>,
     /// Received blocks that are not yet known to be committed, each with the number of its frame.
     blocks: VecDeque<(u64, Arc<[Run]>)>,
@@ -334,8 +334,8 @@ impl Shard {
         Ok(())
     }
 
-    /// Stops waiting for the commit notices of a link's oldest blocks, if they are below the high watermarks. The
-    /// leader reports a commit either by high watermark or by frame number, so no further notice arrives.
+    /// Removes the oldest blocks from a link's list of uncommitted blocks, as far as they are below the high
+    /// watermarks. After reporting a commit by high watermark, the leader does not report it again by frame number.
     fn forget_committed(&mut self, id: InboundId) {
         let Some(link) = self.from_leaders.links.get_mut(&id) else { return };
         let replicas = &self.replicas;
@@ -369,8 +369,8 @@ fn detach(id: InboundId, detached: Detached, out: &mut Outbox) {
     }
 }
 
-/// Whether a replica follows this leader, and the leader has compared both logs. Otherwise the replica ignores the
-/// leader's frames.
+/// Whether a replica follows this leader, and the leader has told it at which offset to continue. Until then, the
+/// replica ignores the leader's frames.
 fn is_following(role: &Role, leader: Member) -> bool {
     matches!(role, Role::Follower(following) if following.leader == leader && following.is_attached)
 }

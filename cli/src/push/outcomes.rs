@@ -1,10 +1,8 @@
-//! Collects the outcomes of pushed messages. It reports failures when they become known, and notices when no node
-//! answers any more.
+//! Collects the outcomes of pushed messages, reports failures, and detects when no node answers any more.
 //!
-//! The client retries a message until its delivery timeout. A single failed message does not end the push, because
-//! others may be committed. But when no message gets an answer for the whole timeout, no node can be reached, and the
-//! push ends. Otherwise all further messages would fail too, after the same timeout. A permanent rejection counts as an
-//! answer, because it comes from a running node.
+//! The client retries a message until its delivery timeout. One failed message does not end `broky push`, because other
+//! messages may still be committed. But the command ends when no node answers for the whole timeout, because all
+//! further messages would time out too. A permanent rejection is an answer, because it comes from a running node.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -18,8 +16,8 @@ use tokio::time::Instant;
 use super::failed::FailedFile;
 use crate::say::say;
 
-/// Each time that this many bytes are added to the queue of pushed messages, `push` removes the committed ones, even
-/// behind a message without an outcome.
+/// After queuing this many bytes, `push` removes all committed messages from its queue. At other times, it removes
+/// messages only from the front.
 const QUEUED_BYTES_MAX: usize = 32 << 20;
 /// Number of failure lines to show. Consecutive messages that failed for the same reason share a line.
 const SHOWN_MAX: u64 = 10;
@@ -56,8 +54,8 @@ struct Inner {
     committed: u64,
     /// When `push` last checked the outcomes of its messages.
     looked: Instant,
-    /// The earliest possible time of the last answer from any node. Before the first answer, this is the start of the
-    /// push. The timeout for unreachable nodes counts from this time.
+    /// When a node last answered, rounded down to the check before that answer. Initially, the start of the command.
+    /// The timeout for unreachable nodes starts at this time.
     answered: Instant,
     /// Whether the user has been told why no message is committed.
     is_wait_told: bool,
@@ -122,8 +120,8 @@ impl<'a> Outcomes<'a> {
         inner.add(number, State::Refused(reason.to_string()), content);
     }
 
-    /// Writes a message to the file of `--failed`, because it was read but will not be pushed. `content` is `None` when
-    /// the message was too long to be kept.
+    /// Handles a message that was read from stdin but will not be pushed: writes it to the `--failed` file. `content`
+    /// is `None` when the message was too long to keep in memory.
     pub(super) fn leave(&self, content: Option<&Bytes>) {
         self.inner.borrow_mut().keep(content);
     }
@@ -134,7 +132,7 @@ impl<'a> Outcomes<'a> {
     }
 
     /// Collects outcomes regularly, until no node has answered for the whole timeout. Returns the error of the last
-    /// message.
+    /// message that timed out.
     pub(super) async fn until_unreachable(&self) -> PushError {
         loop {
             tokio::time::sleep(LOOK_EVERY).await;
@@ -146,7 +144,7 @@ impl<'a> Outcomes<'a> {
         }
     }
 
-    /// Tells the user why no message is committed, once that has lasted for [`NOTICE_AFTER`].
+    /// When messages wait and no node has answered for [`NOTICE_AFTER`], prints the reason once.
     fn tell_wait(&self) {
         let mut inner = self.inner.borrow_mut();
         let is_due = !inner.waiting.is_empty() && inner.answered.elapsed() >= NOTICE_AFTER;
@@ -157,7 +155,7 @@ impl<'a> Outcomes<'a> {
         }
     }
 
-    /// Returns the error of the last message, if no node has answered for the whole timeout.
+    /// If no node has answered for the whole timeout, returns the error of the last message that timed out.
     pub(super) fn unreachable(&self) -> Option<PushError> {
         let inner = self.inner.borrow();
         let is_silent = inner.answered.elapsed() >= self.timeout;
@@ -185,7 +183,8 @@ impl<'a> Outcomes<'a> {
         FlushSummary { rejected, unknown, ..*settled }
     }
 
-    /// Completes the file of messages that were not committed.
+    /// Flushes the `--failed` file and gives it its final name. `unknown` is the number of messages with an unknown
+    /// outcome.
     pub(super) fn finish(self, unknown: u64) -> anyhow::Result<()> {
         self.inner.into_inner().file.map_or(Ok(()), |file| file.finish(unknown, self.is_quiet))
     }
@@ -242,8 +241,8 @@ impl Inner {
         None
     }
 
-    /// Records that a node has answered since the last check. The exact time is unknown, so this assumes the earliest
-    /// possible one. Otherwise a message could time out while the nodes still count as reachable.
+    /// Records that a node has answered since the last check. The exact time is unknown, so this uses the time of that
+    /// check. With a later time, a message could time out before [`Outcomes::unreachable`] reports the silence.
     fn handle_answer(&mut self) {
         self.answered = self.looked;
         self.unanswered = None;
@@ -252,8 +251,8 @@ impl Inner {
 
     fn note_error(&mut self, error: &PushError) {
         match error {
-            // These errors do not prove that a node can take messages. A node that rejects a message until the timeout
-            // may be shutting down.
+            // Treat these errors as no answer. That includes retriable rejections until the timeout, because the
+            // rejecting node may be shutting down.
             PushError::Rejected { retry: true, .. } | PushError::NotSent { .. } | PushError::Unknown { .. } => {
                 self.unanswered = Some(error.clone());
             }

@@ -1,5 +1,6 @@
-//! Access to one lane for its driver task and for the request body of its stream. A lane is the stream of one producer
-//! to one node, with its unsettled messages; see [`super::router`].
+//! The two handles on a lane: one for its driver task, and one for the request body of its stream.
+//!
+//! A lane is a producer's stream to one node, with its unsettled messages; see [`super::router`].
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -27,7 +28,7 @@ const DESERTED_TIMEOUT: Duration = Duration::from_millis(250);
 /// How long a push may be unanswered before the client asks other nodes for the cluster map.
 const SILENCE_NOTED: Duration = Duration::from_millis(250);
 
-/// The access of a driver task to its lane: a stream to one node, with the unsettled messages.
+/// The handle through which a driver task uses its lane.
 pub(super) struct LaneHandle {
     pub(super) lanes: Arc<Lanes>,
     slot: Slot,
@@ -144,8 +145,8 @@ impl LaneHandle {
         !is_empty
     }
 
-    /// Checks the timeouts. Do not use this handle after [`Tick::Done`], because its slot may belong to another lane by
-    /// then.
+    /// Checks the timeouts. Do not use this handle after [`Tick::Done`]: the lane is removed, and another lane may
+    /// reuse its slot.
     pub(super) fn handle_tick(&self, now: Instant) -> Tick {
         let (tick, wakers) = {
             let mut state = self.lanes.lock();
@@ -189,9 +190,8 @@ impl LaneHandle {
 }
 
 impl super::lanes::Port {
-    /// Records that every message is settled, so that the driver can stop its checks. Returns the time at which the
-    /// producer may remove the idle lane (stream to a node). The idle time starts at the first check that finds every
-    /// message settled.
+    /// Records that every message is settled, so that the driver can stop checking timeouts. Returns when the producer
+    /// may remove the lane: [`IDLE_TIMEOUT`] after a check first found it idle.
     fn handle_idle(&mut self, now: Instant) -> Instant {
         if std::mem::take(&mut self.is_ticking) || self.idle_since.is_none() {
             self.idle_since = Some(now);
@@ -200,8 +200,7 @@ impl super::lanes::Port {
     }
 }
 
-/// The request body of one stream. When the transport can send, the body takes the next request from the lane (the
-/// messages for this node).
+/// The request body of one stream. When the transport can send, the body takes the next request from the lane.
 pub(super) struct LaneBody {
     lanes: Arc<Lanes>,
     slot: Slot,

@@ -47,7 +47,7 @@ struct Args {
     /// writes them to disk.
     #[arg(long, value_name = "MIB", default_value_t = 256)]
     gather_mib: usize,
-    /// Folder for the compact copies that do not fit into memory. Default: the system's temporary folder.
+    /// Folder for the records that exceed `--gather-mib`. Default: the system's temporary folder.
     #[arg(long, value_name = "DIR")]
     scratch: Option<PathBuf>,
     /// Write a correct history of about this many records to the new folder DIR_OR_FILE, and exit.

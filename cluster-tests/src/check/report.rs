@@ -42,8 +42,8 @@ pub enum Status {
     Held,
     /// The invariant held, but a finding needs a closer look.
     Warned,
-    /// The invariant was violated. For invariant I14, which requires the planned faults and enough traffic, the run is
-    /// then invalid.
+    /// The invariant was violated. If only I14 (planned faults and enough traffic) is violated, the verdict is
+    /// [`Verdict::Invalid`].
     Broken,
     /// The history has no records that could show a violation.
     NotJudged,
@@ -52,9 +52,9 @@ pub enum Status {
 /// The judgement of one invariant.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Judgement {
-    /// The invariant.
+    /// The invariant that the checker judged.
     pub invariant: Invariant,
-    /// The result.
+    /// Whether the invariant held.
     pub status: Status,
     /// The kinds of records that the checker used, or the reason why the checker could not judge the invariant. Some
     /// notes are measured values.
@@ -72,7 +72,7 @@ pub struct Report {
     pub verdict: Verdict,
     /// The judgements, one per invariant.
     pub judgements: Vec<Judgement>,
-    /// The interruptions of pushes.
+    /// How long the pushes to each vbucket were interrupted.
     pub interruptions: Interruptions,
     /// Figures about consumer groups.
     pub groups: GroupFigures,

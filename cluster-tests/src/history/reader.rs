@@ -74,7 +74,7 @@ impl HistoryReader {
         Ok(Some(Line { number: self.number, record }))
     }
 
-    /// The text of the next line, without its line break. `None` at the end of the file.
+    /// The number and the text of the next line, without its line break. `None` at the end of the file.
     ///
     /// # Errors
     /// When the file cannot be read.

@@ -97,12 +97,12 @@ impl Proxy {
         self.shared.set_down(node);
     }
 
-    /// Replaces the faults of data from one party to another.
+    /// Replaces the faults that the proxy applies to the link from one party to another.
     pub fn set(&self, from: Party, to: Party, faults: Faults) {
         self.shared.link(from, to).set(|now| *now = faults);
     }
 
-    /// The current faults of data from one party to another.
+    /// The faults that the proxy applies to the link from one party to another.
     #[must_use]
     pub fn faults(&self, from: Party, to: Party) -> Faults {
         self.shared.link(from, to).faults()
@@ -127,7 +127,7 @@ impl Proxy {
         self.shared.links().iter().for_each(|link| link.set(|faults| *faults = Faults::default()));
     }
 
-    /// The counters of data from one party to another.
+    /// The counters of the link from one party to another.
     #[must_use]
     pub fn counts(&self, from: Party, to: Party) -> Counts {
         self.shared.link(from, to).counts()

@@ -37,7 +37,7 @@ pub(super) struct Shared {
     pub seed: u64,
     /// Finds the process that opened a connection.
     pub sources: Sources,
-    /// One permit for each possible connection.
+    /// Limits the number of open connections. Each connection holds one permit.
     pub slots: Arc<Semaphore>,
     /// Number of connections whose process could not be identified.
     pub strangers: AtomicU64,
@@ -76,7 +76,7 @@ impl Shared {
         Arc::new_cyclic(|shared: &Weak<Self>| {
             let known = shared.clone();
             let (sources, looking) = Sources::new(move || known.upgrade().map(|it| it.pids()).unwrap_or_default());
-            // This task answers the requests to find a process. The task ends when `sources` is dropped.
+            // This task finds the process that opened each connection. The task ends when `sources` is dropped.
             runtime.spawn(looking);
             let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
             let (nodes, links, strangers) = (Mutex::default(), Mutex::default(), AtomicU64::new(0));
@@ -163,8 +163,8 @@ impl Shared {
         })
     }
 
-    /// A "process has ended" signal that never becomes `true`. Connections of clients use it instead of the signal from
-    /// [`Shared::life_of`], because the proxy does not track their processes.
+    /// Like the signal from [`Shared::life_of`], but it never becomes `true`. Client connections use it, because the
+    /// proxy does not track the processes of clients.
     pub(super) fn immortal(&self) -> watch::Receiver<bool> {
         self.immortal.subscribe()
     }

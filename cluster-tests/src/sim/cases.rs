@@ -20,7 +20,7 @@ use super::streams::{Kind, Side};
 use super::world::World;
 
 const VBUCKET: VBucketId = VBucketId(0);
-/// The usual time limit for a condition of a script.
+/// How long these tests usually wait for a condition, in simulated time.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 impl World {
@@ -250,12 +250,13 @@ fn distant_follower_joins_the_isr_under_constant_load() {
     };
     world.pause_node(1 - leader);
     push_until(&mut world, 1);
-    // The lone leader commits each message at once, long before the follower's acknowledgement arrives.
+    // Only the leader is in the ISR now. So each message commits at once, long before the follower acknowledges it.
     world.resume_node(1 - leader);
     push_until(&mut world, 2);
 }
 
-/// A cluster of three nodes whose leader has been idle for more than a second, and the indices of its nodes.
+/// A cluster of three nodes, in which the vbucket's leader has been idle for more than a second. Also returns the node
+/// indices, with the leader first.
 fn idle_cluster() -> (World, [usize; 3]) {
     let mut world = World::small(3);
     let roles @ [leader, ..] = world.roles();

@@ -1,5 +1,5 @@
-//! Connections: how they start and end, how items arrive, and which links nodes keep open. [`super::frames`] handles
-//! the frames.
+//! Simulated connections: how they open, carry data and close, and which links the nodes keep open. [`super::frames`]
+//! handles the frames that arrive.
 
 use std::collections::btree_map::Entry;
 use std::time::Duration;
@@ -459,7 +459,7 @@ impl World {
         self.timer(at, wait, Timer::Link(purpose, member));
     }
 
-    /// The index of the node that a member id belongs to.
+    /// The index of the node that runs or ran the process `member`.
     pub(super) fn node_of(&self, member: Member) -> Option<usize> {
         let name = &self.metadata.map().node(member.node)?.name;
         self.nodes.iter().position(|node| node.name == *name)

@@ -42,7 +42,7 @@ pub(super) struct Reader {
     on_slow: OnSlow,
     pub(super) cursors: BTreeMap<u16, Cursor>,
     role: ReaderRole,
-    /// The reader takes no delivery before this moment. So a slow reader pauses after each delivery.
+    /// The reader takes no delivery before this moment. A slow reader uses this to pause after each delivery.
     pub(super) busy_until: Timestamp,
     heard: Timestamp,
     version: MapVersion,
@@ -138,7 +138,6 @@ impl World {
         }
     }
 
-    /// Handles a delivery to a reader.
     pub(super) fn take_delivery(&mut self, at: usize, id: StreamId, bytes: Bytes) {
         let now = self.now();
         if self.readers[at].stream != Some(id) {
@@ -161,8 +160,8 @@ impl World {
         }
     }
 
-    /// Applies a delivery to a reader's positions. Returns the first broken rule, but always applies the whole
-    /// delivery.
+    /// Applies a delivery to a reader's positions. If the delivery violates invariants, still applies all of it, and
+    /// returns the first violation.
     fn follow(&mut self, at: usize, delivery: &Delivery) -> Result<(), Broken> {
         let mut sound = self.see_version(at, delivery);
         delivery.gaps.iter().for_each(|gap| self.take_gap(at, gap));

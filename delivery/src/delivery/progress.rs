@@ -1,12 +1,11 @@
 //! Progress of readers, for operators.
 //!
-//! The number of unread messages depends on whether the reader has ever caught up with the feeds:
-//! - If so, it is the number of messages that matched since then, minus the messages that the reader was sent.
-//! - Otherwise, it is the number of all messages in the feeds after the reader's position. This is too high for a
-//!   reader that wants only some of them.
+//! There are two estimates of a reader's unread messages:
+//! - All messages in the feeds after the reader's position. This is too high when the reader wants only some of them.
+//! - The messages that matched since the reader caught up, minus those sent since then. This is too high when unread
+//!   messages were evicted.
 //!
-//! The first number can include messages that were evicted before the reader got them. Evicted messages do not count as
-//! unread, so the second number is the upper limit of the first.
+//! The node reports the smaller estimate. A reader that has never caught up has only the first estimate.
 
 use broky_proto::id::{Offset, VBucketId};
 

@@ -22,18 +22,19 @@ use super::{FRAME_BYTES_MAX, FrameQueue, Method, SERIAL};
 use crate::process::AbortOnDrop;
 use crate::worker::LocalExecutor;
 
-/// The receiving side of a stream to another process.
+/// A stream that this worker opened to another process. This value reads the responses; a [`FrameQueue`] supplies the
+/// outgoing frames.
 pub(crate) struct Outbound {
     body: Incoming,
     deframer: Deframer,
-    /// Closes the connection on drop, also when the attempt to open the stream is cancelled. To end only the sending
-    /// side of an open stream, close its queue.
+    /// Dropping this field closes the connection. To stop sending but still receive, close the stream's [`FrameQueue`].
     _connection: AbortOnDrop,
 }
 
-/// Connects to a process and begins to send it the frames of `queue`. When this fails, the process may still have
-/// received some of the frames: see [`FrameQueue::has_given`]. `serial` must be higher than the serials of all earlier
-/// streams.
+/// Opens a stream to a process, and begins to send the frames of `queue`. After an error, the process may still have
+/// received some frames: see [`FrameQueue::has_given`].
+///
+/// `serial` lets the receiver recognise the newest stream. It must grow with each stream that this worker opens.
 pub(crate) async fn open(
     address: &str,
     hello: &Hello,

@@ -149,8 +149,8 @@ impl Admin {
         Some(readers.into_iter().flatten().collect())
     }
 
-    /// The start and end of this node's log of a vbucket, and the offset below which it is committed. `null` when the
-    /// node has no such log.
+    /// The start offset, end offset and high watermark of a vbucket's log on this node. `null` when the node has no
+    /// such log.
     async fn log_of(&self, vbucket: VBucketId) -> Option<Value> {
         let logs = self.ask_workers(ToWorker::Logs).await?;
         let log = logs.iter().flatten().find(|log| log.vbucket == vbucket);

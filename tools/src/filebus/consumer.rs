@@ -24,8 +24,8 @@ pub(crate) fn run(files: &Files, args: &FilebusArgs) -> anyhow::Result<()> {
     if args.back_pressure { take_all(files, args, &watch, output) } else { copy_latest(files, args, &watch, output) }
 }
 
-/// Runs a lossless consumer, which copies FILE to stdout, and only then removes it. So a chunk is repeated when this
-/// process dies in between, but never lost.
+/// Runs a lossless consumer, which removes FILE only after copying it to stdout. If this process dies between the two
+/// steps, the chunk is delivered again instead of being lost.
 fn take_all(files: &Files, args: &FilebusArgs, watch: &Watch, mut output: Output) -> anyhow::Result<()> {
     let mut lock = Lock::new(&files.lock);
     let mut stream = Stream::join(files, &lock.acquire()?)?;

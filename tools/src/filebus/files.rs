@@ -94,7 +94,7 @@ impl Files {
         Ok(file)
     }
 
-    /// Removes FILE, which acknowledges its chunk.
+    /// Acknowledges the current chunk by removing FILE.
     pub(crate) fn acknowledge(&self, _: &Guard) -> anyhow::Result<()> {
         fs::remove_file(&self.data).or_fail("remove", &self.data)
     }

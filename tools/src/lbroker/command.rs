@@ -40,12 +40,12 @@ pub enum Command<'a> {
 #[derive(Debug)]
 pub struct Decoder {
     command_bytes_max: usize,
-    /// How far the first command was read, if it is incomplete.
+    /// The progress of the scan through a command that has only partly arrived.
     partial: Option<Partial>,
 }
 
 impl Decoder {
-    /// Creates a decoder for commands up to this length.
+    /// Creates a decoder that rejects commands of more than `command_bytes_max` bytes.
     #[must_use]
     pub fn new(command_bytes_max: usize) -> Self {
         Self { command_bytes_max, partial: None }
@@ -129,8 +129,8 @@ impl<'a> Command<'a> {
     }
 }
 
-/// Reads arguments: an array of this length, or a map with these names. Returns the position of each argument. Ignores
-/// other names in a map, as the original lbroker does.
+/// Reads a command's arguments: an array of `COUNT` values, or a map with the keys in `names`. Returns a cursor at each
+/// argument. Ignores other keys in a map, as the original lbroker does.
 fn fields<'a, const COUNT: usize>(
     cursor: &mut Cursor<'a>,
     names: [&str; COUNT],
@@ -292,7 +292,8 @@ mod tests {
         }
     }
 
-    /// Requirement LB-23 of lbroker. Reading the array again with each segment would take minutes.
+    /// Requirement LB-23 of lbroker. If the decoder rescanned the command after each segment, this test would take
+    /// minutes.
     #[test]
     fn long_command_in_small_segments_is_read_once() {
         let value = Value::Array(vec![Value::Nil; COMMAND_BYTES_MAX - 100]);

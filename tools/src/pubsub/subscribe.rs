@@ -19,9 +19,9 @@ use super::backlog::Backlog;
 use super::notices::Notices;
 use super::topics::{Selection, Topics};
 
-/// How often to report losses and check the connection.
+/// How often to report lost lines and check the connection.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// When the buffer of `--buffer-size` is full and stdout accepts nothing for this long, the reader is too slow.
+/// When the buffer of `--buffer-size` has no room for a new line for this long, `submsg` drops the buffered lines.
 const STUCK_AFTER: Duration = Duration::from_millis(100);
 /// How long stdout may take to accept the remaining lines after a signal.
 const DRAIN_WAIT: Duration = Duration::from_secs(1);
@@ -77,8 +77,8 @@ struct Session {
     look: Interval,
     /// When the subscription became active, in nanoseconds since the Unix epoch.
     active_since: i64,
-    /// Whether a new cluster has replaced the one that this command first reached. The subscription then begins with
-    /// the oldest message of the new cluster, which may be older than this command.
+    /// Whether a new cluster has replaced the one that this command first reached. The subscription then restarts at
+    /// the new cluster's oldest message. That message may have been published before this command started.
     is_new_cluster: bool,
 }
 
@@ -129,7 +129,7 @@ impl Session {
                 continue;
             }
             let line = message.payload();
-            // A message of `pubmsg --raw` may contain its line ends.
+            // A message from `pubmsg --raw` may already end with a newline. Do not add a second one.
             let end: &[u8] = if self.is_raw || line.ends_with(b"\n") { b"" } else { b"\n" };
             if self.backlog.would_overrun(line.len() + end.len()) {
                 self.make_room(line.len() + end.len()).await?;
@@ -158,7 +158,7 @@ impl Session {
         Ok(())
     }
 
-    /// Reports losses and changes of the connection on stderr.
+    /// Reports on stderr when lines were lost, or when the state of the connection has changed.
     fn tell(&mut self) {
         self.notices.add_dropped(self.backlog.take_lost_lines());
         self.notices.tell(&self.subscription);

@@ -1,5 +1,5 @@
-//! Takes in the records about nodes, processes and faults. Records about replicas go to the partition of their vbucket.
-//! All other records are few and stay in memory.
+//! Takes in the records about nodes, processes and faults. The checker groups the records about replicas by vbucket,
+//! and may write them to disk. All other records are few and stay in memory.
 
 use broky_proto::id::{Member, VBucketId};
 

@@ -17,7 +17,7 @@ pub struct Coverage {
     pub shown: u64,
     /// Number of times that a vbucket got another leader.
     pub elections: u64,
-    /// Number of lineages that ended because all nodes with their messages died.
+    /// Number of lineages that ended because every node that held the vbucket's messages died.
     pub lineages: u64,
     /// Number of processes that died.
     pub deaths: u64,

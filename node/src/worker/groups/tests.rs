@@ -60,7 +60,7 @@ fn found(state: &mut ClusterState) -> Rc<Worker> {
     worker
 }
 
-/// Runs `test` with a worker that has a stored group, and already measures how long the group is idle.
+/// Runs `test` with a worker that has stored a consumer group. The group's idle timer is already running.
 async fn with_idle_group(test: impl AsyncFnOnce(ClusterState, Rc<Worker>, GroupName)) {
     let run = async {
         let (mut state, name) = (ClusterState::new(), GroupName::new("g").unwrap());

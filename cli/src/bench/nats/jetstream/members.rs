@@ -29,13 +29,13 @@ pub(crate) struct Members(Vec<Member>);
 struct Member {
     stream: Stream,
     reader: Reader,
-    /// The acknowledgements and requests for the next write.
+    /// Encoded acknowledgements and pull requests that the member has not sent yet.
     outgoing: Vec<u8>,
     /// `None` when the server sends messages without a request.
     pull: Option<Pull>,
 }
 
-/// The requests of a member for messages.
+/// The state of a member's pull requests.
 struct Pull {
     /// The encoded request for one batch.
     request: Vec<u8>,
@@ -45,7 +45,7 @@ struct Pull {
 }
 
 impl Members {
-    /// Creates the consumer, and connects the members to its server.
+    /// Creates the JetStream consumer, and connects the members to the NATS server that leads this consumer.
     pub(super) async fn open(
         cluster: &Cluster,
         group: Group,
@@ -54,8 +54,8 @@ impl Members {
         reader: impl Fn() -> Reader,
     ) -> Result<Self> {
         let is_push = group.consumer == Consumer::Push;
-        // Double the limit for a pull consumer: a member requests its next batch early, so it can hold one and a half
-        // batches.
+        // A pull consumer allows twice as many unacknowledged messages. Each member requests its next batch early, so
+        // it can hold one and a half batches.
         let unacknowledged_max = u32::from(group.members) * u32::from(group.credit) * if is_push { 1 } else { 2 };
         let config = group_config(is_push.then_some(inbox), cluster.replicas(), unacknowledged_max);
         let (address, consumer) = cluster.consume(&config, read_from).await?;
@@ -124,7 +124,7 @@ impl Member {
 
 impl Pull {
     fn new(subject: &str, inbox: &str, batch: u16) -> Self {
-        // Without an expiry, the request stays open until all messages have arrived.
+        // The request sets no expiry, so the server keeps it open until the whole batch is delivered.
         let question = format!("{{\"batch\":{batch}}}");
         let request = format!("PUB {subject} {inbox} {}\r\n{question}\r\n", question.len()).into_bytes();
         Self { request, batch: batch.into(), open: batch.into() }
