@@ -103,7 +103,7 @@ impl Journal {
     }
 }
 
-/// After each line, the writing thread sleeps for this time. So more lines arrive, and the thread wakes less often.
+/// When a line wakes the writing thread, the thread waits this long to collect more lines. That saves wake-ups.
 const REST: Duration = Duration::from_millis(2);
 /// Initial capacity for a line. Most lines are shorter.
 const LINE_BYTES: usize = 256;

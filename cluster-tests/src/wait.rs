@@ -11,7 +11,7 @@ const PERIOD: Duration = Duration::from_millis(5);
 /// Waits until `future` completes, and returns its result.
 ///
 /// # Panics
-/// When the wait takes longer than [`DEADLINE`]. `what` describes the expected event in the message.
+/// When the wait takes longer than [`DEADLINE`]. The panic message uses `what` to name the expected event.
 pub async fn in_time<T>(what: &str, future: impl Future<Output = T>) -> T {
     tokio::time::timeout(DEADLINE, future).await.unwrap_or_else(|_| panic!("not within {DEADLINE:?}: {what}"))
 }

@@ -32,7 +32,7 @@ const KEPT_ENTRIES: u64 = 64;
 const BEHIND_ENTRIES: u64 = 2 * SNAPSHOT_ENTRIES;
 const PAYLOAD_ENTRIES: u64 = 64;
 
-/// Why this process cannot take part in a group.
+/// Why this process cannot take part in a raft group.
 #[derive(Debug, Error)]
 pub(crate) enum GroupError {
     #[error(transparent)]
@@ -59,10 +59,10 @@ pub(crate) struct Group {
     followed: Mutex<Followed>,
     contacts: Mutex<Contacts>,
     tasks: Mutex<Vec<AbortHandle>>,
-    /// Wakes the steward, the task that adapts the group to the registered nodes ([`steward`]).
+    /// Wakes the [`steward`] task, which adds and removes raft members to match the registered nodes.
     pub(super) steward_due: Notify,
-    /// Set when the group was loaded from the directory of an earlier process. Before this process registers, it must
-    /// check whether it may return ([`super::comeback`]).
+    /// Set when the group was loaded from the data directory of an earlier process. Before registering, this process
+    /// must then check that no other process has replaced it ([`super::comeback`]).
     pub(super) is_reopened: AtomicBool,
 }
 
@@ -129,7 +129,7 @@ impl Group {
         Ok(group)
     }
 
-    /// Ends this process's part in the group for good, and deletes the group's database.
+    /// Stops raft for this group permanently, and deletes the group's database.
     pub(super) async fn retire(&self) {
         self.halt().await;
         self.store.delete();
@@ -160,9 +160,10 @@ impl Group {
         self.replicated.with(Machine::is_seeded)
     }
 
-    /// The state after every entry of the log, including entries that are not known to be committed. A re-founded group
-    /// begins with this state, because the dead members may have committed those entries. No survivor has applied other
-    /// entries in their place.
+    /// The cluster state after applying the whole log, including entries that are not known to be committed.
+    ///
+    /// When the raft group loses its majority, the survivors found a new group with this state. They keep those
+    /// entries, because the dead members may have committed them. No survivor has applied conflicting entries.
     pub(super) fn newest_state(&self) -> Result<Machine, StoreError> {
         let (mut machine, applied) = self.replicated.snapshot();
         for entry in self.log.behind(applied)? {
@@ -194,7 +195,8 @@ impl Group {
         let lives = if leader == self.raft_id {
             let is_alone = metrics.membership_config.voter_ids().count() == 1;
             let is_acked = metrics.millis_since_quorum_ack.is_some_and(|millis| Duration::from_millis(millis) < limit);
-            // In an idle group, one-byte heartbeats (pulses) replace raft's own. Only `followed` records their answers.
+            // In quiet mode, pulses replace raft's heartbeats. Answers to pulses appear in `followed`, but not in
+            // raft's metrics.
             is_alone || is_acked || lock(&self.followed).by_quorum().is_some_and(|at| at.elapsed() < limit)
         } else {
             lock(&self.led).is_some_and(|at| at.elapsed() < limit)

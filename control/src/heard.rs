@@ -16,8 +16,8 @@ pub(super) struct Heard(BTreeMap<Member, Life>);
 
 #[derive(Clone, Copy, Debug)]
 struct Life {
-    /// The member's silence counts from this moment. Usually this is the member's last heartbeat. The count also
-    /// restarts when this process resumes after a pause, or becomes the raft leader.
+    /// The start of the member's silence: usually its last heartbeat. It is also reset when this process resumes after
+    /// a pause, or becomes the raft leader.
     heard: Instant,
     /// The time of the member's last heartbeat to this process.
     beat: Option<Instant>,
@@ -44,7 +44,7 @@ impl Heard {
         life.beats += 1;
     }
 
-    /// Lets a member's silence count from the earlier moment `since`, but not from before the member's last heartbeat.
+    /// Moves the start of a member's silence back to `since`, but not before the member's last heartbeat.
     pub(super) fn move_back(&mut self, member: Member, since: Instant) {
         if let Some(life) = self.0.get_mut(&member) {
             let since = life.beat.map_or(since, |beat| beat.max(since));
@@ -52,8 +52,7 @@ impl Heard {
         }
     }
 
-    /// Lets the silence of every member count from `now`, because this process was paused or has just become the
-    /// leader.
+    /// Treats every member as heard at `now`. Call this after this process was paused, or has become the raft leader.
     pub(super) fn restart_all(&mut self, now: Instant) {
         for life in self.0.values_mut() {
             life.heard = now;

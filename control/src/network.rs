@@ -1,4 +1,4 @@
-//! Sends raft's requests to the other members of a group.
+//! Sends raft's requests to the other members of a raft group.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -67,8 +67,8 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 }
 
 impl Route {
-    /// Sends a raft request and waits for the answer. `deadline` must be shorter than raft's own timeout. Otherwise
-    /// raft would cancel this call first, and the search for another path to a silent member would not start.
+    /// Sends a raft request and waits for the answer. When `deadline` expires, this process looks for a detour to the
+    /// member. So `deadline` must expire before raft's own timeout cancels the call.
     async fn send<Q: Serialize, A: DeserializeOwned>(
         &self,
         kind: pb::RaftKind,
@@ -100,8 +100,8 @@ impl Route {
         group.is_some_and(|group| group.living_leader() == Some(self.from))
     }
 
-    /// The member's current address. A restarted node may have another address than `self.peer`. The node itself
-    /// reports the new address, and the map has it too.
+    /// The member's current address, which can differ from `self.peer` after a restart. Prefers the address that the
+    /// member last reported, then the one in the cluster map.
     fn address(&self) -> String {
         if let Some(process) = self.shared.acquaintances.latest(&self.peer.name) {
             return process.address;

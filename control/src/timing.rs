@@ -11,13 +11,14 @@ use tokio::time::{Instant, Sleep, sleep_until};
 /// Periodic tasks wake at common moments, the beats. This is the first beat. The next beats follow at intervals of
 /// [`HEARTBEAT`].
 ///
-/// tokio sorts timers into blocks of 64 ms, counted from the start of the runtime. It wakes the thread at the start of
-/// a timer's block, and again at the timer's end. So initialize this just before the runtime starts. Then each beat is
-/// at the start of a block, and costs one wake instead of two.
+/// Initialize this just before the runtime starts. tokio's timer wheel has slots of 64 ms, measured from the start of
+/// the runtime. tokio wakes the thread at the start of a timer's slot, and again when the timer expires. A beat at the
+/// start of a slot therefore costs one wake-up instead of two.
 pub static FIRST_BEAT: LazyLock<Instant> = LazyLock::new(Instant::now);
 
-/// Waits for `pause`. A pause of at least one [`HEARTBEAT`] may end early: at the last common beat ([`FIRST_BEAT`])
-/// before its end. A pause of two seconds or more ends together with a pulse instead, because an idle node wakes then.
+/// Sleeps for at most `pause`. Longer pauses end early, so that periodic tasks wake together:
+/// - From one [`HEARTBEAT`] on, the end is rounded down to a beat ([`FIRST_BEAT`]).
+/// - From two seconds on, the end is rounded down to a pulse instead, because an idle node wakes for pulses anyway.
 pub fn rest(pause: Duration) -> Sleep {
     let end = Instant::now() + pause;
     if pause >= Duration::from_secs(2) {
@@ -26,7 +27,7 @@ pub fn rest(pause: Duration) -> Sleep {
     sleep_until(if pause < HEARTBEAT { end } else { round_down(end, HEARTBEAT) })
 }
 
-/// Waits until the last moment up to `end` at which this process would send a pulse, if it were the raft leader.
+/// Sleeps until `end`, rounded down to a whole number of [`PULSE`] intervals after [`FIRST_BEAT`].
 pub(crate) fn until_pulse(end: Instant) -> Sleep {
     sleep_until(round_down(end, PULSE))
 }
@@ -37,10 +38,12 @@ fn round_down(at: Instant, period: Duration) -> Instant {
     at - Duration::from_nanos(u64::try_from(excess).unwrap_or_default())
 }
 
-/// Interval of the heartbeats to the raft leader. It is a multiple of 64 ms, see [`FIRST_BEAT`].
+/// Interval of the heartbeats to the raft leader. It is a multiple of 64 ms to save wake-ups; see [`FIRST_BEAT`].
 pub(crate) const HEARTBEAT: Duration = Duration::from_millis(256);
-/// Interval of the pulses, the heartbeats of a raft group that has nothing to decide. A follower's latest proven contact
-/// with the leader can be two intervals old, and that must be well below [`SILENCE`]. It is a multiple of 64 ms.
+/// Interval of the pulses, which replace heartbeats in quiet mode. Like [`HEARTBEAT`], it is a multiple of 64 ms.
+///
+/// Two intervals must be well below [`SILENCE`], because a follower's last confirmed contact with the leader can be
+/// that old.
 pub(crate) const PULSE: Duration = Duration::from_millis(320);
 /// When a pulse or its answer is late by this much, the usual heartbeats resume.
 pub(crate) const PULSE_LATE: Duration = Duration::from_millis(192);
@@ -48,19 +51,20 @@ pub(crate) const PULSE_LATE: Duration = Duration::from_millis(192);
 pub(crate) const QUIET_CHECK: Duration = Duration::from_secs(60);
 /// A node that is silent for this long counts as dead. That is about four heartbeats.
 pub(crate) const SILENCE: Duration = Duration::from_millis(1000);
-/// The shortest pause between two checks of the raft leader for silent members.
+/// The raft leader checks for silent members at most once in this interval.
 pub(crate) const WATCH: Duration = Duration::from_millis(50);
-/// A loop that runs late by this much shows that this process was paused. Then the other nodes only seemed silent.
+/// When a periodic task runs this late, it assumes that its own process was paused. The pause is then not treated as
+/// silence of other nodes.
 pub(crate) const PAUSED: Duration = Duration::from_millis(500);
-/// When the raft leader is gone, the other voters begin elections one after the other, in the order of their raft ids.
-/// This is the pause between two of them.
+/// When the raft leader is gone, the other voters begin elections in the order of their raft ids. Each voter begins
+/// this long after the previous one.
 pub(crate) const ELECTION_STAGGER: Duration = Duration::from_millis(50);
 
-/// Timeout of a request to a peer that answers without asking a quorum.
+/// Timeout of a request that a peer can answer by itself, without a quorum.
 pub(crate) const CALL: Duration = Duration::from_millis(1000);
 /// Timeout of dialling a peer.
 pub(crate) const DIAL: Duration = Duration::from_millis(1000);
-/// When a connection attempt takes longer than this, the search for a detour begins.
+/// When a direct connection attempt takes longer than this, the process also tries a detour through a third node.
 pub(crate) const HEAD_START: Duration = Duration::from_millis(100);
 /// Timeout of a probe, which finds out whether a process can be reached.
 pub(crate) const PROBE: Duration = Duration::from_millis(300);
@@ -73,13 +77,14 @@ pub(crate) const RETRY: Duration = Duration::from_millis(50);
 
 /// Interval at which a process without a cluster looks for one.
 pub(crate) const MEET: Duration = Duration::from_millis(100);
-/// This process forgets another process when it has heard nothing of that process for this long.
+/// During the search for a cluster, information about another process expires after this time.
 pub(crate) const MET: Duration = Duration::from_millis(1500);
-/// How long a promise to take part in a founding is valid, unless the founding has begun ([`super::founding`]).
+/// A promise to take part in founding a raft group expires after this time. Once the founding has begun, the promise
+/// does not expire ([`super::founding`]).
 pub(crate) const PROMISE: Duration = Duration::from_secs(3);
-/// A raft leader that was silent for this long counts as gone. The group may then have lost its majority for good.
+/// When the raft leader is silent for this long, this process treats the raft group as leaderless.
 pub(crate) const LEADERLESS: Duration = Duration::from_secs(2);
-/// Time that a member of the raft group has to register. After that, the steward removes it from the group.
+/// When a member of the raft group does not register as a node within this time, the steward removes it from the group.
 pub(crate) const UNREGISTERED: Duration = Duration::from_secs(10);
 /// Pause between two moves of replicas or vbucket leaders.
 pub(crate) const MOVE_PACE: Duration = Duration::from_millis(80);
@@ -89,9 +94,11 @@ pub(crate) const RETURN: Duration = Duration::from_secs(3);
 /// When a node has been dead for this long, the cluster rebuilds its replicas on other nodes.
 pub const DEAD_AFTER: Duration = Duration::from_secs(300);
 
-/// The shortest interval of raft's heartbeats, and their timeout. Raft sends them at its ticks, once per [`PULSE`].
+/// openraft's `heartbeat_interval`, which is also the timeout of a heartbeat. The actual interval is [`PULSE`], because
+/// openraft sends heartbeats only when its timer ticks.
 pub(crate) const RAFT_HEARTBEAT: Duration = HEARTBEAT;
-// openraft asks for a tick after 1.5 intervals. Rounded down to a pulse, that moment must still lie in the future.
+// openraft schedules each tick 1.5 heartbeat intervals ahead, and [`until_pulse`] moves it up to one [`PULSE`] earlier.
+// The tick must still lie in the future.
 const _: () = assert!(RAFT_HEARTBEAT.as_millis() * 3 / 2 > PULSE.as_millis());
 /// Raft's election timeouts. A busy machine can delay a heartbeat by 500 ms, and such a delay must cause no election.
 pub(crate) const RAFT_ELECTION_MIN: Duration = Duration::from_millis(1000);

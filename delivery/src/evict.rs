@@ -39,8 +39,9 @@ pub(crate) fn overtake(feed: FeedId, feeds: &mut Feeds, readers: &mut Readers, i
         let resuming = subscription.resuming.as_deref();
         let history = resuming.and_then(|resuming| Some((resuming, resuming.history_at(feed, oldest)?)));
         let mut from = match history {
-            // This reader started in the past and still reads this node's logs, so its gap begins at the log starts.
-            // Ignore gap notes that end before its resume offset: the reader does not want those offsets.
+            // This reader is still replaying history from this node's logs. So in each vbucket, its gap begins at the
+            // log start offset. Ignore gap notes that end before its resume offset, because it does not want those
+            // offsets.
             Some((resuming, since)) => {
                 feeds.starts(Some(since), |gap| Offset(gap.to) > resuming.start_of(vbucket_of(gap)))
             }
@@ -82,15 +83,14 @@ fn skip_part(
     }
 }
 
-/// Chooses subscriptions to end, so that their transports release evicted blocks of a feed. The oldest blocks come
-/// first, up to `through`.
+/// Chooses subscriptions to end, so that their transports release evicted blocks of a feed. Chooses the holders of the
+/// blocks up to `through`, oldest block first.
 ///
-/// A transport that waits for more messages is not stalled, and releases its blocks by itself. So this function chooses
-/// a waiting reader only if no stalled reader holds evicted blocks. On a node with several shards, it never chooses a
-/// waiting reader, because stalled readers of other shards may hold the blocks.
+/// A *waiting* transport is ready for more messages, and releases its blocks by itself. It is chosen only if no stalled
+/// transport holds evicted blocks. With several shards, it is never chosen, because stalled transports of other shards
+/// may hold the same blocks.
 ///
-/// While a subscription that an earlier call chose is still open, the function chooses no reader. Closing that
-/// subscription may release enough memory.
+/// Chooses nothing while a subscription from an earlier call is still open, because closing it may free enough memory.
 pub(crate) fn holders_of_evicted(
     feed: FeedId,
     through: BlockSeq,
@@ -112,8 +112,8 @@ pub(crate) fn holders_of_evicted(
         }
     }
     holders.sort_unstable();
-    // The node knows only the newest block that each transport holds. The transport may also hold older blocks. So
-    // choose the reader with the oldest known block, even if this block is above `through`.
+    // The node records only the newest block that each transport holds. A transport whose recorded block is after
+    // `through` may still hold older blocks. So raise `through` far enough to include the first holder.
     let Some((is_waiting, first, _)) = holders.first().copied() else { return Vec::new() };
     if is_waiting && feeds.count() > 1 {
         return Vec::new();

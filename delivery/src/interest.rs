@@ -79,7 +79,7 @@ impl InterestKey {
     }
 }
 
-/// Identifies an interest of this core's subscriptions: their patterns and key_partitions. An id is never reused.
+/// Identifies an interest when this shard asks other nodes to relay the matching messages. An id is never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct WantId(pub u64);
 
@@ -99,15 +99,15 @@ pub enum Want {
     Ended(WantId),
 }
 
-/// An interest with at least this many patterns has an index of its own. With it, readers that are far behind match old
-/// blocks faster.
+/// An interest with at least this many patterns gets its own pattern index. The index speeds up readers that are far
+/// behind, because they match old blocks themselves.
 const OWN_INDEX_PATTERNS_MIN: usize = 16;
 
 #[derive(Debug)]
 pub(crate) struct Interest {
     pub(crate) key: InterestKey,
-    /// Distinguishes this interest from earlier interests with the same id. It also changes when this node withdraws
-    /// the interest from other nodes. So the node can ignore late answers of those nodes.
+    /// Distinguishes this interest from earlier interests with the same id. It also changes when this node asks other
+    /// nodes to stop relaying for the interest. So this node can recognise late answers to the old request.
     generation: u32,
     tokens: Vec<Token>,
     /// The vbuckets that can hold wanted messages; `None` when every vbucket can.
@@ -299,8 +299,8 @@ impl Interests {
     /// Decrements an interest's count of subscriptions by this node's clients. When none is left, the node asks other
     /// nodes to stop relaying the messages that match the interest.
     pub(crate) fn remove_reader(&mut self, id: InterestId) {
-        // Change the interest's [`WantId`], so that late confirmations from other nodes do not count for a later
-        // subscription.
+        // When the last subscription ends, the interest gets a new [`WantId`]. So a late confirmation of the old relay
+        // request cannot be mistaken for that of a new request.
         let next = self.next_generation();
         let interest = self.at_mut(id);
         interest.readers -= 1;

@@ -13,7 +13,7 @@ pub struct DeliveryStats {
     pub expired_messages: u64,
     /// Bytes handed to transports.
     pub delivered_bytes: u64,
-    /// Offsets in the gaps that were reported to readers.
+    /// Total length of the gaps that were reported to readers, in offsets.
     pub dropped_messages: u64,
     /// Gaps that were reported to readers and to other nodes.
     pub gaps: u64,
@@ -34,7 +34,7 @@ impl DeliveryStats {
         self.delivered_bytes += frame.len() as u64;
     }
 
-    /// Counts gaps. Returns the number of offsets in them, without gaps of unknown length.
+    /// Adds the gaps to the counters. Returns their total length in offsets, ignoring gaps of unknown length.
     pub(crate) fn count_gaps(&mut self, gaps: &[v1::Gap]) -> u64 {
         let (missed_messages, uncounted) = sum_gaps(gaps);
         self.gaps += gaps.len() as u64;

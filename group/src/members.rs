@@ -6,16 +6,16 @@
 //!
 //! Under load, the member with the highest weight can run out of credit. If the others took its share, a canary with 5
 //! % of the total weight would get far more than 5 % of the messages. So members with lower weights wait for the busy
-//! member. When that member stays busy for twice as long as the last time, it may hang, and the others stop waiting.
+//! member. They wait up to twice as long as it was busy the last time, in case it hangs.
 //!
-//! **Partitions.** This is weighted rendezvous hashing. Each member has a score for each token, and the member with the
-//! highest score owns the partition. The score depends only on token, member id and weight. So the next coordinator
-//! chooses the same member, and a partition moves only when its owner leaves or a member with a higher score joins.
+//! **Owners.** This is weighted rendezvous hashing. Each member has a score for each token, and the member with the
+//! highest score owns the key_partition. The score depends only on token, member id and weight. So the next coordinator
+//! chooses the same member, and a key_partition moves only when its owner leaves or a member with a higher score joins.
 //!
 //! **Silent members.** A member that lets a deadline pass is *silent* until it settles or extends a message. While
 //! other members are active, a silent member receives nothing. So a member that hangs cannot collect all messages.
-//! With key affinity, a member without credit and messages would stall its partitions. After one deadline it is silent
-//! too, until it grants credit.
+//! With key affinity, a member without credit and messages would stall its key_partitions. After one deadline it is
+//! silent too, until it grants credit.
 //!
 //! Each choice of a member scans all members. Up to about a hundred members, that is faster than a heap.
 
@@ -57,8 +57,9 @@ pub struct MemberStatus {
     pub credit: u64,
     /// The number of messages that the member holds.
     pub outstanding: usize,
-    /// Whether the member missed an ack deadline, and has not settled or extended a message, or rejoined, since then.
-    /// With key affinity, also true after it had no credit and no message for the length of an ack deadline.
+    /// Whether the group suspects that the member hangs. There are two causes:
+    /// - The member missed an ack deadline. Since then, it has not settled a message, extended a deadline or rejoined.
+    /// - The group uses key affinity, and the member had neither credit nor messages for as long as an ack deadline.
     pub is_silent: bool,
 }
 
@@ -68,7 +69,7 @@ pub(crate) enum Presence {
     Silent,
     /// The member granted no credit in time, so the group prefers other members. Its next grant makes it active again.
     OutOfCredit,
-    /// The member is being removed. It gets no messages and no partitions.
+    /// The member is being removed. It gets no messages and no key_partitions.
     Leaving,
 }
 
@@ -77,11 +78,12 @@ pub(crate) struct Member {
     pub(crate) name: String,
     pub(crate) weight: u32,
     pub(crate) credit: u64,
-    /// Whether the member confirms gap notices. Each join sets this value.
+    /// Whether the member confirms gap notices, according to its latest join. If not, the group sends each notice only
+    /// once.
     pub(crate) confirms_gaps: bool,
     /// The number of messages that the member holds.
     pub(crate) outstanding: usize,
-    /// The key_partitions that this member owns, if they have a message to deliver.
+    /// Those key_partitions of this member that have a message to deliver.
     pub(crate) ready: List<Partition>,
     presence: Presence,
     /// The member's place in the order of turns: the member with the lowest pass receives the next message. A pass
@@ -114,7 +116,7 @@ pub(crate) struct Members {
     pass: u128,
     /// The number of deliveries to all members together.
     served: u64,
-    /// Until this time, deliveries wait for a member whose turn it is, but that cannot take more messages.
+    /// When the next member in turn is busy, members with lower weights wait for it until this time at most.
     pub(crate) waits_until: Option<Timestamp>,
 }
 
@@ -144,7 +146,7 @@ impl Members {
         key
     }
 
-    /// Removes a member that holds no messages and no partitions.
+    /// Removes a member. It must hold no messages and own no key_partitions.
     pub(crate) fn remove(&mut self, key: Key<Member>) {
         self.set_presence(key, Presence::Leaving);
         let member = self.all.remove(key);
@@ -191,8 +193,8 @@ impl Members {
         Some(self.all[key].id)
     }
 
-    /// The member with the next higher id, or else with the lowest id. So a resent gap notice reaches each member in
-    /// turn.
+    /// The member after `previous` in the order of ids, wrapping around. The group resends an unconfirmed gap notice to
+    /// this member.
     pub(crate) fn next_after(&self, previous: MemberId) -> Option<MemberId> {
         self.all.iter().map(|(_, member)| member.id).min_by_key(|id| (*id <= previous, *id))
     }
@@ -225,8 +227,8 @@ impl Members {
         member.busy_since = is_busy.then_some(now);
     }
 
-    /// Finds the members that can take messages again. The next time that such a member is full, members with lower
-    /// weights wait for it (`patience`) up to twice as long as it was full this time.
+    /// Clears `busy_since` of each member that can take messages again. Sets its `patience` to twice the time that it
+    /// was busy, within [`PATIENCE_MIN`] and [`PATIENCE_MAX`].
     pub(crate) fn note_ready(&mut self, now: Timestamp) {
         for (_, member) in self.all.iter_mut() {
             if member.credit > 0
@@ -245,7 +247,8 @@ impl Members {
         messages > 0 && member.presence == Presence::OutOfCredit && self.set_presence(key, Presence::Active)
     }
 
-    /// Sets a deadline to grant credit, for each active member without credit and messages. An earlier deadline stays.
+    /// Requires each active member that has neither credit nor messages to grant credit by `deadline`. A member that
+    /// already has such a deadline keeps it.
     pub(crate) fn await_credit(&mut self, deadline: Timestamp) {
         for (_, member) in self.all.iter_mut() {
             member.credit_deadline = member.must_grant().then(|| member.credit_deadline.unwrap_or(deadline));
@@ -288,7 +291,8 @@ impl Member {
         credit.saturating_add(self.outstanding).min(MEMBER_OUTSTANDING_MAX)
     }
 
-    /// Whether the member is active, but has no credit and no message. No ack deadline would reveal that it hangs.
+    /// Whether the member is active, but has neither credit nor messages. Without messages it cannot miss an ack
+    /// deadline, so only a deadline for credit can detect that it hangs.
     fn must_grant(&self) -> bool {
         self.presence == Presence::Active && self.credit == 0 && self.outstanding == 0
     }

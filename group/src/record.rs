@@ -14,8 +14,8 @@ use crate::options::{OptionError, Options};
 use crate::outbox::Gap;
 
 const VERSION: u32 = 1;
-/// The maximum number of unsettled messages in one record. A group holds fewer messages. The limit bounds the memory
-/// that a damaged record takes.
+/// The maximum number of unsettled messages in one record. A running group never reaches this limit. It prevents a
+/// damaged record from exhausting the memory.
 pub const UNSETTLED_MAX: u64 = 1 << 20;
 
 /// The position of a group in one vbucket.
@@ -34,7 +34,7 @@ pub struct Progress {
     /// Exceptions to `postponed`: offsets of settled messages that could belong to a postponed key_partition, in
     /// ascending order.
     pub settled: Vec<Offset>,
-    /// The gap (lost messages) that no member has confirmed.
+    /// Offsets that the group missed, until a member confirms the gap notice for them.
     pub gap: Option<Gap>,
 }
 
@@ -90,8 +90,8 @@ struct ProgressRecord {
     lineage: u64,
     #[prost(uint64, tag = "3")]
     end: u64,
-    /// Three numbers for each run of unsettled messages: the distance from the end of the previous run, the number of
-    /// messages, and the number of deliveries. The first distance counts from offset 0.
+    /// Three numbers for each run of unsettled messages: the distance from the end of the previous run, the message
+    /// count, and the delivery count. For the first run, the distance is its first offset.
     #[prost(uint64, repeated, tag = "4")]
     unsettled: Vec<u64>,
     /// The start and end of the gap, and the number of lost messages. Empty when there is no gap.

@@ -11,8 +11,8 @@ use thiserror::Error;
 use crate::data_v1::{Replicated, ToFollower, ToLeader, to_follower, to_leader};
 use crate::id::{Epoch, Offset, ProducerId, Sequence, VBucketCount, VBucketId};
 
-/// The greatest length of one frame. It has room for a block with the largest request and its header, and for the
-/// blocks that a follower copies to catch up.
+/// The maximum length of a frame, in bytes. It must fit a block with the largest push request, plus the frame's header.
+/// It must also fit the blocks that a follower receives to catch up.
 pub const FRAME_BYTES_MAX: usize = 16 << 20;
 
 /// Why a frame from a peer is rejected. Close the link: the peer is faulty, or it is not a node of this cluster.
@@ -52,10 +52,10 @@ pub struct ReplicatedRun {
     pub count: u32,
 }
 
-/// Consecutive messages in a block that come from one request.
+/// A range of a block's messages that all come from the same push request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReplicatedOrigin {
-    /// Index of the first message in the block.
+    /// The index in the block at which the range starts.
     pub first: u32,
     /// Number of messages.
     pub count: u32,

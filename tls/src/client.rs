@@ -21,7 +21,7 @@ use crate::{HTTP1, HTTP2, provider};
 /// the key does not match the certificate, the client keeps the previous settings.
 #[derive(Clone)]
 pub struct ClientTls {
-    /// The file of the CA, then those of the certificate and the key, if the client has them.
+    /// The path of the CA file. If the client has its own certificate, the paths of the certificate and the key follow.
     files: Arc<[PathBuf]>,
     loaded: Arc<Mutex<(Versions, ClientConfig)>>,
 }
@@ -63,7 +63,7 @@ impl ClientTls {
         Ok(Self { files, loaded: Arc::new(Mutex::new(loaded)) })
     }
 
-    /// The configuration for a new connection with this ALPN protocol, after a reload of changed files.
+    /// Reloads the files if they have changed. Returns the configuration for a new connection with this ALPN protocol.
     fn fresh(&self, protocol: &[u8]) -> Arc<ClientConfig> {
         let mut loaded = self.loaded.lock().unwrap_or_else(PoisonError::into_inner);
         let versions = versions(&self.files);

@@ -9,15 +9,16 @@ use super::args::{BenchArgs, Consumer, Mode, Pacing, ReadFrom};
 use super::check::STAMP_BYTES;
 use super::units::{narrow, wide};
 
-/// Maximum bytes of undelivered payload in the broker, if the broker keeps a copy for each subscriber. The limit keeps
-/// the machine within its memory. It also keeps each subscriber far below 64 MiB, where nats-server drops the
-/// connection.
+/// The default window is this number divided by the number of subscribers, within the bounds below. That limits the
+/// memory of a broker that copies each message for each subscriber. It also keeps each subscriber's backlog far below
+/// 64 MiB, at which nats-server drops the connection.
 const UNDELIVERED_BYTES: usize = 128 << 20;
-/// Default window for few subscribers: the payload bytes that publishers may be ahead of the slowest subscriber. With
-/// this size, publishers and subscribers do not wait for each other. A larger window would not stay in the CPU cache.
+/// Upper bound of the default window. The window is the number of payload bytes that publishers may be ahead of the
+/// slowest subscriber. At this size, publishers and subscribers do not wait for each other. A larger window would not
+/// stay in the CPU cache.
 const WINDOW_BYTES_MAX: usize = 1 << 20;
-/// Default window for very many subscribers: the payload bytes that publishers may be ahead of the slowest subscriber.
-/// With a smaller window, each write to a subscriber would contain too few bytes for the cost of a system call.
+/// Lower bound of the default window, reached with very many subscribers. A smaller window would make each write to a
+/// subscriber too small to be worth a system call.
 const WINDOW_BYTES_MIN: usize = 64 << 10;
 /// Maximum number of sequence numbers that the benchmark stores to check the order of messages. Each number takes 4
 /// bytes.

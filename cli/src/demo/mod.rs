@@ -54,8 +54,7 @@ const SUBSCRIBERS: [Subscriber; 4] = [
     ("*.???", |key| key.len() >= 4 && key.get(key.len() - 4) == Some(&b'.')),
 ];
 const NAMES: [&str; 3] = ["n1", "n2", "n3"];
-/// The demo pushes its lines, and meanwhile chooses a node, kills it, and starts it again. These constants say when, in
-/// percent of the pushed lines.
+/// When the demo chooses a node, kills it, and restarts it. Each value is the percentage of lines pushed by then.
 const CHOICE_PERCENT: u64 = 35;
 const DEATH_PERCENT: u64 = 40;
 const RETURN_PERCENT: u64 = 60;
@@ -103,7 +102,7 @@ struct Victim {
     at: usize,
     name: String,
     status: Status,
-    /// For each key_partition, whether the node leads its vbucket.
+    /// For each key_partition, whether the victim leads the vbucket of that key_partition.
     leads: Vec<bool>,
     /// The admin address of a node that is not killed.
     survivor: String,
@@ -147,8 +146,8 @@ impl Demo {
         let victim = choosing.await??;
         self.kill(&victim, nodes);
         self.pusher.push(at(percent)..at(RETURN_PERCENT), &mut self.readers).await?;
-        // Wait for the acks of the lines pushed so far. With few lines, the measurement could otherwise end before a
-        // new leader acks the first push.
+        // Wait for the acks of the lines pushed so far, before measuring the interruption. With a short input, a new
+        // leader may not have acked any push yet.
         self.pusher.settle(..at(RETURN_PERCENT)).await;
         let interruption = self.pusher.watch(victim.leads.clone());
         teller.say(format_args!(

@@ -63,7 +63,7 @@ impl Template {
         Ok(Self(parts))
     }
 
-    /// Whether the text has the vbucket and the offset, which together identify a message.
+    /// Whether the template prints the vbucket and the offset, which together identify a message.
     pub(super) fn has_id(&self) -> bool {
         self.0.contains(&Part::VBucket) && self.0.contains(&Part::Offset)
     }

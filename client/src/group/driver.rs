@@ -102,8 +102,8 @@ impl Driver {
             stream = opened.stream;
             if let Err(error) = session.handle_response(&opened.first) {
                 if error.is_retryable() {
-                    // The group has lost its position, and the session has asked to leave. Wait until the node has
-                    // removed this member. Otherwise an exclusive group refuses the application's next join.
+                    // The group has lost its stored position, so the member has sent a request to leave. Wait until the
+                    // node has removed the member. Otherwise an exclusive group refuses the application's next join.
                     let _ = tokio::time::timeout(LEAVE_WAIT, self.receive(&mut stream)).await;
                 }
                 return Err(error);

@@ -31,8 +31,8 @@ pub(crate) async fn reply(
         Ok(payload) => Message::new(key, payload),
         Err(reason) => Message::new(key, "").header(ERROR, reason),
     };
-    // The request's time to live is the requester's timeout. A later reply is useless, so the reply gets the same
-    // limit.
+    // The reply gets the request's time to live, which equals the requester's timeout. After that time, the requester
+    // no longer waits.
     let reply =
         reply.header(CORRELATION_ID, headers.remove(CORRELATION_ID).unwrap_or_default()).ttl_ms(request.ttl_ms());
     let producer = client.requests.producer(client).map_err(ReplyError::Push)?;

@@ -133,8 +133,8 @@ impl Subscription {
                             if let Some(batch) = self.handle_delivery(delivery) {
                                 return Poll::Ready(Some(Ok(batch)));
                             }
-                            // The delivery had nothing for the application, as in a heartbeat. Report progress here
-                            // too, so that the node learns the final count after messages stop.
+                            // The delivery had nothing for the application, like a heartbeat. Report progress anyway.
+                            // Otherwise the node might never learn that the application took the last messages.
                             self.report_progress();
                         }
                         Some(Err(error)) => self.handle_break(error),

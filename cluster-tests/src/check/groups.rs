@@ -235,8 +235,8 @@ impl Judge<'_> {
             .near(near)
     }
 
-    /// Reports the messages that the group did not deliver, and those that no member settled. Ignores a message if the
-    /// broker acknowledged its push after `drained`, when the members stopped waiting for messages.
+    /// Reports the messages that the group did not deliver, and those that no member settled. `drained` is the time at
+    /// which the members stopped waiting for messages. Ignores pushes that the broker acknowledged after that time.
     fn judge_missing(
         &self,
         drained: Nanos,
@@ -289,7 +289,8 @@ impl Judge<'_> {
         }
     }
 
-    /// Whether the group had to deliver the message before `drained`, when the members stopped waiting for messages.
+    /// Whether the group had to deliver the message. `drained` is the time at which the members stopped waiting for
+    /// messages.
     fn is_due(&self, entry: &Entry, drained: Nanos) -> bool {
         let is_after_start = match self.group.start {
             GroupStart::Earliest => true,

@@ -3,8 +3,8 @@
 //! [`super::walk`] finds the offsets that readers skipped without a gap notice. This is a violation in three cases:
 //! - A known message at these offsets matches the reader's filter.
 //! - The skipped offsets lead into another lineage.
-//! - The reader has no filter, and an unknown message can be at these offsets, because enough pushed messages have no
-//!   known place. Otherwise the offsets are empty, which is a hole ([`super::offsets`]) and not a skip.
+//! - The reader has no filter, and there are enough pushed messages with an unknown offset to fill the skipped
+//!   offsets. Otherwise the offsets are empty, which is a hole ([`super::offsets`]) and not a skip.
 //!
 //! A gap notice can also report too much. The notice is false if it reports messages as *lost*, and a later session
 //! still got one of these messages. A false notice is only a warning, because no reader misses a message without
@@ -20,13 +20,17 @@ use super::told::{Pass, Told, ToldOf};
 use super::vbucket::Log;
 use crate::history::Nanos;
 
-/// Number of messages that `judge_lost` can skip in one step. For each gap notice, `judge_lost` searches for a lost
-/// message that a later session still got. Many notices can cover the same million messages. So the function first
-/// notes, for each block of this size, the start time of the newest session that got a message of the block.
+/// Number of messages that `judge_lost` can skip in one step. Without skipping, many gap notices could each scan the
+/// same million messages.
+///
+/// For each chunk of this size, `judge_lost` records the latest start of a session that received one of its messages.
+/// If that start is not after the gap notice, the chunk cannot disprove the notice.
 const BLOCK: usize = 256;
 
-/// Reports silent skips and false gap notices in one vbucket. With `has_unknown`, skipped offsets without a known
-/// message are not reported: they are empty, or may hold the records of a consumer group.
+/// Reports false gap notices in one vbucket, and offsets that readers skipped without a notice.
+///
+/// `has_unknown` means that the vbucket has holes in its offsets, or holds a consumer group's records. Then skipped
+/// offsets without a known message are not reported.
 pub(super) fn judge_log(log: &Log<'_>, told: &Told, has_unknown: bool, facts: &Facts, findings: &mut Findings) {
     for (cluster, told) in &told.by_cluster {
         for pass in &told.passes {
@@ -99,7 +103,8 @@ fn judge_lost(cluster: ClusterNo, log: &Log<'_>, told: &ToldOf, facts: &Facts, f
     }
 }
 
-/// The first entry in `range` whose message was delivered to a session that began after `at`.
+/// The first entry in `range` whose message a reader received in a session that began after `at`. `latest` has the
+/// newest such start time for every [`BLOCK`] entries.
 fn served_after<'a>(
     entries: &'a [Entry],
     latest: &[Option<Nanos>],

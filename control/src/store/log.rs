@@ -23,7 +23,7 @@ const INSTALL_MAX: Duration = Duration::from_secs(30);
 /// How many bytes of log entries raft reads at once, to send them to a member of the raft group that is behind.
 const READ_BYTES_MAX: usize = 4 << 20;
 
-/// The log of one group. Clones are handles to the same log.
+/// The log of one raft group. Clones are handles to the same log.
 #[derive(Clone, Debug)]
 pub(crate) struct LogStore {
     store: Store,
@@ -46,7 +46,7 @@ impl LogStore {
         self.state().ok()?.last_log_id
     }
 
-    /// How often this log has deleted uncommitted entries, because a new leader had replaced them.
+    /// The number of times that this log has deleted uncommitted entries, because a new leader had replaced them.
     pub(crate) fn truncations(&self) -> u64 {
         self.truncations.load(Ordering::Relaxed)
     }
@@ -138,7 +138,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I::IntoIter: Send,
     {
         let sealed: Vec<_> = entries.into_iter().map(|entry| (entry.log_id.index, seal(&entry))).collect();
-        // This call waits for the disk, so that the disk gets the entries in the order of the calls.
+        // Wait for the write before returning, so that consecutive appends reach the disk in order.
         let stored = self.store.write_aside(Durability::Immediate, move |write| {
             let mut table = write.open_table(LOG)?;
             for (index, entry) in &sealed {
@@ -152,9 +152,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn truncate(&mut self, since: LogId) -> Result<(), StorageError> {
-        // Count the truncation before raft reports an error to the tasks that proposed the deleted entries. Each of
-        // these tasks compares the counter with its earlier value, to find out whether its entry may have been in the
-        // log.
+        // Increment the counter before raft fails the proposals of the deleted entries. A changed counter tells a
+        // proposer that its entry may have been appended, so the outcome is unknown.
         self.truncations.fetch_add(1, Ordering::Relaxed);
         let truncated = self.store.write_aside(Durability::Immediate, move |write| {
             Ok(write.open_table(LOG)?.retain_in(since.index.., |_, _| false)?)

@@ -19,15 +19,14 @@ use super::text_map::Slot;
 use super::values::{Hits, Values};
 use crate::pattern::{Token, tokens_match};
 
-/// While the list `few` has fewer globs than this, each new glob is added there. Afterwards, only globs without a
-/// *gram* (four consecutive literal bytes) are added.
+/// Once the list `few` has this many globs, new globs go to `by_gram` instead, if they have a [`Gram`].
 const FEW_GLOBS_MAX: usize = 16;
 /// With at most this many globs, trying each glob is faster than computing the key's 64-bit Bloom filter first.
 const UNFILTERED_GLOBS_MAX: usize = 3;
 /// A lookup computes the 64-bit Bloom filter only for texts up to this length. A longer text sets nearly every bit, so
 /// the filter would reject no glob.
 const FILTERED_BYTES_MAX: usize = 256;
-/// A lookup collects the key's 4-byte substrings under which globs are stored. This many fit on the stack.
+/// A lookup collects up to this many matching grams without a heap allocation.
 const GRAMS_INLINE: usize = 32;
 
 /// Four literal bytes in a row.
@@ -36,13 +35,14 @@ type Gram = [u8; 4];
 /// Globs with the same literal prefix and the same literal suffix.
 #[derive(Debug)]
 pub(super) struct Bucket<V> {
-    /// The first globs that were added, and all globs without four consecutive literal bytes between wildcards.
+    /// Globs that every lookup tries: the first [`FEW_GLOBS_MAX`] that were added, and all without a [`Gram`].
     few: Globs<V>,
-    /// The other globs, each under four of its literal bytes. No result depends on the hash order.
+    /// All globs that are not in `few`. Each is stored under one of its grams. No result depends on the map's order.
     by_gram: FxHashMap<Gram, Globs<V>>,
 }
 
-/// Globs that a lookup tries one after the other, sorted by their `middle`: from the first wildcard to the last.
+/// Globs that a lookup tries one after the other, sorted by `middle`. The middle of a glob is the part from its first
+/// wildcard to its last.
 #[derive(Debug)]
 struct Globs<V>(Vec<Glob<V>>);
 
@@ -63,7 +63,7 @@ impl<V: Copy + Ord> Bucket<V> {
         if self.by_gram.is_empty() {
             return;
         }
-        // Globs are stored under 4-byte substrings. Deduplicate those of the text, so that each glob is tried once.
+        // A gram can occur several times in the text. Remove duplicates, so that each glob is tried only once.
         let grams = text.array_windows::<4>().filter_map(|gram| self.by_gram.get_key_value(gram));
         let mut grams = grams.collect::<SmallVec<[_; GRAMS_INLINE]>>();
         grams.sort_unstable_by_key(|(gram, _)| **gram);
@@ -73,7 +73,8 @@ impl<V: Copy + Ord> Bucket<V> {
         }
     }
 
-    /// Adds a value to the glob with this middle. Returns false if the glob already had the value.
+    /// Adds a value to a glob. `middle` is the glob without its literal prefix and suffix. Returns false if the glob
+    /// already had the value.
     pub(super) fn insert(&mut self, middle: &[Token], value: V) -> bool {
         if let Some(gram) = grams_of(middle).find(|gram| self.gram_has(*gram, middle)) {
             return self.by_gram.entry(gram).or_default().insert(middle, value);
@@ -86,7 +87,8 @@ impl<V: Copy + Ord> Bucket<V> {
         }
     }
 
-    /// Removes a value from the glob with this middle. Returns false if the glob did not have the value.
+    /// Removes a value from a glob. `middle` is the glob without its literal prefix and suffix. Returns false if the
+    /// glob did not have the value.
     pub(super) fn remove(&mut self, middle: &[Token], value: V) -> bool {
         let Some(gram) = grams_of(middle).find(|gram| self.gram_has(*gram, middle)) else {
             return self.few.remove(middle, value);
@@ -197,7 +199,7 @@ fn pairs_of_text(text: &[u8]) -> u64 {
     text.array_windows().fold(0, |bits, [left, right]| bits | pair(*left, *right))
 }
 
-/// The bits that a text's Bloom filter ([`pairs_of_text`]) must have to match these tokens.
+/// The bits that every text matching `middle` has in its Bloom filter ([`pairs_of_text`]).
 fn pairs_of_tokens(middle: &[Token]) -> u64 {
     middle.array_windows().fold(0, |bits, tokens| match *tokens {
         [Token::Literal(left), Token::Literal(right)] => bits | pair(left, right),

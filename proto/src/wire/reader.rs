@@ -54,7 +54,7 @@ pub(super) const LEN: u8 = 2;
 pub(super) const FIXED32: u8 = 5;
 
 const FIELD_NUMBER_MAX: u64 = (1 << 29) - 1;
-/// The most bytes of a tag, a length or a 32-bit value that every decoder reads.
+/// Some decoders read at most this many bytes of a tag, a length or a 32-bit value.
 const SHORT_VARINT_BYTES_MAX: usize = 5;
 /// The most bytes of any varint.
 const VARINT_BYTES_MAX: usize = 10;

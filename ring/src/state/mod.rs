@@ -64,7 +64,7 @@ pub struct ClusterState {
     boots: BTreeMap<NodeId, VecDeque<BootId>>,
 }
 
-/// A batch names more vbuckets than one entry may. Nothing changed; split the batch.
+/// A command lists too many vbuckets for one raft entry. Nothing changed; split the batch into several commands.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error, Serialize, Deserialize)]
 #[error("{len} vbuckets in one entry; at most {BATCH_MAX}")]
 pub struct BatchRefusal {
@@ -97,8 +97,8 @@ impl ClusterState {
         !self.map.vbuckets.is_empty()
     }
 
-    /// The number of copies to reach now: the configured one, but at most the number of nodes that are not draining.
-    /// Dead nodes count, so a death never lowers this number of copies. Only a drain or the removal of a node does.
+    /// The number of copies that each vbucket should have now. This is the configured number, capped at the number of
+    /// nodes that are not draining. Dead nodes are included, so only draining or removing a node lowers the cap.
     #[must_use]
     pub fn goal(&self) -> Copies {
         self.map.copies.capped(self.staying().count())
@@ -180,8 +180,8 @@ impl ClusterState {
         if (after.leader, after.lineage) != (before.leader, before.lineage) {
             after.epoch = Epoch(self.applied.0);
         }
-        // A change of the learners also raises the ISR version, so that pending ISR proposals are rejected. A proposal
-        // could otherwise add a learner that has since dropped its copy, or begun an empty one.
+        // A change of the learners also raises the ISR version, so that pending ISR proposals are rejected. Otherwise
+        // an old proposal could add a learner to the ISR although that learner has since discarded its messages.
         if after.isr != before.isr || after.learners != before.learners {
             after.isr_version = IsrVersion(self.applied.0);
         }

@@ -1,9 +1,10 @@
 //! Copies a topic: finds its partitions, and copies each of them in its own task.
 //!
-//! A *source* is a process that copies a topic. Only one source is active at a time: the member of an exclusive group
-//! of broky, which serves as a lock. Other sources wait, and one of them takes over when the member leaves. For a
-//! moment, two sources can copy at the same time. That repeats no record, because both push the records with the same
-//! producer id and sequences.
+//! A *source* is a process that copies a topic. An exclusive consumer group in broky serves as the topic's lock: only
+//! the source that is its member copies. When that source leaves, a waiting source takes over.
+//!
+//! For a moment, two sources can copy at the same time. Both use the same producer id and sequences, so broky drops the
+//! duplicates.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -29,7 +30,7 @@ const LOOK_FOR_TOPIC_EVERY: Duration = Duration::from_millis(500);
 const TAKE_OVER_EVERY: Duration = Duration::from_millis(500);
 /// How long the command waits at its end for broky to store the last positions.
 const SAVE_WITHIN: Duration = Duration::from_secs(2);
-/// The key that the exclusive group subscribes to. The group is only a lock, so no program pushes to this key.
+/// The topic's lock is an exclusive consumer group, which subscribes to this key. No program pushes to the key.
 const NO_KEY: &str = "!system/kafka-lock";
 
 /// A topic to copy.
@@ -41,8 +42,8 @@ pub(crate) struct Source {
     begin: Begin,
     /// Whether to leave out records that are too large for broky.
     pub(crate) skips_large: bool,
-    /// The position of each partition, in the memory of this process. The copy continues there when broky has lost the
-    /// stored positions.
+    /// How far this process has copied each partition. If broky loses the stored positions, copying continues from
+    /// these.
     positions: BTreeMap<i32, watch::Receiver<Position>>,
     /// Whether this process holds the topic's lock and copies. Otherwise `positions` can be outdated.
     is_active: bool,
@@ -117,7 +118,7 @@ impl Source {
         self.broky.group(name, [NO_KEY]).mode(GroupMode::Exclusive).credit(1).await
     }
 
-    /// Copies while this process holds the lock: the membership in the exclusive group.
+    /// Copies the topic until an error occurs, or this process loses the topic's lock.
     async fn copy_with(&mut self, mut lock: GroupMember, attempts: &mut Attempts) -> Interruption {
         let lost = async {
             loop {
@@ -183,7 +184,7 @@ impl Source {
         }
     }
 
-    /// Finds the position of a partition, and stores it in broky if broky has none.
+    /// Prepares to copy a Kafka partition, and chooses the start position. Stores this position if broky has none yet.
     async fn open(
         &mut self,
         kafka: &Kafka,

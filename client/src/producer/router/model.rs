@@ -73,7 +73,8 @@ pub(super) struct Stream {
     pub(super) node: usize,
     pub(super) requests: VecDeque<PushRequest>,
     pub(super) answers: VecDeque<PushResponse>,
-    /// For each producer and vbucket: the messages that were not committed, until the producer resends them.
+    /// For each producer and vbucket: the uncommitted messages that the producer must resend before the node accepts
+    /// later ones.
     rows: HashMap<(u64, u8), Row>,
     pub(super) wants_retry: bool,
 }
