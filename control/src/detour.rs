@@ -34,7 +34,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// The search for a path to a silent peer ends when no request has needed the peer for this long.
 const UNWANTED: Duration = Duration::from_secs(10);
 
-/// The connection that requests to one address use, for one purpose ([`Use`]), and the search for a better connection.
+/// The current connection to one address, and the state of the search for a better connection. Each kind of traffic
+/// ([`Use`]) has its own `Path`.
 #[derive(Debug, Default)]
 pub(super) struct Path {
     found: watch::Sender<Option<Found>>,

@@ -24,9 +24,8 @@ pub struct Feeds {
     has_others: bool,
 }
 
-/// A client may resume up to this many messages ahead of this shard. It may have read them at another shard or node,
-/// which received them a moment earlier. The value is generous: a shard stores far fewer messages in a tenth of a
-/// second.
+/// How many offsets a client's resume position may be ahead of this shard. The client may come from a shard or node
+/// that received these messages a moment earlier. The value is far more than a shard stores in 100 ms.
 const LAG_MAX: u64 = 1 << 24;
 
 impl Feeds {
@@ -64,11 +63,13 @@ impl Feeds {
         (slot.kind != Kind::Relayed).then_some(&slot.block)
     }
 
-    /// The block at which a search for an offset of a vbucket's log begins: the block with this offset, or one shortly
-    /// before it. An evicted offset counts as the oldest one. `None` if there is no block at or after the offset.
+    /// The block at which to start searching for `offset` in a vbucket's log. The offset is in this block, or a few
+    /// blocks later. For an evicted offset, the search starts at the log's oldest message. `None` if no block is at or
+    /// after the offset.
     #[must_use]
     pub fn search_from(&self, vbucket: VBucketId, offset: Offset) -> Option<BlockSeq> {
-        // The index may return an evicted block: it is updated only when an evicted block has messages of its vbucket.
+        // The vbucket's index can point to an evicted block, because evicting a block without messages of this vbucket
+        // does not update the index.
         Some(self.view(vbucket).log().search_from(offset)?.max(self.oldest(self.feed_of(vbucket))))
     }
 
@@ -167,8 +168,8 @@ impl Feeds {
         Some((kind, block))
     }
 
-    /// Records that some blocks in a vbucket's feed no longer belong to the vbucket's log. A subscription that starts
-    /// in the past must then check each message in the present blocks.
+    /// Records that a vbucket's feed holds messages that are no longer in the vbucket's log. A subscription that starts
+    /// in the past must then check each message of all blocks added so far.
     pub(crate) fn note_stale(&mut self, vbucket: VBucketId) {
         self.feeds.at_mut(self.feed_of(vbucket)).note_stale();
     }
@@ -224,8 +225,8 @@ impl Feeds {
         Ok(offset)
     }
 
-    /// Returns, for each vbucket, the first offset that a reader at the oldest block will receive. The reader receives
-    /// it in a message, or in a gap note (a gap between two blocks).
+    /// Returns, for each vbucket, the first offset that a reader at the oldest block will receive. This offset belongs
+    /// to a message, or starts a gap.
     ///
     /// - If the reader reads the vbucket's log as *history* (messages older than its subscription), this is the start
     ///   of the log. Such a reader ignores gap notes.

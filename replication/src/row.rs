@@ -46,7 +46,7 @@ pub struct Row {
 /// begun to retry them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Break {
-    /// The first rejected message. Once the producer has begun to retry, the sequence after the last retried message.
+    /// The sequence of the first rejected message. Each accepted retry moves `first` past the retried message.
     first: Sequence,
     has_begun: bool,
     last: Sequence,
@@ -82,8 +82,8 @@ impl Row {
         }
     }
 
-    /// Records that a message is stored, or on its way to the leader. Later messages then no longer wait for the retry
-    /// of a rejected message up to this sequence.
+    /// Records that a message is stored, or on its way to the leader. Rejected messages up to `sequence` then no longer
+    /// block the producer's later messages.
     #[inline]
     pub fn pass(&mut self, epoch: ProducerEpoch, sequence: Sequence) {
         match epoch.cmp(&self.epoch) {
@@ -93,8 +93,8 @@ impl Row {
         }
     }
 
-    /// As [`Row::pass`], for a message that another node accepted. Its producer epoch is not known here and does not
-    /// matter.
+    /// Like [`Row::pass`], for a message that another node accepted. The message's producer epoch is unknown here, and
+    /// is not checked.
     #[inline]
     pub fn pass_unseen(&mut self, sequence: Sequence) {
         if let Some(broken) = self.broken {
@@ -109,8 +109,8 @@ impl Break {
     }
 
     fn and(self, sequence: Sequence) -> Self {
-        // True if the rejected message is itself a retry. Retries arrive in order, so all earlier ones have passed, and
-        // the producer must retry from this message on.
+        // True if the rejected message is itself a retry. Retries arrive in order, so all earlier retries were
+        // accepted. The producer's next retry must start at this message.
         let is_next = self.has_begun && sequence <= self.last;
         match sequence <= self.first || is_next {
             true => Self { first: sequence, has_begun: false, last: self.last.max(sequence) },

@@ -23,8 +23,8 @@ pub struct ShardConfig {
     /// Memory budget in bytes: for blocks, their index, retained values, and the state of the producers. At least
     /// [`ShardConfig::MEMORY_BYTES_MIN`]. When raised, slow and resuming readers lose fewer messages.
     pub memory_bytes: usize,
-    /// Maximum size of a block in bytes; only a single larger request exceeds it. When raised, each message takes less
-    /// CPU time, but a reader that wants only a part of a block takes more.
+    /// Maximum size of a block in bytes; only a single larger request exceeds it. Larger blocks cost less CPU time per
+    /// message, but more CPU time for a reader that wants only a part of a block.
     pub block_bytes_max: usize,
 }
 
@@ -40,8 +40,8 @@ pub enum ConfigError {
 }
 
 impl ShardConfig {
-    /// The smallest valid memory budget: 16 MiB. It has room for two of the largest requests, their index, and a little
-    /// history.
+    /// The smallest valid memory budget: 16 MiB. It has room for two requests of maximum size, their index, and some
+    /// older messages.
     pub const MEMORY_BYTES_MIN: usize = 16 << 20;
     /// The default maximum size of a block: 256 KiB.
     pub const BLOCK_BYTES_MAX_DEFAULT: usize = 256 << 10;

@@ -145,8 +145,9 @@ impl Shard {
         }
     }
 
-    /// Records a rejected message for a leader epoch that this shard does not know yet. If the shard leads in that
-    /// epoch, it rejects the producer's later messages until this one is resent. Returns false when the table is full.
+    /// Remembers a message that was rejected because this shard does not know its leader epoch yet. If the shard
+    /// becomes leader in that epoch, it rejects the producer's later messages until this one is resent. Returns false
+    /// when `self.early` has no room for the message.
     fn note_early(&mut self, push: &Push, entry: &wire::Entry, epoch: Epoch, vbucket: VBucketId) -> bool {
         let is_ahead = self.cluster.assignment(vbucket).epoch < epoch;
         let message = push.message_of(entry.index).filter(|_| is_ahead);

@@ -41,15 +41,14 @@ use crate::groups::Groups;
 use crate::outcome::{Exception, ExceptionKind, PartOutcome, exception};
 use crate::rows::Rows;
 
-/// How long the router tries to bring a message with a producer id to its leader. An attempt that is unanswered at the
-/// deadline may take another second. The sum has to stay below 3 s, because a client without an answer for that long
-/// turns to another node.
+/// How long the router keeps resending a message that has a producer id. An attempt that is unanswered at the deadline
+/// may take another second. The sum must stay below 3 s, the time after which a client switches to another node.
 const DEADLINE: Duration = Duration::from_millis(1_500);
-/// How long the router tries to bring a message without a producer id to its leader. Clients do not retry such a
-/// message, so this is longer than a failover takes.
+/// How long the router keeps resending a message that has no producer id. Clients do not retry such a message, so this
+/// deadline must outlast a failover.
 const DEADLINE_ALONE: Duration = Duration::from_secs(5);
-/// Delay before the router resends messages that a node rejected because it does not lead. A newer cluster map ends the
-/// delay early.
+/// Delay before the router resends messages that were rejected with `NotLeader`. A newer cluster map ends the delay
+/// early.
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// The destination of messages.
@@ -61,7 +60,7 @@ pub enum Target {
     Node(Member),
 }
 
-/// Identifies the messages of a request that the router sent to one shard or node.
+/// Identifies a [`Part`]: the messages of one request that go to one shard or node.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct PartId(pub u64);
 
@@ -111,7 +110,7 @@ pub struct Routed {
 
 #[derive(Clone, Copy, Default, Debug)]
 struct Traffic {
-    /// The leader, and its epoch, that has unanswered messages of this vbucket. Later messages go to the same leader,
+    /// The leader and epoch to which the vbucket's unanswered messages were sent. Later messages go to the same leader,
     /// so that they stay in order.
     pinned: Option<(Target, Epoch)>,
     unanswered: u32,
@@ -187,7 +186,8 @@ impl Router {
     }
 
     /// Routes a scanned request. `request` is the caller's number for the request; its outcomes carry the same number.
-    /// The router calls `now` only for a request that it tracks, so that a lone node reads no clock.
+    /// The router calls `now` only to set a deadline. A [`Whole`] request has none, so a lone node saves the clock
+    /// read.
     pub fn push(
         &mut self,
         now: impl FnOnce() -> Timestamp,
@@ -215,8 +215,8 @@ impl Router {
         });
     }
 
-    /// Rejects a whole request because there is no room for it. Until the producer retries it, the router also rejects
-    /// later messages of the producer in the same vbuckets.
+    /// Rejects a whole request as `Overloaded`. Until the producer retries the request, the router also rejects the
+    /// producer's later messages for the same vbuckets.
     pub fn refuse(&mut self, request: usize, push: Push, reason: &str, out: &mut Routed) {
         let kind = ExceptionKind::Rejected { code: ErrorCode::Overloaded, reason: reason.to_owned() };
         let exceptions: Vec<Exception> =
@@ -378,8 +378,8 @@ impl Router {
         }
     }
 
-    /// Records the committed messages of a batch. After a message has failed, the router rejects later messages of its
-    /// producer. A commit of the failed message ends these rejections.
+    /// Records the committed messages of a batch. When the retry of a failed message is committed, the router stops
+    /// rejecting the producer's later messages.
     fn note_committed(&mut self, batch: &Batch, misdirected: &[Exception], rest: &[Exception]) {
         let Some(rows) = self.rows.of(batch.push.producer) else { return };
         let is_told = |exception: &&Exception| !matches!(exception.kind, ExceptionKind::Duplicate);
@@ -463,14 +463,15 @@ fn len(batch: &Batch) -> u32 {
     u32::try_from(batch.push.entries.len()).unwrap_or(u32::MAX)
 }
 
-/// Copies a batch, with only these of its messages. `epochs` has the leader epoch of each message. It is empty until
-/// the router has chosen a leader to send the messages to.
+/// Copies a batch, but keeps only the messages in `entries`. `epochs` has the leader epoch of each message, or is empty
+/// if the router has not chosen their leader yet.
 fn with_entries(batch: &Batch, entries: Vec<Entry>, epochs: Vec<Epoch>) -> Batch {
     let push = Push { entries, epochs, rejected: Vec::new(), ..*batch.push };
     Batch { push: Arc::new(push), bytes: batch.bytes.clone(), ..*batch }
 }
 
-/// Whether a target rejected a message because it does not lead the vbucket. Such a message is certainly not stored.
+/// Whether a message was rejected because its target does not lead the vbucket or is shutting down. Such a message is
+/// certainly not stored.
 fn is_misdirected(kind: &ExceptionKind) -> bool {
     matches!(kind, ExceptionKind::Rejected { code: ErrorCode::NotLeader | ErrorCode::ShuttingDown, .. })
 }

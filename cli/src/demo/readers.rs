@@ -1,5 +1,5 @@
-//! The demo's subscribers. Each one reads over its own connection until the demo ends. So the demo also notices
-//! messages that arrive twice or should not arrive.
+//! The demo's subscribers, each with its own connection. They keep reading until the demo ends, even after their last
+//! expected message. So the demo also notices late duplicates and unexpected messages.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

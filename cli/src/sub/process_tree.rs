@@ -1,7 +1,7 @@
-//! The processes of a command that this process starts.
+//! Finds all processes of a shell command that `broky sub` runs, in order to signal each of them.
 //!
-//! A shell does not forward signals to its commands. A separate process group would receive them, but could not read
-//! from the terminal. So this module finds the descendants in `/proc`.
+//! A shell does not forward signals to its children. Signalling a separate process group would reach them, but such a
+//! group cannot read from the terminal. So this module finds the descendants in `/proc`.
 
 use std::{fs, io};
 

@@ -28,7 +28,7 @@ use crate::topology::Topology;
 pub(crate) struct Lanes {
     state: Mutex<State>,
     pub(super) silence_timeout: Duration,
-    /// Notifies tasks that wait for settled messages, for room below `in_flight_bytes_max`, or for the lanes to end.
+    /// Wakes the tasks that wait for progress: messages are settled, there is room for a push, or a lane has ended.
     progress: Notify,
     /// Notifies the keeper (the task that starts drivers) when a lane needs a driver, a driver ends, or on close.
     pub(super) keeper: Notify,
@@ -38,23 +38,23 @@ pub(crate) struct Lanes {
 
 pub(super) struct State {
     pub(super) router: Router,
-    /// The wakers and times of each lane (stream to a node), indexed by [`Slot`].
+    /// The task state of each lane, indexed by [`Slot`].
     ports: Vec<Port>,
-    /// Number of streams so far. Each stream has a number, so that the body of an abandoned stream gets no more
+    /// The counter that numbers the producer's streams. A request body with an outdated stream number gets no more
     /// requests.
     pub(super) streams: u64,
     /// Number of running driver tasks. Each lane (stream to a node) has one driver.
     drivers: usize,
 }
 
-/// The state of a lane (stream to a node) that only its tasks need: wakers, times and the latest error. The router has
-/// the messages.
+/// The state of a lane's tasks: wakers, timestamps for timeouts, and the latest error. The lane's messages are in the
+/// router.
 pub(super) struct Port {
     /// Waker of the task that sends the request body. Only set while the body waits for a request.
     pub(super) parked: Option<Waker>,
     pub(super) stream: u64,
-    /// The start of the silence timeout. It is reset by each answer, by a new stream, and by a request that is sent
-    /// while no other request is unanswered.
+    /// The time from which `silence_timeout` is measured. Each answer and each new stream resets it. So does sending a
+    /// request while no other request is unanswered.
     pub(super) heard: Instant,
     /// The latest error on this stream. Messages that reach the delivery timeout fail with this reason.
     pub(super) last_error: String,
@@ -64,7 +64,7 @@ pub(super) struct Port {
     /// The time at which the driver task found every message settled. `None` before the lane was first idle. The value
     /// is outdated while `is_ticking` is true.
     pub(super) idle_since: Option<Instant>,
-    /// Wakes the driver task for a timeout check, after a push to an idle lane, a new map or the close of the producer.
+    /// Wakes the driver task when an idle lane gets a push, when a new map arrives, and when the producer closes.
     pub(super) driver: Arc<Notify>,
 }
 
@@ -82,9 +82,10 @@ impl Lanes {
         }
     }
 
-    /// Appends a message to the open batch of its lane (stream to a node). Fails when there is no room. `handle` can
-    /// create a ticket from the batch's outcomes and the message's index. Returns the result of `handle`, and whether a
-    /// full batch was closed.
+    /// Appends a message to the open batch of its lane. Fails when the producer is closed or has no room.
+    ///
+    /// Calls `handle` with the batch's outcomes and the message's index, for example to create a ticket. Returns the
+    /// result of `handle`, and whether a full batch was closed.
     #[inline]
     pub(super) fn append<T>(
         &self,
@@ -103,15 +104,15 @@ impl Lanes {
         let is_driver_asleep = !std::mem::replace(&mut port.is_ticking, true);
         let is_parked = port.parked.is_some();
         // Under load, a push wakes no task: the open batch is sent when it is full or the previous request is answered.
-        // For a new lane, `is_driver_asleep` is true, and `wake_for` has the lane's driver task started.
+        // A new lane has no driver yet. It is treated as asleep, so `wake_for` asks the keeper to start one.
         if is_driver_asleep || is_parked && state.router.window(slot).has_request() {
             self.wake_for(slot, state, is_driver_asleep);
         }
         Ok((handle, is_closed))
     }
 
-    /// Wakes the tasks that must react to a push. Up to three tasks wake: the sender of the request body, the driver,
-    /// and the keeper (which starts drivers).
+    /// After a push, wakes the lane's request body and its driver task, if they have work. For a new lane, wakes the
+    /// keeper task, which starts the lane's driver.
     #[inline(never)]
     fn wake_for(&self, slot: Slot, mut state: MutexGuard<'_, State>, is_driver_asleep: bool) {
         let waker = state.unpark(slot);
@@ -248,7 +249,7 @@ impl Lanes {
 }
 
 impl State {
-    /// Returns the wakers and times of a lane (stream to a node). Creates them on first use.
+    /// Returns the task state of a lane. Creates the state on first use.
     #[inline]
     #[expect(clippy::indexing_slicing, reason = "the port was made if there was none")]
     pub(super) fn port(&mut self, slot: Slot) -> &mut Port {

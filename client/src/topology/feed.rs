@@ -44,7 +44,8 @@ impl Feed {
         Self { latest, state: Mutex::new(State::Waiting(Follower { pool, backoff, latest: sender })) }
     }
 
-    /// Starts to receive new maps, on `first` or else on a new stream. Later calls have no effect.
+    /// Starts to receive new maps. Uses the open stream `first` if there is one, and otherwise opens a stream. Later
+    /// calls have no effect.
     pub(crate) fn start(&self, first: Option<(Connection, Responses)>) {
         let mut state = lock(&self.state);
         if let State::Waiting(follower) = &*state {

@@ -21,8 +21,8 @@ pub(crate) async fn ask_topology(connection: &Connection, place: Lease) -> Resul
 }
 
 impl Pool {
-    /// Checks that a node answers at an address. Returns the connection, and the stream of the cluster map. There is no
-    /// such stream when the node rejected it.
+    /// Checks that a node answers at an address, by requesting the stream of cluster maps. Returns the connection and
+    /// that stream. The stream is `None` when the node rejected the request.
     pub(crate) async fn probe(&self, address: &Arc<str>) -> Result<(Connection, Option<Responses>), String> {
         let limit = self.connect_timeout();
         let answered = async {

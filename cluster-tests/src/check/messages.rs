@@ -7,8 +7,8 @@
 //! - The message has only one offset, in the right vbucket.
 //! - No reader got the message after the broker rejected it.
 //!
-//! All other rules concern a whole vbucket. For these rules, this pass writes an [`Entry`] for each place of the
-//! message to the partition of the message's vbucket.
+//! All other rules concern a whole vbucket. For these rules, this pass writes an [`Entry`] for each position at which
+//! the message is stored. [`super::spool`] groups these entries by vbucket.
 
 use broky_proto::id::{Epoch, Member};
 
@@ -51,8 +51,8 @@ impl Message<'_> {
     }
 }
 
-/// Judges all messages of one partition, and writes their entries for the pass over the vbuckets. `traces` are the
-/// records about these messages.
+/// Judges the messages in one partition of the checker's records ([`super::spool`]), and writes their entries for the
+/// checks per vbucket. `traces` are the records about these messages.
 pub(super) fn judge(
     mut traces: Vec<Trace>,
     facts: &Facts,

@@ -58,7 +58,7 @@ macro_rules! events {
 }
 
 events! {
-    /// The header of the run: the first record of one of its files.
+    /// The header of the run. It is the first record in one of the history files.
     Run(Run),
     /// The first record of each file that does not contain the run's header. It names the run that the file belongs to.
     File(FileHead),
@@ -72,7 +72,7 @@ events! {
     PushUnknown(PushUnknown<'a>),
     /// A reader opens a session.
     Subscribe(Subscribe),
-    /// A node accepts a session and reports its start positions.
+    /// A node accepts a reader's session, and reports the positions at which the session starts.
     Confirmed(Confirmed),
     /// A reader got a message.
     Deliver(Deliver<'a>),
@@ -96,7 +96,7 @@ events! {
     GroupLeave(GroupLeave),
     /// A cluster registered a process.
     IncarnationStart(IncarnationStart),
-    /// The control log changed a vbucket.
+    /// An entry of the control plane's raft log changed the state of a vbucket.
     Meta(Meta),
     /// A replica appended messages.
     Append(Append),

@@ -43,7 +43,7 @@ pub struct Options {
     pub lost_per_mille: u64,
     /// Number of messages in a thousand, to and from the control plane, that arrive twice.
     pub twice_per_mille: u64,
-    /// The largest error of a node's clock, in millionths.
+    /// The maximum drift of a node's clock, in parts per million.
     pub drift_ppm: u64,
     /// Number of subscribers in a thousand that read slowly.
     pub slow_per_mille: u64,
@@ -76,7 +76,7 @@ pub struct Options {
 }
 
 impl Options {
-    /// Draws the options of a seed.
+    /// Derives random options from a seed.
     #[must_use]
     pub fn of(seed: u64) -> Self {
         let mut rng = Rng::stream(seed, "options");

@@ -1,4 +1,5 @@
-//! A raft follower's side of pulses: it answers them, and is in quiet mode while they arrive in time.
+//! A raft follower answers the leader's pulses (one-byte heartbeats). The follower stays in quiet mode while the pulses
+//! arrive in time.
 
 use std::io;
 use std::sync::Arc;
@@ -14,14 +15,15 @@ use crate::links::Use;
 use crate::shared::Shared;
 use crate::timing;
 
-/// The time from the hello to the leader's first message. The leader connects to all other nodes in between.
+/// How long a follower waits for the leader's [`Offer`] on a new connection. The leader first connects to all other
+/// nodes.
 const OFFER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Serves a connection on which the raft leader sends pulses.
 pub(crate) async fn answer_pulses(shared: Arc<Shared>, mut stream: Stream) {
     let Ok(Ok(offer)) = timeout(OFFER_TIMEOUT, Offer::read(&mut stream)).await else { return };
     let Some(group) = shared.groups.joined().filter(|group| group.id == offer.group) else { return };
-    // The usual heartbeats continue until the first pulse shows that all nodes have accepted the offer.
+    // Normal heartbeats continue until the first pulse. That pulse shows that all nodes have the leader's raft state.
     let Ok(mut received) = exchange(&shared, &group, &offer, &mut stream).await else { return };
     let Some(quiet) = shared.quiet.begin(&group.raft) else { return };
     let error = loop {
@@ -34,14 +36,15 @@ pub(crate) async fn answer_pulses(shared: Arc<Shared>, mut stream: Stream) {
     tracing::debug!(%error, "the pulses of the raft leader have ended");
     drop(stream);
     // Raft has seen no heartbeat during quiet mode, and would begin an election at once. So pass the last pulse to raft
-    // as a heartbeat. To raft, that is a delayed message of the leader: it rejects it if the term has ended.
+    // as a heartbeat. This is as safe as a delayed heartbeat: raft rejects one from an old term.
     let (vote, last) = (offer.vote, Some(offer.last));
     let heartbeat = AppendEntriesRequest { vote, prev_log_id: last, entries: Vec::new(), leader_commit: last };
     // This fails only when raft has stopped.
     let _ = group.raft.append_entries(heartbeat).await;
 }
 
-/// Confirms that this process has the offered state, and waits for the next pulse. Returns the time of its arrival.
+/// Confirms to the leader that this process has the raft state in `offer`. Then waits for the next pulse, and returns
+/// the time at which the pulse arrived.
 async fn exchange(shared: &Arc<Shared>, group: &Group, offer: &Offer, stream: &mut Stream) -> io::Result<Instant> {
     if shared.node.has_ended() || !offer.matches(&group.raft.metrics().borrow()) {
         return Err(io::Error::other("this process does not have the leader's state"));
@@ -49,14 +52,14 @@ async fn exchange(shared: &Arc<Shared>, group: &Group, offer: &Offer, stream: &m
     let answered = Instant::now();
     send(stream, &[0]).await?;
     let Ok(pulse) = timeout_at(answered + timing::PULSE + timing::PULSE_LATE, receive(stream)).await else {
-        // Only the direct path may be broken, so look for another one without delay.
+        // The leader may be alive behind a broken direct link, so look for a detour at once.
         if let Some((_, leader)) = group.leader() {
             shared.note_silence(&leader.address, Use::Other);
         }
         return Err(io::ErrorKind::TimedOut.into());
     };
-    // The pulse says how long the leader waited for all answers. So the leader had a quorum at most that long before
-    // this process answered.
+    // The pulse's byte is the time in milliseconds that the leader waited for the answers of all followers. So the
+    // leader still had a quorum at `answered` minus that time.
     group.note_answer(answered, u64::from(pulse?), offer.map);
     group.note_led();
     Ok(Instant::now())

@@ -65,7 +65,8 @@ impl Replicated {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        // A panic in `apply` ends the process, so a poisoned lock still guards a consistent state.
+        // Ignoring the poison is safe: a panic in `apply`, which could leave the state inconsistent, aborts the
+        // process.
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -74,7 +75,7 @@ impl Replicated {
         look(&self.lock().machine)
     }
 
-    /// A copy of the state, and the last entry that it contains.
+    /// A copy of the state, and the id of the last raft entry that was applied to it.
     pub(crate) fn snapshot(&self) -> (Machine, Option<LogId>) {
         let inner = self.lock();
         (inner.machine.clone(), inner.applied)
@@ -94,7 +95,7 @@ impl Replicated {
     }
 }
 
-/// The state machine of one group.
+/// The state machine of one raft group.
 #[derive(Clone, Debug)]
 pub(crate) struct MachineStore {
     store: Store,
@@ -103,7 +104,8 @@ pub(crate) struct MachineStore {
 }
 
 impl MachineStore {
-    /// Loads the state from the stored snapshot. The audit, if there is one, records that state and all later changes.
+    /// Loads the state from the stored snapshot. With `audit`, writes that state and all later changes to the audit
+    /// file.
     pub(crate) fn load(store: Store, audit: Option<Audit>) -> Result<Self, StoreError> {
         let inner = match store.meta::<Stored>(SNAPSHOT)? {
             Some(stored) => Inner {
@@ -138,9 +140,8 @@ impl MachineStore {
     }
 }
 
-/// Ends the process when a panic drops this value. A state machine that stopped in the middle of an entry differs from
-/// the state machines of the raft group's other members, and must not be used. Without this value, raft would only stop
-/// applying entries.
+/// Aborts the process when a panic unwinds through this guard. A half-applied entry leaves a state that differs from
+/// that of the other raft members. Without the guard, only raft would stop, and the node would keep using that state.
 struct AbortOnPanic;
 
 impl Drop for AbortOnPanic {

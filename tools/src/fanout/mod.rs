@@ -1,7 +1,7 @@
 //! `fanout`: shares the records of a topic among service instances, behind the TCP protocol of fanout.
 //!
 //! Each connected instance is a member of a consumer group of broky. So several daemons with one `--id` share the work,
-//! and a daemon that dies loses nothing: the group delivers its records to other instances.
+//! and a daemon that dies loses nothing: the group delivers that daemon's unacknowledged records to other instances.
 //!
 //! - [`frames`]: the protocol as bytes.
 //! - [`instance`]: the records that an instance holds, and its time limits. It has no I/O.
@@ -49,7 +49,7 @@ const REACH_WITHIN: Duration = Duration::from_secs(30);
 const TOUCH_EVERY: Duration = Duration::from_secs(3600);
 /// Outages shorter than this are not reported, because another node usually takes over within this time.
 const OUTAGE_MIN: Duration = Duration::from_secs(3);
-/// The pause after a connection that the system did not accept, for example because of too many open files.
+/// The pause after `accept` has failed, for example because of too many open files.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 #[derive(Debug, clap::Args)]
@@ -60,14 +60,14 @@ pub struct FanoutArgs {
     /// The topic: a key in broky, or the topic in Kafka.
     #[arg(long, value_name = "T")]
     pub(crate) topic: String,
-    /// The address for service instances.
+    /// The address that service instances connect to.
     #[arg(long, value_name = "ADDR", default_value = "0.0.0.0:4987", value_parser = parse_listen)]
     pub(crate) listen: SocketAddr,
     /// Nodes to connect to: host:port, separated by commas. Without it, this command starts a node, which ends with it.
     #[arg(long, env = "BROKY_SERVER", value_name = "ADDR,..", value_delimiter = ',')]
     pub(crate) server: Vec<String>,
-    /// Copy the topic from this Kafka cluster: host:port of its brokers, separated by commas. Without it, the records are
-    /// the messages of broky with this key.
+    /// Copy the topic from this Kafka cluster: host:port of its brokers, separated by commas. Without --kafka, the
+    /// records are the broky messages whose key is --topic.
     #[arg(long, value_name = "ADDR,..", value_delimiter = ',', value_parser = parse_host_port)]
     pub(crate) kafka: Vec<String>,
     /// How long an instance may take to acknowledge a record. After this time, another instance gets the record.
@@ -76,13 +76,14 @@ pub struct FanoutArgs {
     /// The number of records that an instance can hold without acknowledging them.
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u16).range(1..=16_384))]
     pub(crate) in_flight: u16,
-    /// The shares of instances, for canary releases: `canary-*=5,*=95`. The first match counts. Default: 1 for each.
+    /// Each instance's share of the records, for canary releases: `canary-*=5,*=95`. The first pattern that matches the
+    /// instance's id applies. Default: 1 for each.
     #[arg(long, value_name = "ID=N,..", value_delimiter = ',')]
     pub(crate) weight: Vec<Weight>,
     /// Write a CPU profile to this file. It needs the program perf.
     #[arg(long, value_name = "FILE")]
     pub(crate) cpuprofile: Option<PathBuf>,
-    /// Report instances that come and go. With -vv, also records that are delivered again. With -vvv, every record.
+    /// Log when instances connect or disconnect. With -vv, also log redelivered records. With -vvv, log every record.
     #[arg(short, action = clap::ArgAction::Count)]
     pub(crate) verbose: u8,
 }
@@ -149,7 +150,8 @@ async fn serve_until_signal(args: &FanoutArgs) -> anyhow::Result<()> {
         never = keep_group(&fanout) => match never {},
     };
     source.finish().await;
-    // The instances leave the group, so that other daemons get their records at once.
+    // Closing the client removes our instances from the group. Other daemons then get the unacknowledged records at
+    // once.
     client.close().await;
     ending.outcome()
 }

@@ -23,7 +23,7 @@ impl Lock {
         Self { path: path.to_owned(), file: None }
     }
 
-    /// Waits until no other process holds the lock.
+    /// Takes the lock. Blocks while another process holds it.
     pub(crate) fn acquire(&mut self) -> anyhow::Result<Guard> {
         self.wait().or_fail("lock", &self.path)
     }

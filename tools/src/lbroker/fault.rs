@@ -15,7 +15,7 @@ pub enum Fault {
         /// The limit.
         depth_max: usize,
     },
-    /// The value is no map with one entry.
+    /// The msgpack value is not a command, which must be a map with exactly one entry.
     #[error("this is no command: a command is a map with one entry, such as {{\"Subscribe\": [\"*\"]}}")]
     NotCommand,
     /// The name is not Publish, Subscribe or Unsubscribe.
@@ -26,7 +26,7 @@ pub enum Fault {
     WrongArguments {
         /// The name of the command.
         command: &'static str,
-        /// The correct arguments.
+        /// A description of the arguments that the command needs.
         expected: &'static str,
     },
     /// The command does not fit into the gateway's buffer for one command.

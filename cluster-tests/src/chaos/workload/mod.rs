@@ -178,8 +178,8 @@ fn partitions(vbuckets: u32) -> Vec<String> {
     let Some(count) = VBucketCount::new(vbuckets) else { return Vec::new() };
     let mut found: Vec<Option<String>> = vec![None; count.len()];
     let mut missing = found.len();
-    // The broker hashes a name to select its vbucket. So about `count * ln(count)` names are enough to find one for
-    // each vbucket.
+    // Each name hashes to a random vbucket. Hitting all vbuckets takes about `count * ln(count)` names (the coupon
+    // collector's problem).
     for number in 0_u32.. {
         if missing == 0 {
             break;

@@ -5,7 +5,7 @@
 //! After each event, the recorder compares their logs and roles with the previous state ([`nodes`]). Hence recording
 //! does not change a run, and costs nothing when it is off.
 //!
-//! The simulator writes all records as one process, in virtual time. Hence records of the same moment keep their order.
+//! The simulator writes all records to one file, so records with the same virtual time keep their order.
 
 mod clients;
 mod nodes;
@@ -38,7 +38,7 @@ const MESSAGE_OVERHEAD: u64 = 512;
 /// Producers start before the new cluster has placed its copies. The placement takes at most this many seconds.
 const PLACED_SECONDS: u64 = 30;
 
-/// The history so far, and the state of clients and nodes that the recorder has already recorded.
+/// The history so far, and the last recorded state of each client and node.
 pub(super) struct Recorder {
     records: Vec<Record<'static>>,
     clients: Clients,
@@ -57,8 +57,8 @@ impl Recorder {
     }
 }
 
-/// The header of the history. A seed determines only the mean time between faults, and in a short run a kind of fault
-/// may never occur. Hence the header plans no fault, and requires no acknowledgement during faults.
+/// The header of the history. It lists no expected faults, and requires no acknowledgement during faults. The reason is
+/// that faults occur at random times, so a short run may have none.
 fn head(options: &Options) -> Run {
     let expect = Expectations {
         leader_change: false,
@@ -145,8 +145,8 @@ pub fn judge(history: &[Record<'_>]) -> Option<Failure> {
         return None;
     }
     let kinds = report.kinds();
-    // Report the most severe kind. It is never a warning, because a run with only warnings counts as passed. Among
-    // equally severe kinds, take the first one, whose invariant has the lowest number.
+    // Report the most severe kind of finding. Among equally severe kinds, take the one with the lowest invariant
+    // number. A run with only warnings passes, and does not reach this line.
     let kind = kinds.iter().min_by_key(|kind| Reverse(kind.weight()))?;
     let first = report.found(*kind).and_then(|found| found.kept.first());
     let all = kinds.iter().map(|kind| format!("{kind} {}", report.count(*kind))).collect::<Vec<_>>().join(", ");

@@ -101,7 +101,7 @@ impl Groups {
         self.0[group].notices.push((vbucket, range));
     }
 
-    /// Notes and checks a committed message that a node pushed for a group.
+    /// Handles a committed message that a coordinator pushed: checks a record of the group, or notes a dead letter.
     pub(super) fn see(&mut self, offsets: &Offsets, place: Place, message: &v1::Message) -> Result<(), Broken> {
         if let Some(rest) = message.key.strip_prefix(RECORDS.as_bytes()) {
             let (number, name) = rest.split_first().unwrap();
