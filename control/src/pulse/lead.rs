@@ -49,7 +49,7 @@ pub(crate) async fn keep_pulsing(shared: Arc<Shared>, group: Arc<Group>) {
                 if begun.elapsed() > PAUSE_MAX { STABLE } else { (pause * 2).min(PAUSE_MAX) }
             }
         };
-        // This fails only when raft has stopped.
+        // Resume raft's heartbeats without waiting for its timer. This fails only when raft has stopped.
         let _ = group.raft.trigger().heartbeat().await;
     }
 }
@@ -116,8 +116,8 @@ async fn exchange(shared: &Arc<Shared>, followers: &mut [Follower], bytes: &[u8]
             Ok(Ok(_)) => shared.evidence.note_heard(follower.member),
             Ok(Err(error)) => return Err(error),
             Err(late) => {
-                // Only the direct path may be broken. In quiet mode, no other request would start the search for a
-                // path through a third node.
+                // The follower may still be reachable through a third node. In quiet mode, no other request would
+                // start the search for such a path.
                 if shared.quiet.is_on() {
                     shared.note_silence(&follower.address, Use::Raft);
                 }
