@@ -62,7 +62,7 @@ impl Quiet {
 }
 
 impl QuietGuard<'_> {
-    /// Records that this process has sent or received a pulse in time, at `now`.
+    /// Records that this process has sent or received a pulse at `now`.
     pub(super) fn note_pulse(&self, now: Instant) {
         *lock(&self.quiet.pulse_due) = Some(now + timing::PULSE);
     }

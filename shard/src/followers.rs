@@ -61,7 +61,7 @@ impl Followers {
     /// Notes a tick that was due at `due`. Returns whether the tick is so late that the worker itself was stalled. Then
     /// all time-outs start anew, because the worker may not have read the followers' frames yet.
     pub(crate) fn handle_tick(&mut self, now: Timestamp, due: Timestamp) -> bool {
-        // A worker without links does not tick, and `due` does not show that pause. So also check the time since the
+        // An idle worker ticks rarely or never, and `due` does not show that pause. So also check the time since the
         // previous tick.
         let stood_still = now.since(due) >= STALLED || now.since(self.ticked_at) >= PING_PERIOD + STALLED;
         self.ticked_at = now;

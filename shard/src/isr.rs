@@ -2,7 +2,7 @@
 //!
 //! A follower is out of sync in each of these cases:
 //!
-//! - It has not acknowledged a frame for a second. Pings make sure that idle links carry frames too.
+//! - It has not acknowledged a frame for a second. A link without messages carries pings instead.
 //! - Nothing listens at its address any more. This case has no grace period.
 //! - The bytes that it has not acknowledged exceed half of the memory budget, or 8 MiB if that is more. This case
 //!   has no grace period either.
@@ -88,7 +88,7 @@ impl Shard {
     }
 
     /// Advances the shard's clock. During a pause of [`IDLE_PERIOD`], no tick advances the clock. In such a pause, call
-    /// this before each change of the shard.
+    /// this before each change of the shard, except a push.
     pub fn handle_time(&mut self, now: Timestamp) {
         self.now = self.now.max(now);
     }
