@@ -24,8 +24,8 @@ use super::shared::Shared;
 const DEAD_EVERY: u32 = 4;
 
 /// The addresses of the peers with which this node may compare its map. Dead peers are included when `is_wide` is set
-/// or no peer lives. When all peers are dead, the addresses of `--join` are included too. After a long partition, all
-/// addresses in this node's map may be outdated.
+/// or no peer lives. When all peers are dead, the addresses in the map may be outdated, for example after a long
+/// partition. The result then also includes the addresses of `--join`.
 fn peers(map: &ClusterMap, me: Option<Member>, join: &[String], is_wide: bool) -> BTreeSet<String> {
     let others = map.nodes().filter(|(id, _)| me.is_none_or(|me| me.node != *id)).map(|(_, node)| node);
     let (alive, dead): (Vec<_>, Vec<_>) = others.partition(|node| node.liveness == Liveness::Alive);

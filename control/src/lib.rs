@@ -207,8 +207,8 @@ impl Control {
         self.0.node.watch_end()
     }
 
-    /// Waits until this process is no longer a voter of the raft group. Times out after about a second. In a group of
-    /// two voters, a process that exits while it is still a voter leaves the group without a majority.
+    /// Waits until this process is no longer a voter of the raft group, for at most about a second. Call this before
+    /// exiting: if one of two voters exits, the raft group has no majority.
     pub fn farewell(&self) -> Pending<'_, ()> {
         Box::pin(async move {
             let Some(group) = self.0.groups.joined() else { return };
@@ -218,7 +218,7 @@ impl Control {
         })
     }
 
-    /// The counters of the peer port.
+    /// Connection counters of the port to which other nodes connect.
     pub fn peers(&self) -> Arc<PeerStats> {
         self.0.peers.clone()
     }
@@ -271,7 +271,7 @@ impl Control {
         self.0.node.me()
     }
 
-    /// Reports that a link to a member broke, or that the member does not answer.
+    /// Reports to the raft leader that a link to `member` broke, or that `member` does not answer.
     pub fn report_unreachable(&self, member: Member, how: NoAnswer) {
         self.0.evidence.report_unreachable(member, how, self.me());
     }

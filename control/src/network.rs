@@ -37,7 +37,7 @@ pub(super) struct Route {
     peer: Peer,
 }
 
-/// Why a call of raft failed.
+/// Why a raft request to another member failed.
 #[derive(Debug, Error)]
 enum Failure {
     #[error(transparent)]
@@ -67,8 +67,9 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 }
 
 impl Route {
-    /// Sends a raft request and waits for the answer. When `deadline` expires, this process looks for a detour to the
-    /// member. So `deadline` must expire before raft's own timeout cancels the call.
+    /// Sends a raft request and waits for the answer. When `deadline` expires, this process looks for a detour through
+    /// a third node. `deadline` must be shorter than raft's own timeout, which would cancel the call before that search
+    /// begins.
     async fn send<Q: Serialize, A: DeserializeOwned>(
         &self,
         kind: pb::RaftKind,
@@ -94,7 +95,7 @@ impl Route {
         }
     }
 
-    /// Whether this process leads the group and reaches a quorum of it.
+    /// Whether this process leads the raft group and reaches a majority of the voters.
     fn has_quorum(&self) -> bool {
         let group = self.shared.groups.by_id(&self.group.0);
         group.is_some_and(|group| group.living_leader() == Some(self.from))

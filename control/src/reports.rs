@@ -6,16 +6,19 @@ use bytes::Bytes;
 
 use super::{Client, Control, Pending, timing};
 
-/// Answers a peer's question about this node. Returns `None` when there is no answer.
+/// Handles a peer's request for a report about this node, such as a list of its subscribers. Takes the encoded request,
+/// and returns the encoded report, if there is one.
 pub type Reporter = Box<dyn Fn(Bytes) -> Pending<'static, Option<Bytes>> + Send + Sync>;
 
 impl Control {
-    /// Sets the handler for questions of peers. Only the first call has an effect.
+    /// Sets the handler that answers when a peer calls [`Control::ask_report`]. Once a handler is set, later calls have
+    /// no effect.
     pub fn answer_reports(&self, reporter: Reporter) {
         let _ = self.0.reporter.set(reporter);
     }
 
-    /// Sends `question` to the node at `address`, and returns that node's report. `None` when the node does not answer.
+    /// Asks the node at `address` for a report, such as a list of its subscribers. `question` is the encoded request.
+    /// Returns the encoded report, or `None` when the node does not answer.
     pub fn ask_report<'a>(&'a self, address: &'a str, question: Bytes) -> Pending<'a, Option<Bytes>> {
         Box::pin(async move {
             let request = pb::ReportRequest { question };

@@ -1,5 +1,5 @@
-//! Handles members that join and leave a group. After a change of the coordinator, the living members report the
-//! messages that they hold.
+//! Handles members that join and leave a consumer group. When the coordinator changes, the members rejoin, and tell the
+//! new coordinator which messages they hold.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -131,8 +131,8 @@ impl Group {
         self.records.is_roster_dirty = true;
     }
 
-    /// Removes a member that has not begun to process the messages that it holds. Their deliveries do not count as
-    /// attempts. That includes messages which are still on their way to the member.
+    /// Removes a member that has not begun to process its messages. Lowers the attempt count of each of these messages
+    /// by one, even if the message is still on its way to the member.
     pub fn leave_unstarted(&mut self, id: MemberId) {
         for key in self.members.find(id).map(|member| self.held_by(member)).unwrap_or_default() {
             self.messages[key].attempts -= 1;

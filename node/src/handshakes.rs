@@ -11,7 +11,7 @@ use tokio::sync::Semaphore;
 
 /// The maximum number of open handshakes, for all workers of a node together.
 const OPEN_MAX: usize = 3072;
-/// Each worker may have at least this many open handshakes, even when its share of [`OPEN_MAX`] is smaller.
+/// A worker's limit of open handshakes is never below this number, even when its share of [`OPEN_MAX`] is smaller.
 const OPEN_MIN: usize = 64;
 /// While a worker is at its limit of open handshakes, it aborts handshakes that take longer than this.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -24,7 +24,7 @@ pub(crate) struct Handshakes {
 }
 
 impl Handshakes {
-    /// Creates the handshake limit of one worker. The node's `workers` workers share [`OPEN_MAX`] equally.
+    /// Creates the handshake limit of one worker: an equal share of [`OPEN_MAX`], but at least [`OPEN_MIN`].
     pub(crate) fn new(workers: usize) -> Self {
         let permits = Semaphore::new((OPEN_MAX / workers.max(1)).max(OPEN_MIN));
         Self { permits, answer_timeout: ANSWER_TIMEOUT }

@@ -15,7 +15,7 @@ use crate::router::PartId;
 /// Identifies the request that waits for the outcome of pushed messages. A shard returns the ticket with the outcome.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Ticket {
-    /// The shard whose worker received the request.
+    /// The shard of the worker that received the request.
     pub home: ShardId,
     /// The kind of request, and the number by which the receiving worker finds the request.
     pub waits: Waits,
@@ -71,8 +71,8 @@ pub struct MirrorBlock {
     pub entries: Arc<[Entry]>,
 }
 
-/// Changes for the node's other shards. They apply these in order, so that all readers of the node see the same
-/// messages.
+/// A change that a shard sends to the node's other shards. Each shard applies the changes in order, so that all readers
+/// of the node see the same messages.
 #[derive(Clone, Debug)]
 pub enum Mirror {
     /// A block was committed.
@@ -108,7 +108,8 @@ pub enum Mirror {
         /// The first offset of the lineage.
         base: Offset,
     },
-    /// A vbucket continues at a higher offset. Readers are notified of the gap.
+    /// This node's replica of a vbucket skipped offsets, and its log now starts at `next`. Readers are notified of the
+    /// gap.
     Skip {
         /// The vbucket.
         vbucket: VBucketId,
@@ -174,8 +175,8 @@ pub enum Mirror {
         /// The vbucket.
         vbucket: VBucketId,
     },
-    /// Subscriptions of the sending shard added or dropped interests: the patterns and key partitions that they ask
-    /// for.
+    /// The interests of the sending shard's subscriptions have changed. An interest is a set of patterns and
+    /// key_partitions.
     Wants {
         /// The sending shard.
         shard: ShardId,
@@ -185,7 +186,7 @@ pub enum Mirror {
     /// From now on, other nodes relay every message that matches the interest `want`. Waiting subscriptions with that
     /// interest can begin.
     Covered {
-        /// The shard whose subscriptions have this interest.
+        /// The shard that has subscriptions with this interest.
         shard: ShardId,
         /// The interest.
         want: WantId,
@@ -229,9 +230,9 @@ pub struct Outbox {
     pub has_late_notices: bool,
     /// Frames for leaders.
     pub to_leaders: Vec<(InboundId, Frame)>,
-    /// Links to followers that the caller has to close, because the followers do not keep up.
+    /// The caller has to close these links to followers, because the followers do not keep up.
     pub close_sessions: Vec<SessionId>,
-    /// Links from leaders that the caller has to close, with the reason.
+    /// The caller has to close these links from leaders. The string is the reason.
     pub close_inbound: Vec<(InboundId, String)>,
     /// Proposals for the control plane.
     pub proposals: Proposals,

@@ -230,7 +230,8 @@ impl Router {
         out.outcomes.push(RequestOutcome { request, outcome });
     }
 
-    /// Handles the answer of a shard or node. Resends the messages that it rejected because it is not their leader.
+    /// Handles the answer of a shard or node. If that target rejected messages because it does not lead their vbucket,
+    /// the router resends them.
     pub fn handle_outcome(&mut self, now: Timestamp, id: PartId, outcome: PartOutcome, out: &mut Routed) {
         let Some((_, batch)) = self.unanswered.remove(&id) else { return };
         self.answered(&batch);
@@ -297,8 +298,8 @@ impl Router {
                 out.outcomes.push(told);
                 continue;
             }
-            // While this batch waited, earlier messages of its producer may have been rejected. Then reject the later
-            // ones too.
+            // While this batch waited, earlier messages of its producer may have been rejected. This batch must not
+            // overtake them, so check it again.
             let batch = self.refuse_behind_gaps(batch, out);
             self.dispatch(batch, out, |router, vbucket| {
                 // Wait until earlier messages of the vbucket are answered: the router may have to resend them first.
@@ -333,8 +334,8 @@ impl Router {
         self.waiting.is_empty() && self.unanswered.is_empty() && self.rows.of(producer).is_none()
     }
 
-    /// Rejects the messages of a batch that would overtake an earlier message that their producer has yet to retry.
-    /// Returns the rest of the batch.
+    /// Rejects a message of `batch` if the producer still has to retry an earlier message of the same vbucket. Returns
+    /// the rest of the batch.
     fn refuse_behind_gaps(&mut self, batch: Batch, out: &mut Routed) -> Batch {
         let vbuckets = self.vbuckets;
         let Some(rows) = self.rows.of(batch.push.producer) else { return batch };
@@ -354,7 +355,7 @@ impl Router {
         if batch.is_in_doubt {
             exceptions.iter_mut().for_each(doubt);
         }
-        // Record these rejections too: the producer has to retry the messages before it sends later ones.
+        // Record the rejected messages: the producer has to retry them before the router admits its later messages.
         self.note_gaps(&batch, &exceptions);
         let messages = u32::try_from(exceptions.len()).unwrap_or(u32::MAX);
         let outcome = PartOutcome { messages, exceptions, positions: Vec::new() };
@@ -393,7 +394,8 @@ impl Router {
         }
     }
 
-    /// Sends the messages of a batch for which `target_of` returns a target. The other messages wait.
+    /// Sends each message of a batch to the target that `target_of` returns for its vbucket. A message without a target
+    /// waits.
     fn dispatch(
         &mut self,
         mut batch: Batch,
@@ -484,7 +486,8 @@ fn doubt(exception: &mut Exception) {
     }
 }
 
-/// The final outcome of messages that the router does not resend: `unknown` if they may be stored, otherwise rejected.
+/// The final outcome of messages that the router does not resend: `unknown` if a leader may have stored them, otherwise
+/// rejected.
 fn end(batch: &Batch, is_in_doubt: bool, reason: &str) -> RequestOutcome {
     let (code, reason) = (ErrorCode::NotLeader, reason.to_owned());
     let kind = match is_in_doubt {

@@ -17,7 +17,8 @@ pub(super) struct Recent {
 }
 
 impl Recent {
-    /// Reads all matching messages in memory, and keeps the last `count`. Ignores the start position of `opener`.
+    /// Reads all matching messages that the nodes hold, and keeps the last `count`. Ignores the start position of
+    /// `opener`.
     pub(super) async fn read(opener: Opener, count: u32, format: &Format) -> Result<Self, SubscribeError> {
         let count = usize::try_from(count).unwrap_or(usize::MAX);
         let mut subscription = opener.start(Start::Earliest).until_now().await?.await?;

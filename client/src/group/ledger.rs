@@ -27,8 +27,8 @@ pub(super) struct MessageId {
     pub(super) offset: Offset,
 }
 
-/// One delivery of a message to this member. When the member misses the deadline, the group can deliver the message to
-/// the same member again.
+/// One delivery of a message to this member. When the member misses the ack deadline, the group can deliver the message
+/// to the same member again.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Delivery {
     pub(super) id: MessageId,
@@ -130,7 +130,8 @@ impl Ledger {
     /// Returns all held messages to the group.
     pub(super) fn nack_all(&mut self) {
         let mut ids: Vec<_> = self.held.drain().map(|(id, held)| (held.delivery, id)).collect();
-        // The group redelivers messages in the order of their nacks, so nack them in the order of their arrival.
+        // The group redelivers messages in the order of the nacks. So nack the messages in the order in which the
+        // member received them.
         ids.sort_unstable_by_key(|(delivery, _)| *delivery);
         self.unsent.extend(ids.into_iter().map(|(_, id)| settlement(id, SettleKind::Nack, Duration::ZERO)));
     }

@@ -50,11 +50,11 @@ pub(super) fn check_coverage(response: &PushResponse, messages: u32) -> Result<(
 }
 
 /// Applies a node's answer to a batch. Records the outcomes of the committed messages. Records the other outcomes only
-/// if the producer does not resend the batch. After a resend, another node may store a message that this node rejected,
-/// so only the last answer counts.
+/// if the producer does not resend the batch, because a resend may still store these messages.
 ///
 /// When a node has rejected a message, it also rejects all later messages of the vbucket, as `OUT_OF_SEQUENCE`. `cause`
-/// keeps the reason of the first rejection, and the later messages fail with that reason.
+/// keeps the reason of the original rejection. If the producer stops retrying, the later messages fail with that
+/// reason.
 pub(super) fn apply(
     batch: &mut Batch,
     response: PushResponse,
@@ -140,7 +140,8 @@ impl FlushSummary {
         self.duplicates += other.duplicates;
     }
 
-    /// The counts of messages that got their outcome after the `earlier` summary of the same producer.
+    /// Subtracts an `earlier` summary of the same producer. The result covers the messages that got their outcome
+    /// between the two summaries.
     #[must_use]
     pub fn since(&self, earlier: &Self) -> Self {
         Self {

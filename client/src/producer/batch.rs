@@ -17,8 +17,8 @@ use crate::encode::{Encoder, OPTIONS_BYTES_MAX, Options, finish_request, set_epo
 /// Maximum number of buffers that the producer keeps for later batches.
 const SPARE_MAX: usize = 8;
 
-/// Buffers that settled batches have released. New batches reuse these buffers. That saves an allocation, and the
-/// memory is usually still in the CPU cache.
+/// Free buffers from settled batches, for reuse by new batches. Reuse saves an allocation, and the memory is usually
+/// still in the CPU cache.
 #[derive(Default, Debug)]
 pub(crate) struct Spare(Vec<Vec<u8>>);
 
@@ -66,8 +66,8 @@ pub(crate) struct Batch {
     /// Whether the broker may already have stored messages of the batch. True after an attempt ended without an answer,
     /// or with an unknown outcome.
     pub(super) is_in_doubt: bool,
-    /// The latest rejection of the batch. The producer reports this error if it stops retrying. A retryable
-    /// `OUT_OF_SEQUENCE` only results from an earlier rejection, so this field then holds the earlier rejection.
+    /// The latest rejection of the batch. The producer reports this error if it stops retrying. For a retryable
+    /// `OUT_OF_SEQUENCE`, this field holds the earlier rejection that caused it.
     pub(super) refusal: Option<PushError>,
 }
 

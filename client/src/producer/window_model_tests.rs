@@ -59,7 +59,7 @@ enum Step {
     Store {
         refuse: u8,
     },
-    /// The broker rejects the oldest request, because it has no room.
+    /// The broker is overloaded, and rejects the oldest request.
     Overload,
     /// The broker stores the messages of the oldest request, but answers that their outcomes are unknown.
     StoreUnknown,
@@ -69,7 +69,8 @@ enum Step {
     /// The stream breaks. The broker has handled this many requests, and their answers are lost. The other requests are
     /// still on their way.
     Break(usize),
-    /// The broker handles the oldest request of a broken stream, and rejects messages of the vbuckets in the bit mask.
+    /// The broker handles the oldest request of a broken stream. The first field selects the stream. The second is a
+    /// bit mask of vbuckets: the broker rejects their messages.
     Stray(usize, u8),
     Connect,
     Pass(u64),

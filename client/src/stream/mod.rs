@@ -45,8 +45,8 @@ impl OpenStream {
             self.is_waiting = false;
             return Poll::Ready(response);
         }
-        // Start the silence timeout now, not at the last response. The application may not have polled since that
-        // response.
+        // Start the silence timeout now, not at the last response. Otherwise an application that polls rarely could
+        // time out a healthy stream.
         if !self.is_waiting {
             self.is_waiting = true;
             self.silence.as_mut().reset(Instant::now() + self.silence_timeout);

@@ -82,7 +82,7 @@ impl Arena {
         self.cluster.kill_together(nodes)?;
         victims.iter().for_each(|(name, pid)| self.log.exited(name, *pid, Some(SIGKILL)));
         if !self.setup.is_durable && self.cluster.running().next().is_none() {
-            // All nodes are dead, and they have no control log on disk. So after a restart, they may form a new cluster
+            // All nodes are dead, and they have no raft log on disk. So after a restart, they may form a new cluster
             // with a new id. `until_full` reads the new id.
             self.crowd.workload.set_cluster(None);
         }

@@ -1,5 +1,5 @@
-//! Lists, for the report, the kinds of records with which the checker tested each invariant. When a run lacks a kind of
-//! record, the checker can miss violations.
+//! Describes the evidence that the checker had for each invariant, such as records of clients or of the control plane.
+//! The checker's report shows this, because missing evidence can hide violations.
 
 use super::coverage::Coverage;
 use super::facts::Facts;

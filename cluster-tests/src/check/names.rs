@@ -1,7 +1,8 @@
-//! Numbers for names, so that compact records have a small and fixed size.
+//! Replaces names, such as those of readers and keys, with numbers. This gives the checker's records a small, fixed
+//! size.
 //!
-//! The number of a name depends on the order in which the checker reads the history files, but the verdict must not
-//! depend on this order. Hence no decision compares two numbers by size, and reports use the names.
+//! The number of a name depends on the order in which the checker reads the history files. The verdict must not depend
+//! on this order. So no decision depends on which of two numbers is greater, and reports show the names.
 
 use rustc_hash::FxHashMap;
 use serde::{Deserialize, Serialize};
@@ -24,7 +25,7 @@ number! {
     GroupNo(u32)
 }
 number! {
-    /// The number of a membership in a group.
+    /// Identifies one member of a consumer group, from its join until it leaves.
     MemberNo(u32)
 }
 number! {

@@ -89,7 +89,7 @@ impl<'de> Deserialize<'de> for Hash64 {
     }
 }
 
-/// Opaque bytes, written as hexadecimal text, two digits each.
+/// Opaque bytes, written as text with two hexadecimal digits per byte.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
 pub struct HexBytes(pub Vec<u8>);
 

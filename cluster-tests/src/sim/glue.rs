@@ -95,7 +95,7 @@ impl World {
         self.nodes[at].process.as_mut().unwrap()
     }
 
-    /// Runs a step of a node's shard, checks the rules, and carries out the effects.
+    /// Runs a step of a node's shard, checks the invariants, and carries out the effects.
     pub(super) fn act<T>(&mut self, at: usize, act: impl FnOnce(&mut Shard, &mut Outbox, Timestamp) -> T) -> Option<T> {
         let now = self.nodes[at].clock.shows(self.now());
         let process = self.nodes[at].process.as_mut()?;

@@ -104,7 +104,7 @@ impl Runner for Processes {
     }
 }
 
-/// The folder of a node's control log.
+/// The data directory of a node, which holds the raft log of the control plane.
 pub(super) fn data_of(directory: &Path, node: &SupervisedNode) -> PathBuf {
     directory.join(format!("{}.data", node.name))
 }

@@ -28,8 +28,8 @@ const BACKLOG_MAX: usize = 2;
 /// resuming subscription has missed. With a higher limit, many subscriptions that resume at once begin sooner, but use
 /// more memory.
 const HISTORIES_MAX: usize = 128;
-/// How many extra history streams may open when all [`HISTORIES_MAX`] are in use. Each fetches only the start of a
-/// history, because a subscription can be confirmed as soon as the node has that start.
+/// How many extra history streams may open when all [`HISTORIES_MAX`] are in use. An extra stream fetches only one
+/// delivery, which is enough to confirm a new subscription.
 const BEGINNINGS_MAX: usize = 32;
 /// When a subscriber takes nothing for this long, its history stream closes. It opens again when the subscriber reads.
 const STALLED: Duration = Duration::from_secs(5);
@@ -122,8 +122,9 @@ impl Worker {
     /// arrived.
     async fn take_history(self: &Rc<Self>, name: HistoryId, member: Member, request: Bytes) -> bool {
         let Relays { histories, beginnings, .. } = &self.relays;
-        // Slow subscribers may occupy all history streams, which would keep a new subscription from being confirmed. So
-        // it uses a `beginnings` permit to fetch only its first delivery. The shard requests the rest later.
+        // Slow subscribers may hold all `histories` permits, but the first delivery is needed to confirm a new
+        // subscription. In that case, fetch only that delivery, with a `beginnings` permit. The shard requests the rest
+        // later.
         let is_beginning = histories.available_permits() == 0 && self.shard.read().is_history_unheard(name);
         // This cannot fail, because the semaphores are never closed.
         let permit = if is_beginning { beginnings.acquire().await } else { histories.acquire().await };
@@ -167,7 +168,7 @@ impl Worker {
         self.shard.write().open_relay()
     }
 
-    /// Handles a frame of another node that reads from this worker.
+    /// Handles a frame from another node. This worker relays messages to that node on the link `id`.
     pub(crate) fn take_from_relay(self: &Rc<Self>, id: RelayId, message: Bytes) -> Result<(), String> {
         let frame = decode_to_owner(message).map_err(|error| error.to_string())?;
         self.act(|shard, out| shard.handle_to_owner(id, frame, out)).map_err(|error| error.to_string())
@@ -184,7 +185,7 @@ impl Worker {
         }
     }
 
-    /// Removes the state of another node that has read from this worker.
+    /// Stops relaying messages on the link `id`, and removes the link's state.
     pub(crate) fn close_relay(&self, id: RelayId) {
         self.relays.wakers.borrow_mut().remove(&id);
         self.shard.write().close_relay(id);

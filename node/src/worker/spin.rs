@@ -3,21 +3,21 @@
 //! Putting a thread to sleep and waking it costs more than a whole push, and several times more on virtual machines.
 //! The thread that sends the work pays for the wake-up too.
 //!
-//! A *pause* is the time between two pieces of work. After pauses shorter than [`PAUSE_MAX`], the worker polls for
-//! input that long before it sleeps. After longer pauses, the worker sleeps at once. So a node with at most a few
-//! hundred messages a second does not poll.
+//! A *pause* is the time between two pieces of work. If its recent pauses were short, the worker polls for input for up
+//! to [`PAUSE_MAX`] before it sleeps. Otherwise the worker sleeps at once. So a node with at most a few hundred
+//! messages a second does not poll.
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
 
-/// A pause between two pieces of work counts as short below this limit. The worker also polls at most this long before
-/// it sleeps. For example, a follower has short pauses when a producer pushes right after each commit.
+/// A pause between two pieces of work is *short* below this limit. For example, a follower has short pauses when a
+/// producer pushes right after each commit. Before the worker sleeps, it polls for at most `PAUSE_MAX`.
 const PAUSE_MAX: Duration = Duration::from_micros(100);
 /// The worker polls during a pause only while its `confidence` score is above 0. A short pause adds [`EARNED`] to the
-/// score, and polling that finds no work subtracts [`LOST`]. So in the long run, the worker polls in vain in at most
-/// one pause in five.
+/// score, and polling that finds no work subtracts [`LOST`]. So over time, polling is wasted in at most one of five
+/// pauses.
 const EARNED: i32 = 1;
 const LOST: i32 = 4;
 const CONFIDENCE_MAX: i32 = 16;

@@ -20,8 +20,9 @@ use crate::lineage::LINEAGE_END;
 use crate::map::VBucket;
 use crate::member::Member;
 
-/// Cluster-wide inputs of elections, computed once per entry of the control log.
-/// - `leads` is the number of vbuckets that each node leads. Elections use it to spread a dead leader's vbuckets.
+/// Cluster-wide inputs of elections, computed once per entry of the raft log.
+/// - `leads` is the number of vbuckets that each node leads. Elections use it to spread a dead leader's vbuckets over
+///   the other nodes.
 /// - `min_isr` is the configured value, capped at the number of nodes.
 pub(super) struct Tally {
     leads: BTreeMap<NodeId, usize>,
@@ -120,8 +121,11 @@ impl ClusterState {
         if staying.is_empty() { alive } else { staying }
     }
 
-    /// The best leader among `candidates`: the preferred leader, or else the process whose node leads the fewest
-    /// vbuckets. Among equals, the first replica wins. Processes of draining nodes come last.
+    /// Chooses the best leader among `candidates`. The criteria, in order:
+    /// 1. The candidate's node is not draining.
+    /// 2. The node is the vbucket's preferred leader.
+    /// 3. The node leads the fewest vbuckets.
+    /// 4. The node comes first in the list of replicas.
     fn best(&self, vbucket: &VBucket, candidates: &[Member], tally: &Tally) -> Option<Member> {
         let rank = |member: &Member| {
             let is_preferred = vbucket.target.leader() == Some(member.node);
@@ -137,16 +141,16 @@ impl ClusterState {
 }
 
 impl VBucket {
-    /// Removes members from the ISR. If fewer than `min_isr` remain, no further message commits. The removed members
-    /// then still hold all committed messages, and stay eligible as leaders.
+    /// Removes members from the ISR. If fewer than `min_isr` remain, the leader cannot commit. The removed members then
+    /// still hold all committed messages, and stay eligible as leaders.
     pub(super) fn shrink(&mut self, leaves: impl Fn(&Member) -> bool) {
         let (left, stay) = self.isr.iter().partition(|member| leaves(member));
         self.isr = stay;
         self.keep_eligible(left);
     }
 
-    /// If the ISR is below `min_isr`, keeps the former ISR members in `left` eligible as leaders. No further message
-    /// commits, so they still hold all committed messages.
+    /// `left` lists processes that have just left the ISR. If the ISR is below `min_isr`, they stay eligible as
+    /// leaders. That is safe: the leader cannot commit, so these processes still hold all committed messages.
     pub(super) fn keep_eligible(&mut self, left: Vec<Member>) {
         if self.is_frozen() {
             self.eligible.extend(left);
@@ -166,8 +170,8 @@ impl VBucket {
     /// Makes `leader` the vbucket's leader. The process must hold all committed messages.
     ///
     /// A leader from outside the ISR starts as the only ISR member, because it must first compare the other logs with
-    /// its own. If the ISR is then below `min_isr`, no message commits, and the former members stay eligible as
-    /// leaders.
+    /// its own. If the ISR is then below `min_isr`, the leader cannot commit, and the former ISR members stay eligible
+    /// as leaders.
     pub(super) fn install(&mut self, leader: Member) {
         if !self.isr.contains(&leader) {
             let left = std::mem::replace(&mut self.isr, vec![leader]);

@@ -98,7 +98,7 @@ fn prepare(stream: &TcpStream) -> io::Result<()> {
     SockRef::from(stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEP_ALIVE))
 }
 
-/// Waits for the end of the node that this command has started. Never returns when there is none.
+/// If this command has started its own broky node, waits until that node exits. Otherwise never returns.
 async fn node_end(node: &mut Option<LocalNode>) -> anyhow::Error {
     let Some(node) = node else { return std::future::pending().await };
     while node.is_running() {

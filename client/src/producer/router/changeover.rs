@@ -29,8 +29,8 @@ const WAIT: Duration = Duration::from_millis(500);
 /// of the next one.
 #[derive(Default, Debug)]
 pub(super) struct Changeover {
-    /// The number of pushes, since the last check, that found their vbucket still tied to its old leader's lane. While
-    /// this is zero, no changeover is needed.
+    /// How many pushes since the last check were for a vbucket that still used the lane to its old leader. While this
+    /// is zero, no changeover is needed.
     strays: u64,
     /// When to check next whether a changeover is needed. `None` before the first cluster map.
     due: Option<Instant>,
@@ -46,8 +46,9 @@ impl Changeover {
 }
 
 impl Router {
-    /// Begins a changeover (forced move of busy vbuckets) if two conditions hold: pushes still go to old lanes, and
-    /// every lane sends normally. The changeover closes the open batches, so there may be a batch to send afterwards.
+    /// Begins a changeover (forced move of busy vbuckets) if pushes still go to the lanes of former leaders. Does not
+    /// begin one while a lane is disconnected, retrying, or moving to another node. A changeover closes the open
+    /// batches, so there may be a batch to send afterwards.
     pub(crate) fn handle_timeout(&mut self, now: Instant) {
         if self.changeover.is_running || self.changeover.due.is_none_or(|due| due > now) {
             return;
@@ -63,9 +64,9 @@ impl Router {
         }
     }
 
-    /// Tries to move a vbucket to the lane of its new leader, although lane `former` still has unsettled messages of
-    /// it. `right` is the new lane, if that is already open. Returns the new lane, or `None` if the next message must
-    /// still use `former`.
+    /// Tries to move a vbucket from the lane `former` to the lane of the new leader, although the vbucket has unsettled
+    /// messages. `right` is the new lane, if that is already open. Returns the new lane, or `None` if the next message
+    /// must still use `former`.
     pub(super) fn change_over(
         &mut self,
         former: Slot,

@@ -154,8 +154,7 @@ impl Workload {
         ends
     }
 
-    /// The number of acknowledged messages by vbucket. With `since`, only messages that were pushed after this moment
-    /// count.
+    /// The number of acknowledged messages by vbucket. Omits messages that were pushed before `since`.
     pub(super) fn acked(&self, since: Option<Instant>) -> BTreeMap<VBucketId, u64> {
         let mut acked = BTreeMap::new();
         self.for_each(|attempt| {

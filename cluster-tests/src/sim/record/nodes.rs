@@ -1,4 +1,4 @@
-//! Records the visible changes to the logs and roles of nodes, and the entries of the control log.
+//! Records changes to the logs and roles of the nodes' replicas, and the decisions of the control plane.
 
 use std::collections::BTreeMap;
 use std::hash::Hasher as _;
@@ -68,7 +68,7 @@ pub(in crate::sim) fn metas(before: &ClusterMap, after: &ClusterMap) -> Vec<Meta
 }
 
 impl World {
-    /// Records the entries of the control log since the previous call.
+    /// Records how the control plane has changed the vbuckets since the previous call.
     pub(in crate::sim) fn record_decisions(&mut self) {
         for meta in self.metadata.take_changes() {
             self.record(|| Event::Meta(meta));

@@ -57,7 +57,7 @@ struct State {
     heartbeat_at: Timestamp,
     /// The last time at which the group had a member, or had something to store.
     busy_at: Timestamp,
-    /// Set when the group has ended.
+    /// Why the group has ended. `None` while the group runs.
     end: Option<Refusal>,
 }
 
@@ -92,7 +92,7 @@ impl Running {
         Self { name, vbucket, epoch, state: RefCell::new(state), changed: Notify::new() }
     }
 
-    /// Adds a member, and confirms that to the client.
+    /// Adds a member, and sends it the `Joined` response.
     pub(super) fn join(
         &self,
         worker: &Worker,
@@ -218,8 +218,8 @@ impl Running {
 }
 
 impl State {
-    /// Settles assigned messages that are past their time to live, instead of sending them. Returns whether any
-    /// had expired. If so, their members have room for other messages.
+    /// Settles assigned messages that are past their time to live, instead of sending them. Returns true if a message
+    /// had expired: the group can then assign another message in its place.
     fn drop_expired(&mut self) -> bool {
         if !self.has_ttl || self.out.assignments.is_empty() {
             return false;
@@ -229,12 +229,12 @@ impl State {
         expired.map(|message| self.group.expire(message.member, message.vbucket, message.offset)).count() > 0
     }
 
-    /// Sends the assigned messages, gaps and heartbeats to the members. Removes each member whose queue is full.
-    /// Returns true if it removed a member: the group can then reassign that member's messages.
+    /// Sends the assigned messages, gaps and heartbeats to the members. Removes each member that has a full response
+    /// queue. Returns true if a member was removed: the group can then reassign that member's messages.
     fn respond(&mut self, worker: &Worker, now: Timestamp, name: &GroupName) -> bool {
         let mut slow = Vec::new();
         for message in self.out.assignments.drain(..) {
-            // A member that left after the flush began has no call. The group has taken its messages back.
+            // Skip a member that left after the flush began. The group has taken that member's messages back.
             let Some(member) = self.members.get_mut(&message.member) else { continue };
             if !member.next.has_room(message.body.len()) && member.send().is_err() {
                 slow.push(message.member);
@@ -283,8 +283,8 @@ impl Connected {
 }
 
 impl Worker {
-    /// Runs a group until it ends. `source` is the subscription with which the group reads. When it is `None`, the
-    /// group opens one at its read positions.
+    /// Runs a group until it ends. `source` is the subscription with which the group reads. While `source` is `None`,
+    /// this task tries to open a subscription that resumes where the group stopped reading.
     pub(super) async fn run_group(self: Rc<Self>, group: Rc<Running>, mut source: Option<Source>) {
         let mut reopen_at = Timestamp::default();
         group.state.borrow_mut().busy_at = self.peers.now();
