@@ -11,7 +11,7 @@ use clap_complete::Shell;
 use crate::args::{Args, ManualArgs};
 use crate::exit::{IO_ERROR, OrExit as _};
 
-/// The shells to write completions for. Each has the folder in which it searches for completions on Debian.
+/// The shells that get completions, each with its completion folder on Debian.
 const SHELLS: [(Shell, &str); 3] = [
     (Shell::Bash, "share/bash-completion/completions"),
     (Shell::Zsh, "share/zsh/vendor-completions"),

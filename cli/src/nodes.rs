@@ -92,8 +92,8 @@ async fn until_empty(args: &DrainArgs) -> anyhow::Result<()> {
     }
 }
 
-/// The replicas and roles that a draining node still has. `seen` comes from the latest status. `said` was last printed
-/// for the user, at the given time.
+/// The replicas and roles that a draining node still has. `seen` holds the values from the latest status. `said` holds
+/// the values that the command last printed, and the time of printing.
 #[derive(Default)]
 struct Progress {
     seen: Option<Left>,

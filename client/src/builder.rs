@@ -74,7 +74,7 @@ impl ClientBuilder {
 
     /// Sets the HTTP/2 flow-control window of one stream: the number of bytes that a node may send before the
     /// subscription reads them. Default 2 MiB, at least 65,535 bytes. With a higher value, slow subscriptions take more
-    /// memory. HTTP/2 limits the window of a connection to 2 GiB. So the client uses at most 2 GiB divided by
+    /// memory. HTTP/2 limits the window of a connection to 2 GiB. So the client caps this setting at 2 GiB divided by
     /// [`ClientBuilder::streams_per_connection`].
     #[must_use]
     pub fn stream_window_bytes(mut self, bytes: u32) -> Self {
@@ -100,7 +100,7 @@ impl ClientBuilder {
         self
     }
 
-    /// Uses TLS for all connections. Default: no TLS. The addresses must be in the certificates of the nodes.
+    /// Uses TLS for all connections. Default: no TLS. A node's certificate must name the host that the client dials.
     ///
     /// ```no_run
     /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {

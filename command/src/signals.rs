@@ -84,8 +84,8 @@ impl Signals<NodeSignal> {
     /// # Panics
     /// Outside of a tokio runtime.
     pub fn of_node() -> io::Result<Self> {
-        // Ctrl-\ sends SIGQUIT also to the background jobs of a script, so a shell starts them with SIGQUIT ignored. In
-        // that case install no handler, so that the signal stays ignored.
+        // A shell starts a script's background jobs with SIGQUIT ignored, so that Ctrl-\ does not end these jobs. A
+        // handler would undo that.
         let quit = (!is_ignored(Number::QUIT)).then_some((NodeSignal::Stop, Number::QUIT));
         let others = [
             (NodeSignal::Stop, Number::INT),

@@ -46,8 +46,8 @@ pub(super) struct Unreachable {
     noted: Instant,
 }
 
-/// A raft leader that a majority of the voters found silent. If this process becomes the new leader, it declares the
-/// old one dead without waiting for a second period of `timing::SILENCE`.
+/// A raft leader that a majority of the voters found silent. If this process becomes the new leader, it measures the
+/// old leader's silence from `since`, not from the election. So it declares the old leader dead sooner.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LostLeader {
     member: Member,
@@ -117,7 +117,8 @@ impl Evidence {
         unreachable.insert(member, Unreachable { how, noted: Instant::now() });
     }
 
-    /// Makes the detector check the members that refused connections before this process became the leader.
+    /// Asks the detector to check each member that has refused a connection. A new raft leader calls this to act on
+    /// refusals from before its election.
     pub(super) fn suspect_refusers(&self) {
         for (member, Unreachable { how, .. }) in lock(&self.unreachable).clone() {
             match how {
@@ -136,8 +137,8 @@ impl Evidence {
         *lock(&self.lost_leader) = Some(LostLeader { member, since, agreed: Instant::now() });
     }
 
-    /// Forgets the [`LostLeader`]. Call this when a raft leader has answered: the answering leader now detects silent
-    /// members.
+    /// Forgets the [`LostLeader`]. Call this when a raft leader has answered a heartbeat. Detecting dead members is
+    /// then the task of that leader.
     pub(super) fn forget_lost_leader(&self) {
         *lock(&self.lost_leader) = None;
     }

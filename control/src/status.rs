@@ -25,11 +25,11 @@ pub struct ClusterStatus {
     pub leaderless: usize,
     /// Vbuckets with a replica that is not in sync, or without any replica.
     pub under_replicated: usize,
-    /// Vbuckets in which no message commits, because too few replicas are in sync.
+    /// Vbuckets that cannot commit messages, because too few replicas are in sync.
     pub frozen: usize,
     /// Vbuckets with a replica that is being copied.
     pub moving: usize,
-    /// Vbuckets whose replicas are not on the planned nodes yet, including those that are being copied.
+    /// Vbuckets that do not have their replicas on the planned nodes yet, whether the copying has begun or not.
     pub misplaced: usize,
     /// How many replicas each vbucket should have.
     pub replicas: u8,

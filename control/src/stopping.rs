@@ -1,8 +1,9 @@
 //! Decides whether a node may stop now. People, scripts and orchestrators all use this answer.
 //!
-//! Stopping a node takes its vote and its replicas away. The node must not stop in three cases: the remaining voters
-//! are no majority, a vbucket would lose its last replica, or a vbucket would have too few in-sync replicas to accept
-//! pushes.
+//! Stopping a node takes its vote and its replicas away. The node must not stop in three cases:
+//! - The remaining voters would have no majority.
+//! - A vbucket would lose its last replica.
+//! - A vbucket would have too few in-sync replicas to accept pushes.
 //!
 //! The map alone is not enough: a node that died a moment ago still counts as alive in the map. So this node first
 //! probes every other node. Nodes that do not answer count as dead.
@@ -37,7 +38,7 @@ pub enum Obstacle {
         /// The number of these vbuckets.
         vbuckets: usize,
     },
-    /// Some vbuckets would reject pushes without this node, because too few of their copies would be in sync.
+    /// If the node stopped, some vbuckets would have too few in-sync replicas, and would reject pushes.
     TooFewCopies {
         /// The number of these vbuckets.
         vbuckets: usize,
@@ -120,8 +121,8 @@ impl View<'_> {
         Verdict { obstacles, dead }
     }
 
-    /// Returns an obstacle when the remaining voters would be no majority. While the voters change, both the old and
-    /// the new voters need a majority.
+    /// Returns an obstacle when the living voters would have no majority without `node`. During a membership change,
+    /// the old and the new voter set each need a majority.
     fn majority_obstacle(&self, node: NodeId) -> Option<Obstacle> {
         let by_name: BTreeMap<&str, NodeId> = self.map.nodes().map(|(id, node)| (node.name.as_str(), id)).collect();
         for config in self.membership.get_joint_config() {
@@ -157,8 +158,8 @@ impl View<'_> {
     /// How many living nodes besides `node` hold all committed messages of a vbucket. `None` when `node` itself has no
     /// complete replica, so that stopping it does not affect the vbucket.
     fn copies_without(&self, vbucket: &VBucket, node: NodeId) -> Option<usize> {
-        // When a vbucket has too few in-sync replicas, it commits nothing. So members that have left its ISR since then
-        // still hold all committed messages: the map lists them as `eligible`.
+        // The map lists a former ISR member as `eligible` while that member still holds all committed messages. This
+        // happens when the ISR has become too small to commit new messages.
         let holders: BTreeSet<NodeId> =
             vbucket.isr.iter().chain(&vbucket.eligible).map(|Member { node, .. }| *node).collect();
         let is_left = |id: &&NodeId| **id != node && self.present.contains(*id);

@@ -89,8 +89,8 @@ impl WantId {
     }
 }
 
-/// A change to the interests of this shard's subscriptions. An interest is the patterns and key_partitions of a
-/// subscription. Other nodes relay the matching messages.
+/// A change to the interests of this shard's subscriptions. When other nodes receive the change, they start or
+/// stop relaying the matching messages.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Want {
     /// The first subscription with this interest was opened.
@@ -106,8 +106,9 @@ const OWN_INDEX_PATTERNS_MIN: usize = 16;
 #[derive(Debug)]
 pub(crate) struct Interest {
     pub(crate) key: InterestKey,
-    /// Distinguishes this interest from earlier interests with the same id. It also changes when this node asks other
-    /// nodes to stop relaying for the interest. So this node can recognise late answers to the old request.
+    /// Part of the [`WantId`] in relay requests. It differs from that of earlier interests with the same `InterestId`,
+    /// and changes when the last local subscription ends. A late answer to an old request then has an outdated
+    /// `WantId`, and is ignored.
     generation: u32,
     tokens: Vec<Token>,
     /// The vbuckets that can hold wanted messages; `None` when every vbucket can.
@@ -116,7 +117,7 @@ pub(crate) struct Interest {
     own_index: Option<PatternIndex<()>>,
     /// Number of subscriptions and relays with this interest.
     users: u32,
-    /// Number of subscriptions of this node's clients with this interest.
+    /// Number of local subscriptions that have this interest. Unlike `users`, it excludes relays to other nodes.
     readers: u32,
     /// By feed: whether all leaders that relay to the feed have confirmed this interest, and so relay its messages.
     pub(crate) covered: FeedMap<bool>,
@@ -222,7 +223,7 @@ pub(crate) struct Interests {
     /// Interests that want every message except those with system keys. They need no lookup by key.
     pub(crate) match_all: Vec<InterestId>,
     generation: u32,
-    /// Changes to the interests that the caller has not yet reported to other nodes.
+    /// The interests that began or ended since the last `Delivery::take_wants`. The shard reports them to other nodes.
     pub(crate) wants: Vec<Want>,
 }
 
@@ -257,8 +258,8 @@ impl Interests {
         !self.index.is_empty() || (block.has_system && !self.match_all.is_empty())
     }
 
-    /// Appends the interests with a pattern that matches `key`. Ignores their key_partitions. Omits the interests that
-    /// want all messages (`*`), unless `has_match_all` is true.
+    /// Finds the interests that have a pattern matching `key`, and appends them to `found`. Ignores their
+    /// key_partitions. Omits the interests that want all messages (`*`), unless `has_match_all` is true.
     pub(crate) fn find(&self, key: &[u8], has_match_all: bool, found: &mut Vec<InterestId>) {
         self.index.matches(key, found);
         if has_match_all && !crate::pattern::is_system_key(key) {
@@ -267,7 +268,7 @@ impl Interests {
     }
 
     /// The number of leading key bytes that the patterns examine. Two keys of the block that agree in these bytes match
-    /// the same interests.
+    /// the same interests. For a block with system keys, returns `usize::MAX`: the whole key matters.
     pub(crate) fn deciding_bytes(&self, block: &Block) -> usize {
         if block.has_system { usize::MAX } else { self.index.deciding_bytes() }
     }
@@ -285,8 +286,8 @@ impl Interests {
         self.generation
     }
 
-    /// Counts one more subscription of this node's clients for an interest. For the first subscription, the node asks
-    /// other nodes to relay the messages that match the interest.
+    /// Records that a local subscription with this interest has opened. If it is the first one, the node asks other
+    /// nodes to relay the matching messages.
     pub(crate) fn add_reader(&mut self, id: InterestId) {
         let interest = self.at_mut(id);
         interest.readers += 1;
@@ -296,8 +297,8 @@ impl Interests {
         }
     }
 
-    /// Decrements an interest's count of subscriptions by this node's clients. When none is left, the node asks other
-    /// nodes to stop relaying the messages that match the interest.
+    /// Records that a local subscription with this interest has closed. If it was the last one, the node asks other
+    /// nodes to stop relaying the matching messages.
     pub(crate) fn remove_reader(&mut self, id: InterestId) {
         // When the last subscription ends, the interest gets a new [`WantId`]. So a late confirmation of the old relay
         // request cannot be mistaken for that of a new request.

@@ -43,14 +43,14 @@ pub struct Stats {
     pub dead_letters: u64,
     /// The sum of [`Gap::messages`](crate::Gap::messages) over all gaps of known length.
     pub lost_messages: u64,
-    /// Gaps (ranges of lost messages) whose length is unknown.
+    /// Number of gaps with an unknown number of lost messages.
     pub uncounted_gaps: u64,
     /// Acks and nacks without effect, because the message's deadline had passed, or the member had joined an earlier
     /// coordinator.
     pub late_acks: u64,
     /// Acks and nacks without effect, because the message was already settled, or does not match the group's patterns.
     pub duplicate_acks: u64,
-    /// Acks and nacks without effect, because another member got the message, or the sender is not a member.
+    /// Acks and nacks without effect, because they came from a non-member, or another member got the message.
     pub foreign_acks: u64,
     /// Acks and nacks without effect, because no member has received the message.
     pub unknown_acks: u64,
@@ -312,8 +312,8 @@ impl Group {
         self.transition(key, to);
     }
 
-    /// Handles a message that no member holds, and that this coordinator knows only by its offset. If the coordinator
-    /// has already read past that offset, the group reports a gap. Otherwise the coordinator reads the message later.
+    /// Releases a message when the coordinator has only its offset, and not its bytes. If the coordinator has already
+    /// read past that offset, the group reports a gap. Otherwise the coordinator reads the message later.
     fn release_unread(&mut self, key: Key<Message>) {
         let (id, offset) = (self.messages[key].vbucket, self.messages[key].offset);
         let vbucket = self.vbuckets.at(id);
@@ -322,8 +322,8 @@ impl Group {
         } else if offset < vbucket.recorded {
             self.transition(key, State::Unread);
         } else {
-            // No stored record lists this message; only a member has reported it. If the message exists, the
-            // coordinator reads it later from the log, as a new message.
+            // A member claimed to hold this message, but no stored record lists it. Forget the message. If it exists,
+            // the coordinator reads it later from the log, as a new message.
             self.settle(key);
             self.vbuckets.at(id).forget(offset);
         }

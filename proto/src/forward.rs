@@ -1,8 +1,8 @@
 //! Forwarded pushes: the node that receives a request sends parts of it to the leaders of their vbuckets.
 //!
-//! The bytes of the messages are copied once, into a new request. The leader scans it again, because a node trusts
-//! another node no more than a client. Each message keeps its index in the original request: its sequence is the first
-//! sequence of that request plus this index.
+//! The bytes of the messages are copied once, into a new request. The leader scans the new request again, because a
+//! node trusts another node no more than a client. Each message keeps its index in the original request. The sequence
+//! of a message is the first sequence of the original request plus this index.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message as _;
@@ -14,7 +14,7 @@ use crate::id::Epoch;
 use crate::v1::PushRequest;
 use crate::wire::{Push, scan_push};
 
-/// The greatest length of one frame, in bytes. This has room for the largest request and the indices of its messages.
+/// Maximum size of a frame with forwarded messages. It fits the largest push request plus one index per message.
 pub const FORWARD_BYTES_MAX: usize = 8 << 20;
 
 /// Why a frame with forwarded messages is invalid. The receiver must close the link to the sending node.
@@ -33,8 +33,8 @@ pub enum ForwardError {
 
 const TAG_MESSAGES: u8 = 1 << 3 | 2;
 
-/// Encodes a part of a request, with a gRPC prefix. `part` is a number that the leader repeats in its answer. `push`
-/// holds only the entries of this part; `request` holds the bytes of the client's whole request.
+/// Encodes the messages that go to one leader, with a gRPC prefix. `push` lists only these messages.
+/// `request` holds the bytes of the client's whole request. `part` is an id that the leader repeats in its answer.
 #[must_use]
 pub fn encode(part: u64, request: &[u8], push: &Push) -> Bytes {
     let options = PushRequest {

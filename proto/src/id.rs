@@ -70,8 +70,8 @@ number! {
     Sequence(u64)
 }
 number! {
-    /// Epoch of a producer. It rises whenever the producer resends messages that have no outcome yet, or continues via
-    /// another node.
+    /// Epoch of a producer. The producer raises it before resending messages that have no outcome yet, and when
+    /// switching to another node.
     ProducerEpoch(u32)
 }
 

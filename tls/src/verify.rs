@@ -98,8 +98,8 @@ pub(crate) fn expires(certificate: &[u8]) -> Option<SystemTime> {
     Some(UNIX_EPOCH + parsed.tbs_certificate.validity.not_after.to_unix_duration())
 }
 
-/// Converts a webpki error to a rustls error. The variant selects the TLS alert for the peer, and the text for the
-/// operator.
+/// Converts a webpki error to a rustls error. The chosen `CertificateError` determines the TLS alert for the peer, and
+/// the error text for the operator.
 fn refuse(error: webpki::Error) -> Error {
     Error::InvalidCertificate(match error {
         webpki::Error::CertExpired { .. } => CertificateError::Expired,

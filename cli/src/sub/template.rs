@@ -1,4 +1,4 @@
-//! `sub --format '%k %p\\n'`: writes a text with fields of the message.
+//! `sub --format '%k %p\\n'`: prints each message with a template. Placeholders such as `%k` stand for message fields.
 
 use std::io::{self, Write};
 

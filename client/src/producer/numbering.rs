@@ -2,8 +2,8 @@
 //!
 //! With these numbers, the nodes recognise duplicates and delayed messages. A producer keeps one id. Its windows (one
 //! per stream; see [`super::window`]) share one sequence counter. A batch gets its sequences when it is first sent. The
-//! messages that must be stored before it are sent earlier, so they have lower sequences. Hence in each vbucket a later
-//! message has a higher sequence, whichever window sends it.
+//! producer sends the messages of each vbucket in order. So within a vbucket, a later message has a higher sequence,
+//! whichever window sends it.
 //!
 //! Each window has its own producer epoch. Before a window resends batches, it takes an epoch above all earlier epochs
 //! of the producer.

@@ -32,7 +32,7 @@ impl Call for Subscribe {
 }
 
 impl Subscription {
-    /// Opens a stream at the start position of the options.
+    /// Opens the subscription's first stream, at the position `options.start`.
     pub(super) async fn open_first(&mut self) -> Result<(), SubscribeError> {
         if let Start::Resume(token) = &self.options.start
             && !self.intake.awaits_latest
@@ -100,8 +100,8 @@ impl Subscription {
         lost
     }
 
-    /// Reads from the stream until a delivery contains a message or a gap. If the stream breaks, first opens another
-    /// one.
+    /// Reads from the stream until a delivery contains a message or a gap. If the stream breaks, opens a new stream and
+    /// continues there.
     pub(super) fn poll_received(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Batch, SubscribeError>>> {
         loop {
             match &mut self.state {
@@ -133,8 +133,9 @@ impl Subscription {
                             if let Some(batch) = self.handle_delivery(delivery) {
                                 return Poll::Ready(Some(Ok(batch)));
                             }
-                            // The delivery had nothing for the application, like a heartbeat. Report progress anyway.
-                            // Otherwise the node might never learn that the application took the last messages.
+                            // The delivery had nothing for the application, for example because it was a heartbeat.
+                            // Report progress anyway. Otherwise the node might never learn that the application took
+                            // the last messages.
                             self.report_progress();
                         }
                         Some(Err(error)) => self.handle_break(error),
@@ -152,7 +153,7 @@ impl Subscription {
                 if let Some(error) = taken.error {
                     self.state = State::Failed(error);
                 }
-                // The node counts dropped duplicates against the credit too, so renew the credit for them.
+                // Duplicates that the client dropped have used up credit at the node. Grant this credit again.
                 let dropped = taken.messages - taken.batch.as_ref().map_or(0, |batch| batch.entries.len() as u64);
                 self.taken_from_stream.messages += dropped;
                 self.give_credit(dropped);

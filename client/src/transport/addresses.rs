@@ -1,8 +1,8 @@
 //! The known addresses of nodes, and the order to try them in.
 //!
 //! This module does no I/O. Some addresses come from the application, others from the cluster map. An address from the
-//! map may not be reachable for this client, such as a container's host name. So after a failure the client tries an
-//! address last, for a time that doubles with each failure. The client still tries it, because it may be the only
+//! map may not be reachable for this client, such as a container's host name. So a failed address moves to the end of
+//! the order, for a time that doubles with each failure. The client still tries the address, because it may be the only
 //! reachable one. Only an answer to a call resets the time. An open connection proves nothing, because a paused node
 //! still completes TCP handshakes.
 

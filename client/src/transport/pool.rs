@@ -49,8 +49,8 @@ struct Kept {
     is_closed: bool,
 }
 
-/// How long a caller waits for another caller's attempt to connect, before it starts its own. Connecting normally takes
-/// far less time. Without this limit, an address that drops packets would block all callers until the connect timeout.
+/// How long a task waits while another task opens a shared connection. After this time, the waiting task opens its own
+/// connection. Without this limit, an address that drops packets would block all tasks until the connect timeout.
 const DIALING_WAIT: Duration = Duration::from_millis(100);
 /// How long an attempt to connect runs before the client also tries the next address.
 const STAGGER: Duration = Duration::from_millis(250);
@@ -90,8 +90,8 @@ impl Pool {
         }
     }
 
-    /// Returns a connection, and reserves room for one stream on it. Prefers the address `wanted`, unless that address
-    /// failed recently or does not answer. Then tries the other addresses, and `avoid` last.
+    /// Returns a connection, and reserves room for one stream on it. Prefers the address `wanted`. If `wanted` failed
+    /// recently or does not answer, tries the other addresses. The address `avoid` comes last.
     pub(crate) async fn connection(
         &self,
         dialing: Dialing,
@@ -118,8 +118,7 @@ impl Pool {
             self.order(wanted, avoid).into_iter().partition(|address| avoid == Some(&**address));
         let mut attempts = Vec::new();
         for addresses in [others, last] {
-            // When the loop reaches `last`, all other addresses have failed. If there is still an open connection to
-            // the address `avoid`, use that connection.
+            // Reuse an open connection to `avoid` only in the second pass, after all other addresses have failed.
             if addresses.iter().any(|address| avoid == Some(&**address))
                 && let Some(found) = self.find(dialing, |address| avoid == Some(address))
             {
@@ -214,8 +213,8 @@ impl Pool {
         addresses
     }
 
-    /// A shared connection to this address, if there is one. The [`Lease`] reserves room for the stream on which the
-    /// client receives cluster maps.
+    /// Finds an open shared connection to this address, for receiving cluster maps. The [`Lease`] reserves one stream
+    /// for the maps.
     pub(crate) fn shared_at(&self, address: &str) -> Option<(Connection, Lease)> {
         let kept = lock(&self.kept);
         let mut usable = kept.connections.iter().filter(|connection| connection.is_usable());

@@ -76,8 +76,8 @@ async fn keep_looking(shared: Arc<Mutex<Seen>>, peer: SocketAddr, admin: SocketA
     }
 }
 
-/// Finds a node whose death the cluster would not survive. Returns the node and the reason as text, or `None` if there
-/// is no such node.
+/// Finds a node that the cluster cannot afford to lose. Returns a text with the node's name and the reason, or `None`
+/// if there is no such node.
 fn indispensable(map: &ClusterMap, voters: &[&str]) -> Option<String> {
     let alive: Vec<_> =
         map.nodes().filter_map(|(id, node)| map.alive(id).map(|member| (member, node.name.as_str()))).collect();

@@ -56,8 +56,8 @@ impl Interruptions {
         [first].into_iter().chain(by_fault).collect()
     }
 
-    /// Adds the interruptions of one vbucket, and returns the longest of them. `spans` lists the interruptions in order
-    /// of time.
+    /// Records the interruptions of one vbucket in these statistics, and returns the longest one. `spans` lists the
+    /// interruptions in order of time.
     fn add(&mut self, log: &Log<'_>, spans: &[Span], facts: &Facts) -> Option<Span> {
         let longest = *spans.iter().max_by_key(|span| (span.length(), Reverse(span.from)))?;
         self.by_vbucket.push(longest.length());
@@ -169,8 +169,8 @@ fn spans(pushed: &[(Nanos, Nanos, &Entry)]) -> Vec<Span> {
     spans
 }
 
-/// Removes the time without a majority of running nodes from an interruption, and returns the longest part that
-/// remains. `dark` lists the spans without such a majority, in ascending order.
+/// Returns the longest part of the interruption `span` during which a majority of the nodes was running. `dark` lists
+/// the time spans without a majority, in ascending order.
 fn longest_lit(span: Span, dark: &[(Nanos, Nanos)]) -> Option<Span> {
     let mut longest: Option<Span> = None;
     let mut from = span.from;

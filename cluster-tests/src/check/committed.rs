@@ -1,14 +1,13 @@
 //! Invariant I5: readers see committed messages only.
 //!
-//! Three kinds of evidence come from the records of clients:
+//! The records of clients can show three kinds of violation:
 //! - The broker rejected a push as never stored, and a reader still got the message.
 //! - A reader got a message that was never acknowledged, and later another message had the same offset
 //!   ([`super::offsets`]).
 //! - A reader got a message at or above the high watermark that came with the message ([`super::walk`]).
 //!
-//! A fourth kind comes from the records of nodes about their log appends. When a reader first gets a message, every
-//! member of the current ISR must have the message in its log. The checker does not judge a member without such
-//! records.
+//! A fourth check uses the log appends that nodes record. When a reader first gets a message, every member of the
+//! current ISR must have the message in its log. The checker does not judge a member that recorded no appends.
 
 use std::collections::BTreeMap;
 
@@ -66,8 +65,8 @@ pub(super) fn judge_isr(entries: &[Entry], acts: &[Act], facts: &Facts, findings
     }
 }
 
-/// The log end of each replica over time. Before a replica's first record, its log end is unknown. The exception is a
-/// first record that is an append: its first offset is the earlier log end.
+/// The log end of each replica over time. `u64::MAX` means that the log end is unknown. If a replica's first record is
+/// an append, the log end before that record is the first appended offset.
 type Ends = BTreeMap<(ClusterNo, Member), Vec<(Nanos, Offset)>>;
 
 fn log_ends(acts: &[Act]) -> Ends {

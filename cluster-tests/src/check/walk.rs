@@ -65,7 +65,7 @@ struct Walk<'a> {
 
 struct Stand<'a> {
     next: Offset,
-    /// The reader's progress. A session that resumes keeps it, and a session that does not resume resets it.
+    /// The data for judging whether the reader catches up in time. A session that does not resume starts with new data.
     stretch: Stretch<'a>,
 }
 
@@ -222,8 +222,8 @@ impl<'a> Walk<'a> {
         self.views.hw = Some((step.lineage, hw));
     }
 
-    /// Judges the reader's progress so far, and forgets the reader's position. Runs before each session that does not
-    /// resume, and after the last record.
+    /// Checks that the reader has caught up in time, and then forgets the reader's position. Runs before each session
+    /// that does not resume, and after the last record.
     fn end(&mut self) {
         self.settle_claim();
         let Some(Stand { next, stretch }) = self.stand.take() else { return };

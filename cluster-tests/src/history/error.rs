@@ -17,8 +17,8 @@ pub enum HistoryError {
         /// The I/O error.
         error: io::Error,
     },
-    /// A line is not a valid record. The program that wrote the line has a bug or another version. Only the last line
-    /// of a file may be incomplete, because a process can be killed while it writes.
+    /// A line is not a valid record. The program that wrote the line has a bug, or uses another version of the format.
+    /// Only the last line of a file may be incomplete, because a process can be killed while it writes.
     #[error("{}:{line}: {words}", path.display())]
     Malformed {
         /// The file.

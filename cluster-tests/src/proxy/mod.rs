@@ -133,8 +133,8 @@ impl Proxy {
         self.shared.link(from, to).counts()
     }
 
-    /// The number of connections whose process is neither a node nor the harness. The proxy treats these processes as
-    /// clients.
+    /// The number of connections that the proxy could not trace to a node or to the harness. The proxy treats them as
+    /// client connections.
     #[must_use]
     pub fn strangers(&self) -> u64 {
         self.shared.strangers.load(Ordering::Relaxed)

@@ -87,8 +87,9 @@ impl World {
         node.is_running && node.is_paused && node.life == life
     }
 
-    /// Whether one side of a connection can take the next item now. A node that fetches past messages for a subscriber
-    /// pauses while this subscriber is behind. A slow reader pauses between two deliveries.
+    /// Whether one side of a connection can take the next item now. The result is false in two cases:
+    /// - A node fetches past messages for a subscriber, and [`BACKLOG_MAX`] deliveries already wait for the subscriber.
+    /// - A slow reader is still busy with the previous delivery.
     fn has_room(&self, id: StreamId, side: Side) -> bool {
         let Some(stream) = self.streams.get(id) else { return true };
         match (&stream.kind, side, stream.end(side).place) {
@@ -225,7 +226,7 @@ impl World {
         self.send(id, Side::Listener, Item::Closed);
     }
 
-    /// Ends the side that opened a connection, whether the listener had accepted the connection or not.
+    /// Closes the dialler's end of a connection, and notifies the dialler. Also handles a failed attempt to connect.
     fn lose(&mut self, id: StreamId, is_refused: bool) {
         let Some(stream) = self.streams.get_mut(id) else { return };
         if !std::mem::replace(&mut stream.end_mut(Side::Dialler).is_open, false) {
@@ -274,7 +275,7 @@ impl World {
         }
     }
 
-    /// Ends the side that accepted a connection.
+    /// Closes the listener's end of a connection, and frees the listener's state for this connection.
     fn drop_served(&mut self, id: StreamId) {
         let Some(stream) = self.streams.get_mut(id) else { return };
         if !std::mem::replace(&mut stream.end_mut(Side::Listener).is_open, false) {
@@ -403,7 +404,7 @@ impl World {
         self.act(at, |shard, out, _| shard.handle_history_end(name, is_whole, out));
     }
 
-    /// Opens the links to other nodes that a node's shard needs, and closes the links that it no longer needs.
+    /// Makes the links of node `at` match the needs of its shard: opens missing links, and closes unneeded ones.
     pub(super) fn link_up(&mut self, at: usize) {
         let Some(process) = &mut self.nodes[at].process else { return };
         let replicate = process.shard.wanted_sessions().iter().map(|member| (Purpose::Replicate, *member));

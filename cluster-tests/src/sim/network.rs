@@ -110,7 +110,7 @@ pub(super) struct Clock {
 }
 
 impl Clock {
-    /// The time that the clock shows at a moment.
+    /// The time that this clock shows when the simulated time is `now`.
     pub(super) fn shows(self, now: Timestamp) -> Timestamp {
         let passed = i128::try_from(now.since(self.origin).as_nanos()).unwrap();
         let shown = passed + passed * i128::from(self.ppm) / 1_000_000;

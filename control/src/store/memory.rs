@@ -1,7 +1,7 @@
 //! A database in memory. Its pages are allocated when they are first written.
 //!
-//! redb's own backend keeps the whole file in one vector. It copies the vector each time the file grows, so all of the
-//! vector takes real memory. That takes tens of megabytes for a log of a few kilobytes.
+//! redb's own backend keeps the whole file in one vector. When the file grows, redb copies the vector. The copy touches
+//! every page, so even unused pages take physical memory. A log of a few kilobytes then costs tens of megabytes.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -23,8 +23,9 @@ impl Delivery {
     /// ([`Delivery::has_begun`]).
     ///
     /// # Errors
-    /// The node cannot serve the request, and the refusal says why. No subscription was opened. If the subscription has
-    /// to wait until its vbuckets are readable, [`Delivery::poll`] returns the refusal later.
+    /// The node cannot serve the request, and the refusal says why. No subscription was opened. While the vbuckets are
+    /// not readable, the node cannot check the start position, and returns `Ok`. If the check fails later,
+    /// [`Delivery::poll`] returns the refusal.
     pub fn open(&mut self, open: &v1::Open) -> Result<SubscriptionId, Refusal> {
         let key = validate(open, self.readers.len())?;
         let id = self.insert(key, open, true);
@@ -52,8 +53,8 @@ impl Delivery {
         let (mut gaps, mut cursors) = (Vec::new(), Vec::new());
         for (vbucket, range) in ranges {
             let view = self.feeds.view(*vbucket);
-            // `is_latest` requests retained values. They come from this node's log, so the log must have reached
-            // `range.to`.
+            // With `is_latest`, the subscriber wants the retained values below `range.to`. This node has them only when
+            // its log has reached `range.to`.
             let lacks_values = range.is_latest && view.seen().end() < range.to;
             if !view.is_ready() || !view.is_whole() || view.is_relayed() || lacks_values {
                 let reason = format!("vbucket {vbucket} is not in sync at this node");
@@ -68,7 +69,7 @@ impl Delivery {
             (*from.at_mut(*vbucket), *to.at_mut(*vbucket)) = (first, range.to);
         }
         for gap in &mut gaps {
-            // Cut the gap at the requested end. The other node gets later gaps with the relayed messages.
+            // Cut the gap at the requested end. The subscriber's node learns of later gaps from the relay.
             gap.to = gap.to.min(to.at(vbucket_of(gap)).0);
         }
         let id = self.insert(key, &v1::Open::default(), false);
@@ -141,7 +142,8 @@ impl Delivery {
         gaps.retain(|gap| interest.may_want_vbucket(vbucket_of(gap)));
         subscription.progress.missed_messages += self.stats.count_gaps(&gaps);
         elsewhere.retain(|(vbucket, _)| interest.may_want_vbucket(*vbucket));
-        // Other nodes send the messages below `range.to`. So the reader takes only later offsets from the feeds.
+        // `elsewhere` lists the ranges of past messages that other nodes must send. The reader takes only the offsets
+        // after these ranges from the local feeds.
         for (vbucket, range) in &elsewhere {
             if let Some(resuming) = &mut resuming {
                 let from = resuming.from.at_mut(*vbucket);

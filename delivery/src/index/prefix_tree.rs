@@ -1,7 +1,7 @@
 //! A radix tree of byte strings. It finds all entries that are a prefix of a given text.
 //!
-//! One walk from the root finds them all. It ends at the first byte that no entry continues with. For most keys without
-//! a match, that is the first byte of the key. A walk never takes more steps than the text has bytes.
+//! One walk from the root finds them all. The walk ends as soon as the text differs from all entries. Most keys without
+//! a match already differ in their first byte. A walk never takes more steps than the text has bytes.
 //!
 //! **Invariant:** every knot (tree node) except the root has a slot that is not empty, or several knots below it. So
 //! the tree has fewer than two knots per entry, and the path to an entry is not longer than its text.
@@ -24,7 +24,8 @@ struct Knot<T> {
 }
 
 impl<T: Slot> PrefixTree<T> {
-    /// Calls `visit` for each stored prefix of `text`, shortest first, with its values and the rest of `text`.
+    /// Calls `visit` for each stored prefix of `text`, shortest first. `visit` gets the values of the prefix, and the
+    /// part of `text` after the prefix.
     pub(super) fn visit_prefixes_of<'a>(&self, mut text: &'a [u8], mut visit: impl FnMut(&T, &'a [u8])) {
         let mut knot = &self.root;
         loop {
@@ -107,8 +108,8 @@ impl<T> Knot<T> {
         &mut self.below[at].1
     }
 
-    /// Splits this tree node after `at` bytes of its label. A new child gets the rest of the label, the values and the
-    /// children. Does nothing if the label has no more bytes.
+    /// Splits this tree node after `at` bytes of its label. The node's values, its children and the rest of its label
+    /// move to a new child. Does nothing if `at` is the length of the label.
     fn split(&mut self, at: usize) {
         let (upper, lower) = self.label.split_at(at);
         let Some(&first) = lower.first() else { return };

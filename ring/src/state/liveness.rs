@@ -1,9 +1,9 @@
 //! Death and return of processes.
 //!
-//! Only an entry of the control log declares a process dead. A fenced process leaves every ISR, so that commits do not
-//! wait for it, and it leads nothing. But the process may only be paused or unreachable. So it stays eligible as a
-//! leader where it still holds all committed messages. When the process answers again, it returns under the same
-//! incarnation.
+//! Only an entry of the raft log declares a process dead (*fences* it). A fenced process leaves every ISR, so that
+//! commits do not wait for it, and it leads nothing. But the process may only be paused or unreachable. So it stays
+//! eligible to lead a vbucket as long as it holds all committed messages of that vbucket. When the process answers
+//! again, it returns under the same incarnation.
 //!
 //! A process that really died is replaced by a new one, with a new incarnation. Only the registration of the new
 //! process, or `Forget`, ends the eligibility of the old one.

@@ -4,7 +4,8 @@
 //! four bytes, little-endian, and then the message. fanout sends only [`Record`], and the instance sends only [`Ack`].
 //! Protobuf leaves out fields that are zero. So the acknowledgement of offset 0 in partition 0 is an empty message.
 //!
-//! The fuzz target `fanout_frames` compiles this file on its own, so it uses nothing else of this crate.
+//! The fuzz target `fanout_frames` compiles this file on its own. So this file must not import other parts of the
+//! crate.
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use prost::Message as _;
@@ -52,7 +53,8 @@ impl Record {
         Self { is_ack_request: true, ..Self::new(RecordId::ACK_REQUEST, Bytes::new()) }
     }
 
-    /// Appends the record as a frame. Returns false, and appends nothing, when the length does not fit into a frame.
+    /// Appends the record to `out` as a frame. Returns false, and appends nothing, when the record exceeds `i32::MAX`
+    /// bytes.
     pub(crate) fn append(&self, out: &mut BytesMut) -> bool {
         let Ok(len) = i32::try_from(self.encoded_len()) else { return false };
         out.extend_from_slice(&len.to_le_bytes());

@@ -6,7 +6,7 @@ use std::ops::Bound;
 
 use super::pattern::{is_system, matches, split};
 
-/// The last message of each topic that this gateway has delivered since its start. `!system` topics are not included.
+/// For each topic, the last message that this gateway has delivered. `!system` topics are not included.
 #[derive(Debug)]
 pub(super) struct Retained {
     /// The messages by topic, encoded as clients receive them.
@@ -14,7 +14,8 @@ pub(super) struct Retained {
     /// Memory of the topics and frames, in bytes.
     memory_bytes: usize,
     memory_bytes_max: usize,
-    /// Number of messages since the last report that were not retained because of `memory_bytes_max`.
+    /// Number of messages that did not fit into `memory_bytes_max`. The gateway resets it when it publishes its
+    /// statistics.
     pub(super) omitted: u64,
 }
 
@@ -26,8 +27,8 @@ impl Retained {
         Self { frames: BTreeMap::new(), memory_bytes: 0, memory_bytes_max, omitted: 0 }
     }
 
-    /// Replaces the message of a topic. When the new message does not fit, removes the old one, so that no subscriber
-    /// gets an outdated value.
+    /// Replaces the message of a topic. If the new message would exceed the memory limit, only removes the old one, so
+    /// that no subscriber gets an outdated value.
     pub(super) fn set(&mut self, topic: &str, frame: &[u8]) {
         if is_system(topic) {
             return;

@@ -7,7 +7,7 @@ use crate::chaos::{Arena, Scenario, without_gaps};
 use crate::error::HarnessError;
 
 const LIMIT: Duration = Duration::from_secs(60);
-/// After the kill, the clients receive the last replies of the killed nodes within this time.
+/// How long the scenario waits after the kill, so that replies in flight can reach the clients.
 const LAST_REPLIES: Duration = Duration::from_millis(50);
 
 pub(super) const SCENARIO: Scenario = Scenario {

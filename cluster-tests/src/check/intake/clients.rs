@@ -123,7 +123,8 @@ impl Intake {
         self.take_sighting(origin, at, (deliver.producer, deliver.sequence), sighting)
     }
 
-    /// Takes a delivered message. `stamp` has the message's producer and sequence number, if the payload contains them.
+    /// Records that a reader received a message. `stamp` has the producer and sequence number from the payload. A
+    /// message without a stamp is reported as a violation.
     pub(super) fn take_sighting(
         &mut self,
         origin: Origin,

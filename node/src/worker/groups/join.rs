@@ -71,7 +71,7 @@ pub(crate) fn group_name(name: &str) -> Result<GroupName, Refusal> {
     })
 }
 
-/// The refusal of a member that the group does not accept.
+/// Converts the error of a failed join to the refusal that the member receives.
 pub(super) fn of_join(group: &GroupName, error: &JoinError) -> Refusal {
     let code = match error {
         JoinError::Options(error) => return of_options(group, error),
@@ -95,7 +95,8 @@ pub(super) fn refusal(code: ErrorCode, group: &GroupName, mut reason: String) ->
     Refusal::new(code, format!("group {group}: {reason}"))
 }
 
-/// The patterns and key_partitions in canonical form, so that equal ones have equal bytes.
+/// Validates a group's patterns and key_partitions, and returns them in canonical form. In this form, equal interests
+/// have equal bytes.
 fn interest(
     group: &GroupName,
     patterns: &[Bytes],
