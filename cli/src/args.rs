@@ -82,7 +82,7 @@ pub(crate) enum Command {
     Top(TopArgs),
     /// Show the vbucket of a key, its replicas, and the subscribers that match.
     Explain(ExplainArgs),
-    /// Move all copies of a node to other nodes, and wait until the node is empty. Nothing is lost.
+    /// Move all replicas from a node to other nodes, and wait until the node is empty. Nothing is lost.
     Drain(DrainArgs),
     /// Remove a node that is empty or dead. Messages that only a dead node held are lost.
     Forget(ForgetArgs),
@@ -90,7 +90,7 @@ pub(crate) enum Command {
     Bench(BenchArgs),
     /// Make certificates for nodes and clients, to use TLS.
     Cert(CertArgs),
-    /// Make a token for a client, and print it with the line for the file `--access`.
+    /// Make a token for a client. Print the token, and the line to add to the `--access` file.
     Token,
     #[command(flatten)]
     Tool(Tool),
@@ -191,9 +191,9 @@ pub(crate) struct PushArgs {
     /// Maximum number of messages per second.
     #[arg(long, value_name = "N")]
     pub(crate) rate: Option<u64>,
-    /// Write all messages that were read but not committed to this file, in the order of stdin, to push them again later.
-    /// Messages without an answer are included and may be committed all the same. Messages over the size limit may be
-    /// missing.
+    /// Save in this file all messages that were read but not committed, in the order of stdin, to push them again
+    /// later. Messages without an answer are included, although they may be committed. Messages over the size limit may
+    /// be missing.
     #[arg(long, value_name = "FILE")]
     pub(crate) failed: Option<PathBuf>,
     /// Report only errors.
@@ -436,8 +436,8 @@ pub(crate) struct StatusArgs {
     /// Report only whether the node is ready, also by exit code: 0 if it is, 1 if not, 69 if no node answers.
     #[arg(long, conflicts_with = "json")]
     pub(crate) ready: bool,
-    /// Report only whether this node may stop now, also by exit code: 0 if it may, 1 and the reasons if not, 68 if
-    /// there is no such node, 69 if the state of the cluster is not known.
+    /// Report only whether NODE may stop now, and if not, why. Exit code: 0 if it may, 1 if not, 68 if there is no such
+    /// node, 69 if the state of the cluster is not known.
     #[arg(long, value_name = "NODE", conflicts_with_all = ["json", "ready"])]
     pub(crate) can_stop: Option<String>,
 }

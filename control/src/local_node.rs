@@ -1,6 +1,7 @@
 //! This process as a node of the cluster: its member id, the newest map that it knows, and the reason why it must end.
 //!
-//! Several tasks publish maps here. Their order does not matter, because each reader looks at the whole newest map.
+//! Several tasks publish cluster maps here, in any order. Only the newest map is kept. Skipping a map is harmless,
+//! because each map is complete.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -237,8 +238,8 @@ impl LocalNode {
     }
 }
 
-/// Whether `member` is still in the cluster according to `map`, or was replaced or forgotten. Returns `Ok` when the map
-/// is older than the member's registration, because the map then knows nothing about the member.
+/// Looks up in `map` whether `member` is still in the cluster, was replaced, or was forgotten. A map from before the
+/// member's registration cannot tell, so the result is then `Standing::Ok`.
 pub(super) fn standing(map: &ClusterMap, member: Member) -> pb::Standing {
     match map.node(member.node) {
         Some(node) if node.incarnation > member.incarnation => pb::Standing::Replaced,

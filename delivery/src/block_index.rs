@@ -74,7 +74,8 @@ impl BlockIndex {
         }
     }
 
-    /// Removes an offset range of the feed's oldest block, `seq`. Returns false when the index lacks this range.
+    /// Removes the offsets of `run` from the index. `run` belongs to block `seq`, which the feed evicts. Returns false
+    /// when the index does not start with this run.
     #[inline]
     pub(crate) fn evict(&mut self, run: &Run, seq: BlockSeq) -> bool {
         let front = if self.oldest.is_some() { &mut self.oldest } else { &mut self.newest };

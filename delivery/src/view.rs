@@ -1,10 +1,10 @@
 //! Views: the part of each vbucket that this node's readers can see, and the block that holds each offset.
 //!
-//! When this node has an in-sync copy of a vbucket, its readers see the log. Otherwise they see the blocks that another
-//! node relays. A copy that is not in sync yet grows in the same feed, hidden from readers.
+//! When this node has an in-sync replica of a vbucket, its readers see the log. Otherwise they see the blocks that
+//! another node relays. While a replica catches up, its blocks enter the feed too, but are hidden from readers.
 //!
-//! The blocks of the log and the relayed blocks are in the same feed. So a reader receives the messages of each vbucket
-//! in order, also when it changes between the log and the relayed blocks.
+//! The blocks of the log and the relayed blocks are in the same feed. So the messages of each vbucket stay in order,
+//! even when a reader switches between the log and a relay.
 
 use broky_proto::id::{Epoch, Lineage, Offset, VBucketId};
 use broky_proto::v1;
@@ -71,7 +71,7 @@ impl Line {
         }
     }
 
-    /// Continues in another lineage, with higher offsets. Blocks that were readable remain readable.
+    /// Switches to another lineage, and advances the end to at least `next`. Blocks of the old lineage remain readable.
     fn continue_in(&mut self, lineage: Lineage, base: Offset, next: Offset) {
         self.lineage = lineage;
         self.base = base;
@@ -109,12 +109,12 @@ pub struct History {
 pub enum Kind {
     /// Part of this node's log. Readers see the block.
     Log,
-    /// Part of this node's log, but readers do not see the block. Either this node's copy of the vbucket is not in
-    /// sync, or readers received these messages from another node.
+    /// Part of this node's log, but readers do not see the block. Either this node's replica is not in sync, or another
+    /// node has already relayed the block's messages to the readers.
     Hidden,
     /// Not part of this node's log. Another node relayed the block, or this shard copied it for readers that switch
-    /// from a relay to the log. `Block::runs` also covers messages that were left out because no reader here wants
-    /// them.
+    /// from a relay to the log. The block can omit messages that no reader on this node wants. `Block::runs` still
+    /// includes the offsets of the omitted messages.
     Relayed,
 }
 
@@ -126,8 +126,8 @@ pub struct View {
     log: Line,
     /// The first block of the feed that can belong to the log.
     pub(crate) since: BlockSeq,
-    /// The offsets and blocks that readers see, while these differ from the log: during and after a relay from another
-    /// node, and after the log was replaced. `None` again when the differing blocks are evicted.
+    /// The offsets and blocks that readers see, if these differ from `log`. They differ during and after a relay from
+    /// another node, and after the log was replaced. Becomes `None` when the differing blocks are evicted.
     relayed: Option<Box<Line>>,
     is_relayed: bool,
     /// From this block on, `log` and `relayed` contain the same blocks.
@@ -140,8 +140,8 @@ impl View {
         self.epoch = epoch;
     }
 
-    /// Whether readers here can see all committed messages. This node then leads the vbucket, has an in-sync copy, or
-    /// receives the messages from another node.
+    /// Whether readers on this node can see all committed messages. That is the case when this node leads the vbucket,
+    /// has an in-sync replica, or receives the messages through a relay.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         self.is_ready
@@ -174,8 +174,8 @@ impl View {
         v1::Cursor { vbucket, lineage, epoch: self.epoch.0, offset: offset.0 }
     }
 
-    /// Whether this node's log has reached the offsets that readers have seen; always true while another node relays
-    /// the vbucket. When a replica joins the ISR, its high watermark can still be behind the relayed messages.
+    /// Whether this node's log has caught up with the offsets that readers see. Just after a relay ends, the log can
+    /// still be behind the relayed messages. Always true during a relay.
     pub(crate) fn is_whole(&self) -> bool {
         self.is_relayed || self.log.end >= self.seen().end
     }
@@ -223,7 +223,7 @@ impl View {
         }
     }
 
-    /// Starts an empty log at the offset `base`. Blocks before `since` do not belong to the new log.
+    /// Starts an empty log at the offset `base`. `since` is the first block of the feed that can belong to the new log.
     pub(crate) fn begin_log(&mut self, lineage: Lineage, epoch: Epoch, base: Offset, since: BlockSeq) {
         let log = Line::new(lineage, base);
         if self.is_relayed {
@@ -262,7 +262,7 @@ impl View {
         self.is_relayed
     }
 
-    /// Shows readers the blocks that another node relays, from `next` on.
+    /// Switches readers to the blocks that another node relays. The relayed messages start at offset `next`.
     pub(crate) fn begin_relayed(&mut self, history: History, next: Offset) {
         let History { lineage, epoch, base } = history;
         match &mut self.relayed {
@@ -296,7 +296,7 @@ impl View {
         }
     }
 
-    /// Shows readers the log again, after the last relayed block.
+    /// Ends the relay. After the last relayed block, readers continue in this node's log.
     pub(crate) fn return_to_log(&mut self) {
         self.is_relayed = false;
         self.is_ready = true;
@@ -307,7 +307,8 @@ impl View {
         }
     }
 
-    /// Drops the relayed messages, because no client here wants the vbucket any more.
+    /// Ends the relay, and forgets the relayed offsets. Call this when no client of this node wants the vbucket any
+    /// more.
     pub fn end_relayed(&mut self) {
         if self.is_relayed {
             self.relayed = None;

@@ -44,8 +44,7 @@ pub(crate) struct Admin {
     pub(crate) control: Control,
     pub(crate) address: String,
     pub(crate) config: NodeConfig,
-    /// The inboxes through which this server sends questions to the worker threads. Empty until the workers have
-    /// started.
+    /// The inbox of each worker thread, for requests such as `ToWorker::Logs`. Empty until the workers have started.
     pub(crate) inboxes: Arc<OnceLock<Vec<Inbox>>>,
     pub(crate) client_port: Arc<Port>,
     pub(crate) admin_port: Arc<Port>,
@@ -91,7 +90,8 @@ impl Admin {
         Some(expires.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs())
     }
 
-    /// Sends a question to each worker in turn, and returns the answers. `None` when a worker does not answer.
+    /// Sends a request, such as `ToWorker::Logs`, to each worker in turn, and returns the answers. `None` when a worker
+    /// does not answer.
     pub(crate) async fn ask_workers<T>(&self, question: impl Fn(oneshot::Sender<T>) -> ToWorker) -> Option<Vec<T>> {
         let mut answers = Vec::new();
         for inbox in self.inboxes.get().into_iter().flatten() {
@@ -101,8 +101,8 @@ impl Admin {
     }
 }
 
-/// Sends a question to a worker, and returns the answer. `None` when the worker does not answer within
-/// [`STATS_TIMEOUT`].
+/// Sends a request to a worker, and returns the answer. `question` builds the request from the reply channel. `None`
+/// when the worker does not answer within [`STATS_TIMEOUT`].
 pub(crate) async fn ask<T>(inbox: &Inbox, question: impl FnOnce(oneshot::Sender<T>) -> ToWorker) -> Option<T> {
     let (answer, answered) = oneshot::channel();
     inbox.send(question(answer)).ok()?;

@@ -16,8 +16,8 @@ use crate::shard::Shard;
 
 type Ranges = Vec<(VBucketId, Range)>;
 
-/// Requests to other nodes for *history*: messages from before a subscription opened. `open` has the sent requests, and
-/// `waiting` has those for vbuckets without a leader.
+/// Requests to other nodes for *history*: messages from before a subscription opened. `open` has the requests that were
+/// sent. `waiting` has the requests that cannot be sent yet, because their vbuckets have no leader.
 #[derive(Debug, Default)]
 pub(crate) struct Histories {
     next: u64,
@@ -91,17 +91,19 @@ impl Shard {
         }
     }
 
-    /// Whether a request for older messages still waits for the leader to report their first offset. Until then, this
-    /// node cannot confirm the subscription, because the confirmation contains that offset.
+    /// Whether the history request `name` still waits for the leader to report the offsets at which the history starts.
+    /// This node needs these offsets to confirm the subscription.
     #[must_use]
     pub fn is_history_unheard(&self, name: HistoryId) -> bool {
         let open = self.upstreams.histories.open.get(&name);
         open.is_some_and(|(id, vbuckets)| self.delivery.filling(*id).is_some_and(|it| it.is_unheard(vbuckets)))
     }
 
-    /// The number of deliveries of older messages that wait to be sent to the subscriber. `None` when the subscription
-    /// no longer needs the messages. 0 until the leader has reported the first offset, so that the caller keeps reading
-    /// the leader's stream.
+    /// The number of deliveries that are queued for the subscriber of the history request `name`. `None` when the
+    /// subscription no longer needs the history.
+    ///
+    /// The caller stops reading from the leader while this number is high. The subscription cannot begin without the
+    /// leader's start offsets, so the number is 0 until they arrive.
     #[must_use]
     pub fn history_backlog(&self, name: HistoryId) -> Option<usize> {
         let (id, vbuckets) = self.upstreams.histories.open.get(&name)?;

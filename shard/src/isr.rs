@@ -9,10 +9,11 @@
 //! - It is in an ISR, but for a second it had no link on which it got every block. So a link that breaks repeatedly
 //!   counts as no link.
 //!
-//! A follower is in sync or out of sync for all vbuckets on its link. It joins an ISR when it holds three things: all
-//! committed messages, all messages that the leader's epoch began with, and the state of the producers. A new leader
-//! needs this state to recognise retries. When a follower lacks only the blocks that are on their way to it, commits
-//! wait for it until the next round of proposals. Otherwise constant load could keep it outside the ISR for ever.
+//! A follower is in sync or out of sync for all vbuckets on its link. To join an ISR, it must hold all committed
+//! messages, and all messages that the leader had at the start of its epoch. It must also hold the state of the
+//! producers, so that it can recognise retries if it becomes the leader. When a follower lacks only the blocks that are
+//! on their way to it, commits wait for it until the next round of proposals. Otherwise constant load could keep it
+//! outside the ISR for ever.
 //!
 //! A leader never proposes an ISR below `min_isr`. Otherwise it could end up alone and unable to commit, although the
 //! other replicas may reach one another. It offers to resign instead. The control plane removes dead processes from the
@@ -45,21 +46,21 @@ pub const IDLE_PERIOD: Duration = Duration::from_secs(8);
 /// The shortest pause between two calls of [`Shard::handle_tick`]. It applies, for example, while a follower is slow or
 /// out of sync.
 pub const TICK: Duration = Duration::from_millis(50);
-/// While this shard has no matching message to relay to a node, it sends that node its current offsets at this
-/// interval.
+/// How often this shard reports its current offsets on a relay that has no matching message to send.
 const PASS_PERIOD: Duration = Duration::from_secs(1);
-/// Catch-up work that a link may do in each [`TICK`] while vbuckets have too few in-sync copies. Each message counts as
-/// its length plus 512 bytes (`MESSAGE_WORK`). So a link can copy 400 MiB/s of messages of 1 KiB, or 140 MiB/s of
-/// messages of 128 B. This work takes a third of a core at the leader, and as much at the follower. Half of this value
-/// would be too little. A restarted follower that must copy 512 MiB of small messages would then need more than ten
-/// seconds.
+/// How many bytes a link may copy per [`TICK`] to a follower that catches up. Applies while vbuckets have too few
+/// in-sync replicas. Each message is charged its length plus 512 bytes (`MESSAGE_WORK`).
+///
+/// That allows about 400 MiB/s with messages of 1 KiB, or 140 MiB/s with messages of 128 B. Copying at this rate takes
+/// a third of a core, at both the leader and the follower. With half this limit, a restarted follower would need more
+/// than ten seconds for 512 MiB of small messages.
 const CATCH_UP_PER_TICK: usize = 32 << 20;
-/// Catch-up work that a link may do in each [`TICK`], in bytes, while its vbuckets have enough in-sync copies. The link
-/// then only moves copies to another node. That is not urgent, and more work would delay pushes.
+/// Replaces [`CATCH_UP_PER_TICK`] while a link's vbuckets have enough in-sync replicas. The follower then catches up
+/// only because replicas move to its node. A move is not urgent, and faster copying would delay pushes.
 const MOVE_PER_TICK: usize = 1 << 20;
 
-/// A leader without a link to any other replica waits at least this long before it offers to resign. Links take a while
-/// to open. So the wait restarts when the vbucket's assignment changes, or when a dead or drained node returns.
+/// A leader without a link to any other replica waits at least this long before it offers to resign. The wait gives new
+/// links time to open. It restarts when the vbucket's assignment changes, or when a dead or drained node returns.
 const ALONE_MIN: Duration = Duration::from_millis(1_500);
 
 /// The results of one round of proposals, besides the proposals themselves.
@@ -67,7 +68,8 @@ const ALONE_MIN: Duration = Duration::from_millis(1_500);
 struct Findings {
     /// The links whose followers are still outside an ISR.
     joining: Vec<SessionId>,
-    /// The vbuckets whose commits may no longer wait for a joining follower. Their high watermarks must be recomputed.
+    /// The vbuckets in which commits now wait for a different set of joining followers. The high watermarks of these
+    /// vbuckets must be recomputed.
     released: Vec<VBucketId>,
 }
 
@@ -87,15 +89,16 @@ impl Shard {
         }
     }
 
-    /// Advances the shard's clock. During a pause of [`IDLE_PERIOD`], no tick advances the clock. In such a pause, call
-    /// this before each change of the shard, except a push.
+    /// Advances the shard's clock. An idle shard ticks only once per [`IDLE_PERIOD`], so its clock falls behind. Call
+    /// this before each change of an idle shard, except before a push.
     pub fn handle_time(&mut self, now: Timestamp) {
         self.now = self.now.max(now);
     }
 
-    /// Whether every follower is in sync and answers quickly, and this shard reads from no other node.
+    /// Whether the shard can tick less often. For that, every follower must be in sync and answer quickly. Also, this
+    /// shard must not read a relay or a history from another node.
     fn is_calm(&self) -> bool {
-        // If a frame waits for its acknowledgement longer than `TICK`, the follower may be silent.
+        // A frame that is unacknowledged after one `TICK` may time out soon, so the shard must tick often.
         let is_calm = |session: &Session| {
             let is_answered = session.waits_since().is_none_or(|since| self.now.since(since) < TICK);
             session.is_synced_throughout() && !session.has_joiners && is_answered
@@ -106,8 +109,10 @@ impl Shard {
             && !self.has_histories()
     }
 
-    /// Whether a follower got messages since the last tick, another node reads from this shard, or a subscription waits
-    /// for a vbucket.
+    /// True in each of these cases:
+    /// - This shard has sent messages to a follower since the last tick.
+    /// - This shard relays to another node.
+    /// - A subscription waits for a vbucket that this node cannot serve yet.
     fn has_traffic(&self) -> bool {
         self.leading.sessions.values().any(|session| session.has_sent_messages)
             || self.delivery.has_relays()
@@ -122,8 +127,8 @@ impl Shard {
             self.periodic.busy_at = self.now;
         }
         let is_idle = self.now.since(self.periodic.busy_at) >= IDLE_AFTER;
-        // Also restart the timeouts after an idle period. A push does not advance the clock, so the first block has an
-        // outdated send time, and would time out too early.
+        // Restart the timeouts if this worker was stalled or idle. An idle shard's clock is behind, and a push does not
+        // advance it. So the first block after the idle time has an outdated send time, and would time out too early.
         if self.leading.followers.handle_tick(self.now, due) || self.periodic.is_idle {
             self.leading.sessions.values_mut().for_each(|session| session.restart_timeouts(self.now));
         }
@@ -210,7 +215,8 @@ impl Shard {
     fn propose(&mut self, out: &mut Outbox) {
         let has_joiners = self.leading.sessions.values().any(|session| session.has_joiners);
         let Some(round) = self.leading.followers.begin_round(self.now, has_joiners) else { return };
-        // This round may advance high watermarks, and a high watermark must not include messages of an open block.
+        // Seal the open blocks first. This round may advance high watermarks, and a high watermark must not pass
+        // messages of an open block.
         self.flush(out);
         let considered = self.leading.sessions.iter().filter(|(_, s)| round.is_again || s.has_joiners);
         let sessions: Vec<(SessionId, Member)> = considered.map(|(id, s)| (*id, s.member)).collect();
@@ -278,8 +284,8 @@ impl Shard {
         let leaves: Vec<Member> = isr.members.iter().copied().filter(|member| leaving.contains(member)).collect();
         let left = isr.members.len() + joins.len() - leaves.len();
         if left < isr.min && (!leaves.is_empty() || is_alone) {
-            // Offer to resign at most `BATCH_MAX` vbuckets at a time. The rest follow after the control plane has
-            // decided on this batch.
+            // Offer to give up the lead of at most `BATCH_MAX` vbuckets at a time. The other vbuckets follow after the
+            // control plane has decided on this batch.
             if *is_again && out.proposals.resign.len() < BATCH_MAX {
                 out.proposals.resign.push((vbucket, leader.epoch()));
             }
@@ -288,8 +294,9 @@ impl Shard {
         out.proposals.isr_changes.extend(leader.propose(&joins, &leaves).map(|proposal| change(vbucket, proposal)));
     }
 
-    /// Whether this leader is cut off from the other replicas of the vbucket. Two things must hold. No link replicates
-    /// the vbucket, and this leader cannot reach some live replica that is eligible to lead.
+    /// Whether this leader is cut off from the other replicas of the vbucket. Both conditions must hold:
+    /// - No link replicates the vbucket.
+    /// - At least one live replica is eligible to lead, but is unreachable for this leader.
     fn is_cut_off(&self, vbucket: VBucketId, leaving: &[Member]) -> bool {
         let assignment = self.cluster.assignment(vbucket);
         if self.now.since(assignment.since.max(self.leading.followers.returned_at())) < ALONE_MIN {

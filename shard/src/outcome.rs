@@ -1,7 +1,8 @@
-//! Outcomes: the result of each message of a request, in a compact form.
+//! Outcomes: the result of each message of a push request.
 //!
-//! Most messages of a request are committed. So each shard or node reports only the exceptions in its part of the
-//! request. When all parts have reported, [`Collector`] adds the committed messages. Each message gets exactly one
+//! A request is divided into *parts*, one for each shard or node that handles some of its messages. Most messages
+//! simply commit. So the result of a part lists only the *exceptions*: duplicates, rejections and unknown outcomes.
+//! When all results have arrived, [`Collector`] reports all other messages as committed. Each message gets exactly one
 //! outcome.
 
 use broky_proto::v1::{self, ErrorCode, OutcomeKind};
@@ -20,7 +21,7 @@ pub enum ExceptionKind {
         /// The reason, as text for people.
         reason: String,
     },
-    /// The message may be stored or not.
+    /// It is unknown whether the message is stored.
     Unknown {
         /// The reason, as a stable code for programs.
         code: ErrorCode,
@@ -41,9 +42,9 @@ pub struct Exception {
 /// The result of one shard's part of a request. All messages that `exceptions` does not list are committed.
 #[derive(Clone, PartialEq, Default, Debug)]
 pub struct PartOutcome {
-    /// Number of messages in the part.
+    /// Number of messages in this part of the request.
     pub messages: u32,
-    /// The messages with another outcome than a plain commit, ascending by index.
+    /// The messages with an outcome other than a plain commit, sorted by their index in the request.
     pub exceptions: Vec<Exception>,
     /// Where the messages are stored, if the request asked for positions.
     pub positions: Vec<v1::Position>,
@@ -111,7 +112,8 @@ impl Collector {
         self.missing == 0
     }
 
-    /// Returns the outcomes collected so far as one part, to answer a push that another node forwarded.
+    /// Merges the outcomes collected so far into one [`PartOutcome`]. This is the answer to a push that another node
+    /// forwarded.
     #[must_use]
     pub fn into_part(self) -> PartOutcome {
         let messages = self.messages - self.missing;

@@ -1,5 +1,5 @@
-//! `broky tools link DIR`: creates links to this program, named after the tools that broky replaces. A program that is
-//! started through such a link runs the tool with this name.
+//! `broky tools link DIR`: creates symbolic links to the `broky` binary. Each link has the name of a tool that broky
+//! replaces. When started through such a link, broky acts as that tool.
 
 use std::ffi::{OsStr, OsString};
 use std::fs;

@@ -31,7 +31,7 @@ pub(super) struct Facts {
     pub(super) memory_used_bytes: Option<u64>,
     pub(super) memory_max_bytes: Option<u64>,
     pub(super) access_hash: Option<String>,
-    /// Whether this node's `--access` file differs from that of most nodes, or no version of the file has a majority.
+    /// True when this node reports an `--access` file that at most half of the reporting nodes have.
     pub(super) access_differs: bool,
 }
 
@@ -45,7 +45,8 @@ struct Answers {
     status: Option<Status>,
 }
 
-/// Asks every node that may be alive. The results are in the order of the nodes in `status`.
+/// Fetches the status and the log offsets from every node that may be alive. The results are in the order of the nodes
+/// in `status`.
 pub(super) fn gather(status: &Status, admin: &str) -> Vec<Facts> {
     let nodes = &status.cluster.nodes;
     // Reuse `admin` for the node that sent `status`, because its advertised address may not work from here.
@@ -95,8 +96,8 @@ impl Facts {
     }
 }
 
-/// Marks each node whose access file differs from that of the majority. Without a majority for one file, marks all
-/// nodes. Nodes that report no hash do not count.
+/// Sets `access_differs` for each node, unless more than half of the nodes have the same access file as that node.
+/// Ignores nodes that report no hash of their file.
 fn mark_access(facts: &mut [Facts]) {
     let hashes: Vec<_> = facts.iter().filter_map(|facts| facts.access_hash.clone()).collect();
     for node in facts {
@@ -105,7 +106,7 @@ fn mark_access(facts: &mut [Facts]) {
     }
 }
 
-/// Computes the lag of each node from the logs of all nodes: the number of messages that its copies lack.
+/// Computes each node's lag: the number of messages that the node's replicas lack. `logs` has one entry per node.
 fn lags(logs: &[Option<Vec<HeldLog>>]) -> Vec<Option<u64>> {
     let mut furthest: BTreeMap<u16, HeldLog> = BTreeMap::new();
     for log in logs.iter().flatten().flatten() {

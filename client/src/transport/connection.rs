@@ -25,9 +25,9 @@ const FRAME_BYTES_MAX: u32 = 1 << 20;
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
 /// The largest flow-control window that HTTP/2 allows.
 const WINDOW_BYTES_MAX: u32 = (1 << 31) - 1;
-/// Minimum flow-control window of a connection. The windows of the streams already limit the unread data. But the h2
-/// crate derives from this window how many tiny frames may be unread. Above that number, h2 assumes an attack and
-/// closes the connection. With 64 MiB, a stream full of tiny frames stays below that number.
+/// Minimum flow-control window of a connection. The h2 crate allows a number of unread tiny frames that depends on this
+/// window. Above that number, h2 assumes an attack and closes the connection. With 64 MiB, a stream full of tiny frames
+/// stays below that number. The windows of the streams still limit the unread data.
 const CONNECTION_WINDOW_BYTES_MIN: u32 = 64 << 20;
 
 /// A connection error that contains one of these texts is caused by wrong TLS settings, so a retry cannot help. "this

@@ -58,14 +58,14 @@ impl Verdict {
         self.rules.push(Rule { what: what.into(), measured: measured.to_string(), is_kept });
     }
 
-    /// Adds the rule that the event `what` never happens. `violations` counts how often the event happened.
+    /// Records in this verdict whether the rule "no `what`" held. The rule fails unless `violations.count` is 0.
     pub fn never(&mut self, what: &str, violations: &Violations) {
         self.rule(format!("no {what}"), violations.count, violations.count == 0);
         self.notes.extend(violations.examples.iter().map(|words| format!("{what}: {words}")));
     }
 
-    /// Adds the rule that the given percentile of the durations is at most `limit`. The rule fails when there are no
-    /// durations.
+    /// Records in this verdict whether the given percentile of `durations` is at most `limit`. This rule fails when
+    /// `durations` is empty. Does nothing if the verdict ignores time limits.
     pub fn bound(&mut self, what: &str, durations: &[Duration], percent: usize, limit: Duration) {
         if self.is_timed {
             let value = percentile(durations, percent);
@@ -80,7 +80,8 @@ impl Verdict {
         self.figures.push((what.into(), measured.to_string()));
     }
 
-    /// Adds the distribution of durations, without a rule.
+    /// Records the median, the 99th percentile and the maximum of `durations`. They are for information only, and
+    /// cannot fail the run.
     pub fn spread(&mut self, what: impl Into<String>, durations: &[Duration]) {
         self.figure(what, spread(durations));
     }

@@ -2,7 +2,7 @@
 //!
 //! In the log, the sequences and offsets of one producer and key_partition rise together. All messages of a
 //! key_partition are in the same vbucket, because the key_partition's token selects the vbucket. [`super::walk`] checks
-//! another rule: within a session, the offsets of a vbucket only rise.
+//! another rule: within one session (one subscription stream), a reader gets the offsets of a vbucket in rising order.
 //!
 //! The checker judges each lineage by itself. After a lineage was lost, clients can retry its messages, and the next
 //! lineage then stores them at higher offsets than newer messages. The checker does not judge messages that were pushed
@@ -39,7 +39,7 @@ pub(super) fn judge_log(log: &Log<'_>, findings: &mut Findings) {
         let mut highest: Option<&(Spot, &Entry)> = None;
         for it in of_stream {
             match highest {
-                // One message with two offsets is not an ordering error: `offsets` reports it as a duplicate.
+                // One message at two offsets is a duplicate, not an ordering error. The `offsets` check reports it.
                 Some((_, entry)) if entry.message == it.1.message => continue,
                 Some((spot, _)) if spot.offset > it.0.offset => {}
                 Some(_) | None => {

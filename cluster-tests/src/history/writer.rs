@@ -59,7 +59,7 @@ impl HistoryWriter {
         written
     }
 
-    /// Appends the line of a record from [`encode`].
+    /// Appends a line that [`encode`] has produced.
     ///
     /// # Errors
     /// When the file cannot be written.

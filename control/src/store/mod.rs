@@ -161,8 +161,8 @@ pub(crate) struct Store {
     database: Arc<Database>,
     /// The file of the database. `None` when the database is in memory.
     path: Option<Arc<Path>>,
-    /// Whether a snapshot of the raft leader is arriving. True from the first part of the snapshot until the snapshot
-    /// is stored or has failed.
+    /// Whether this process is receiving a snapshot from the raft leader. True from the first part of the snapshot
+    /// until the snapshot is stored or has failed.
     is_receiving: Arc<watch::Sender<bool>>,
 }
 
@@ -212,7 +212,7 @@ impl Store {
 
     fn open_unchecked(path: &Path) -> Result<(Self, Header), StoreError> {
         let damaged = |what: &str| StoreError::Damaged { path: path.to_owned(), what: what.to_owned() };
-        // After a node was killed, this takes longer: redb then rebuilds the index of its free pages.
+        // Opening takes longer if the previous process was killed, because redb then rebuilds its index of free pages.
         let database = builder().open(path).map_err(|error| opening(path, error))?;
         let store = Self::of(database, Some(path));
         let header: Header = match store.meta(HEADER) {
@@ -239,7 +239,8 @@ impl Store {
         }
     }
 
-    /// Changes the database atomically. Returns when the change is stored.
+    /// Runs `change` in one transaction, and commits the transaction. With `Durability::Immediate`, the change is
+    /// synced before this call returns.
     fn write<T>(
         &self,
         durability: Durability,

@@ -31,7 +31,7 @@ use rules::{Rules, TokenHash};
 /// How often the node checks whether the access file has changed.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// The option of a consumer group that names the key of its dead letters.
+/// The name of a consumer group option. The option's value is the key to which the group pushes dead letters.
 const DEAD_LETTER: &str = "dead_letter_key";
 
 /// The credentials of a call.
@@ -51,14 +51,14 @@ pub(crate) enum Credential {
 #[derive(Debug)]
 pub struct Access {
     file: Option<PathBuf>,
-    /// The version of the access file just before the node read it at its start.
+    /// The result of [`version_of`] for the access file, taken just before the first read of the file.
     first_version: Option<[i128; 4]>,
     rules: RwLock<(u64, Arc<Rules>)>,
     /// The number of rejected calls: without an identity, or with a wrong one.
     refused: AtomicU64,
     /// The number of messages and calls that the permissions or limits of a user did not allow.
     denied: AtomicU64,
-    /// Limits the log lines about rejected calls.
+    /// Limits how often the node logs a rejected call.
     complaints: Seldom,
 }
 

@@ -63,7 +63,7 @@ impl ClusterState {
         self.map.copies = copies;
         self.map.version = self.version();
         let min_isr = self.goal().min_isr;
-        // A higher `min_isr` applies at once, but never exceeds the number of replicas that exist.
+        // Raise each vbucket's `min_isr` at once, but not above the vbucket's current number of replicas.
         self.edit_all(|vbucket| {
             let replicas = u8::try_from(vbucket.replicas.len()).unwrap_or(u8::MAX);
             vbucket.min_isr = vbucket.min_isr.max(min_isr.min(replicas));

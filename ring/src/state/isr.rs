@@ -5,8 +5,8 @@
 //! processes of their nodes, and must not be fenced (KIP-841, KIP-903). So when a follower restarts while the leader
 //! proposes to add it, the change is rejected.
 //!
-//! A leader gets one proposal per ISR version: the version also rises when the proposed ISR is rejected. A learner
-//! becomes a replica when it enters the ISR, so an incomplete copy never counts as a replica.
+//! Each ISR version allows only one proposal, because the version rises even when the proposed ISR is rejected. A
+//! learner becomes a replica when it enters the ISR, so an incomplete copy never counts as a replica.
 //!
 //! Committed messages are safe only if leaders also follow two rules:
 //! - The high watermark is the least log end over the committed ISR *and* every ISR that is proposed but not yet
@@ -59,17 +59,17 @@ pub enum IsrRefusal {
         /// The node without a copy.
         node: NodeId,
     },
-    /// The proposed ISR names a process that may not be in an ISR. Propose the change without it.
+    /// The proposed ISR names a process that is not allowed in an ISR. Propose the change without that process.
     #[error("{member} may not be in sync: {reason}")]
     Ineligible {
-        /// The process that may not be in the ISR.
+        /// The process that is not allowed in the ISR.
         member: Member,
-        /// The reason why the process may not be in an ISR.
+        /// Why the process is not allowed in the ISR.
         reason: Ineligible,
     },
 }
 
-/// Why a process may not be in an ISR.
+/// Why a process is not allowed in an ISR.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error, Serialize, Deserialize)]
 pub enum Ineligible {
     /// The process's node is not registered.

@@ -1,4 +1,5 @@
-//! `fanout`: shares the records of a topic among service instances, behind the TCP protocol of fanout.
+//! `broky fanout`: a daemon that distributes the records of a topic among the instances of a service. The instances
+//! connect to the daemon with the TCP protocol of the original fanout tool.
 //!
 //! Each connected instance is a member of a consumer group of broky. So several daemons with one `--id` share the work,
 //! and a daemon that dies loses nothing: the group delivers that daemon's unacknowledged records to other instances.
@@ -107,7 +108,8 @@ impl Fanout {
         }
     }
 
-    /// Reports the begin and the end of an outage of broky, as one of the instances sees it.
+    /// Prints a line to stderr when `member` has been unable to reach broky for [`OUTAGE_MIN`]. Prints another line
+    /// when broky answers again.
     fn report_outage(&self, member: &GroupMember) {
         let outage = member.outage().filter(|outage| outage.since.elapsed() >= OUTAGE_MIN);
         let was_reported = self.is_outage_reported.swap(outage.is_some(), Ordering::Relaxed);
@@ -150,8 +152,8 @@ async fn serve_until_signal(args: &FanoutArgs) -> anyhow::Result<()> {
         never = keep_group(&fanout) => match never {},
     };
     source.finish().await;
-    // Closing the client removes our instances from the group. Other daemons then get the unacknowledged records at
-    // once.
+    // Closing the client removes this daemon's service instances from the consumer group. The group then at once
+    // redelivers the unacknowledged records to the instances of other daemons.
     client.close().await;
     ending.outcome()
 }

@@ -151,8 +151,9 @@ impl<'a> Pusher<'a> {
             first += stored as u64;
             let Some(Err(error)) = outcomes.into_iter().nth(stored) else { continue };
             let is_old = matches!(error, PushError::Rejected { code: ErrorCode::OutOfSequence, .. });
-            // After an error, continue in a new producer epoch. `OutOfSequence` can mean that an earlier process used a
-            // far higher epoch, because the clock was set back since. Raise the epoch exponentially to catch up.
+            // After an error, continue in a new producer epoch. Epochs start at the current time. If the clock was set
+            // back, an earlier process has used a far higher epoch, and broky answers `OutOfSequence`. Then raise the
+            // epoch exponentially to catch up.
             self.epoch = self.epoch.saturating_add(if is_old { 1 << attempts.failures().min(20) } else { 1 });
             if self.must_leave_out(&error) {
                 say!("kafka: {}: the record at offset {first} is left out: {error}", self.partition.place());

@@ -71,7 +71,7 @@ fn check(code: i16) -> Result<(), KafkaError> {
     ResponseError::try_from_code(code).map_or(Ok(()), |error| Err(KafkaError::Refused(error)))
 }
 
-/// The end of a partition to ask for.
+/// Selects the earliest or the latest offset of a partition in a `ListOffsets` request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum End {
     /// The offset of the oldest record.

@@ -1,8 +1,8 @@
-//! Divides fetched records into runs, which are pushed in one request each.
+//! Divides fetched Kafka records into *runs*: records with consecutive offsets. Each run becomes one push request.
 //!
-//! The sequence of a record is its offset plus one, because sequences start at 1. In a request, each message has the
-//! sequence after the previous one. So a run ends where Kafka's offsets have a hole: compaction removes records, and
-//! transactions need offsets for their markers.
+//! A record's producer sequence number is its Kafka offset plus one, because sequence numbers start at 1. Within a
+//! request, sequence numbers must be consecutive. So a run ends at each hole in Kafka's offsets. Compaction and
+//! transaction markers leave such holes.
 
 use broky_client::Message;
 use bytes::Bytes;

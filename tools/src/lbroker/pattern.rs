@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, HashMap};
 
 const SYSTEM_PREFIX: &str = "!system";
 
-/// Whether a topic or pattern begins with `!system`. Only such patterns match such topics.
+/// Whether a topic or pattern begins with `!system`. A `!system` topic matches only `!system` patterns.
 pub(super) fn is_system(topic: &str) -> bool {
     topic.starts_with(SYSTEM_PREFIX)
 }
@@ -59,12 +59,13 @@ pub(super) struct PatternId(pub(super) usize);
 
 /// An index that finds the patterns that match a topic.
 ///
-/// A topic is compared only with the patterns whose text before the first wildcard is a prefix of the topic. A pattern
-/// without a wildcard costs nothing for other topics.
+/// Patterns with wildcards are grouped by their prefix: the text before the first wildcard. A lookup tries a group only
+/// if the topic starts with the group's prefix. Patterns without wildcards take one hash lookup in total.
 #[derive(Default, Debug)]
 pub(super) struct PatternSet {
     exact: HashMap<Box<str>, PatternId>,
-    /// The patterns with wildcards, by the text before the first wildcard.
+    /// The patterns with wildcards. The key is the text before the first wildcard. Each entry of the value holds the
+    /// rest of one pattern, and that pattern's id.
     globs: HashMap<Box<str>, Vec<(Box<str>, PatternId)>>,
     /// For each length in bytes, the number of keys in `globs` with this length.
     prefix_lens: BTreeMap<usize, usize>,

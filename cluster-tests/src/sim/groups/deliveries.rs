@@ -31,7 +31,7 @@ impl Response {
         self.rest.gaps.push(v1::Gap { vbucket, from, to, ..v1::Gap::default() });
     }
 
-    /// The encoded response. Without messages, it is also a heartbeat.
+    /// Encodes the response as a gRPC frame. Sets the `heartbeat` field if the response has no messages.
     pub(super) fn into_frame(mut self) -> Bytes {
         self.rest.heartbeat = self.messages.is_empty().then(Heartbeat::default);
         let len = self.messages.len() + self.rest.encoded_len();
@@ -43,13 +43,13 @@ impl Response {
     }
 }
 
-/// Converts a vbucket number from a protobuf message.
 fn vbucket(number: u32) -> VBucketId {
     VBucketId(u16::try_from(number).unwrap())
 }
 
 impl World {
-    /// Passes a delivery of the group's subscription to the group.
+    /// Decodes a delivery that the coordinator has read from its subscription, and passes the content to the consumer
+    /// group.
     pub(super) fn take_read(&mut self, group: usize, running: &mut Running, frame: Bytes) {
         let delivery = deframed(frame);
         let mut messages = Vec::new();

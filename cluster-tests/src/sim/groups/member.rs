@@ -30,7 +30,7 @@ const RESTART: Duration = Duration::from_secs(1);
 
 pub(super) struct Member {
     pub(super) group: usize,
-    /// The id that the coordinators know. It changes when the program starts again.
+    /// The member id under which the program joins the group. A restart of the program changes the id.
     id: u64,
     credit: u64,
     ledger: Ledger,
@@ -90,7 +90,8 @@ impl Member {
         }
     }
 
-    /// Starts the program again. It has lost all messages, and joins as a new member.
+    /// Restarts the simulated application. The application forgets all messages that it has received, and gets a new
+    /// member id.
     fn restart(&mut self, rng: &mut Rng) {
         (self.id, self.ledger) = (rng.next().max(1), Ledger::new(self.credit));
         (self.epoch, self.unstored) = (None, Unstored::default());
