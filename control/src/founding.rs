@@ -41,8 +41,8 @@ pub(super) struct Plan {
     pub(super) seed: Machine,
     /// All participants of the founding except this process.
     pub(super) others: Vec<pb::Process>,
-    /// The raft group that has lost its majority and that the new group replaces: its id, and its newest log entry at
-    /// this process. `None` for a new cluster.
+    /// When the new raft group replaces one that has lost its majority: the old group's id, and its newest local log
+    /// entry. `None` for a new cluster.
     pub(super) previous: Option<(GroupId, Option<LogId>)>,
 }
 
@@ -77,8 +77,8 @@ enum Refusal {
 }
 
 impl Shared {
-    /// Founds the planned raft group. Returns when raft is initialized. The cluster exists when raft has applied the
-    /// seed, its initial state.
+    /// Founds the planned raft group. Returns when raft is initialized. The cluster exists only later, when raft has
+    /// applied the initial cluster state (`Plan::seed`).
     pub(super) async fn found(self: &Arc<Self>, plan: Plan) -> Result<(), FoundingError> {
         let id = GroupId(random().map_err(GroupError::System)?);
         let (previous, last) = plan.previous.unzip();
@@ -120,8 +120,8 @@ impl Shared {
                 None => return Err(FoundingError::Refused { name, reason: "no answer".to_owned() }),
             }
         }
-        // At first, all participants vote, so that only one of two competing new groups can get a majority. Later the
-        // raft leader reduces the number of voters (`super::steward`).
+        // At first, all participants are voters. Each takes part in one founding only, so two competing foundings
+        // cannot both get a majority. Later the raft leader reduces the number of voters (`super::steward`).
         voters.insert(mine, Peer { name: self.config.name.clone(), address: self.config.addresses.peer.clone() });
         let _changing = self.groups.changing.lock().await;
         let group = self.groups.by_id(&id.0).ok_or(FoundingError::Raft("the promise has expired".to_owned()))?;

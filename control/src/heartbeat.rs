@@ -80,8 +80,8 @@ pub(super) async fn keep_beating(shared: Arc<Shared>) {
                 shared.evidence.forget_lost_leader();
             }
             Err(CallError::Dial(error)) if error.is_gone() => {
-                // The leader is dead, so check whether more voters have died. A broken connection starts the same
-                // check, but the heartbeat can fail before this loop sees the break.
+                // The raft leader is dead, so probe whether other voters have died too. This loop also probes them when
+                // the leader's connection breaks, but a heartbeat can fail before the loop sees the break.
                 tokio::spawn(shared.clone().look_around(group.clone()));
                 if !std::mem::replace(&mut leader.is_known_gone, true) {
                     tracing::warn!(node = peer.name, "the raft leader refuses connections");
@@ -130,8 +130,9 @@ pub(super) async fn beat(shared: &Arc<Shared>, group: &Group, me: Member, leader
         pb::Standing::Ok | pb::Standing::NotLeader | pb::Standing::Unspecified => true,
         pb::Standing::Replaced | pb::Standing::Forgotten => false,
     };
-    // Raft usually delivers the map. Fetching it here is faster for a new learner, or when raft does not reach this
-    // process. A process that was removed from the raft group learns of its removal only from the fetched map.
+    // Raft usually delivers the cluster map. Fetching the map is faster when this process is new in the raft group, or
+    // when raft cannot reach it. A process that was removed from the raft group learns of its removal only from the
+    // fetched map.
     if (response.map_version > map_version || !may_stay)
         && let Err(error) = shared.pull_map(&leader.address).await
     {

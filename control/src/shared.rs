@@ -40,8 +40,8 @@ pub struct ControlConfig {
     /// Peer addresses at which the node looks for a cluster. When there are none, the node founds a cluster of one at
     /// once.
     pub join: Vec<String>,
-    /// How many nodes must have met before one of them founds a cluster. With `None`, a node that has addresses in
-    /// `join` never founds a cluster.
+    /// How many nodes must have found one another before one of them founds a cluster. With `None`, a node that has
+    /// addresses in `join` never founds a cluster.
     pub expect: Option<u16>,
     /// The number of replicas and the minimum ISR, in a cluster that this node founds.
     pub copies: Copies,
@@ -61,7 +61,8 @@ pub struct ControlConfig {
     pub audit: Option<Audit>,
 }
 
-/// The state that the tasks of the control plane share. Put a method that needs only one field on that field's type.
+/// The state that the tasks of the control plane share. If a new method needs only one field, define the method on that
+/// field's type.
 pub(crate) struct Shared {
     pub(super) config: ControlConfig,
     pub(super) node: LocalNode,
@@ -72,7 +73,7 @@ pub(crate) struct Shared {
     pub(super) losses: Losses,
     pub(super) quiet: Quiet,
     pub(super) peers: Arc<PeerStats>,
-    /// The callback that answers when another node requests a report about this node.
+    /// The callback that answers a peer's request for information about this node.
     pub(super) reporter: OnceLock<Reporter>,
 }
 

@@ -16,9 +16,10 @@ use tokio::time::{Instant, Sleep, sleep_until};
 /// start of a slot therefore costs one wake-up instead of two.
 pub static FIRST_BEAT: LazyLock<Instant> = LazyLock::new(Instant::now);
 
-/// Sleeps for at most `pause`. Longer pauses end early, so that periodic tasks wake together:
-/// - From one [`HEARTBEAT`] on, the end is rounded down to a beat ([`FIRST_BEAT`]).
-/// - From two seconds on, the end is rounded down to a pulse instead, because an idle node wakes for pulses anyway.
+/// Sleeps for at most `pause`. Rounds the wake-up time down, so that periodic tasks wake together:
+/// - A pause below one [`HEARTBEAT`] is not rounded.
+/// - Any other pause below two seconds ends at a beat ([`FIRST_BEAT`]).
+/// - A longer pause ends at a pulse, because an idle node wakes for pulses anyway.
 pub fn rest(pause: Duration) -> Sleep {
     let end = Instant::now() + pause;
     if pause >= Duration::from_secs(2) {
@@ -32,7 +33,7 @@ pub(crate) fn until_pulse(end: Instant) -> Sleep {
     sleep_until(round_down(end, PULSE))
 }
 
-/// The latest moment up to `at` that lies a whole number of periods after [`FIRST_BEAT`].
+/// Rounds `at` down to a multiple of `period`, measured from [`FIRST_BEAT`].
 fn round_down(at: Instant, period: Duration) -> Instant {
     let excess = at.duration_since(*FIRST_BEAT).as_nanos() % period.as_nanos();
     at - Duration::from_nanos(u64::try_from(excess).unwrap_or_default())
@@ -42,8 +43,8 @@ fn round_down(at: Instant, period: Duration) -> Instant {
 pub(crate) const HEARTBEAT: Duration = Duration::from_millis(256);
 /// Interval of the pulses, which replace heartbeats in quiet mode. Like [`HEARTBEAT`], it is a multiple of 64 ms.
 ///
-/// Two intervals must be well below [`SILENCE`], because a follower's last confirmed contact with the leader can be
-/// that old.
+/// A raft follower's last confirmed contact with the raft leader can be two pulses old. So `2 * PULSE` must be well
+/// below [`SILENCE`].
 pub(crate) const PULSE: Duration = Duration::from_millis(320);
 /// When a pulse or its answer is late by this much, the usual heartbeats resume.
 pub(crate) const PULSE_LATE: Duration = Duration::from_millis(192);
@@ -68,7 +69,7 @@ pub(crate) const DIAL: Duration = Duration::from_millis(1000);
 pub(crate) const HEAD_START: Duration = Duration::from_millis(100);
 /// Timeout of a probe, which finds out whether a process can be reached.
 pub(crate) const PROBE: Duration = Duration::from_millis(300);
-/// Timeout of an entry of the control log, from the proposal until it is applied.
+/// How long raft may take to commit and apply one proposed entry.
 pub(crate) const COMMIT: Duration = Duration::from_secs(2);
 /// Timeout of a proposal, including all retries.
 pub(crate) const PROPOSE: Duration = Duration::from_secs(5);
@@ -84,18 +85,18 @@ pub(crate) const MET: Duration = Duration::from_millis(1500);
 pub(crate) const PROMISE: Duration = Duration::from_secs(3);
 /// When the raft leader is silent for this long, this process treats the raft group as leaderless.
 pub(crate) const LEADERLESS: Duration = Duration::from_secs(2);
-/// When a member of the raft group does not register as a node within this time, the steward removes it from the group.
+/// The raft leader removes a member from the raft group if the member does not register as a node within this time.
 pub(crate) const UNREGISTERED: Duration = Duration::from_secs(10);
 /// Pause between two moves of replicas or vbucket leaders.
 pub(crate) const MOVE_PACE: Duration = Duration::from_millis(80);
-/// After a change of leader, a vbucket returns to its preferred leader only after this time. By then the new leader has
-/// noticed unreachable followers, and the ISR no longer contains them.
+/// After a change of leader, a vbucket waits this long before it returns to its preferred leader. So the new leader has
+/// time to remove unreachable followers from the ISR.
 pub(crate) const RETURN: Duration = Duration::from_secs(3);
 /// When a node has been dead for this long, the cluster rebuilds its replicas on other nodes.
 pub const DEAD_AFTER: Duration = Duration::from_secs(300);
 
-/// openraft's `heartbeat_interval`, which is also the timeout of a heartbeat. The actual interval is [`PULSE`], because
-/// openraft sends heartbeats only when its timer ticks.
+/// openraft's `heartbeat_interval`, which is also the timeout of a heartbeat. openraft sends heartbeats only when its
+/// timer ticks, and [`until_pulse`] aligns the ticks with the pulses. So the actual interval is [`PULSE`].
 pub(crate) const RAFT_HEARTBEAT: Duration = HEARTBEAT;
 // openraft schedules each tick 1.5 heartbeat intervals ahead, and [`until_pulse`] moves it up to one [`PULSE`] earlier.
 // The tick must still lie in the future.

@@ -24,8 +24,8 @@ pub struct Feeds {
     has_others: bool,
 }
 
-/// How many offsets a client's resume position may be ahead of this shard. The client may come from a shard or node
-/// that received these messages a moment earlier. The value is far more than a shard stores in 100 ms.
+/// How many offsets a client's resume position may be ahead of this shard. The client may have read at a shard or node
+/// that got the newest messages a moment earlier. A shard stores far fewer messages than this in 100 ms.
 const LAG_MAX: u64 = 1 << 24;
 
 impl Feeds {
@@ -168,8 +168,8 @@ impl Feeds {
         Some((kind, block))
     }
 
-    /// Records that a vbucket's feed holds messages that are no longer in the vbucket's log. A subscription that starts
-    /// in the past must then check each message of all blocks added so far.
+    /// Records that a vbucket's feed holds messages that are no longer in the vbucket's log. To skip these messages, a
+    /// subscription that starts in the past must filter all blocks added so far.
     pub(crate) fn note_stale(&mut self, vbucket: VBucketId) {
         self.feeds.at_mut(self.feed_of(vbucket)).note_stale();
     }
@@ -190,8 +190,8 @@ impl Feeds {
         })
     }
 
-    /// Returns the offset at which a reader continues in a vbucket. The reader has already read the vbucket up to
-    /// `offset` of `lineage`. Adds lost and evicted offsets to `gaps`.
+    /// Returns the offset at which a resuming reader continues in a vbucket. `lineage` and `offset` identify the first
+    /// message that the reader has not read. Adds lost and evicted offsets to `gaps`.
     pub(crate) fn resume(
         &self,
         vbucket: VBucketId,
@@ -225,13 +225,12 @@ impl Feeds {
         Ok(offset)
     }
 
-    /// Returns, for each vbucket, the first offset that a reader at the oldest block will receive. This offset belongs
-    /// to a message, or starts a gap.
+    /// Returns the offset at which each vbucket starts for a reader at the oldest block.
     ///
-    /// - If the reader reads the vbucket's log as *history* (messages older than its subscription), this is the start
-    ///   of the log. Such a reader ignores gap notes.
-    /// - Otherwise, this is the start of the part that readers see, or the start of an earlier gap note. Only gap notes
-    ///   for which `counts` returns true are considered.
+    /// - If the reader wants the log's *history* (messages older than its subscription), the vbucket starts where its
+    ///   log starts.
+    /// - Otherwise, the vbucket starts at its oldest visible message, or at an earlier gap note. A gap note is ignored
+    ///   if `counts` returns false for it.
     ///
     /// `history` has the first block of each log that the reader reads as history. `None` if it reads no history.
     pub(crate) fn starts(

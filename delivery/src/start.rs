@@ -20,7 +20,7 @@ pub(crate) struct Begin {
     pub(crate) gaps: Vec<v1::Gap>,
     /// By vbucket: the first offset that the subscription reads.
     pub(crate) from: VBucketMap<Offset>,
-    /// Messages from before the subscription opened, which other nodes must send first.
+    /// Older messages that this node must fetch from other nodes before the subscription reads the feeds.
     pub(crate) elsewhere: Vec<(VBucketId, Range)>,
 }
 
@@ -89,7 +89,7 @@ impl Begin {
         Ok(Self { gaps, elsewhere, ..Self::at(feeds, from) })
     }
 
-    /// Starts in this node's logs, at the offset in `from` for each vbucket.
+    /// Starts the subscription at the offsets `from`. Fetches no older messages from other nodes.
     pub(crate) fn at(feeds: &Feeds, from: VBucketMap<Offset>) -> Self {
         let first_wanted = |feed: FeedId| {
             let logs = feeds.views_of(feed).filter(|(_, view)| !view.is_relayed());
@@ -115,8 +115,8 @@ impl Begin {
     }
 }
 
-/// For each feed: a block number such that all offsets below `reach` lie in earlier blocks. The number is [`AWAITED`]
-/// while the feed has not received all these offsets.
+/// For each feed: the block at which a reader can stop comparing offsets with `reach`. This is the feed's next block if
+/// the feed has received all offsets below `reach`, and [`AWAITED`] otherwise.
 fn until(feeds: &Feeds, reach: &VBucketMap<Offset>) -> FeedMap<BlockSeq> {
     feeds.ids().map(|feed| if feeds.has_reached(feed, reach) { feeds.tail(feed) } else { AWAITED }).collect()
 }

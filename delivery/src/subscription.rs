@@ -51,16 +51,15 @@ pub(crate) enum Position {
 pub(crate) struct Resuming {
     /// By vbucket: the first wanted offset.
     pub(crate) from: VBucketMap<Offset>,
-    /// By vbucket: the offset after the last wanted one, at which the subscription ends. `None` if the subscription has
-    /// no end.
+    /// By vbucket: the offset at which the subscription ends, exclusive. `None` if the subscription has no end.
     pub(crate) to: Option<VBucketMap<Offset>>,
     /// By feed: the first block after the subscription was opened. All earlier blocks are its history.
     opened_at: FeedMap<BlockSeq>,
     /// By vbucket: the block at which this node's current log began. Earlier blocks may belong to a replaced log. A
     /// relayed vbucket has the value [`AWAITED`], because its history comes from the leader and not from local blocks.
     pub(crate) since: VBucketMap<BlockSeq>,
-    /// By feed: the first block in which the reader need not check offsets against `from` and `to`. [`AWAITED`] while
-    /// that block is unknown. Zero after the reader has reached that block.
+    /// By feed: the block at which the reader stops checking offsets against `from` and `to`. [`AWAITED`] while that
+    /// block is unknown. Zero after the reader has reached that block.
     until: FeedMap<BlockSeq>,
 }
 
@@ -73,7 +72,8 @@ pub(crate) struct WantsAt<'a> {
 }
 
 impl Resuming {
-    /// The start and end offsets of a subscription that is opened now. They apply to blocks below `until`.
+    /// Limits a new subscription to the offsets `from..to`. In each feed, the reader checks these limits until it
+    /// reaches block `until`.
     pub(crate) fn new(
         feeds: &Feeds,
         from: VBucketMap<Offset>,
@@ -101,8 +101,8 @@ impl Resuming {
         self.to.as_ref().map_or(Offset(u64::MAX), |to| *to.at(vbucket))
     }
 
-    /// Returns `since` if the reader reads block `seq` as history, that is, if the block is older than the
-    /// subscription.
+    /// If block `seq` is older than the subscription, returns the first block of each vbucket's log. `None` for a newer
+    /// block, or when the reader no longer checks offsets in this feed.
     pub(crate) fn history_at(&self, feed: FeedId, seq: BlockSeq) -> Option<&VBucketMap<BlockSeq>> {
         (self.applies(feed) && seq < *self.opened_at.at(feed)).then_some(&self.since)
     }
@@ -179,8 +179,8 @@ pub(crate) struct Heartbeats {
 /// The state of a subscription's transport, as far as its polls show it.
 #[derive(Default, Debug)]
 pub(crate) struct Transport {
-    /// The newest block that was handed to the transport, which may still hold it. Copied deliveries do not count,
-    /// because they hold no block.
+    /// The newest block that the transport may still keep in memory. A delivery that is a copy refers to no block, so
+    /// it leaves this field unchanged.
     pub(crate) holds: Option<(FeedId, BlockSeq)>,
     /// Whether the last poll found nothing to send. The transport then has room, so the client is not slow.
     pub(crate) is_waiting: bool,
@@ -204,9 +204,9 @@ pub(crate) struct Progress {
 /// A snapshot of two message counters, taken when a reader catches up with all feeds.
 #[derive(Clone, Copy, Debug)]
 struct Complete {
-    /// Messages that had matched the reader's interest.
+    /// Number of messages that had matched the reader's interest when the reader caught up.
     matched_messages: u64,
-    /// Messages that the reader had been sent.
+    /// Number of messages that the node had sent to the reader when the reader caught up.
     sent_messages: u64,
 }
 

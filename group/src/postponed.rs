@@ -15,14 +15,14 @@ use crate::group::{Group, MESSAGE_BYTES_HELD_MAX, MESSAGES_HELD_MAX};
 use crate::options::Mode;
 use crate::outbox::Outbox;
 
-/// While the group is at least half full, it keeps this many messages behind a failed one, and postpones the rest.
+/// The upper bound of `Policy::waiting_max` while the group uses at least half of its room for messages.
 const WAITING_MAX_CROWDED: usize = 64;
-/// While the group is full, it searches for blocked key_partitions at this interval.
+/// While the group has no room for more messages, it looks for messages to postpone at this interval.
 const SHED_PERIOD: Duration = Duration::from_millis(100);
 
-/// The limits at which the group postpones the messages of a blocked key_partition, and the state to apply them.
+/// Decides when the group postpones the messages of a blocked key_partition.
 pub(crate) struct Policy {
-    /// The number of messages that can wait behind a failed one.
+    /// How many unsettled messages the group keeps for a blocked key_partition before it postpones further ones.
     waiting_max: usize,
     /// How long a failed message must block its key_partition before the group postpones messages. Most redeliveries
     /// succeed at once, and reading the log again would take longer than waiting for them.
@@ -92,8 +92,8 @@ impl Postponed {
         let free: Vec<_> = self.blocked.extract_if(.., |token, _| is_free(*token)).collect();
         let messages = free.iter().map(|(_, blocked)| blocked.messages).sum();
         let first = free.iter().map(|(_, blocked)| blocked.from).min();
-        // The read position will move back. The coordinator has already reread the key_partitions in `returning` up to
-        // `next`. Raise their start offsets to `next`, so that the group takes no message twice.
+        // The coordinator will rewind its read position from `next`. It has already reread the key_partitions in
+        // `returning` up to `next`. Raise their start offsets to `next`, so that the group takes no message twice.
         self.returning.values_mut().for_each(|from| *from = next.max(*from));
         self.returning.extend(free.into_iter().map(|(token, blocked)| (token, blocked.from)));
         first.map(|first| (first, messages))
@@ -133,14 +133,14 @@ impl Group {
         self.policy.is_memory_short = is_short;
     }
 
-    /// Postpones a newly read message if its blocked `key_partition` is already postponed, or has reached the limits of
-    /// [`Policy`]. Returns true if the caller must skip the message.
+    /// Postpones a newly read message if a failed message blocks its `key_partition`. The key_partition must already be
+    /// postponed, or have reached the limits in [`Policy`]. Returns true if the caller must skip the message.
     pub(crate) fn postpones(&mut self, id: VBucketId, token: Token, offset: Offset) -> bool {
         if self.options.mode != Mode::KeyAffinity {
             return false;
         }
         let vbucket = self.vbuckets.at(id);
-        // Count a message only when the group reads it for the first time.
+        // A reread message must not increase the counters of postponed messages again.
         let messages = u64::from(offset >= vbucket.recorded);
         if let Some(blocked) = vbucket.postponed.blocked.get_mut(&token).filter(|blocked| blocked.from <= offset) {
             blocked.messages += messages;

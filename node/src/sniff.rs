@@ -16,7 +16,7 @@ use crate::handshakes::Handshakes;
 /// The first bytes that every HTTP/2 client sends.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// How long a rejected client has to close the connection after the node's answer.
+/// How long the node waits for a rejected client to read the answer and close the connection.
 const DISMISS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The first HTTP/2 frame of a server.
@@ -49,7 +49,7 @@ pub(crate) enum Sniffed {
     Refused(io::Error),
 }
 
-/// Reads the preface of a connection. The caller limits the time.
+/// Reads the HTTP/2 preface of a connection. The caller must set a timeout.
 ///
 /// With `tls`, the client must begin with TLS.
 pub(crate) async fn sniff(socket: TcpStream, tls: Option<&NodeTls>, handshakes: &Handshakes) -> Sniffed {

@@ -8,8 +8,8 @@
 //!    missing messages.
 //! 3. *Live*: the follower gets every block when it is sealed.
 //!
-//! An acknowledgement counts for a vbucket only if its frame is not older than the one that attached the log. So the
-//! leader never counts messages that the follower held in an earlier epoch.
+//! For each vbucket, the leader ignores acknowledgements of frames that it sent before attaching the log. So messages
+//! that the follower held in an earlier epoch never advance the high watermark.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -34,7 +34,6 @@ pub(crate) enum Stage {
         begun: u64,
         /// The offset that the leader sends next.
         next: Offset,
-        /// When the leader sends the missing messages.
         turn: Turn,
     },
     /// The follower gets every block when it is sealed.
@@ -46,14 +45,14 @@ pub(crate) enum Stage {
     },
 }
 
-/// When the leader sends the missing messages of a vbucket.
+/// How soon the leader sends the messages that a follower lacks in a vbucket.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Turn {
-    /// In the leader's next scan of the committed blocks ([`crate::catch_up`]).
+    /// The vbucket waits for the leader's next scan of the committed blocks ([`crate::catch_up`]).
     Waits,
-    /// In the leader's current scan of the committed blocks.
+    /// The leader sends the missing messages in its current scan of the committed blocks.
     InPass,
-    /// At once, because the follower lacks no committed message.
+    /// The leader sends the missing messages at once, because none of them is committed yet.
     Now,
 }
 
@@ -65,7 +64,8 @@ impl Stage {
         }
     }
 
-    /// Whether the vbucket is live, and its replication on this link started or restarted after frame `seq`.
+    /// Whether the stage is [`Stage::Live`], and the leader started or restarted the vbucket's replication after frame
+    /// `seq`.
     pub(crate) fn is_newer_than(self, seq: u64) -> bool {
         matches!(self, Self::Live { begun, .. } if begun > seq)
     }
@@ -79,7 +79,8 @@ impl Stage {
     }
 }
 
-/// The offsets that a follower's logs reach with a frame. The leader relies on them once the frame is acknowledged.
+/// The follower's log end offsets after it has stored a frame. When the frame is acknowledged, the leader records these
+/// offsets as the follower's progress.
 #[derive(Clone, Debug)]
 pub(crate) enum Ends {
     Nothing,
@@ -130,8 +131,8 @@ impl InFlight {
     }
 }
 
-/// The offsets `[next, below)`, whose retained values the leader still has to send. `below` is the start of the
-/// follower's log, so the follower cannot get these values from blocks.
+/// The leader must still send the retained values at the offsets `[next, below)`. The follower's log starts at `below`,
+/// so the follower cannot get these values from blocks.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Lacking {
     pub(crate) next: Offset,
@@ -153,8 +154,8 @@ pub(crate) struct Pass {
     pub(crate) at: BlockSeq,
 }
 
-/// The commits that the leader has not yet reported to the follower. `seqs` identifies the frames whose messages are
-/// all committed. `highs` has new high watermarks of single vbuckets.
+/// The commits that the leader has not yet reported to the follower. `seqs` has the numbers of fully committed frames.
+/// `highs` has new high watermarks of individual vbuckets.
 #[derive(Debug, Default)]
 pub(crate) struct Notices {
     pub(crate) seqs: Vec<u64>,
@@ -166,7 +167,7 @@ impl Notices {
         self.seqs.is_empty() && self.highs.is_empty()
     }
 
-    /// Removes and returns the waiting notices.
+    /// Moves the unreported commits into one message for the follower. `None` if there are none.
     pub(crate) fn take(&mut self) -> Option<Committed> {
         if self.is_empty() {
             return None;
@@ -199,7 +200,8 @@ pub(crate) struct Session {
     /// Whether the follower's node has subscribers, which wait for commits.
     pub(crate) is_read: bool,
     pub(crate) pass: Option<Pass>,
-    /// The rate limit for catch-up: the work, in bytes, that the leader may still do on this link until the next tick.
+    /// The rate limit for catch-up: the budget, in bytes, that remains on this link until the next tick. Each block
+    /// that the leader scans uses up a part of the budget.
     pub(crate) allowance: usize,
     /// Whether the follower may be ready to join the ISR of some vbuckets.
     pub(crate) has_joiners: bool,
@@ -253,7 +255,8 @@ impl Session {
             && !self.values.contains_key(&vbucket)
     }
 
-    /// Notes that the follower lacks the retained values of a vbucket below this offset.
+    /// Notes that the leader must send the follower each retained value of the vbucket with an offset less than
+    /// `below`.
     pub(crate) fn lack_values(&mut self, vbucket: VBucketId, below: Offset) {
         self.values.insert(vbucket, OlderValues::Lacking(Lacking { next: Offset::ZERO, below }));
     }
@@ -276,8 +279,8 @@ impl Session {
         });
     }
 
-    /// Whether the follower has caught up in all vbuckets on this link, and has acknowledged their deduplication state
-    /// and retained values.
+    /// Whether the follower has caught up in all vbuckets on this link. It must also have acknowledged each vbucket's
+    /// deduplication state and retained values.
     pub(crate) fn is_synced_throughout(&self) -> bool {
         self.is_settled() && self.synced <= self.acknowledged && self.values.is_empty()
     }
@@ -291,7 +294,7 @@ impl Session {
         self.next_seq
     }
 
-    /// Whether every vbucket that the follower holds and this shard leads is *live*: the follower gets each new block.
+    /// Whether the follower has caught up in all vbuckets on this link, and so gets each new block.
     pub(crate) fn is_settled(&self) -> bool {
         self.unsettled == 0
     }

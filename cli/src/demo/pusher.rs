@@ -46,7 +46,7 @@ pub(super) struct Pushed {
     pub(super) pushed: u64,
     pub(super) acked: u64,
     pub(super) unacked: Numbers,
-    /// Why the first message without an ack failed.
+    /// The error of the first failed push.
     pub(super) failure: Option<PushError>,
     /// The longest time without an ack since the last call of [`Pusher::watch`].
     pub(super) interruption: Interruption,

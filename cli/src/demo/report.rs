@@ -18,7 +18,7 @@ pub(super) struct Report {
     pub(super) pushed: Pushed,
     /// Each subscriber's counts of delivered, lost and repeated messages, in the order of [`SUBSCRIBERS`].
     pub(super) verdicts: Vec<Verdict>,
-    /// The longest time without an ack, measured from the death of the node until its restart.
+    /// The longest time without an ack while the killed node was down.
     pub(super) interruption: Interruption,
     /// Time from the restart of the node until all its copies were in sync.
     pub(super) returned: Duration,

@@ -15,8 +15,8 @@ pub(super) async fn is_ready(admin: &str) -> bool {
     tokio::task::spawn_blocking(move || get(&admin, "/readyz")).await.is_ok_and(|answer| answer.is_ok())
 }
 
-/// Waits until the restarted node `name` has caught up, according to the status of the node at `admin`. `name` must be
-/// alive, with an incarnation above `before`. All replicas of all vbuckets must be in sync.
+/// Waits until node `name` is alive with an incarnation above `before`, and all replicas are in sync. Polls the status
+/// at the address `admin`. Returns how long the wait took.
 pub(super) async fn until_full_isr(
     admin: &str,
     name: &str,

@@ -11,12 +11,13 @@ use rustix::process::{Pid, Signal, getpid, kill_process, set_child_subreaper};
 pub(super) struct ProcessTree {
     /// The known processes, parents first.
     known: Vec<Pid>,
-    /// Descendants that do not belong to the command, for example `tee` in `broky sub > >(tee log)`.
+    /// Descendants that already ran before the shell command started, for example `tee` in `broky sub > >(tee log)`.
     inherited: Vec<Pid>,
 }
 
 impl ProcessTree {
-    /// Call this before the command starts. This process then adopts the command's orphans, so they stay in the tree.
+    /// Call this before the shell command starts. This process then adopts the command's orphaned processes, so they
+    /// stay in the tree.
     pub(super) fn new() -> io::Result<Self> {
         set_child_subreaper(Some(getpid()))?;
         let mut before = Self { known: Vec::new(), inherited: Vec::new() };

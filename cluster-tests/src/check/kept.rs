@@ -98,7 +98,7 @@ struct Judge<'a> {
     entries: &'a [Entry],
     told: &'a ToldOf,
     facts: &'a Facts,
-    /// The newest lineage that any record of a client names.
+    /// The newest lineage that any client has recorded.
     newest: Lineage,
     /// For each lineage judged so far: the moments when all its holders were dead. A holder has every committed
     /// message.
@@ -133,8 +133,7 @@ impl<'a> Judge<'a> {
         }
     }
 
-    /// Whether a final reader should get the message at this place. A final reader reads the whole log after the
-    /// faults.
+    /// Whether a final reader should get this message. A final reader reads the whole log after the faults.
     fn is_final_expected(&self, entry: &Entry, place: &Place) -> bool {
         let is_trimmed = self.facts.run.expect.evictions
             && (self.told.trimmed.contains(place.offset)
@@ -225,8 +224,7 @@ impl<'a> Judge<'a> {
         voids.iter().any(|void| entry.invoked.is_some_and(|invoked| invoked <= *void))
     }
 
-    /// For each lineage and producer: the lowest and the highest sequence number of the messages that are not lost (see
-    /// [`Fate::Kept`]).
+    /// Computes the [`Spans`] of the acknowledged messages.
     fn kept_spans(&mut self) -> Spans {
         let mut spans = Spans::new();
         for entry in self.entries {
@@ -263,8 +261,8 @@ impl<'a> Judge<'a> {
     }
 }
 
-/// For each lineage and producer: the lowest and the highest sequence number of the messages that are not lost (see
-/// [`Fate::Kept`]).
+/// For each lineage and producer: the lowest and highest sequence number with [`Fate::Kept`]. They show whether a lost
+/// message was before, between or after the producer's surviving messages.
 type Spans = BTreeMap<(Lineage, ProducerId), (Sequence, Sequence)>;
 
 fn sign_of_final(span: &FinalSpan, entry: &Entry, place: &Place) -> Option<Sign> {
@@ -285,8 +283,8 @@ fn sign_of_final(span: &FinalSpan, entry: &Entry, place: &Place) -> Option<Sign>
     Some(Sign::Final(words, span.origin))
 }
 
-/// Reports lost messages whose place in the log is unknown. The broker acknowledged such a message as a duplicate, and
-/// no reader got it.
+/// Reports lost messages that have no known offset. The offset is unknown when the broker acknowledged the message only
+/// as a duplicate, and no reader got it.
 fn judge_unplaced(log: &Log<'_>, facts: &Facts, coverage: &mut Coverage, findings: &mut Findings) {
     let unplaced = log.entries.iter().filter(|entry| entry.place.is_none() && entry.is_acked());
     let unplaced: Vec<&Entry> = unplaced.filter(|entry| !is_of_system(&facts.keys, entry)).collect();
@@ -314,8 +312,8 @@ fn judge_unplaced(log: &Log<'_>, facts: &Facts, coverage: &mut Coverage, finding
     }
 }
 
-/// Reports each lineage and each cluster that ended while one of its holders lived. A holder is a member that has every
-/// committed message, according to the control log.
+/// Reports a violation when a lineage or a cluster ended although a process with all committed messages was alive. The
+/// control log shows which processes had these messages.
 pub(super) fn judge_changes(facts: &Facts, findings: &mut Findings) {
     for (cluster, vbucket, versions) in facts.control.vbuckets() {
         let is_void = |lineage| {
@@ -357,8 +355,8 @@ fn given_up(at: Nanos, what: String, before: Origin, after: Option<Origin>) -> F
     Finding::new(Kind::UnsignalledLineageChange, at, what).with("before", before).maybe_with("after", after)
 }
 
-/// In a run that allows no total loss, reports each cluster that replaced an earlier one. Does nothing if the control
-/// log was recorded, because [`judge_changes`] then checks the clusters.
+/// Reports a violation for each cluster that replaced an earlier one, unless the run may lose all replicas. Does
+/// nothing if the control log was recorded, because [`judge_changes`] then checks the clusters.
 fn judge_clusters_of_clients(facts: &Facts, findings: &mut Findings) {
     if !facts.control.is_empty() || facts.run.expect.total_loss {
         return;
@@ -373,8 +371,8 @@ fn judge_clusters_of_clients(facts: &Facts, findings: &mut Findings) {
     }
 }
 
-/// In a run that allows no total loss, reports each vbucket that started a new lineage. Does nothing if the control log
-/// was recorded, because [`judge_changes`] then checks the lineages.
+/// Reports a violation for each vbucket that started a new lineage, unless the run may lose all replicas. Does nothing
+/// if the control log was recorded, because [`judge_changes`] then checks the lineages.
 fn judge_changes_of_clients(log: &Log<'_>, told: &Told, facts: &Facts, findings: &mut Findings) {
     if !facts.control.is_empty() || facts.run.expect.total_loss {
         return;

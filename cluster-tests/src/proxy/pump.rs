@@ -149,7 +149,8 @@ pub(super) fn reset(stream: &TcpStream) {
 struct Pump<'a> {
     link: &'a Link,
     chance: ChunkDice,
-    /// Notified when the pump of the opposite direction fails to write to this pump's sender.
+    /// Notified when the opposite pump fails to write to the socket that this pump reads. This pump then queues a
+    /// reset.
     sender_broken: &'a Notify,
     receiver_broken: &'a Notify,
     sender_gone: watch::Receiver<bool>,

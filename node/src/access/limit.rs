@@ -18,11 +18,11 @@ use std::time::{Duration, Instant};
 use broky_proto::units::parse_bytes;
 use toml::Value;
 
-/// The size of a burst that the node does not delay: the allowed rate times this duration. Bursts are allowed because
-/// timers are too coarse to delay each small request.
+/// A user may get this far ahead of its allowed rate before the node delays it. Such bursts are allowed because timers
+/// are too coarse to delay each small request.
 const AHEAD_MAX: Duration = Duration::from_millis(100);
 /// The longest time for which the rate limit delays a push request. It must stay below 3 s, because the Rust client
-/// then disconnects from a node that does not answer.
+/// disconnects after 3 s without an answer.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// The limits of a user, from the access file. `None` means no limit.
@@ -35,7 +35,7 @@ pub(super) struct Limit {
 }
 
 impl Limit {
-    /// Parses the value of `limit`. The error names the wrong field, and the accepted form.
+    /// Parses a user's `limit` in the access file. The error says which field is invalid, and shows the accepted form.
     pub(super) fn parse(value: &Value) -> Result<Self, String> {
         let form = "{ bytes = \"10MiB/s\", connections = 50 }, or one of the two";
         let Some(fields) = value.as_table().filter(|fields| !fields.is_empty()) else {

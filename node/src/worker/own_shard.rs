@@ -33,7 +33,7 @@ impl OwnShard {
         change(&mut self.shard.borrow_mut(), &mut self.outbox.borrow_mut())
     }
 
-    /// Passes the requested actions to `carry_out`, which has to empty their lists.
+    /// Passes the shard's outbox to `carry_out`, which must execute and remove all actions in it.
     pub(super) fn take_actions(&self, carry_out: impl FnOnce(&mut Outbox)) {
         let mut outbox = std::mem::take(&mut *self.outbox.borrow_mut());
         carry_out(&mut outbox);

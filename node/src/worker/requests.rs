@@ -35,7 +35,7 @@ struct Request {
     waker: Option<Waker>,
     /// Whether the client has closed the stream. The outcome is then dropped.
     is_abandoned: bool,
-    /// Bytes of this request that wait for other shards or nodes. [`Pushes::bytes`] limits their sum.
+    /// Bytes of this request that wait for other shards or nodes. [`Pushes::bytes`] limits the sum over all requests.
     abroad_bytes: usize,
     /// When the request arrived. `None` when the latency histogram does not sample this request.
     begun: Option<Instant>,

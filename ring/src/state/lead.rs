@@ -35,8 +35,8 @@ pub enum ExtendRefusal {
         /// The current epoch.
         epoch: Epoch,
     },
-    /// The request reserves too many ranges of offsets. Each range has a lineage number. The request's `end` may be at
-    /// most `next` plus one, and at most [`LINEAGE_END`].
+    /// The request reserves too many offsets. Each range of 2^40 offsets uses up one lineage number, and a request may
+    /// reserve only one range. The request's `end` must not exceed `next + 1` or [`LINEAGE_END`].
     #[error("lineages are reserved one at a time, and up to {LINEAGE_END}; the next is {next}")]
     TooFar {
         /// The first lineage that is not reserved.
@@ -75,7 +75,7 @@ impl ClusterState {
         Ok(self.edit(id, &mut tally, |vbucket| vbucket.lineage_end = end.max(vbucket.lineage_end)))
     }
 
-    /// Checks that `leader` leads the vbucket in `epoch`. The error is the current epoch.
+    /// Checks that `leader` leads the vbucket in `epoch`. If not, returns the vbucket's current epoch as the error.
     fn check_leader(&self, leader: Member, id: VBucketId, epoch: Epoch) -> Result<(), Epoch> {
         let vbucket = self.map.vbucket(id).ok_or_else(Epoch::default)?;
         if vbucket.leader == Some(leader) && vbucket.epoch == epoch { Ok(()) } else { Err(vbucket.epoch) }

@@ -21,19 +21,19 @@ use crate::placement::{Candidate, Placement, placement};
 /// How many moves may run at the same time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct MoveLimits {
-    /// Vbuckets that are copied at the same time in the whole cluster. Default 256. A leader scans all its blocks for
+    /// The most vbuckets that the whole cluster copies at the same time. Default 256. A leader scans all its blocks for
     /// each round of copies. With a higher value there are fewer rounds, so all moves together cost less. But until the
     /// moves end, more vbuckets occupy memory for both the old and the new copy.
     pub learners: usize,
-    /// Vbuckets that are copied to one node at the same time. Default 64. A higher value has the same effects as for
-    /// `learners`.
+    /// The most vbuckets that the cluster copies to one node at the same time. Default 64. A higher value has the same
+    /// effects as for `learners`.
     pub learners_per_node: usize,
-    /// Vbucket copies that one proposal starts. Default 4. With a higher value, moves end sooner, but pushes are
+    /// The most new replicas that one proposal adds. Default 4. With a higher value, moves end sooner, but pushes are
     /// slower. The reason: only vbuckets on the same nodes share blocks, so each moving vbucket tends to need its own
     /// small blocks.
     pub starts: usize,
-    /// Leaderships that one proposal transfers. Default 4. With a higher value more pushes wait for a new leader at the
-    /// same time.
+    /// The most vbuckets that one proposal gives a new leader. Default 4. With a higher value, more pushes wait for a
+    /// new leader at the same time.
     pub transfers: usize,
 }
 
@@ -126,7 +126,7 @@ impl ClusterState {
     }
 
     fn budget(&self, limits: MoveLimits) -> Budget {
-        // A learner with a dead process copies nothing, so it must not use up the limits.
+        // A new replica (a learner) on a dead node copies nothing, so it does not count towards `limits`.
         let busy = |id: NodeId| self.map.alive(id).map(|_| (id, self.learning(id).count()));
         let learners_at: BTreeMap<NodeId, usize> = self.map.nodes().filter_map(|(id, _)| busy(id)).collect();
         Budget { limits, learners: learners_at.values().sum(), learners_at, starts: 0, transfers: 0 }

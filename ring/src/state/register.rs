@@ -4,9 +4,9 @@
 //! removes the node's earlier processes from every ISR, leadership and list of eligible leaders (KIP-903). The process
 //! serves no request before that entry is applied.
 //!
-//! Registrations are retried and may arrive late. So a process draws a [`BootId`] when it starts. When the same boot id
-//! arrives again, it gets the same answer. But if a newer process of the node has registered in the meantime, the
-//! registration is rejected. So a delayed proposal of a dead process cannot replace the living one.
+//! Registrations are retried and may arrive late. Each carries the random [`BootId`] of its process, so the cluster
+//! recognizes a retry and repeats its answer. But if a newer process of the node has registered in the meantime, the
+//! cluster rejects the retry. So a delayed proposal of a dead process cannot replace the living one.
 
 use broky_proto::id::{Incarnation, NodeId};
 use broky_proto::planted::Bug;

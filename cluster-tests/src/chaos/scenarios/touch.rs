@@ -1,5 +1,4 @@
-//! The cluster sends each message only to the leader and the two followers of its vbucket, even if the cluster has more
-//! nodes.
+//! Checks that a cluster of five nodes stores each message only on the three replicas of the message's vbucket.
 
 use std::time::Duration;
 

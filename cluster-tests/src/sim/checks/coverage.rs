@@ -41,7 +41,7 @@ pub struct Coverage {
     pub group_gaps_sent: u64,
     /// Number of gap notices that members got. A sent notice is lost when the member's connection breaks.
     pub group_gaps: u64,
-    /// Number of times that a new coordinator took over a group from the group's stored progress.
+    /// Number of times that a new coordinator restored a consumer group from stored records.
     pub take_overs: u64,
 }
 
@@ -69,8 +69,7 @@ impl Coverage {
             (&mut self.take_overs, other.take_overs),
         ];
         pairs.into_iter().for_each(|(sum, more)| *sum += more);
-        // The gap for a lost lineage reaches up to the first offset of the next lineage. Such gaps are huge, so the sum
-        // can overflow.
+        // Each lineage starts at a multiple of 2^40. So the gap for a lost lineage is huge, and the sum can overflow.
         self.missed = self.missed.saturating_add(other.missed);
     }
 }

@@ -99,8 +99,8 @@ fn follower_whose_removal_breaks_min_isr_can_be_elected() {
     assert!(cluster.vb().eligible.is_empty(), "two in sync go on committing without the third");
     cluster.alter(&[leader]).unwrap();
     assert_eq!(cluster.vb().eligible, [b]);
-    // The leader restarts with an empty log. Only `b` may lead next, because nothing was committed after `b` left the
-    // ISR.
+    // The leader restarts with an empty log. `b` may lead next, because nothing was committed after `b` left the ISR.
+    // `c` left earlier, and may lack committed messages.
     let name = cluster.state.map().node(leader.node).unwrap().name.clone();
     cluster.register(&name);
     assert_eq!((cluster.leader(), cluster.vb().lineage), (b, Lineage(0)));
