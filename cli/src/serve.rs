@@ -258,9 +258,11 @@ fn warn_of_limits(memory: usize) {
     }
 }
 
-/// Stops the node when stdin ends. A pipe ends when the process at its other end has ended, even after `kill -9`. The
-/// alternative is the kernel's parent-death signal, but a parent needs unsafe code to request it for a child. If the
-/// node requested the signal itself, the parent could already be dead.
+/// Stops the node when stdin ends, so that the node does not outlive its parent process. The parent's pipe closes when
+/// the parent ends, even after `kill -9`.
+///
+/// The kernel's parent-death signal does not fit: a parent needs unsafe code to request it for a child. If the node
+/// requested the signal itself, the parent could already be dead.
 fn stop_with_stdin(ended: Arc<Notify>) -> io::Result<()> {
     let watch = move || {
         // Treat a read error like the end of stdin.
@@ -272,8 +274,8 @@ fn stop_with_stdin(ended: Arc<Notify>) -> io::Result<()> {
     std::thread::Builder::new().name("broky-stdin".to_owned()).spawn(watch).map(drop)
 }
 
-/// Waits for a signal or the end of stdin that stops the node. Meanwhile it handles other signals, and logs warnings
-/// about unprotected addresses.
+/// Waits until the node must stop: a stop signal arrives, or stdin ends (with `--stop-with-stdin`). Meanwhile it logs
+/// other signals, and warns about unprotected listen addresses.
 struct StopRequest {
     signals: Signals<NodeSignal>,
     stdin_ended: Arc<Notify>,

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-/// Computes a percentile of durations by the nearest-rank method. The list needs no order. Returns zero when the list
-/// is empty.
+/// Computes a percentile of durations by the nearest-rank method. The list need not be sorted. Returns zero when the
+/// list is empty.
 pub(crate) fn percentile(durations: &[Duration], percent: usize) -> Duration {
     let mut sorted = durations.to_vec();
     sorted.sort_unstable();

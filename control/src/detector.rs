@@ -135,7 +135,7 @@ pub(super) async fn keep_inquiring(shared: Arc<Shared>, mut suspicions: mpsc::Un
         let Some(group) = shared.groups.joined().filter(|group| group.is_leader()) else { continue };
         let is_new =
             shared.node.map().is_alive(member) && shared.node.me() != Some(member) && !under_way.contains(&member);
-        // The leader counts missed heartbeats itself, so it ignores reports of silence.
+        // The raft leader detects missed heartbeats itself, so it only checks reports of refused connections.
         if how == NoAnswer::Refused && is_new && under_way.len() < INQUIRIES_MAX {
             under_way.insert(member);
             let shared = shared.clone();
@@ -179,8 +179,8 @@ async fn is_gone(shared: &Arc<Shared>, member: Member, by: Option<Member>) -> bo
     verdicts.is_empty() || verdicts.into_iter().any(|reach| reach == Some(pb::Reach::Refused))
 }
 
-/// Asks each of the `others` whether it reaches `member`. The result has a `None` for each of the `others` that does
-/// not answer.
+/// Asks each process in `others` to dial `member`. Returns their answers in any order, with `None` for a process that
+/// does not answer.
 pub(super) async fn second_opinions(
     shared: &Arc<Shared>,
     member: Member,

@@ -29,13 +29,13 @@ pub fn is_system_key(key: &[u8]) -> bool {
     key.starts_with(SYSTEM_PREFIX)
 }
 
-/// The reason why bytes are not a valid pattern. Nothing was changed. Do not retry: the same bytes fail again.
+/// The reason why bytes are not a valid pattern. Do not retry: the same bytes fail again.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum PatternError {
     /// The pattern, as written, exceeds [`PATTERN_BYTES_MAX`]. Use a shorter pattern that ends in `*`.
     #[error("pattern of {bytes} bytes exceeds the limit of {PATTERN_BYTES_MAX}")]
     TooLong {
-        /// Bytes of the pattern as it was written.
+        /// The length of the pattern as it was written.
         bytes: usize,
     },
     /// The pattern ends in a `\` that escapes nothing. Write `\\` to match a backslash.
@@ -43,7 +43,7 @@ pub enum PatternError {
     LoneEscape,
 }
 
-/// The kind of a pattern, which determines how the index finds it.
+/// The kind of a pattern. It determines how `PatternIndex` looks the pattern up.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PatternKind {
     /// No wildcard: matches one key.
@@ -139,8 +139,7 @@ impl Pattern {
         &self.prefix
     }
 
-    /// The bytes with which every matching key ends, after the literal prefix. Unescaped, and empty for an exact
-    /// pattern.
+    /// The unescaped bytes after the last wildcard. Every matching key ends with them. Empty for an exact pattern.
     #[must_use]
     pub fn literal_suffix(&self) -> &[u8] {
         &self.suffix
@@ -191,7 +190,7 @@ impl Token {
     }
 }
 
-/// Whether `tokens`, a pattern from its first wildcard to its last, match the whole `text`.
+/// Whether `tokens` match the whole `text`. `tokens` is the part of a pattern from its first wildcard to its last.
 pub(crate) fn tokens_match(tokens: &[Token], text: &[u8]) -> bool {
     let mut segments = tokens.split(|token| *token == Token::Run);
     let first = segments.next().unwrap_or_default();
@@ -213,8 +212,8 @@ pub(crate) fn tokens_match(tokens: &[Token], text: &[u8]) -> bool {
     true
 }
 
-/// Finds the first place in `text` that matches a segment without `*`, and returns the text after it. `None` if no
-/// place matches.
+/// Returns the rest of `text` after the first match of `segment`, or `None` without a match. `segment` must contain no
+/// `*`.
 fn behind_first_fit<'a>(segment: &[Token], mut text: &'a [u8]) -> Option<&'a [u8]> {
     loop {
         let (window, behind) = text.split_at_checked(segment.len())?;
@@ -225,7 +224,7 @@ fn behind_first_fit<'a>(segment: &[Token], mut text: &'a [u8]) -> Option<&'a [u8
     }
 }
 
-/// Whether tokens without `*` match a text of the same length.
+/// Whether `tokens` match `text`. Both must have the same length, and `tokens` must contain no `*`.
 fn fits(tokens: &[Token], text: &[u8]) -> bool {
     debug_assert_eq!(tokens.len(), text.len());
     tokens.iter().zip(text).all(|(token, byte)| token.literal().is_none_or(|literal| literal == *byte))
@@ -434,8 +433,8 @@ mod tests {
         #[test]
         fn distinct_patterns_match_distinct_keys(left in text(b"*?ab", 5), right in text(b"*?ab", 5)) {
             let (left, right) = (pattern(left), pattern(right));
-            // If two patterns differ, at least one of these keys matches only one of them. The keys use the letters of
-            // the patterns and one more letter. They are longer than either pattern requires.
+            // Try all keys of up to six letters from `a`, `b` and `z`. No pattern contains `z` or requires six letters.
+            // If the patterns differ, some key matches only one pattern.
             let mut keys = vec![vec![]];
             let mut is_same = true;
             for _ in 0..=6 {

@@ -1,5 +1,5 @@
-//! Decides the next actions of a group's coordinator, the worker that runs the group. It delivers messages, pushes dead
-//! letters, reports gaps (lost messages), and stores records of the progress.
+//! Decides the next actions of a group's coordinator. The coordinator delivers messages, pushes dead letters, reports
+//! gaps (lost messages), and stores the group's progress.
 
 use std::time::Duration;
 
@@ -50,7 +50,7 @@ impl Records {
 
 impl Group {
     /// Puts all actions that are possible now into `out`: deliveries, dead letters, gap reports and records. Call this
-    /// after each batch of inputs, and after [`Group::handle_timeout`].
+    /// after each batch of events, such as new messages or acks, and after [`Group::handle_timeout`].
     pub fn flush(&mut self, now: Timestamp, out: &mut Outbox) {
         self.policy.now = now;
         if self.take_over.is_none() {
@@ -62,8 +62,8 @@ impl Group {
         self.store(now, out);
     }
 
-    /// Returns the time at which to call [`Group::handle_timeout`]. Each input can change this time, so ask again after
-    /// an input.
+    /// Returns the time at which to call [`Group::handle_timeout`]. Ask again after each call that changes the group,
+    /// such as an ack or a flush.
     #[must_use]
     pub fn next_timeout(&self) -> Option<Timestamp> {
         let deadline = self.schedule.first_outstanding().map(|key| self.messages[key].deadline());

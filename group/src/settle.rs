@@ -1,5 +1,5 @@
-//! Handles the settlements of members: acknowledgements, returns and rejections of messages. Only the member that holds
-//! a message can settle it. A settlement from another sender increments a counter, and leaves the message unchanged.
+//! Handles the acks and nacks of a group's members. Only the member that holds a message can ack or nack it. The group
+//! ignores the acks and nacks of other members, and counts them in its statistics.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ pub struct Session {
     pub epoch: Epoch,
 }
 
-/// The group's next step for a message that a member returns.
+/// A negative acknowledgement. It tells the group how to handle a message that the member could not process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Nack {
     /// The group redelivers the message at once.
@@ -51,8 +51,8 @@ impl Group {
         }
     }
 
-    /// Settles a message that [`Group::flush`] has just assigned, because its time to live has passed. The caller must
-    /// not send the message. The member gets its credit back.
+    /// Settles a message that is past its time to live. [`Group::flush`] has just assigned this message to `member`,
+    /// but the caller must not send it. The member gets its credit back.
     pub fn expire(&mut self, member: MemberId, vbucket: VBucketId, offset: Offset) {
         if let Some(key) = self.held(Session { member, epoch: self.epoch }, vbucket, offset) {
             self.stats.expired += 1;
@@ -112,7 +112,7 @@ impl Group {
         Ok(())
     }
 
-    /// Starts the deadline of a message anew, if the sender holds the message.
+    /// Restarts the ack deadline of a message, if the member `from` holds the message.
     pub fn extend(&mut self, now: Timestamp, from: Session, vbucket: VBucketId, offset: Offset) {
         let Some(key) = self.held(from, vbucket, offset) else { return };
         if let Some(holder) = self.messages[key].holder() {
@@ -121,8 +121,8 @@ impl Group {
         }
     }
 
-    /// Returns the message if the sender holds it. Otherwise returns `None`, and increments the matching counter of
-    /// ignored acks.
+    /// Returns the message if the member `from` holds it. Otherwise returns `None`, and counts the ack in `stats` as
+    /// duplicate, late, unknown or foreign.
     fn held(&mut self, from: Session, vbucket: VBucketId, offset: Offset) -> Option<Key<Message>> {
         let member = self.sender(from)?;
         let known = self.vbuckets.get(vbucket).map_or(Known::Ahead, |vbucket| vbucket.find(offset));

@@ -28,9 +28,9 @@ const REPLY_MAGIC: [u8; 4] = *b"BrkR";
 /// The purpose of a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Purpose {
-    /// Raft, the founding of a cluster, heartbeats and cluster maps. The control thread serves it.
+    /// Raft, the founding of a cluster, heartbeats and cluster maps. The control thread serves the connection.
     Control,
-    /// Replication, forwarded pushes and relayed deliveries. A shard's thread serves it.
+    /// Replication, forwarded pushes and relayed deliveries. A shard's thread serves the connection.
     Data,
     /// The dialing node cannot reach the process [`Hello::to`] directly. After the greeting, the listener relays all
     /// bytes between the dialing node and that process.
@@ -205,7 +205,8 @@ impl Purpose {
     }
 }
 
-/// The encoding of `None`. No process has these values: node ids start at 1, and incarnations are log indices above 0.
+/// Encodes `None` in [`Hello::from`] and [`Hello::to`]. No process has these values: node ids start at 1, and
+/// incarnations are log indices above 0.
 const NOBODY: Member = Member { node: NodeId(0), incarnation: Incarnation(0) };
 
 const CHECKSUM_BYTES: usize = 4;

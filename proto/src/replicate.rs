@@ -1,8 +1,8 @@
 //! The frames of replication between a leading shard and a follower.
 //!
-//! A block is sent with the same bytes as in memory, without a copy or a new encoding: [`encode_block`] returns only
-//! the header in front of them. The receiver validates each frame once, here: equal lengths of lists, ids in range, the
-//! checksum. The replica decides whether the messages fit its log.
+//! The leader sends a block's bytes directly from memory, without a copy or a new encoding. So [`encode_block`] returns
+//! only the frame's header. The receiver validates each frame once, in this module: it checks list lengths, vbucket
+//! numbers and the checksum. The replica decides whether the messages fit its log.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -21,7 +21,7 @@ pub enum PeerError {
     /// The frame is not protobuf, or it is empty.
     #[error("malformed: {0}")]
     Malformed(String),
-    /// Lists that must have the same length differ.
+    /// The frame has parallel lists of different lengths, for example more `vbuckets` than `epochs`.
     #[error("lists of different lengths")]
     Lengths,
     /// The vbucket does not exist.
@@ -55,7 +55,7 @@ pub struct ReplicatedRun {
 /// A range of a block's messages that all come from the same push request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReplicatedOrigin {
-    /// The index in the block at which the range starts.
+    /// The index of the range's first message among the messages of the block.
     pub first: u32,
     /// Number of messages.
     pub count: u32,
@@ -80,8 +80,8 @@ pub fn encode_to_leader(frame: to_leader::Frame) -> Bytes {
     crate::frame::encode(&ToLeader { frame: Some(frame) })
 }
 
-/// Encodes the header of a block, with the gRPC prefix. Send the block's `messages` bytes directly after it, and leave
-/// `meta.messages` empty.
+/// Encodes the header of a block, with the gRPC prefix. `meta.messages` must be empty. The caller sends the block's
+/// `messages_len` bytes directly after the header.
 #[must_use]
 pub fn encode_block(meta: &Replicated, messages_len: usize) -> Bytes {
     debug_assert!(meta.messages.is_empty(), "the messages are sent behind");
@@ -116,7 +116,7 @@ pub fn vbucket(number: u32, vbuckets: VBucketCount) -> Result<VBucketId, PeerErr
 }
 
 impl Replicated {
-    /// Adds the offsets and epochs of one vbucket's messages to the lists of the frame.
+    /// Adds `run` to the block's header. [`Self::runs`] reads it back.
     pub fn push_run(&mut self, run: ReplicatedRun) {
         self.vbuckets.push(u32::from(run.vbucket.0));
         self.leader_epochs.push(run.leader_epoch.0);
@@ -125,7 +125,7 @@ impl Replicated {
         self.counts.push(run.count);
     }
 
-    /// Adds the producer and the sequence of consecutive messages to the lists of the frame.
+    /// Adds `origin` to the block's header. [`Self::origins`] reads it back.
     pub fn push_origin(&mut self, origin: ReplicatedOrigin) {
         self.origin_firsts.push(origin.first);
         self.origin_counts.push(origin.count);
@@ -136,7 +136,7 @@ impl Replicated {
     /// The offsets of the block's messages, grouped by vbucket and epoch.
     ///
     /// # Errors
-    /// When the lists have different lengths, or a vbucket does not exist.
+    /// When the parallel lists in the block's header have different lengths, or a vbucket does not exist.
     pub fn runs(&self, vbuckets: VBucketCount) -> Result<Vec<ReplicatedRun>, PeerError> {
         let len = self.vbuckets.len();
         if [self.leader_epochs.len(), self.epochs.len(), self.firsts.len(), self.counts.len()] != [len; 4] {
@@ -182,7 +182,7 @@ impl Replicated {
     /// Checks the messages against their checksum.
     ///
     /// # Errors
-    /// [`PeerError::Checksum`] when they differ from the sent ones.
+    /// [`PeerError::Checksum`] when the checksum does not match.
     pub fn check(&self) -> Result<(), PeerError> {
         let (found, announced) = (crc32fast::hash(&self.messages), self.crc32);
         if found == announced { Ok(()) } else { Err(PeerError::Checksum { found, announced }) }

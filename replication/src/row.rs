@@ -29,12 +29,12 @@ use broky_proto::id::{ProducerEpoch, Sequence};
 ///
 /// **The ordering rule:** after a rejected message, all later messages of its producer in the vbucket are rejected too.
 /// This ends when the producer retries the message or raises its epoch. Without this rule, a later message could be
-/// stored first, and the retry would look like a duplicate. Three places apply the rule:
+/// stored first, and the retry would look like a duplicate. The rule applies in three places:
 ///
-/// - a leader, to its own rejections ([`Dedup`](crate::Dedup));
-/// - the router of the node that took the push, to messages that no leader committed, because a new leader does not
-///   know of them;
-/// - a new leader, to the messages that it rejected before it knew that it leads.
+/// - A leader remembers its own rejections ([`Dedup`](crate::Dedup)).
+/// - At the node that received the push, the router remembers the messages that no leader committed. A new leader does
+///   not know these messages.
+/// - A new leader remembers the messages that it rejected before it learned of its election.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Row {
     /// The highest producer epoch of all messages that arrived.
@@ -53,7 +53,7 @@ struct Break {
 }
 
 impl Row {
-    /// Whether `epoch` is the producer's latest epoch, and no rejected message of it waits for its retry.
+    /// Whether `epoch` is the producer's latest epoch, and the producer has no rejected message left to retry.
     #[inline]
     #[must_use]
     pub fn is_whole(&self, epoch: ProducerEpoch) -> bool {

@@ -48,7 +48,8 @@ struct Progress {
 }
 
 impl Readers {
-    /// Subscribes at these nodes in turn. Returns once all subscriptions are active.
+    /// Starts the subscribers, and distributes them over `addresses` round-robin. Returns once all subscriptions are
+    /// active.
     pub(super) async fn start(addresses: &[String], input: &Arc<Input>) -> anyhow::Result<Self> {
         let stop = watch::Sender::new(false);
         let mut readers = Vec::new();

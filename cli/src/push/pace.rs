@@ -8,7 +8,7 @@ use tokio::time::Instant;
 /// timers would lower a high rate.
 const SLACK: Duration = Duration::from_millis(20);
 
-/// When the next message is due.
+/// Spaces the pushes evenly in time.
 pub(super) struct Pace {
     interval: Option<Duration>,
     due: Instant,

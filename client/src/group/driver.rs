@@ -38,8 +38,8 @@ impl Call for Consume {
         RequestBody::Stream(Box::new(self.session.begin(&self.join)))
     }
 
-    /// The address of the coordinator: the leader of the vbucket with the group's records. Other nodes forward the call
-    /// to the coordinator.
+    /// The address of the coordinator, which leads the vbucket with the group's records. The member prefers this node,
+    /// because any other node must forward the call.
     fn wanted(&self) -> Option<Arc<str>> {
         let map = self.map.borrow();
         let map = map.as_ref()?;
@@ -91,8 +91,8 @@ impl Driver {
             tracing::debug!(%error, group = self.opening.call.join.group, "member lost its stream, joining again");
             self.connection.send_replace(Connection::Lost(Instant::now()));
             let avoid = stream.handle_break(&self.opening.shared.pool, &error);
-            // Dropping the stream sends a reset to the node. So even a silent node learns that the member has left this
-            // stream.
+            // A node that stopped answering may still consider the stream open. Dropping the stream sends that node an
+            // HTTP/2 reset.
             drop(stream);
             let opened = tokio::select! {
                 opened = self.opening.clone().reopen(Some(avoid)) => opened?,

@@ -52,8 +52,9 @@ pub enum GroupError {
     /// A response of the node broke the protocol. The application gets no message of this response.
     #[error("invalid response: {0}")]
     InvalidResponse(String),
-    /// All replicas of the group's position are lost, and the group has started anew. With `GroupStart::Live`, it skips
-    /// its backlog. With `GroupStart::Earliest`, it redelivers settled messages. To continue, join again.
+    /// The cluster has lost all replicas of the group's stored progress, and the group has started anew. With
+    /// `GroupStart::Live`, the group skips its backlog. With `GroupStart::Earliest`, the group redelivers settled
+    /// messages. To continue, join again.
     #[error("the position of the group is lost: messages may be skipped or repeated")]
     PositionLost,
 }

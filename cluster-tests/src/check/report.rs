@@ -56,8 +56,8 @@ pub struct Judgement {
     pub invariant: Invariant,
     /// Whether the invariant held.
     pub status: Status,
-    /// The kinds of records that the checker used, or the reason why the checker could not judge the invariant. Some
-    /// notes are measured values.
+    /// Remarks for the reader of the report. A remark names the kinds of records that the checker used, gives a
+    /// measured value, or explains [`Status::NotJudged`].
     pub notes: Vec<String>,
     /// The findings, by kind.
     pub found: BTreeMap<Kind, Found>,
@@ -105,7 +105,7 @@ impl Report {
         found.flat_map(|found| &mut found.kept).flat_map(|finding| &mut finding.evidence)
     }
 
-    /// Adds the name of the source and the text of the record to each piece of evidence.
+    /// Completes each piece of evidence with the text of its record and the name of its history file.
     pub(super) fn attach(&mut self, sources: &[String], records: &BTreeMap<Origin, String>) {
         for evidence in self.evidence() {
             let source = sources.get(usize::from(evidence.origin.source));

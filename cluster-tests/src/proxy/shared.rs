@@ -39,7 +39,7 @@ pub(super) struct Shared {
     pub sources: Sources,
     /// Limits the number of open connections. Each connection holds one permit.
     pub slots: Arc<Semaphore>,
-    /// Number of connections whose process could not be identified.
+    /// Number of connections that the proxy could not attribute to a process.
     pub strangers: AtomicU64,
     runtime: Handle,
     nodes: Mutex<Vec<Node>>,
@@ -142,7 +142,7 @@ impl Shared {
         links.entry((from, to)).or_insert_with(|| Arc::new(Link::new(from, to))).clone()
     }
 
-    /// All links that had a connection or a change of faults.
+    /// All links that [`Shared::link`] has created so far.
     pub(super) fn links(&self) -> Vec<Arc<Link>> {
         self.links.lock().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
     }
@@ -155,7 +155,8 @@ impl Shared {
         self.lock().get(at).map(|node| node.place)
     }
 
-    /// The node whose process has this process id, and a signal that becomes `true` when the process has ended.
+    /// Finds the node that runs as process `pid`. Returns the node's index, and a signal that becomes `true` when the
+    /// process has ended.
     pub(super) fn life_of(&self, pid: u32) -> Option<(usize, watch::Receiver<bool>)> {
         self.lock().iter().enumerate().find_map(|(at, node)| {
             let life = node.life.as_ref().filter(|life| life.pid == pid)?;

@@ -9,7 +9,7 @@ use tonic_health::server::HealthReporter;
 /// The name under which health checks ask for the client API.
 const SERVICE: &str = "broky.v1.Broker";
 
-/// Creates tonic's services. The second value sets the status that the health check reports.
+/// Creates tonic's services. Use the returned `HealthReporter` to change the answer to health checks.
 pub(crate) async fn routes() -> io::Result<(Routes, HealthReporter)> {
     let (reporter, health) = tonic_health::server::health_reporter();
     reporter.set_service_status(SERVICE, ServingStatus::Serving).await;

@@ -84,8 +84,8 @@ struct Connection {
     is_encrypted: bool,
     /// The name in the client's certificate.
     certificate: Option<String>,
-    /// Each credential that a call on this connection has used, with the user that it identified. Most connections have
-    /// one.
+    /// The credentials that calls on this connection have used, each with its user. Most connections use only one
+    /// credential.
     users: Vec<(Credential, Arc<User>)>,
     /// One guard for each user that has a connection limit. The guard counts this connection towards that limit.
     counted: Vec<CountedConnection>,
@@ -147,8 +147,8 @@ impl Clients {
             return Ok(user.clone());
         }
         let user = self.access.identify(&credential)?;
-        // A proxy can carry the calls of many users. When the list is full, reject the call instead of forgetting a
-        // user: the node must close the connection when any of its users is removed.
+        // A proxy can carry the calls of many users. When an operator removes one user, the node must close the
+        // connection. So a full `users` list must not evict an entry: reject the call instead.
         if connection.users.len() >= USERS_MAX {
             let reason = format!("this connection has served {USERS_MAX} users: open another one");
             return Err(Refusal::new(ErrorCode::LimitExceeded, reason));

@@ -78,7 +78,7 @@ pub fn append_stored(block: &mut BytesMut, message: &[u8], stored: &Stored) -> S
     Span { start: start as u32, len: body as u32 }
 }
 
-/// Appends a tag and up to eight bytes. A copy of constant length needs no call of `memcpy`.
+/// Appends a tag and up to eight bytes. `BYTES` is a constant, so that the compiler can copy without calling `memcpy`.
 #[inline(always)]
 #[expect(clippy::indexing_slicing, reason = "the callers pass at most eight bytes")]
 fn put_fixed<const BYTES: usize>(block: &mut BytesMut, tag: u8, value: [u8; BYTES]) {
@@ -167,7 +167,7 @@ impl Part {
 /// other fields of the delivery in encoded form.
 ///
 /// # Errors
-/// The first violation in the delivery or in one of its messages.
+/// The first encoding error in the delivery or in one of its messages.
 pub fn scan_delivery<'a>(
     delivery: &'a [u8],
     mut on_message: impl FnMut(Span, &'a [u8], Fields, Part),

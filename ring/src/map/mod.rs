@@ -1,8 +1,9 @@
 //! The cluster map: the one description of the cluster that every node and client follows.
 //!
-//! The map is one versioned table, and only control-log entries change it. Each component compares the newest map with
-//! the component's own state, and acts on the difference. So a component can safely skip versions. A version can arrive
-//! as entries, as a snapshot or as a [`MapDiff`] from a peer, with the same effect.
+//! The map is one versioned table. Only entries of the raft log (the *control log*) change it. Each component compares
+//! the newest map with the component's own state, and acts on the difference. So a component can safely skip versions.
+//! A node can get a new version from log entries, from a raft snapshot or from a peer's [`MapDiff`], with the same
+//! effect.
 //!
 //! Versions, epochs and ISR versions are indices of control-log entries. So they rise, are never reused, and can be
 //! compared across vbuckets.
@@ -71,7 +72,7 @@ pub enum Liveness {
 pub struct VBucket {
     /// Version of the map in which this entry last changed.
     pub version: MapVersion,
-    /// The leader. `None` while no process that may lead is alive.
+    /// The leader. `None` while the cluster has no live candidate to elect.
     pub leader: Option<Member>,
     /// The leader epoch: the index of the control-log entry that last changed the leader or the lineage.
     pub epoch: Epoch,
@@ -81,19 +82,21 @@ pub struct VBucket {
     pub learners: Vec<NodeId>,
     /// The in-sync replicas: processes that hold all committed messages, by node ascending. All of them are alive.
     pub isr: Vec<Member>,
-    /// The version that the next proposed ISR change must name. It is the index of a control-log entry, and rises when
-    /// the ISR or the learners change. It also rises when the state rejects a proposal that named the current version.
+    /// Fences outdated ISR proposals: the cluster accepts only a proposal that names this version. The version is the
+    /// index of a control-log entry, and rises when the ISR or the learners change. It also rises when the cluster
+    /// rejects a proposal that named the current version.
     pub isr_version: IsrVersion,
-    /// Processes outside the ISR that still hold all committed messages, sorted by node. Since these processes left the
-    /// ISR, it has stayed below `min_isr`, so the high watermark has not moved. When no ISR member is alive, one of
-    /// these processes can be elected (KIP-966).
+    /// Processes outside the ISR that still hold all committed messages, sorted by node. They miss no commit, because
+    /// the ISR has been smaller than `min_isr` ever since they left. When no ISR member is alive, one of these
+    /// processes can be elected (KIP-966).
     pub eligible: Vec<Member>,
-    /// Copies that must be in sync before a message commits.
+    /// The minimum size of the ISR. With a smaller ISR, the leader commits no message.
     pub min_isr: u8,
     /// The current history of the vbucket; see [`crate::lineage`].
     pub lineage: Lineage,
-    /// The first lineage number that is not reserved. Each lineage number stands for a range of offsets, and the leader
-    /// assigns only offsets below this number's range. If all copies are lost, the next lineage gets this number.
+    /// The end of the offsets that leaders have reserved, as a lineage number. Lineage `n` starts at offset `n << 40`,
+    /// so the leader assigns only offsets below `lineage_end << 40`. If all copies are lost, the next lineage gets the
+    /// number `lineage_end`.
     pub lineage_end: Lineage,
     /// The nodes that should hold the copies. `Command::Move` changes `replicas` step by step until it equals this
     /// list.
@@ -160,13 +163,13 @@ impl ClusterMap {
         self.vbuckets.get(usize::from(id.0))
     }
 
-    /// Whether this is the current process of a registered node.
+    /// Whether `member` is the current process of a registered node.
     #[must_use]
     pub fn is_current(&self, member: Member) -> bool {
         self.node(member.node).is_some_and(|node| node.incarnation == member.incarnation)
     }
 
-    /// Whether this is the current process of a node that is [`Liveness::Alive`].
+    /// Whether `member` is the current process of its node, and the node is [`Liveness::Alive`].
     #[must_use]
     pub fn is_alive(&self, member: Member) -> bool {
         self.alive(member.node) == Some(member)
@@ -185,23 +188,23 @@ impl ClusterMap {
         self.vbuckets.iter().filter(|vb| vb.has_copy_at(node)).count()
     }
 
-    /// Whether this process is alive and in sync wherever it is a replica.
+    /// Whether `member` is alive, and is in the ISR of every vbucket that has a replica on its node.
     #[must_use]
     pub fn is_caught_up(&self, member: Member) -> bool {
         let lacks = |vb: &VBucket| vb.replicas.contains(&member.node) && !vb.isr.contains(&member);
         self.is_alive(member) && !self.vbuckets.iter().any(lacks)
     }
 
-    /// The number of vbuckets that should have a copy at this process, but have none in sync there.
+    /// The number of vbuckets that have the node of `member` in their `target`, but do not have `member` in their ISR.
     #[must_use]
     pub fn missing_at(&self, member: Member) -> usize {
         self.vbuckets.iter().filter(|vb| vb.target.contains(member.node) && !vb.isr.contains(&member)).count()
     }
 
-    /// Whether `member` is alive, and in the ISR of every vbucket whose `target` names its node.
+    /// Whether `member` is alive, and is in the ISR of every vbucket that has its node in `target`.
     ///
-    /// False for a new node that no target names yet. But when a cluster has more nodes than vbucket copies, some nodes
-    /// never get a copy. Such a node is settled as soon as it is alive.
+    /// A node that is in no `target` still waits for its copies, so it is not settled. The exception is a cluster with
+    /// more nodes than vbucket copies, where some nodes never get a copy.
     #[must_use]
     pub fn is_settled(&self, member: Member) -> bool {
         let copies: usize = self.vbuckets.iter().map(|vb| vb.target.0.len()).sum();
@@ -224,8 +227,9 @@ impl VBucket {
         self.isr.len() < usize::from(self.min_isr)
     }
 
-    /// Whether the map lists a process that holds all committed messages. When the last such process is lost, a new
-    /// lineage begins. So `false` means that the current lineage has had no leader yet, and has no messages.
+    /// Whether the map lists a process that holds all committed messages. `false` means that the current lineage has
+    /// had no leader yet, and has no messages. A lineage with messages always has such a process, because the loss of
+    /// the last one starts a new lineage.
     #[must_use]
     pub fn has_holders(&self) -> bool {
         !self.isr.is_empty() || !self.eligible.is_empty()

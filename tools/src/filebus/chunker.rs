@@ -69,7 +69,7 @@ impl Chunker {
         (end > 0).then(|| self.cut(end))
     }
 
-    /// Returns the last chunk, because the input has ended. A last line without a line end is part of it.
+    /// Returns all remaining input as the last chunk, including an incomplete line. Call this when the input has ended.
     pub(crate) fn next_last(&mut self) -> Option<Vec<u8>> {
         (!self.is_empty()).then(|| std::mem::take(&mut self.waiting))
     }

@@ -17,8 +17,8 @@ use broky_client::{Client, Message, PushError, SubscribeError, SubscribeOptions}
 
 /// All stored positions have message keys with this prefix. Patterns such as `*` do not match them.
 const PREFIX: &str = "!system/kafka";
-/// The end of the key of a topic's start marker. When a topic is copied for the first time, the marker is stored once
-/// all existing partitions have a position.
+/// The key suffix of a marker message. When the tool first copies a topic, it stores this marker as soon as all
+/// existing partitions have a position.
 const STARTED: &str = "started";
 
 /// A topic of a Kafka cluster.
@@ -65,7 +65,8 @@ pub(crate) struct Stored {
 }
 
 impl Topic {
-    /// The `key_partition` of a partition's records. It selects their vbucket, and keeps their order.
+    /// The `key_partition` for all records of a Kafka partition. With the same `key_partition`, the records go to one
+    /// vbucket and stay in order.
     pub(crate) fn key_partition(&self, partition: i32) -> String {
         format!("{}/{partition}", self.name)
     }
@@ -103,7 +104,7 @@ impl Topic {
         push(client, message.key_partition(self.key_partition(partition))).await
     }
 
-    /// Stores that all partitions have a position.
+    /// Stores the marker [`STARTED`]. Call this when all partitions have a position.
     pub(crate) async fn save_started(&self, client: &Client) -> Result<(), PushError> {
         push(client, Message::new(self.key(STARTED), "yes")).await
     }

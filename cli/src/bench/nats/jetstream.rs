@@ -82,8 +82,8 @@ impl Target for JetStream {
             let inbox = inbox();
             let consumer = subscriber_config(&inbox);
             let (address, _) = self.cluster().await?.consume(&consumer, self.plan.read_from).await?;
-            // The consumer exists already. So it delivers all messages from now on, even if the subscription starts a
-            // moment later.
+            // The consumer delivers all messages that were published after its creation. So the subscriber misses no
+            // message, although it subscribes a moment later.
             let (stream, _) = connect(address, format!("SUB {inbox} 0\r\n").as_bytes()).await?;
             subscribers.push(Subscriber::new(stream, Reader::new(parser, self.buffer.clone()), 1));
         }

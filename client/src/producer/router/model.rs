@@ -14,7 +14,8 @@ use broky_replication::{Dedup, Row, SequenceRun, Verdict};
 
 pub(super) const VBUCKETS: u8 = 4;
 
-/// How the cluster handles a request, apart from rejections by `replication::Dedup`.
+/// The fault that the model injects into a request, if any. Even without a fault, `replication::Dedup` can reject
+/// messages.
 #[derive(Clone, Debug)]
 pub(super) enum Fate {
     Fine,
@@ -128,7 +129,8 @@ fn number_of(message: &v1::Message) -> u64 {
     u64::from_le_bytes(message.payload[..].try_into().unwrap())
 }
 
-/// Whether nodes reject a message as too large. They check the size at every attempt, before the sequence.
+/// The model treats every eleventh message as too large. Nodes check the size at every attempt, before they check the
+/// sequence.
 fn is_too_large(message: &v1::Message) -> bool {
     number_of(message) % 11 == 5
 }

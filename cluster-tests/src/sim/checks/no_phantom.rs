@@ -12,8 +12,8 @@ use super::{Broken, MessageId, Place};
 pub(super) struct NoPhantom {
     pushed: BTreeMap<MessageId, VBucketId>,
     rejected: BTreeSet<MessageId>,
-    /// The messages that nodes pushed for consumer groups. They have no producer, so `MessageId::producer` holds a hash
-    /// of their content. This set contains these hashes.
+    /// The content hashes of the records and dead letters that coordinators pushed. These messages have no producer, so
+    /// `MessageId::producer` holds the hash instead.
     of_groups: BTreeSet<u64>,
 }
 
@@ -26,7 +26,7 @@ impl NoPhantom {
         self.rejected.insert(id);
     }
 
-    /// Notes a message that a node pushes for a consumer group.
+    /// Notes a record or dead letter that a group's coordinator pushes, so that [`Self::check`] accepts it.
     pub(super) fn note_pushed_for_group(&mut self, key: &[u8], payload: &[u8]) {
         self.of_groups.extend(MessageId::of_stored(key, payload, 0).map(|id| id.producer));
     }

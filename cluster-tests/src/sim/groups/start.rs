@@ -15,9 +15,9 @@ use crate::sim::metadata::CLUSTER;
 use crate::sim::world::World;
 
 impl World {
-    /// Whether readers see all messages below `log_end` in the vbucket with the group's records. A new leader hides the
-    /// former leader's last messages until it knows that they are committed. A coordinator that starts earlier could
-    /// load outdated records.
+    /// Whether node `at` can read the group's records up to the offset `log_end`. A new leader hides the former
+    /// leader's last messages until it knows that they are committed. While records are hidden, a starting coordinator
+    /// could load outdated progress.
     pub(super) fn are_records_readable(&self, at: usize, group: usize, log_end: Offset) -> bool {
         let process = self.nodes[at].process.as_ref().unwrap();
         process.shard.delivery().feeds().view(self.groups.all[group].vbucket).log().end() >= log_end
@@ -47,8 +47,8 @@ impl World {
         }
     }
 
-    /// Reads a group's roster (options and members) and positions from the retained values of a node. `None` when there
-    /// is no roster.
+    /// Reads a group's roster (options and members) and its progress per vbucket from the retained values of node `at`.
+    /// `None` when there is no roster.
     fn find_records(&self, at: usize, group: usize) -> Option<(Roster, BTreeMap<VBucketId, Progress>)> {
         let spec = &self.groups.all[group];
         let (mut roster, mut records) = (None, BTreeMap::new());
@@ -66,8 +66,8 @@ impl World {
         Some((roster?, records))
     }
 
-    /// Opens the subscription with which a group reads. A new group begins where its option `start` says. Any other
-    /// group resumes at its positions.
+    /// Opens the subscription with which a group reads. A new group begins where its option `start` says. A group that
+    /// has begun before resumes at the offsets from [`Group::positions`].
     pub(super) fn open_source(&mut self, at: usize, group: usize, running: &Running) -> Option<SubscriptionId> {
         let cursor = |(vbucket, lineage, offset): (VBucketId, broky_proto::id::Lineage, Offset)| Cursor {
             vbucket: u32::from(vbucket.0),

@@ -43,9 +43,9 @@ fn check(facts: &mut Facts, offsets: &Offsets, vbucket: VBucketId, progress: &Pr
 
 /// Whether the record `progress` possibly lists the message at `offset` as unsettled.
 ///
-/// A record lists unsettled offsets, and also postponed key_partitions, whose messages are unsettled from some offset
-/// on. This function ignores the message's key_partition. So from a postponed offset on, it also returns true for
-/// messages of other key_partitions.
+/// A record lists unsettled offsets and postponed key_partitions. Each postponed key_partition has an offset at which
+/// its unsettled messages begin. This function does not know the message's key_partition, so it assumes that the
+/// message belongs to a postponed one.
 fn is_listed(progress: &Progress, offset: u64) -> bool {
     let is_postponed = progress.postponed.iter().any(|(_, from)| from.0 <= offset);
     // Use a binary search: a record can list thousands of sorted offset ranges, and the caller checks every offset.
