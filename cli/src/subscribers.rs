@@ -23,7 +23,7 @@ pub(crate) struct Subscriber {
     lag_seconds: f64,
     delivered_messages: u64,
     missed_messages: u64,
-    /// The next offset for the subscriber, in the vbucket of the requested key. Set only in answers to `broky explain`.
+    /// Set only for `broky explain`, which asks about one key: the subscriber's next offset in the vbucket of that key.
     pub(crate) offset: Option<u64>,
 }
 

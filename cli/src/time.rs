@@ -3,7 +3,7 @@
 
 use chrono::{DateTime, Local, NaiveDate, NaiveDateTime, NaiveTime, SecondsFormat, TimeZone as _, Utc};
 
-/// Accepted forms of a time without a time zone. It is local time.
+/// The accepted formats that have no time zone. The parser reads them as local time.
 const LOCAL_FORMS: [&str; 4] = ["%Y-%m-%dT%H:%M:%S%.f", "%Y-%m-%dT%H:%M", "%Y-%m-%d %H:%M:%S%.f", "%Y-%m-%d %H:%M"];
 
 /// Parses a time. Returns nanoseconds since the Unix epoch, or `None` when the text is no time.

@@ -81,7 +81,7 @@ impl Path {
         self.found.send_replace(Some(Found { link, is_detour: false, is_doubted: false }));
     }
 
-    /// Makes requests use `link`, a detour: a connection to the peer through a third node.
+    /// Makes requests use `link`, a connection to the peer through a third node.
     fn take_detour(&self, link: Link) {
         self.found.send_replace(Some(Found { link, is_detour: true, is_doubted: false }));
     }
@@ -135,8 +135,8 @@ impl Path {
         self.found.borrow().as_ref().is_some_and(is_good)
     }
 
-    /// Waits until requests have no working detour, which is a connection through a third node. The detour has closed,
-    /// a request on it has timed out, or a direct connection has replaced it.
+    /// Waits until the detour is no longer usable: it has closed, a request on it has timed out, or a direct connection
+    /// has replaced it.
     async fn detour_lost(&self) {
         let mut found = self.found.subscribe();
         loop {
@@ -235,7 +235,8 @@ impl Shared {
         }
     }
 
-    /// Dials a member through several other nodes, and returns the first connection that succeeds.
+    /// Tries up to [`VIAS_MAX`] detours to the peer in parallel, each through one other node. Returns the first
+    /// connection that succeeds.
     async fn dial_around(&self, to: Member, hello: &Hello, round: u32, patience: Duration) -> Option<Link> {
         // Wait a little, because a slow peer may still accept the direct connection.
         tokio::time::sleep(timing::HEAD_START / 2).await;

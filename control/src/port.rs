@@ -2,9 +2,9 @@
 //!
 //! Every port has a share of the process's descriptors, so that one port cannot starve another.
 //!
-//! A connection is *unused* until its first request: a call, the hello of another node, or an HTTP request. When a port
-//! is full, it closes the oldest unused connection in favour of the newest one. So silent connections keep no client
-//! out, and a connection in use is never closed for another.
+//! A connection is *unused* until its first request: a call, the hello of another node, or an HTTP request. A full port
+//! closes its oldest unused connection to make room for a new one. So unused connections cannot lock clients out. A
+//! port never closes a used connection to make room.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,8 +21,8 @@ use tokio::sync::{Notify, oneshot};
 use super::seldom::SeldomPerCause;
 use super::shared::lock;
 
-/// Connections of clients must leave a quarter of all file descriptors free for the rest of the process. This reserve
-/// has a minimum and a maximum.
+/// The node reserves a quarter of its file descriptors for uses other than client connections. These two constants
+/// bound the size of this reserve.
 const FILES_RESERVED_MIN: usize = 128;
 const FILES_RESERVED_MAX: usize = 4096;
 /// How many connections the admin port may have. With few descriptors, the limit is lower.
@@ -79,7 +79,7 @@ pub struct PortStats {
     pub refused: u64,
     /// Connections closed because their first request did not come in time.
     pub timed_out: u64,
-    /// Connections whose TLS handshake failed, or on which only one side used TLS.
+    /// Connections that failed in the TLS handshake, or on which only one side used TLS.
     pub failed_handshakes: u64,
     /// Connections open now.
     pub open: usize,
@@ -108,8 +108,8 @@ pub struct Port {
 struct State {
     open: usize,
     next: u64,
-    /// Connections without a first request, oldest first. A message on the channel makes the connection close, in
-    /// favour of a new connection.
+    /// The connections that have sent no request yet, oldest first. To close one of them and make room for a new
+    /// connection, send on its channel.
     unused: BTreeMap<u64, oneshot::Sender<()>>,
 }
 
@@ -195,8 +195,8 @@ impl Port {
         if let Some(permit) = self.try_permit() {
             return Some(permit);
         }
-        // A first request may have arrived that the connection's task has not read yet. Let the tasks run first, so
-        // that the code below does not close a connection in use.
+        // A connection may look unused only because its task has not read the first request yet. Let the tasks run, so
+        // that the code below does not close such a connection.
         tokio::task::yield_now().await;
         if let Some(permit) = self.try_permit() {
             return Some(permit);
@@ -261,7 +261,7 @@ impl Permit {
         &self.port
     }
 
-    /// Counts this connection as one whose first request did not come in time.
+    /// Increments [`PortStats::timed_out`]. Call this when the first request did not come in time.
     pub fn note_timeout(&self) {
         self.port.timed_out.fetch_add(1, Ordering::Relaxed);
     }

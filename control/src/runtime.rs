@@ -26,8 +26,8 @@ impl AsyncRuntime for RaftRuntime {
     type OneshotReceiver<T: OptionalSend> = tokio::sync::oneshot::Receiver<T>;
     type OneshotReceiverError = tokio::sync::oneshot::error::RecvError;
 
-    /// Aligns the end of the sleep with a pulse, so that an idle node wakes once for both. In the pinned version of
-    /// openraft, only the tick timer calls this function.
+    /// Rounds `deadline` down to the time of a pulse, so that one wake-up serves both the raft tick and the pulse. In
+    /// the pinned version of openraft, only the tick timer calls this function.
     fn sleep_until(deadline: Instant) -> Sleep {
         timing::until_pulse(deadline)
     }

@@ -1,13 +1,13 @@
-//! History from other nodes: messages that are older than the subscription that wants them. Their vbuckets are
-//! *relayed*: this node has no in-sync copy of them, so their leaders send it the messages.
+//! Fetches *history* from other nodes: messages that were stored before a subscription opened. This node needs that for
+//! *relayed* vbuckets, of which it has no in-sync copy.
 //!
 //! A leader relays a vbucket from the moment when a client of this node first wants it. A subscription that starts at
 //! an earlier offset reads the older part from the vbucket's leader, in a separate stream. Then it continues in this
-//! node's feeds. At the leader, the stream is a subscription with an end ([`crate::Delivery::open_part`]).
+//! node's feeds. The leader serves the stream as a subscription with end offsets ([`crate::Delivery::open_part`]).
 //!
-//! Only the leaders know their oldest offsets. So a subscription to the earliest messages is confirmed when each leader
-//! has reported its oldest offset. The confirmation contains these offsets. If they were lower, the client would expect
-//! the evicted messages, and count them as skipped without a gap.
+//! The confirmation of a subscription contains its start offsets. For a subscription to the earliest messages, only the
+//! leaders know these offsets. So the confirmation waits until each leader has reported its oldest offset. With a start
+//! offset that is too low, the client would expect evicted messages, and count them as skipped without a gap.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -36,19 +36,19 @@ pub struct Range {
 }
 
 /// The history and the retained values that a subscription must receive before it reads the feeds. History is the
-/// messages from before the subscription opened. `lacking` has the ranges that other nodes have not sent completely.
-/// `queue` has the deliveries that they sent and that the reader has not received yet.
+/// messages from before the subscription opened. `lacking` has the offset ranges that other nodes have not sent
+/// completely. `queue` has the deliveries that have arrived from other nodes and wait for the reader.
 #[derive(Debug)]
 pub struct Filling {
     lacking: BTreeMap<VBucketId, Range>,
     queue: VecDeque<Queued>,
-    /// The start cursors of the subscription, ascending by vbucket. Their lineages never change. The reader learns of a
-    /// newer lineage from the feed, after the history from other nodes.
+    /// The start cursors of the subscription, ascending by vbucket. A cursor keeps its lineage, even if a leader
+    /// reports a newer one. The reader learns of the newer lineage later, when it reads the feed.
     starts: Vec<v1::Cursor>,
     /// Whether the subscription's confirmation waits for leaders to report their start offsets.
     is_unconfirmed: bool,
-    /// How far the reader has read this node's retained values, which follow the history from other nodes. `None` when
-    /// the reader needs no more retained values.
+    /// How far the reader has read this node's retained values. The reader gets them after the history from other
+    /// nodes. `None` when the reader needs no more retained values.
     latest: Option<Latest>,
 }
 
@@ -71,8 +71,8 @@ pub(crate) enum Filled {
 }
 
 impl Filling {
-    /// Returns `None` if the subscription needs neither history from other nodes nor retained values. `starts` has the
-    /// start positions of the subscription, as far as this node knows them.
+    /// Creates the state for a new subscription. `None` if the subscription needs neither history from other nodes nor
+    /// retained values. `starts` has the start positions of the subscription, as far as this node knows them.
     pub(crate) fn new(
         lacking: &[(VBucketId, Range)],
         starts: &[v1::Cursor],
@@ -100,7 +100,8 @@ impl Filling {
         if self.is_unheard(vbuckets) { 0 } else { self.queue.len() }
     }
 
-    /// Whether the subscription's confirmation waits for the start offsets of these vbuckets.
+    /// Whether the leader has yet to report the start offset of one of these vbuckets. Until then, the node cannot
+    /// confirm the subscription.
     #[must_use]
     pub fn is_unheard(&self, vbuckets: &[VBucketId]) -> bool {
         let range = |vbucket| self.lacking.get(vbucket);
@@ -119,9 +120,9 @@ impl Filling {
         self.queue.push_back(Queued::Delivery(delivery));
     }
 
-    /// Handles the end of a leader's history stream. Returns the ranges whose start offsets the leader has not
-    /// reported. The caller must request these ranges again at once, because the confirmation and all messages wait for
-    /// the start offsets.
+    /// Handles the end of a leader's history stream. Returns the ranges that still lack a start offset. The caller must
+    /// request these ranges again at once, because the subscription's confirmation and all its messages wait for the
+    /// start offsets.
     pub(crate) fn end(&mut self, mut vbuckets: Vec<VBucketId>, is_whole: bool) -> Vec<(VBucketId, Range)> {
         let mut unheard = Vec::new();
         if self.is_unconfirmed() {
@@ -188,8 +189,8 @@ impl Reader<'_> {
                     filling.latest = None;
                 }
                 let messages = values.messages;
-                // For a client, a flag marks the last frame of retained values. When the reader is another node, the
-                // end of the stream has this role.
+                // A client needs a flag on the last frame of retained values. Another node needs no flag, because its
+                // stream ends after this frame.
                 let Some(framed) = values.into_frame(self.subscription.is_local) else {
                     return if allowance == 0 { Filled::Waits } else { continue };
                 };

@@ -94,7 +94,8 @@ impl EpochHistory {
         is_sound.then_some(Self { starts })
     }
 
-    /// Removes epochs whose messages are all evicted: those that end at or below `log_start`.
+    /// Removes the epochs that end at or below `log_start`, because all their messages are evicted. The latest epoch
+    /// always stays.
     #[inline]
     pub fn evict(&mut self, log_start: Offset) {
         if self.starts.len() < 2 {

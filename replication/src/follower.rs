@@ -81,8 +81,8 @@ pub enum AttachError {
         /// The lineage of this replica.
         known: Lineage,
     },
-    /// The follower's log ends before the offset that the leader sends next. The follower has replaced its log with a
-    /// new, empty one since it reported its log to the leader. The leader must compare the logs again.
+    /// The follower's log ends before the offset that the leader sends next. This happens when the follower sends its
+    /// [`LogSummary`], and then replaces its log with an empty one. The leader must compare the logs again.
     #[error("the leader continues at {next}, beyond the end {end}")]
     Short {
         /// The offset that the leader would send next.

@@ -1,16 +1,18 @@
 //! A leader's view of its vbucket's in-sync replicas.
 //!
 //! The high watermark is the smallest log end over the *maximal* ISR. That is the committed ISR, plus the members that
-//! a pending proposal adds. A member that a pending proposal removes still counts: a leader that cannot reach it must
-//! not commit alone. While the committed ISR has fewer than `min_isr` members, the high watermark does not move. So at
-//! least `min_isr` members hold every committed message. On a single node, the ISR is the leader alone.
+//! a pending proposal adds. The high watermark also waits for a member that a pending proposal removes. Otherwise a
+//! leader that is cut off could commit alone. While the committed ISR has fewer than `min_isr` members, the high
+//! watermark does not move. So at least `min_isr` members hold every committed message. On a single node, the ISR is
+//! the leader alone.
 //!
-//! A follower joins the ISR when it holds all committed messages. Under constant load, a follower that answers later
-//! than the ISR never reaches that state by itself. So the high watermark first waits for it ([`Leader::wait_for`]).
+//! A follower joins the ISR when it holds all committed messages. Under constant load, a follower that acknowledges
+//! later than the ISR members always lacks the latest commits. So the high watermark waits for this follower while the
+//! follower is still outside the ISR ([`Leader::wait_for`]).
 //!
-//! Members are (node, incarnation) pairs. An acknowledgement from another incarnation of the same node does not count
-//! for the member, because a restarted process has an empty log. A new leader knows nothing about a follower's log
-//! until the follower reports its log end in this epoch.
+//! Members are (node, incarnation) pairs. An acknowledgement from another incarnation of the same node does not move
+//! the member's log end, because a restarted process has an empty log. A new leader knows nothing about a follower's
+//! log until the follower reports its log end in this epoch.
 //!
 //! Sources: Kafka's replica manager and partition state; KIP-841; KIP-903; KIP-966.
 
@@ -57,7 +59,8 @@ pub struct Leader {
     isr: Isr,
     /// The ISR that the leader has proposed, until the control plane decides.
     proposed: Option<Vec<Member>>,
-    /// Followers outside the ISR for which the high watermark waits, so that they can join.
+    /// Followers that are about to join the ISR. The high watermark waits for them, so that they can catch up under
+    /// load.
     awaited: Vec<Member>,
     peers: Vec<Peer>,
     /// The leader may assign only offsets below this one. The control plane has reserved them for the current lineage.
@@ -106,7 +109,7 @@ impl Leader {
         self.limit = limit;
     }
 
-    /// Whether a log that ends at `log_end` may grow. It may if its next offset is reserved.
+    /// Whether the leader may assign the offset `log_end`. The control plane must have reserved this offset.
     #[inline]
     pub(crate) fn has_offsets(&self, log_end: Offset) -> bool {
         log_end < self.limit
@@ -177,7 +180,8 @@ impl Leader {
         self.least_log_end(log_end)
     }
 
-    /// The lowest log end of the members that count for the high watermark.
+    /// The lowest log end among [`Self::maximal`] and the `awaited` followers. `None` until all followers in
+    /// [`Self::maximal`] have reported their log ends.
     fn least_log_end(&self, log_end: Offset) -> Option<Offset> {
         let mut least = log_end;
         for member in self.maximal() {
@@ -188,7 +192,8 @@ impl Leader {
         Some(self.awaited.iter().filter_map(|member| self.log_end_of(*member)).fold(least, Offset::min))
     }
 
-    /// The members that count for the high watermark: the committed ISR, and the members that a pending proposal adds.
+    /// The maximal ISR: the committed ISR, and the members that a pending proposal adds. The high watermark waits for
+    /// all of them.
     fn maximal(&self) -> impl Iterator<Item = Member> {
         let joining = self.proposed.iter().flatten().filter(|member| !self.isr.members.contains(member));
         self.isr.members.iter().chain(joining).copied()
@@ -210,9 +215,9 @@ impl Leader {
         std::mem::replace(&mut self.awaited, members) != self.awaited
     }
 
-    /// Proposes the committed ISR with `joins` added and `leaves` removed. The added and the removed members all count
-    /// for the high watermark until [`Leader::handle_isr`] gets a newer version. They count even after the control
-    /// plane rejects the proposal, because a duplicate of it may still be accepted.
+    /// Proposes to add `joins` to the ISR and to remove `leaves`. The high watermark waits for both the added and the
+    /// removed members until [`Leader::handle_isr`] gets a newer version. A rejection alone does not end this wait,
+    /// because the control plane may still accept a duplicate of the proposal.
     ///
     /// `None` when the ISR would not change, or while another proposal is undecided.
     pub fn propose(&mut self, joins: &[Member], leaves: &[Member]) -> Option<Proposal> {
@@ -231,7 +236,7 @@ impl Leader {
         Some(Proposal { epoch: self.epoch, expected: self.isr.version, isr })
     }
 
-    /// The ISR change that the control plane has not decided.
+    /// The pending proposal: an ISR change that waits for the control plane's decision.
     #[must_use]
     pub fn proposed(&self) -> Option<Proposal> {
         let isr = self.proposed.clone()?;
@@ -253,7 +258,7 @@ mod tests {
         Isr { members, version: IsrVersion(version), min }
     }
 
-    /// Creates the leader at node 0, with these nodes in sync at these log ends.
+    /// Creates a leader at node 0. `followers` has the node and the log end of each in-sync follower.
     fn leader(followers: &[(u32, u64)], min: usize) -> Leader {
         let nodes: Vec<u32> = std::iter::once(0).chain(followers.iter().map(|(node, _)| *node)).collect();
         let mut leader = Leader::new(Epoch(1), member(0, 1), Offset::ZERO, isr(&nodes, 1, min));

@@ -95,7 +95,8 @@ impl Replica {
         LogSummary { lineage, start, end, epochs: self.epochs.clone() }
     }
 
-    /// Compares a follower's log with this one. Returns the offset from which on the follower must copy this log.
+    /// Compares a follower's log with this leader's log. Returns the offset at which the follower must continue to
+    /// copy.
     #[must_use]
     pub fn attachment(&self, follower: &LogSummary) -> Attachment {
         let start = self.log.start();
@@ -208,7 +209,8 @@ impl Replica {
         self.dedup.replicated(producer, run, self.log.high_watermark());
     }
 
-    /// Replaces the known producers by those of the leader.
+    /// Replaces this replica's deduplication state with the leader's. `has_forgotten` says whether the leader's state
+    /// lacks evicted producers.
     pub fn restore_producers(&mut self, states: Vec<ProducerState>, has_forgotten: bool) {
         self.dedup.restore(states, has_forgotten);
     }
@@ -285,8 +287,8 @@ impl Replica {
         Some(self.log.extend(count))
     }
 
-    /// Records that the shard rejected a message, for example because of too little memory, before it called
-    /// [`Replica::append`]. The producer may retry the message. Until then, its later messages are rejected.
+    /// Records that the shard rejected a message without calling [`Replica::append`], for example for lack of memory.
+    /// Until the producer retries this message, the replica rejects the producer's later messages.
     pub fn refuse(&mut self, message: Numbered) {
         match self.dedup.check(message) {
             Verdict::New | Verdict::OutOfSequence => self.dedup.refused(message, self.log.end()),
@@ -351,7 +353,7 @@ impl Replica {
         &self.role
     }
 
-    /// Evicts the least recently used producer. Returns false when there is no producer.
+    /// Evicts the deduplication state of the least recently used producer. Returns false when there is no producer.
     pub fn forget_producer(&mut self) -> bool {
         self.dedup.forget_oldest()
     }

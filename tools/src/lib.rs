@@ -45,7 +45,7 @@ impl Tool {
     pub fn run(&self) -> anyhow::Result<()> {
         match self {
             Self::Pubmsg(args) => block_on(&mut Builder::new_current_thread(), pubsub::publish(args)),
-            // The main thread is busy with copying lines, so the runtime needs a second one for the connection.
+            // The main thread is busy copying lines, so the connection needs a second thread.
             Self::Submsg(args) => block_on(Builder::new_multi_thread().worker_threads(1), pubsub::subscribe(args)),
             Self::Filebus(args) => filebus::run(args),
             Self::Lbroker(args) => block_on(&mut Builder::new_current_thread(), lbroker::run(args)),
@@ -55,7 +55,7 @@ impl Tool {
         }
     }
 
-    /// The addresses of the cluster that the tool connects to, if it has this setting.
+    /// The addresses of the cluster that the tool connects to. `None` for a tool without this setting.
     pub fn servers(&mut self) -> Option<&mut Vec<String>> {
         match self {
             Self::Pubmsg(args) => Some(&mut args.server),

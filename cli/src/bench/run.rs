@@ -1,5 +1,5 @@
-//! The state that all threads of a run share, and the two types that connect it to the code for each broker.
-//! [`Outgoing`] returns the messages to publish, and [`Sink`] takes the messages that arrived.
+//! The state that all threads of a benchmark run share. The broker-specific code takes the messages to publish from
+//! [`Outgoing`], and passes received messages to [`Sink`].
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -16,7 +16,7 @@ use super::plan::Plan;
 use super::units::nanos;
 use super::window::Window;
 
-/// The histogram records longer latencies as this value: a minute, in nanoseconds.
+/// The largest latency in the histogram: one minute. Longer latencies are recorded as one minute.
 const LATENCY_MAX_NS: u64 = 60_000_000_000;
 
 /// The phase of a run. It only moves forward.
@@ -238,7 +238,7 @@ impl Sink {
         }
     }
 
-    /// Adds the counts of the latest read to the thread's counters. Call this method after each read.
+    /// Moves the message counts from this sink to the thread's counters. Call this after each read from the connection.
     pub(crate) fn settle(&mut self) {
         if let Some(counters) = self.shared.counters.get(self.worker) {
             counters.add(std::mem::take(&mut self.findings));

@@ -1,7 +1,7 @@
 //! The requests that wait in `broky reply` until it can start another command.
 //!
-//! A request that waits here beyond its time to live is skipped. The wait counts from the request's arrival, because
-//! the clocks of nodes can differ from the local one.
+//! The backlog skips a request that has waited longer than its time to live. It measures the wait from the request's
+//! arrival, not from the broker's timestamp, because the broker's clock can differ from the local one.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};

@@ -33,7 +33,8 @@ const READ_AHEAD: usize = 256;
 
 type MessageId = (VBucketId, Offset);
 
-/// The messages that wait for a decision such as `ack`, and the decisions from stdin. Empty without `--ack manual`.
+/// Reads decisions such as `ack` from stdin, and holds the messages that wait for a decision. Empty without
+/// `--ack manual`.
 #[derive(Default)]
 pub(super) struct Settlements {
     lines: Option<mpsc::Receiver<io::Result<String>>>,

@@ -80,8 +80,8 @@ impl<C: Call> Opening<C> {
         self.run(None, Some(deadline)).await
     }
 
-    /// Waits for the backoff, then opens a new stream, without a time limit. `avoid` is the address of the node whose
-    /// stream broke; other nodes are tried first.
+    /// Waits for the backoff, then opens a new stream, without a time limit. `avoid` is the address of the node that
+    /// served the broken stream. The client tries other nodes first.
     pub(crate) async fn reopen(mut self, avoid: Option<Arc<str>>) -> Result<Opened, OpenError> {
         tokio::time::sleep(self.backoff.next_wait(random())).await;
         self.run(avoid, None).await

@@ -33,8 +33,8 @@ pub(crate) struct Session {
     pub(crate) begin: Begin,
     /// The node that the reader connects to, if known. For a dump of a node's log, the node that holds the log.
     pub(crate) node: Option<String>,
-    /// The cluster that the session reads from. The resume position names it, or else the node's confirmation of the
-    /// subscription. `None` until one of them is recorded.
+    /// The cluster that the session reads from. The checker takes the cluster id from the resume position or from the
+    /// `confirmed` record. `None` while the session has neither.
     pub(crate) cluster: Option<ClusterNo>,
     pub(crate) subscribed: Nanos,
     pub(crate) closed: Option<(Nanos, CloseReason)>,
@@ -103,7 +103,7 @@ impl Sessions {
         resumed.last().unwrap_or(first).closed
     }
 
-    /// The final readers that read the whole log to its end. Final readers start after the faults.
+    /// The readers with the role `Final` that have read the whole log. Such readers start when all faults are over.
     pub(crate) fn finals(&self) -> Vec<DoneFinal> {
         let finals = self.by_reader.iter().filter(|(_, session)| session.role == ReaderRole::Final);
         let everything = finals.filter(|(_, session)| {
@@ -119,7 +119,7 @@ impl Sessions {
     }
 }
 
-/// A final reader that read all messages up to the end of the log. Final readers start after the faults.
+/// A reader with the role `Final` that has read the whole log. Such a reader starts when all faults are over.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct DoneFinal {
     pub(crate) cluster: ClusterNo,
@@ -128,8 +128,8 @@ pub(crate) struct DoneFinal {
 }
 
 impl Session {
-    /// Notes the version of the cluster map that the reader's node reported. Reports a violation if an earlier version
-    /// was higher.
+    /// Notes the version of the cluster map that the reader's node reported. Reports a violation if the session has
+    /// already seen a higher version.
     pub(crate) fn see_map(&mut self, name: &str, version: MapVersion, at: Nanos, origin: Origin, all: &mut Findings) {
         if let Some(before) = self.map_version.filter(|before| *before > version) {
             let words = || format!("{name}: map version {version} after {before}");

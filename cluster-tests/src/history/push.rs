@@ -36,7 +36,7 @@ pub struct PushInvoke<'a> {
     pub crc32: u32,
     /// Hash of the payload. All clients of the run must use the same hash function.
     pub hash64: Hash64,
-    /// Whether the push has no deduplication. Then a retry can be stored twice and out of order.
+    /// Whether the push has no deduplication. If so, a retry can store the message twice or out of order.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub plain: bool,
 }

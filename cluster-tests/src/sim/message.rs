@@ -1,4 +1,5 @@
-//! Test messages. The payload identifies the message, and reveals any change to the payload.
+//! Test messages. Each payload contains the id of its message, and padding that depends on the id. So the checks can
+//! detect a damaged payload.
 //!
 //! Logs also contain messages that nodes push for consumer groups: records and dead letters. They have no producer, so
 //! their content and offset identify them.
@@ -62,7 +63,7 @@ impl MessageId {
         Some(Self { producer: mark | hasher.finish() >> 2, sequence: offset })
     }
 
-    /// Whether a node pushed this message for a consumer group.
+    /// Whether this message is a consumer group's record or dead letter.
     pub(super) fn is_of_group(self) -> bool {
         self.producer & (IS_RECORD | IS_DEAD_LETTER) != 0
     }

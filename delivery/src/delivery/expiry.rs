@@ -1,7 +1,9 @@
-//! Removes expired messages from deliveries: those that are older than their time to live (`ttl_ms`).
+//! Removes expired messages from deliveries. A message expires when it is older than its time to live (`ttl_ms`).
 //!
-//! Only deliveries that may hold such messages are searched: parts of a block in which a message has a time to live,
-//! retained values, and history from other nodes.
+//! The node searches only three kinds of deliveries for expired messages:
+//! - deliveries from a block that has a message with a time to live;
+//! - retained values;
+//! - history from other nodes.
 
 use std::collections::BTreeMap;
 

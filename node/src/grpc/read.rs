@@ -21,7 +21,8 @@ use crate::worker::Worker;
 /// Time that a client has to complete a message after its first byte.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The messages of a request body. The worker counts the memory that incomplete messages use.
+/// Reads the gRPC messages of a request body. The bytes of a partly received message count towards a limit that all
+/// calls of the worker share.
 pub(crate) struct Messages {
     worker: Rc<Worker>,
     body: Incoming,
@@ -30,7 +31,7 @@ pub(crate) struct Messages {
     too_large: ErrorCode,
     /// The call's `grpc-encoding` header, which names its compression.
     encoding: Option<HeaderValue>,
-    /// The bytes that this body has added to the worker's total of incomplete messages.
+    /// The buffered bytes that this body has added to the worker's counter `Clients::incomplete`.
     buffered: usize,
     /// Expires when a message has been incomplete for too long. `None` while no message is incomplete.
     deadline: Option<Pin<Box<Sleep>>>,

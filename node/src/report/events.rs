@@ -112,8 +112,8 @@ impl Event {
 pub(crate) fn between(old: &ClusterMap, new: &ClusterMap) -> Vec<Event> {
     let mut events = Vec::new();
     let time = unix_seconds();
-    // A node can skip map versions, so two nodes may find the same change between different maps. The event's id uses
-    // the version of the changed entry, not of the map, so it is equal on all nodes.
+    // An event needs the same id on all nodes, but each node can skip different map versions. So the id uses a version
+    // of the changed node or vbuckets, not the version of `new`.
     let mut add = |node: &str, version: u64, kind: Kind| {
         let id = format!("{}/{node}/{version}", kind.name());
         events.push(Event { id, time, node: node.to_owned(), kind });
@@ -210,7 +210,7 @@ pub(crate) async fn keep_watching(admin: std::sync::Arc<Admin>) {
     let mut unpublished = Unpublished::default();
     while maps.changed().await.is_ok() {
         let newest = maps.borrow_and_update().clone();
-        // The first map of a cluster shows every node as new, although nothing has happened.
+        // Derive no events from the first map of a cluster, because every node would appear to have just joined.
         let events = if known.vbuckets().next().is_some() { between(&known, &newest) } else { Vec::new() };
         events.iter().for_each(|event| admin.journal.note(event.clone()));
         let count = newest.vbucket_count();

@@ -85,7 +85,7 @@ pub(crate) struct WorkerStats {
     pub(crate) inbound_bytes: usize,
     pub(crate) lag: Lag,
     pub(crate) latencies: Latencies,
-    /// Messages in vbuckets led here that are not on every in-sync replica yet.
+    /// The number of messages above the high watermark, summed over the vbuckets that this worker leads.
     pub(crate) uncommitted_messages: u64,
 }
 

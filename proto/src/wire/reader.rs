@@ -43,7 +43,7 @@ pub enum WireError {
     /// `uid` has neither 0 nor 20 bytes.
     #[error("uid has {0} bytes, not 20")]
     UidLength(usize),
-    /// The message is too long for this implementation.
+    /// The message has 4 GiB or more, so its positions do not fit into 32 bits.
     #[error("a message of {0} bytes cannot be scanned")]
     TooLong(usize),
 }

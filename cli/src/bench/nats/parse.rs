@@ -2,7 +2,8 @@
 
 use anyhow::{Result, bail};
 
-/// Maximum length of a line without a message. The longest such line is the server's `INFO`.
+/// Maximum length of a protocol line, such as `PING` or `INFO`. The server's `INFO` is the longest. The limit does not
+/// apply to payloads.
 const LINE_BYTES_MAX: usize = 16 << 10;
 
 /// Whether the data of one read contained a ping, in addition to messages.
@@ -110,7 +111,8 @@ fn word_len(bytes: &[u8], at: usize) -> Option<usize> {
     bytes.get(at..)?.iter().take(LINE_BYTES_MAX).position(|&byte| byte == b' ')
 }
 
-/// The decimal number that begins at `at`, and the index after the byte `end` that follows the number.
+/// Parses a decimal number that begins at index `at` and is terminated by the byte `end`. Returns the number and the
+/// index after the terminator.
 #[inline]
 fn number(bytes: &[u8], at: usize, end: u8) -> Option<(usize, usize)> {
     let mut value = 0_usize;

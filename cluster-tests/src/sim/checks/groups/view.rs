@@ -62,9 +62,10 @@ pub(super) struct Position {
     gaps: Vec<(u64, u64)>,
     /// The number of lost offsets that the group has not reported to a member.
     pub(super) lost: u64,
-    /// Whether postponed messages may be among the lost ones. Then the count in `lost` is not exact.
+    /// Whether a gap in the coordinator's subscription may contain postponed messages. If so, the number in `lost` is
+    /// not exact.
     pub(super) is_lost_inexact: bool,
-    /// The gap that this coordinator has reported, until a member confirms it.
+    /// The gap that this coordinator has reported to a member, and that no member has confirmed yet.
     pub(super) unconfirmed: Option<Gap>,
 }
 
@@ -120,8 +121,8 @@ impl View {
         if offset >= position.next && !is_settled {
             position.open.entry(offset).or_default();
         }
-        // When a postponed key_partition is no longer blocked, the coordinator reads a part of the log again. This read
-        // can reach another node, which still has messages that the coordinator has counted as lost.
+        // A message from an earlier gap can still arrive. The coordinator rereads the log to fetch postponed messages.
+        // Another node can serve this second read, and may still have the message.
         if offset < position.next && position.gaps.iter().any(|(from, to)| (*from..*to).contains(&offset)) {
             position.open.entry(offset).or_insert(Message { may_be_lost: true, ..Message::default() });
         }
@@ -161,7 +162,7 @@ impl View {
         self.positions.entry(vbucket).or_default().move_to(offset);
     }
 
-    /// Adds a member, or reconnects it. `held` lists the messages that the member reports; the group takes back the
+    /// Adds a member, or reconnects it. `held` lists the messages that the member still holds. The group takes back the
     /// member's other messages. Shortly after a failover, the member can also keep messages that it got from the
     /// previous coordinator.
     pub(in crate::sim) fn join(&mut self, now: Timestamp, member: MemberId, held: &[Held]) {
@@ -186,7 +187,7 @@ impl View {
             self.take_back(|_, holder| holder.deadline <= now);
             let open = self.positions.values().flat_map(|position| position.open.values());
             let deadlines = open.filter_map(|message| Some(message.holder.as_ref()?.deadline));
-            // A future delivery gets a deadline of at least `now + ack_deadline`, so the bound also holds for it.
+            // Cap `first_deadline` at `now + ack_deadline`, the earliest deadline that a future delivery can get.
             self.first_deadline = deadlines.fold(now.plus(self.ack_deadline), Timestamp::min);
         }
     }
@@ -254,8 +255,9 @@ impl View {
         self.awaited.take_if(|(awaited, _)| awaited.is_empty());
     }
 
-    /// Lets a member keep a message that it got from the previous coordinator, unless the message is settled or another
-    /// member holds it. With `key_affinity`, no other member may hold a message of the same key_partition.
+    /// Lets a member keep a message that it got from the previous coordinator. Does nothing if the message is settled,
+    /// or another member holds it. With `key_affinity`, also does nothing if another member holds a message of the same
+    /// key_partition.
     fn claim(&mut self, now: Timestamp, member: MemberId, held: Held) {
         let Held { vbucket, offset, token, .. } = held;
         let position = self.positions.entry(vbucket).or_default();
