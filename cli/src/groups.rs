@@ -21,7 +21,7 @@ struct Group {
     patterns: Vec<String>,
     options: BTreeMap<String, String>,
     members: Vec<Member>,
-    /// `None` when the group does not run, because it has had no members for a while.
+    /// The group's lag, in messages. `None` when the group has stopped because it had no members for a while.
     lag_messages: Option<u64>,
     outstanding_messages: u64,
     acked_messages: u64,
@@ -30,7 +30,7 @@ struct Group {
     lost_messages: u64,
     #[serde(default)]
     expired_messages: u64,
-    /// Number of acks, nacks and similar requests of members that the group ignored, by cause.
+    /// How many acks, nacks and similar requests the group has ignored, by cause.
     ignored_acks: BTreeMap<String, u64>,
 }
 

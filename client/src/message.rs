@@ -95,7 +95,7 @@ impl Message {
 pub struct MessageRef<'a> {
     /// The partition key, which selects the vbucket (partition). When it is empty, `key` selects the vbucket.
     pub key_partition: &'a [u8],
-    /// The key, which subscriptions match.
+    /// The message's key. Subscriptions select messages by their key.
     pub key: &'a [u8],
     /// The message's content.
     pub payload: &'a [u8],

@@ -54,8 +54,8 @@ impl Quiet {
         }
     }
 
-    /// The time since `last`, or since the next pulse was due if that is later. Periodic tasks use the result to detect
-    /// that the whole process was paused. Their sleep in quiet mode does not count while the pulses are on time.
+    /// Measures how long this process may have been paused. `last` is the previous run of a periodic task. Such tasks
+    /// sleep on purpose in quiet mode, so measure from `pulse_due` instead if that is later.
     pub(super) fn elapsed(&self, last: Instant) -> Duration {
         lock(&self.pulse_due).map_or(last, |due| due.max(last)).elapsed()
     }

@@ -6,8 +6,8 @@
 //! copy of the cluster state. The indices of the new group begin above every log index that the old group can have
 //! used.
 //!
-//! This is safe only when the old group can never elect a leader again. So this process looks for *every* old voter,
-//! not only for a majority. Either the voter answers, or a newer process answers under its node's name. The newer
+//! This is safe only when the old group can never elect a leader again. So this process must account for *every* old
+//! voter, not only a majority. Either the voter answers, or a newer process answers under its node's name. The newer
 //! process proves that the voter is dead. Each process that answers takes part in the new group, and thereby leaves the
 //! old one. A learner that did not answer leaves the old group later, when it finds that the cluster continues in the
 //! new one.
@@ -127,20 +127,20 @@ fn plan(shared: &Arc<Shared>, group: &Group, answers: &[Answer]) -> Option<Plan>
     Some(Plan { cluster: group.cluster, seed, others, previous: Some((group.id, mine)) })
 }
 
-/// Whether this process has the newest log, in raft's order. When several logs are equal, the process with the smallest
-/// raft id counts as the one with the newest log.
+/// Whether this process has the newest log, in raft's order. Among processes with equal logs, the smallest raft id
+/// wins.
 fn is_newest<'a>(mine: Option<LogId>, me: RaftId, mut others: impl Iterator<Item = &'a Answer>) -> bool {
     others.all(|other| (other.last, me) <= (mine, other.raft))
 }
 
-/// The newer process of a dead voter's node, if that process has answered. `name` is the node's name. The newer process
-/// may already be a learner of the group.
+/// Finds the answer of the process that has replaced a dead voter. Both have the node name `name`. The new process may
+/// already be a learner of the raft group.
 fn heir<'a>(name: &str, answers: &'a [Answer]) -> Option<&'a Answer> {
     answers.iter().find(|answer| answer.process.name == name)
 }
 
-/// The node names of the `missing` voters that may still be alive. A voter is certainly dead when its node runs a newer
-/// process: one in `answers`, or this process, whose node is `me`.
+/// The node names of the `missing` voters that may still be alive. A voter is certainly dead when a newer process has
+/// the same node name. That can be a process in `answers`, or this process, which has the node name `me`.
 fn unaccounted<'a>(missing: &[&'a Peer], me: &str, answers: &[Answer]) -> Vec<&'a str> {
     let names = missing.iter().map(|peer| peer.name.as_str());
     names.filter(|name| *name != me && heir(name, answers).is_none()).collect()

@@ -175,13 +175,13 @@ impl Control for Server {
             Ok(()) => pb::Reach::Ok,
             Err(error) if error.is_gone() => pb::Reach::Refused,
             Err(DialError::Silent(_)) => pb::Reach::Silent,
-            // An I/O error (no route, or a name that does not resolve) normally means that the probed process is
-            // silent. But the fault may be local: this node may be unable to open any connection. So if the probed
-            // process is the raft leader, and this node has just heard it, report it as reachable.
+            // After an I/O error (no route, or a name that does not resolve), normally report the probed process as
+            // silent. But the fault may be local: this node may be unable to open any connection. So report a raft
+            // leader as reachable if this node has just heard from it.
             Err(DialError::Io(_)) if self.shared.hears(about) => pb::Reach::Ok,
             Err(DialError::Io(_)) => pb::Reach::Silent,
-            // All other errors mean that some process answers at the address. So the process `about` does not count as
-            // dead.
+            // All other errors mean that some process answers at the address. That may be the probed process, so report
+            // it as reachable.
             Err(_) => pb::Reach::Ok,
         };
         Ok(Response::new(pb::ProbeResponse { reach: reach.into() }))
@@ -200,14 +200,15 @@ fn is_member(group: &Group, from: RaftId) -> bool {
 }
 
 impl Shared {
-    /// This process's own description, which it sends to every process that introduces itself.
+    /// The answer to a peer's `Meet` request. It describes this process, its raft group, and the processes that it
+    /// knows.
     pub(super) fn introduction(&self) -> pb::MeetResponse {
         let group = self.groups.joined();
         let promised = self.groups.promised().map(|promised| promised.group);
         let cluster = group.as_ref().map(|group| group.cluster.0.to_vec()).unwrap_or_default();
         let last = group.as_ref().and_then(|group| group.log.last());
-        // Report a raft group that is still being founded, too, once this process has one of its log entries. From then
-        // on, this process cannot help found another group.
+        // `promised` is a raft group that is still being founded. Once this process has a log entry of that group, it
+        // cannot help to found another group. So from then on, the answer names `promised` as its group.
         let bound = group.clone().or(promised.filter(|group| group.log.has_entries()));
         pb::MeetResponse {
             me: Some(self.process()),

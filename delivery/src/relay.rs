@@ -42,22 +42,21 @@ pub enum Relayed {
         messages: u32,
         /// Whether any key in the block begins with `!system`.
         has_system: bool,
-        /// Whether a message has a time to live.
+        /// Whether any message in the block has a time to live.
         has_ttl: bool,
         /// The offsets that this frame covers.
         spans: Vec<Span>,
     },
     /// Confirms a new interest: from now on, the relay receives the matching messages. The first field is the relay's
-    /// id for the interest. The second has the offsets that were skipped since the last frame.
+    /// id for the interest. The second lists offsets to skip, as in [`Relayed::Passed`].
     Wanted(u64, Vec<Span>),
-    /// Advances the relay's positions past these offsets, which hold no message that the relay wants. No other frame
-    /// covers them.
+    /// Tells the relay to skip these offsets, because they hold no message that the relay wants.
     Passed(Vec<Span>),
     /// Confirms the relay's request for a vbucket: from now on, the relay receives the vbucket's messages.
     Watching {
         /// The vbucket.
         vbucket: VBucketId,
-        /// The number that the relay chose for its request.
+        /// The id that the relay chose when it requested the vbucket.
         watch: u64,
         /// The vbucket's current lineage and epoch.
         history: History,
@@ -232,8 +231,8 @@ impl RelayHandler<'_> {
         }
     }
 
-    /// Reports to each relay the offsets without a matching message since the relay's last frame. So a relay's
-    /// positions advance even while nothing matches.
+    /// Tells each relay which offsets were skipped because no message matched. So a relay's positions advance even
+    /// while it receives no messages.
     pub fn pass(&mut self) {
         for (at, relay) in &mut self.relays.table {
             let passed = relay.pass();
@@ -314,14 +313,14 @@ impl Relay {
                 return Some(Relayed::Block { framed, messages, has_system, has_ttl, spans });
             }
             if looked > SCAN_BYTES_MAX {
-                // Return, so that other readers do not wait. The frame tells the relay how far it has read.
+                // Interrupt this long scan, so that other readers do not wait. The frame reports the skipped offsets.
                 return Some(Relayed::Passed(self.pass()));
             }
         }
     }
 
-    /// If the feed evicted blocks that the relay had not read, moves the relay to the oldest block. Then reports the
-    /// evicted offsets to the relay.
+    /// If the feed evicted blocks that the relay had not read, moves the relay to the oldest remaining block. Queues a
+    /// gap for the offsets that the relay has missed.
     fn overtake(&mut self, feed: FeedId, feeds: &Feeds, stats: &mut DeliveryStats) {
         let next = self.next.at_mut(feed);
         if *next >= feeds.oldest(feed) {
@@ -381,9 +380,9 @@ impl Relay {
         (!pieces.is_empty()).then_some(Found::Some(pieces))
     }
 
-    /// Whether the relay needs all offsets of a block, some, or none (`None`). The relay needs a run of offsets only if
-    /// its position in that vbucket is within the run. This excludes offsets already read, replaced logs, and
-    /// unrequested vbuckets.
+    /// Whether the relay needs all offsets of a block, some, or none (`None`). A *run* is a range of consecutive
+    /// offsets of one vbucket. The relay needs a run only if the run contains the relay's next offset. So the relay
+    /// skips runs that it has read, runs of replaced logs, and vbuckets that it did not request.
     fn wanted_runs(&self, block: &Block) -> Option<Wanted> {
         let goes_on = |vbucket, first: Offset, end: Offset| {
             self.watched.at(vbucket).map(|watched| (first <= watched.next && watched.next < end, first == watched.next))

@@ -22,7 +22,7 @@ use crate::matching::scan_stored;
 
 /// Memory of a retained value in addition to its message: two table entries, and the header of its allocation.
 const VALUE_OVERHEAD_BYTES: usize = 240;
-/// One call frees at most this many expired values, so that a push never waits long.
+/// [`Retained::expire`] frees at most this many values per call, so that a push never waits long.
 const EXPIRED_MAX: usize = 4_096;
 
 /// The key and key_partition of a value. Both are slices of the value's message, so they need no memory of their own.
@@ -32,7 +32,7 @@ struct Identity {
     key: Bytes,
 }
 
-/// The values of one vbucket. `by_offset` holds the messages, each with its tag and length.
+/// The values of one vbucket. `by_offset` holds the messages, each with its protobuf tag and length.
 #[derive(Default, Debug)]
 struct Values {
     by_offset: BTreeMap<Offset, Bytes>,
@@ -60,8 +60,8 @@ impl Retained {
         Self { vbuckets: VBucketMap::new(vbuckets, |_| None), by_expiry: BTreeSet::new(), bytes: 0 }
     }
 
-    /// Makes a committed message with `retain` the value of its key. `stored` is the message with its tag and length.
-    /// An empty payload removes the value. Ignores the message when a newer value is known.
+    /// Sets the retained value of a key. `stored` is a committed message that has the `retain` flag, including its
+    /// protobuf tag and length. An empty payload removes the value. Ignores the message when a newer value is known.
     pub fn take(&mut self, vbucket: VBucketId, stored: &Bytes) {
         let Some((message, fields)) = scan_stored(stored) else { return };
         let (identity, offset) = (Identity::of(message, &fields, |part| stored.slice_ref(part)), Offset(fields.offset));
@@ -80,7 +80,7 @@ impl Retained {
         }
     }
 
-    /// Frees values that expired before `now_unix_ns`.
+    /// Frees values that expired before `now_unix_ns`, at most `EXPIRED_MAX` per call.
     pub fn expire(&mut self, now_unix_ns: i64) {
         for _ in 0..EXPIRED_MAX {
             let Some(&(_, vbucket, offset)) = self.by_expiry.first().filter(|(at, ..)| *at < now_unix_ns) else {
@@ -91,7 +91,8 @@ impl Retained {
         }
     }
 
-    /// Whether a pushed message would replace a retained value that is at least as long, and so needs no more memory.
+    /// Whether a pushed message would replace a retained value of at least the same size. Such a message needs no
+    /// additional memory.
     #[must_use]
     pub fn fits_in_place(&self, vbucket: VBucketId, message: &[u8], fields: &Fields) -> bool {
         let Some(values) = self.vbuckets.at(vbucket) else { return false };
@@ -115,7 +116,8 @@ impl Retained {
         }
     }
 
-    /// Removes the index entries and the counted bytes of a value that has left `by_offset`.
+    /// Cleans up after a value was removed from `by_offset`: removes the value from the other indexes, and subtracts
+    /// its size from `bytes`.
     fn release(&mut self, vbucket: VBucketId, stored: &Bytes) {
         self.bytes -= stored.len() + VALUE_OVERHEAD_BYTES;
         let Some((message, fields)) = scan_stored(stored) else { return };
@@ -140,7 +142,7 @@ impl Retained {
             .map(|(offset, stored)| (*offset, stored))
     }
 
-    /// Memory that all values need.
+    /// The memory that all retained values use, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes
@@ -188,7 +190,7 @@ mod tests {
         for (offset, key_partition, key, payload) in messages {
             retained.take(VBUCKET, &stored(offset, key_partition, key, payload));
         }
-        // Without a key_partition, the key takes its place. So the message at offset 2 replaces the one at 0.
+        // An empty key_partition defaults to the key. So the message at offset 2 replaces the one at 0.
         assert_eq!(offsets(&retained), [2, 3, 4]);
         retained.take(VBUCKET, &stored(1, "p", "a", "2"));
         assert_eq!(offsets(&retained), [2, 3, 4], "an older message changes nothing");

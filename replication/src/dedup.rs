@@ -50,12 +50,12 @@ pub enum Verdict {
     Duplicate(Option<Offset>),
     /// The message is certainly not stored. It follows a rejected message, or it has an old producer epoch.
     OutOfSequence,
-    /// The message is certainly not stored, and each retry gets this verdict too. Its sequence is below the last stored
-    /// one, but no stored message has it. Storing it would break the order. This happens when all replicas are lost,
-    /// and the new log gets a later message of the producer first.
+    /// The message is certainly not stored, and each retry gets this verdict too. A message with a higher sequence is
+    /// already stored, so storing this message would break the order. This happens when all replicas are lost, and the
+    /// new log gets a later message of the producer first.
     TooLow,
-    /// The replica cannot tell whether the message is stored. Its sequence is below all remembered ones, and the
-    /// replica may have evicted earlier state of this producer.
+    /// The replica cannot tell whether the message is stored. The message's sequence is below all remembered sequences,
+    /// and the replica may have evicted earlier state of this producer.
     Forgotten,
 }
 
@@ -114,8 +114,8 @@ struct Producer {
 #[derive(Clone, PartialEq, Default, Debug)]
 pub struct Dedup {
     producers: ProducerMap<Producer>,
-    /// Whether this replica has ever dropped a producer, by eviction or because a truncation removed all its known
-    /// messages. A replica that restores the leader's producers also inherits this flag.
+    /// Whether this replica has ever dropped a producer ([`Dedup::has_forgotten`]). [`Dedup::restore`] takes over the
+    /// leader's flag.
     has_forgotten: bool,
 }
 
@@ -131,9 +131,11 @@ impl Dedup {
         if known.row.admits(message.epoch, message.sequence) { Verdict::New } else { Verdict::OutOfSequence }
     }
 
-    /// Records the messages, as [`Dedup::stored`] does, if they are certainly new. They are new when their sequences
-    /// are above the producer's last stored one, their producer epoch is the known one, and no rejected message awaits
-    /// its retry. Otherwise changes nothing, and returns false.
+    /// If the messages are certainly new, records them as [`Dedup::stored`] does. Otherwise changes nothing, and
+    /// returns false. They are certainly new if the producer is unknown, or if all these conditions hold:
+    /// - Their sequences are above the producer's last stored sequence.
+    /// - The producer epoch has not changed.
+    /// - No rejected message of the producer awaits its retry.
     #[inline(always)]
     pub fn store_if_new(&mut self, message: Numbered, count: u64, offset: Offset, committed: Offset) -> bool {
         match self.producers.get_mut(message.producer) {
@@ -173,8 +175,9 @@ impl Dedup {
         }
     }
 
-    /// Records a message that was rejected before this replica became the leader. Until its retry arrives, this replica
-    /// rejects the producer's later messages. It does so even if the log already has the rejected message.
+    /// Records a message that was rejected before this replica became the leader. Until the producer retries the
+    /// message, this replica rejects the producer's later messages. That holds even if the log already has the rejected
+    /// message.
     pub fn refused_before(&mut self, message: Numbered, log_end: Offset) {
         self.update(message.producer, log_end, |known| known.row.refuse(message.epoch, message.sequence));
     }
@@ -211,8 +214,8 @@ impl Dedup {
         all
     }
 
-    /// Whether this replica has ever dropped a producer, by eviction or because a truncation removed all its known
-    /// messages.
+    /// Whether this replica has ever dropped a producer. That happens by eviction, or when a log truncation removes all
+    /// known messages of the producer.
     #[must_use]
     pub fn has_forgotten(&self) -> bool {
         self.has_forgotten
@@ -253,7 +256,7 @@ impl Dedup {
         is_known
     }
 
-    /// Changes the state of a producer. Adds an unknown producer first, with `log_end` as its last use (`used`).
+    /// Changes the state of a producer. If the producer is unknown, first adds it, with `used` set to `log_end`.
     #[inline]
     fn update(&mut self, producer: ProducerId, log_end: Offset, change: impl FnOnce(&mut Producer)) {
         match self.producers.get_mut(producer) {
@@ -274,8 +277,8 @@ impl Dedup {
 impl Producer {
     #[inline(always)]
     fn note_run(&mut self, run: SequenceRun, committed: Offset) {
-        // Reading `runs` usually misses the processor's cache. These two flags come from other fields, and often make
-        // the read unnecessary.
+        // Reading `runs` usually causes a CPU cache miss. The next two flags are computed without `runs`, and often
+        // avoid that read.
         let may_continue = run.first <= self.last.plus(1);
         let is_all_committed = self.used < committed;
         self.used = Offset(run.offset_end().0.saturating_sub(1));
@@ -290,8 +293,8 @@ impl Producer {
     }
 
     /// Drops the oldest runs (messages with consecutive sequence numbers) to make room for a new one. Keeps uncommitted
-    /// runs and the newest committed run. If a truncation removes the uncommitted runs, the committed run still
-    /// distinguishes retries from new messages.
+    /// runs and the newest committed run. If a truncation removes the uncommitted runs, the replica needs that
+    /// committed run to recognise retries.
     #[inline]
     fn drop_oldest(&mut self, is_committed: impl Fn(&SequenceRun) -> bool) {
         while self.runs.len() >= RUNS_MAX && self.runs.get(1).is_some_and(&is_committed) {

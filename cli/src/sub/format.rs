@@ -27,8 +27,8 @@ pub(super) fn write_message(out: &mut impl Write, format: &Format, message: &Mes
     }
 }
 
-/// The fields of a message for `--format json`. A field that is not valid UTF-8 is encoded in base64, and the list
-/// `base64` has its name.
+/// The fields of a message for `--format json`. A field that is not valid UTF-8 is encoded in base64. The list `base64`
+/// names these encoded fields.
 #[derive(Serialize)]
 struct Json<'a> {
     key: Cow<'a, str>,

@@ -36,7 +36,7 @@ const END_WAIT: Duration = Duration::from_secs(1);
 /// still fail pushes, so each broken stream doubles the wait, from `RETURN_FIRST` to `RETURN_MAX`.
 const RETURN_FIRST: Duration = Duration::from_millis(500);
 const RETURN_MAX: Duration = Duration::from_secs(30);
-/// A stream that lasts this long resets the wait before probes to `RETURN_FIRST`.
+/// When a stream has lasted this long, the driver resets its probe backoff to `RETURN_FIRST`.
 const STREAM_OF_USE: Duration = Duration::from_secs(10);
 /// Minimum and maximum of the interval between two timeout checks.
 const TICK_MIN: Duration = Duration::from_millis(1);

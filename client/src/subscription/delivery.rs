@@ -1,4 +1,5 @@
-//! One checked delivery for the application: [`Batch`], and the views of its messages.
+//! [`Batch`] holds one delivery for the application, with verified checksums. [`MessageView`] and [`Received`] give
+//! access to its messages.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -80,8 +81,8 @@ impl Batch {
         self.entries.is_empty()
     }
 
-    /// Whether this batch completes the retained values of a subscription that was opened with `Opener::latest`. All
-    /// later messages are live. Only one batch of a subscription returns true. This batch may have no message.
+    /// Whether this is the last batch of the initial retained values (`Opener::latest`). All later messages are
+    /// live. Only one batch of a subscription returns true, and that batch may have no message.
     #[must_use]
     pub fn has_latest(&self) -> bool {
         self.has_latest
@@ -178,7 +179,7 @@ impl<'a> MessageView<'a> {
         self.is_retained
     }
 
-    /// The `ttl_ms` field, in milliseconds, as the producer gave it.
+    /// The time to live in milliseconds, as the producer set it. Zero means no limit.
     #[must_use]
     pub fn ttl_ms(&self) -> u32 {
         self.fields.ttl_ms

@@ -114,7 +114,7 @@ pub enum Kind {
     Reorder,
     /// A reader got a message that no client pushed.
     Phantom,
-    /// A reader got a message whose content differs from the pushed message.
+    /// A reader got a message with other content than the producer pushed.
     Corrupt,
     /// Two messages have the same offset, or one message has two epochs at its offset. Or an offset is outside the
     /// range of its lineage.
@@ -129,7 +129,7 @@ pub enum Kind {
     SilentSkip,
     /// A gap notice reports messages as lost, but a reader that subscribed later still got one of these messages.
     FalseGap,
-    /// A consumer group delivered a message to no member, and no member got a gap notice for it.
+    /// A consumer group never delivered a message, and no member got a gap notice for it.
     NotDelivered,
     /// A consumer group delivered a message, but no member settled it.
     NotSettled,
@@ -139,19 +139,19 @@ pub enum Kind {
     AckAfterFence,
     /// Two processes led the same vbucket in the same epoch.
     TwoLeaders,
-    /// For one vbucket, the control log gave an epoch to two leaders, or went back to an older epoch.
+    /// For one vbucket, the control plane gave an epoch to two leaders, or went back to an older epoch.
     EpochReused,
-    /// Two nodes recorded different contents for one entry of the control log.
+    /// Two nodes recorded different contents for one entry of the raft log.
     MetaDiverged,
     /// After the faults, the cluster did not recover within the time limit.
     NotConverged,
     /// Two copies of a vbucket hold different messages.
     Diverged,
-    /// The broker acknowledged no waiting push to a vbucket for longer than the run allows.
+    /// Pushes to a vbucket were interrupted for too long: they were waiting, but the broker acknowledged none.
     Unavailable,
     /// After the faults, a reader did not catch up with the log within the time limit.
     NotCaughtUp,
-    /// A value that may only grow went back, for example a high watermark.
+    /// A value decreased although it must only grow, for example a high watermark.
     WentBack,
     /// The run lacked planned faults or traffic, so it proves nothing.
     InvalidRun,

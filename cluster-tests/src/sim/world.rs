@@ -1,4 +1,4 @@
-//! The whole simulation of a run: its parties, its future events, and the loop that handles the events.
+//! The whole simulation of a run: its nodes and clients, its future events, and the loop that handles the events.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,7 +28,7 @@ use super::trace::Trace;
 /// The start time of a run. The start is a day after zero, so that times before the start are valid.
 const START: Timestamp = Timestamp(86_400_000_000_000);
 
-/// A scheduled event.
+/// A scheduled event. The fields `usize, u64` identify a process: the index of its node, and [`World::life_of`].
 #[derive(Clone, Debug)]
 pub(super) enum Event {
     /// A frame or a signal, such as a close, may have arrived at this side of a connection.
@@ -55,7 +55,7 @@ pub(super) enum Event {
     /// A producer connects, or sends its waiting messages.
     PushOn(usize),
     Reader(usize),
-    /// A node's coordinator of a consumer group runs.
+    /// A node runs one step of a consumer group that it coordinates.
     Group(usize, u64, usize),
     /// A member of a consumer group runs its periodic step.
     Member(usize),
@@ -97,7 +97,7 @@ pub(super) struct World {
     pub(super) checks: Checks,
     pub(super) trace: Trace,
     pub(super) failure: Option<Failure>,
-    /// Whether a broken rule ends the run.
+    /// Whether the run ends as soon as one of the simulator's checks fails.
     pub(super) is_ruled: bool,
     /// Present if the run records a history.
     pub(super) recorder: Option<Recorder>,
@@ -171,7 +171,7 @@ impl World {
         self.start_node(at);
     }
 
-    /// Handles events until the time `until`, or until a rule is broken.
+    /// Handles events until the time `until`, or until the run fails.
     pub(super) fn run_until(&mut self, until: Timestamp) {
         while self.failure.is_none() && self.now() < until {
             let Some(event) = self.schedule.next() else { return };
@@ -179,8 +179,8 @@ impl World {
         }
     }
 
-    /// Handles events until `is_wanting` returns false, and calls `is_wanting` every 100 ms. Returns whether
-    /// `is_wanting` returned false within `limit`.
+    /// Handles events while `is_wanting` returns true. Checks this condition every 100 ms of virtual time. Returns
+    /// false if `limit` expires or the run fails first.
     pub(super) fn run_while(&mut self, limit: Duration, mut is_wanting: impl FnMut(&mut Self) -> bool) -> bool {
         let end = self.now().plus(limit);
         while self.failure.is_none() {
@@ -259,8 +259,8 @@ impl World {
         !node.is_paused
     }
 
-    /// The number of a node's current process. Always 0 for clients and the control plane. A connection is dead if this
-    /// number has changed since the connection opened.
+    /// Identifies a node's current process: the number grows with each restart. Always 0 for clients and the control
+    /// plane. A connection is dead if this number has changed since the connection opened.
     pub(super) fn life_of(&self, place: Place) -> u64 {
         match place {
             Place::Node(at) => self.nodes[at].life,

@@ -241,7 +241,7 @@ impl Supervisor {
         &self.options.directory
     }
 
-    /// The folder of a node's control log. The folder exists only with [`ClusterOptions::is_durable`].
+    /// The data directory of a node, which holds the raft log. It exists only with [`ClusterOptions::is_durable`].
     ///
     /// # Errors
     /// When there is no such node.

@@ -23,13 +23,13 @@ use super::{StoreError, files};
 const LOCK: &str = "control.lock";
 /// This file exists when the process that used the directory was replaced, or was removed from the cluster.
 const MARK: &str = "control.ended";
-/// The error text of a start that finds the file [`MARK`] empty. A full disk can leave the file empty.
+/// The error text to show at startup if the file [`MARK`] is empty. A full disk can leave the file empty.
 const UNKNOWN: &str = "the last process of this node was replaced or forgotten";
 /// The extension of unfinished files.
 const DRAFT: &str = "unfinished";
 /// A file that each start writes and deletes, to check for free space.
 const ROOM: &str = "room";
-/// Free space that a start needs: more than a new database and a snapshot of a large cluster take.
+/// A node starts only with this much free space. That is enough for a new database and a snapshot of a large cluster.
 const ROOM_BYTES: usize = 1 << 20;
 
 /// A data directory that this process uses. Dropping it unlocks the directory.

@@ -240,9 +240,9 @@ impl MachineStore {
         Stored { meta, data: seal(&machine) }
     }
 
-    /// Stores a snapshot, unless a newer one is stored. openraft builds snapshots in the background, so a newer
-    /// snapshot can arrive from the leader first. By then, the log entries between the two snapshots are purged, so the
-    /// older one would be useless.
+    /// Stores a snapshot, unless a newer one is stored. While openraft builds a snapshot in the background, a newer
+    /// snapshot can arrive from the leader. The older snapshot is then useless, because the log entries between the two
+    /// are purged.
     async fn keep(&self, snapshot: &Stored) -> Result<(), StoreError> {
         let (last, sealed) = (snapshot.meta.last_log_id, seal(snapshot));
         let kept = self.store.write_aside(Durability::Immediate, move |write| {

@@ -1,8 +1,8 @@
-//! Reports of the nodes on themselves. Any node gathers the reports of the whole cluster. So operators, `broky top` and
-//! the status page need to reach only one node.
+//! Reports about the nodes, such as their counters, subscribers and consumer groups. Any node can gather the reports of
+//! the whole cluster. So operators, `broky top` and the status page need to reach only one node.
 //!
-//! The gathering node sends a question to every node over the peer connections, and gets an answer in JSON. When a node
-//! does not answer in time, the result lists it as silent and lacks its facts.
+//! The gathering node sends a [`Question`] to every node over the peer connections, and gets the answers in JSON. When
+//! a node does not answer in time, the result lists it as silent.
 
 pub(crate) mod events;
 mod groups;
@@ -25,7 +25,7 @@ use crate::worker::{HeldLog, Lag, ReaderReport, ToWorker, WorkerStats};
 use events::Event;
 pub(crate) use history::{History, keep_history};
 
-/// A question to a node about itself, or a request about one of its groups.
+/// A request to one node. Each variant asks for a report about that node, except `DeleteGroup`.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Question {
@@ -57,9 +57,10 @@ struct Overview {
     lag_seconds_max: f64,
     /// The subscribers with the most unread messages.
     slowest: Vec<ReaderReport>,
-    /// Samples of the last minutes: the age in seconds, and the totals of pushed and delivered messages.
+    /// Samples of the last minutes. Each sample has its age in seconds, the total of pushed messages, and the total of
+    /// delivered messages.
     history: Vec<(f64, u64, u64)>,
-    /// Events of the node's subscribers, oldest first.
+    /// The occasions on which a subscriber of the node missed messages, oldest first.
     events: Vec<Event>,
 }
 
@@ -74,9 +75,9 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 #[derive(Default)]
 pub(crate) struct Journal {
     pub(crate) history: Mutex<History>,
-    /// Events of the cluster, as this node saw them in its cluster maps.
+    /// Events that this node saw in its cluster maps, such as the death of a node or a change of leaders.
     cluster: Mutex<VecDeque<Event>>,
-    /// Events of this node's subscribers.
+    /// The occasions on which a subscriber of this node missed messages.
     own: Mutex<VecDeque<Event>>,
 }
 
@@ -102,7 +103,7 @@ pub(crate) fn unix_seconds() -> f64 {
 }
 
 impl Admin {
-    /// Answers a question about this node. `None` when a worker does not answer.
+    /// Answers a [`Question`] for this node. `None` when a worker does not answer.
     pub(crate) async fn report(&self, question: Question) -> Option<Value> {
         match question {
             Question::Overview => serde_json::to_value(self.own_overview().await?).ok(),
@@ -158,7 +159,7 @@ impl Admin {
         Some(log.map_or(Value::Null, offsets))
     }
 
-    /// Registers the handler that answers the questions of other nodes about this one.
+    /// Registers the handler that answers each [`Question`] from another node.
     pub(crate) fn answer_peers(self: &Arc<Self>) {
         // The control plane keeps the handler, and `self` keeps the control plane. With a strong reference, neither
         // would ever be dropped.

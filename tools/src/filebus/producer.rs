@@ -37,8 +37,8 @@ pub(crate) fn run(files: &Files, args: &FilebusArgs, mut input: Input, ends_for_
     Ok(())
 }
 
-/// Joins the stream as a producer. If FILE is empty, it is the end marker of the previous stream: then first waits
-/// until a consumer has read it. Consumers skip end markers once a producer has joined ([`super::stream`]).
+/// Joins the stream as a producer. If FILE is the previous stream's end marker (an empty file), first waits until a
+/// consumer has read the marker. Joining earlier would make the consumers skip the marker ([`super::stream`]).
 fn join(files: &Files, args: &FilebusArgs, lock: &mut Lock, watch: &Watch) -> anyhow::Result<Stream> {
     let mut has_reported = false;
     loop {
@@ -116,8 +116,8 @@ impl Producer<'_> {
         }
     }
 
-    /// Joins the next stream when the current stream has ended, or when another program has removed its file
-    /// `FILE.__stream__` (see [`super::stream`]).
+    /// Joins the next stream if the current stream has ended, or if another program has removed `FILE.__stream__` (see
+    /// [`super::stream`]).
     fn join_current(&mut self, guard: &Guard) -> anyhow::Result<()> {
         if !self.stream.is_current()? {
             self.stream = Stream::join_as_producer(self.files, guard)?;

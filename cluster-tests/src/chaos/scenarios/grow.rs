@@ -67,10 +67,8 @@ async fn latencies(arena: &Arena, time: Duration) -> Vec<Duration> {
     arena.latencies(since)
 }
 
-/// Checks how evenly the cluster spreads leaders and copies. Reports each node whose number of leaders or copies is
-/// more than 5 % above or below the mean.
-///
-/// When the mean is no whole number, the check always accepts the whole numbers directly below and above the mean.
+/// Checks how evenly the cluster spreads leaders and copies. Reports a node if its number of leaders or copies differs
+/// from the mean by more than 5 %. Always accepts the mean rounded up or down.
 fn check_balance(map: &ClusterMap, uneven: &mut Violations) {
     let (nodes, vbuckets) = (map.nodes().count(), map.vbuckets().count());
     let copies: usize = map.vbuckets().map(|(_, vb)| vb.replicas.len()).sum();

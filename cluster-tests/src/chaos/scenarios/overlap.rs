@@ -38,8 +38,8 @@ async fn run(arena: &mut Arena) -> Result<(), HarnessError> {
             }
         }
         let since = Instant::now();
-        // Every vbucket has copies on three nodes, and needs two of them in sync to accept pushes. Among any three
-        // nodes, two reach each other. So every vbucket must accept pushes again.
+        // A vbucket needs two of its three replicas in sync to accept pushes. In both network layouts, any three nodes
+        // include a connected pair. So every vbucket must accept pushes again.
         standstills.push(arena.until_served(Duration::from_secs(60)).await?);
         news.push(arena.until_all_know_the_map(Duration::from_secs(30)).await?);
         let time = Duration::from_secs(60).min(arena.setup.conditions.faults_for / 3);

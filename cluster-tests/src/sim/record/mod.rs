@@ -35,7 +35,7 @@ const CLUSTER: &str = "sim";
 const FILE: &str = "sim.jsonl";
 /// Maximum memory that a message needs in addition to its payload, in bytes.
 const MESSAGE_OVERHEAD: u64 = 512;
-/// Producers start before the new cluster has placed its copies. The placement takes at most this many seconds.
+/// A new cluster places its replicas within this many seconds. Producers already push during that time.
 const PLACED_SECONDS: u64 = 30;
 
 /// The history so far, and the last recorded state of each client and node.

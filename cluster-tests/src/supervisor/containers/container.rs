@@ -1,8 +1,8 @@
 //! One process of a container, from its start to its end.
 //!
-//! Docker commands start, pause, resume and kill the process. A pidfd (a file descriptor for a process) reports the end
-//! of the process, because the process is no child of the harness. The kernel signals the pidfd at once, but Docker can
-//! notice the end much later.
+//! Docker commands start, pause, resume and kill the process. The harness is not the parent of the process, and
+//! cannot `wait`. So the harness polls a pidfd (a file descriptor for a process). The pidfd reports the exit at once,
+//! whereas Docker can notice it much later.
 
 use std::fs::File;
 use std::os::fd::OwnedFd;

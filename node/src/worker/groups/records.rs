@@ -3,7 +3,7 @@
 //! | key | value |
 //! |---|---|
 //! | `!system/group/NAME/roster` | the options and members |
-//! | `!system/group/NAME/progress/N` | the positions in 32 vbuckets, from vbucket 32 N on |
+//! | `!system/group/NAME/progress/N` | the positions in 32 vbuckets, from vbucket `32 * N` on |
 //!
 //! All records of a group have the key_partition `!system/group/NAME`, so they are in one log, in order. In each push,
 //! the roster comes after the positions. So when there is a roster, there is also a position for each vbucket that the
@@ -87,7 +87,8 @@ impl Positions {
 }
 
 impl Worker {
-    /// Visits all records of groups in a vbucket: the name of the group, the name of the record, and its message.
+    /// Calls `visit` for each consumer group record that this vbucket holds. The arguments are the group's name, the
+    /// record's name, the encoded message, and its fields.
     pub(super) fn visit_records(&self, vbucket: VBucketId, mut visit: impl FnMut(&str, &str, &[u8], &Fields)) {
         let shard = self.shard.read();
         for (_, stored) in shard.delivery().retained().from(vbucket, Offset::ZERO) {
@@ -192,7 +193,7 @@ mod tests {
         assert_eq!(keys, [progress(0), progress(1), progress(31), "!system/group/g/roster".to_owned()]);
         assert!(request.messages.iter().all(|message| message.retain && message.key_partition == "!system/group/g"));
         assert_eq!(positions.take_request(&group, &mut out), None);
-        // When one position changes, the rewritten record still contains its unchanged positions.
+        // When the position in one vbucket changes, the rewritten record keeps the positions in the other vbuckets.
         out.progress.push((VBucketId(1), Progress::default()));
         let request = PushRequest::decode(positions.take_request(&group, &mut out).unwrap()).unwrap();
         let [record] = request.messages.as_slice() else { panic!("{request:?}") };
