@@ -45,8 +45,8 @@ pub mod wire;
 
 mod percentile;
 
-/// Makes two tests of each function. One runs a node with one worker thread, and the other a node with three. With
-/// three workers, messages must pass from one worker to another.
+/// Generates two tests for each given function. One test runs a node with one worker thread, and the other runs a node
+/// with three. The second test covers the passing of messages between workers.
 #[macro_export]
 macro_rules! with_one_and_three_workers {
     ($($claim:ident),* $(,)?) => {

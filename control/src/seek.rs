@@ -26,7 +26,7 @@ use super::{settings, timing};
 
 /// A registered process waits this long before it checks again whether it is still registered.
 const SETTLED: std::time::Duration = std::time::Duration::from_secs(1);
-/// The maximum number of addresses that one round of the search for a cluster contacts.
+/// A process that searches for a cluster contacts at most this many addresses per round.
 const ADDRESSES_MAX: usize = 64;
 
 /// Keeps this process registered in a cluster, until it has to end. When the cluster has founded a new raft group, the
@@ -63,8 +63,8 @@ pub(super) async fn keep_seeking(shared: Arc<Shared>) {
 }
 
 impl Shared {
-    /// Whether this process is registered under its current raft id. That check needs the raft group's initial state.
-    /// Until this state arrives, a process with a member id counts as registered.
+    /// Whether the cluster state lists this process under its current raft id. Until raft has replicated the initial
+    /// cluster state to this process, having a member id is enough.
     fn is_registered(&self, group: &Group) -> bool {
         let known =
             |me| group.replicated.with(|machine| !machine.is_seeded() || machine.raft_id(me) == Some(group.raft_id));
@@ -221,8 +221,8 @@ impl Shared {
         }
     }
 
-    /// All peer addresses that this process knows: from `--join`, from the map, from recently met processes, and from
-    /// recent reports of peers.
+    /// All peer addresses that this process knows. They come from `--join`, the cluster map, recently contacted
+    /// processes, and the address lists that peers sent recently.
     fn known_addresses(&self) -> BTreeSet<String> {
         let map = self.node.map();
         let known = map.nodes().map(|(_, node)| node.addresses.peer.clone());
@@ -301,7 +301,8 @@ impl Shared {
     async fn take_part(self: &Arc<Self>, cluster: ClusterId, id: super::types::GroupId, raft: RaftId) -> bool {
         let _changing = self.groups.changing.lock().await;
         let group = match self.groups.take_promised(|_| true) {
-            // This process created the group earlier, when it promised the founder to take part in it.
+            // Reuse the local raft instance. This process started it earlier, when it accepted the founder's invitation
+            // to this raft group.
             Some(promised) if promised.id == id => Ok(promised),
             other => {
                 if let Some(other) = other {

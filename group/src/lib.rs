@@ -3,7 +3,8 @@
 //!
 //! The coordinator feeds a [`Group`] with the messages of an ordinary subscription, and with the calls of the members.
 //! These inputs only change the state. After each batch of inputs, the coordinator calls [`Group::flush`]. This call
-//! puts the resulting assignments, dead letters, gap reports and records into the [`Outbox`].
+//! puts the resulting assignments, dead letters, gap reports and records into the [`Outbox`]. A *record* stores the
+//! group's progress, like an offset commit in Kafka.
 //!
 //! **Invariant:** no stored record skips an unsettled message. The order *settle, store, forget* guarantees it:
 //!

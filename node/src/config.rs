@@ -34,7 +34,7 @@ pub struct NodeConfig {
     /// 127.0.0.1:7402.
     pub admin_listen: SocketAddr,
     /// The `host` or `host:port` at which other machines reach this node. The port applies only to clients. Default:
-    /// the address that the node listens on, or this machine's name if that is the wildcard address.
+    /// the listen address. If the node listens on the wildcard address, the default is this machine's name.
     pub advertise: Option<String>,
     /// Memory for messages and their index, in bytes. All shards of the node share it. Default: 512 MiB. With more
     /// memory, slow and resuming subscribers miss fewer messages.
@@ -48,13 +48,13 @@ pub struct NodeConfig {
     /// Peer addresses of other nodes. This node joins their cluster, or founds a new cluster together with them.
     /// Default: no addresses. The node then founds a cluster of its own.
     pub join: Vec<String>,
-    /// How many nodes must have met before one of them founds a cluster. Default: `None`. A node that has addresses in
-    /// `join`, but not this number, only joins an existing cluster.
+    /// How many nodes must be in contact before one of them founds a cluster. Default: `None`. With `None` and a
+    /// non-empty `join`, the node only joins an existing cluster.
     pub expect: Option<u16>,
-    /// How many replicas each vbucket has, and how many of them must hold a message before it commits, in a cluster
-    /// that this node founds. Default: 3 and 2.
+    /// The number of replicas of each vbucket, and how many of them must hold a message before it commits. Applies only
+    /// when this node founds the cluster. Default: 3 and 2.
     pub copies: Copies,
-    /// The node's failure domain, for example its rack. The cluster spreads the replicas of a vbucket over as many
+    /// The node's zone: a failure domain, such as a rack. The cluster spreads the replicas of a vbucket over as many
     /// zones as possible. Default: an empty name.
     pub zone: String,
     /// The directory of the control log, which holds the decisions about the cluster. Default: `None`, which keeps the

@@ -50,21 +50,23 @@ impl MemoryLimit {
     }
 }
 
-/// A node reserves address space that it does not use: 300 MiB on two cores. `ulimit -v` includes such space, so this
-/// much of that limit is set aside.
+/// The node subtracts this margin from `ulimit -v`, because that limit also applies to reserved but unused address
+/// space. A node on two cores has 300 MiB of such space.
 const UNUSED_ADDRESS_BYTES: u64 = 350 << 20;
 /// How much memory a busy node uses at most in addition to `--memory`. Measured with a `--memory` of 512 MiB, 32
 /// publishers of 1 MiB messages, one fast subscriber and one stalled subscriber. With one publisher, the extra memory
 /// is 80 MiB.
 const BUSY_BYTES: u64 = 150 << 20;
-/// A node with a full log uses at least `--memory` + `--memory` / 16 + this many bytes. [`MemoryLimit::has_room_for`]
-/// compares the sum with the limit. Measured with one publisher and no subscriber. The pages of the binary are not
-/// included, because the kernel can take them back.
+/// The fixed part of a node's minimum memory overhead. With a full log, a node needs `--memory`, a further sixteenth of
+/// `--memory`, and this many bytes.
+///
+/// Measured with one publisher and no subscriber. The pages of the binary are not included, because the kernel can
+/// reclaim them.
 const FULL_BYTES: u64 = 16 << 20;
 
 impl MemoryLimit {
-    /// The largest `--memory` with which a busy node stays below this limit. The result is at least a third of the
-    /// limit, because a node with a small `--memory` also has less overhead.
+    /// The largest `--memory` with which a busy node stays below this limit: the limit minus the node's overhead. A
+    /// small node has less overhead, so the result is never below a third of the limit.
     #[must_use]
     pub fn most_for_messages(self) -> usize {
         let share = self.bytes.saturating_sub(BUSY_BYTES).max(self.bytes / 3);
@@ -119,8 +121,8 @@ fn control_group_bytes(cgroup: &str, mountinfo: &str, read: impl Fn(&Path) -> Op
     limits.into_iter().min()
 }
 
-/// The mounts of a type of file system that have this option. For each mount, returns its root within the file system,
-/// and its mount point.
+/// Finds the mounts with the file system type `kind` and the mount option `option`. An empty `option` matches any
+/// mount. Returns each mount's root within the file system, and its mount point.
 fn mounts<'a>(mountinfo: &'a str, kind: &'a str, option: &'a str) -> impl Iterator<Item = (&'a str, PathBuf)> {
     mountinfo.lines().filter_map(move |line| {
         // The fields of a line: ID parent device root mount-point options.. - type source super-options

@@ -49,9 +49,10 @@ pub enum Command {
         /// The failure domain of the process.
         zone: Zone,
     },
-    /// Declares a process dead: the process loses leadership and ISR membership of every vbucket at once. The process
-    /// may still be alive. So after [`Command::Unfence`], it can again lead the vbuckets for which it still holds all
-    /// committed messages.
+    /// Declares a process dead: the process loses all its leaderships and leaves every ISR at once.
+    ///
+    /// The process may in fact be alive. After [`Command::Unfence`], it can lead a vbucket again, if it still holds all
+    /// committed messages of that vbucket.
     Fence {
         /// The process.
         member: Member,
@@ -62,9 +63,9 @@ pub enum Command {
         /// The process.
         member: Member,
     },
-    /// Rebuilds the copies of a process on other nodes, because the process has been declared dead (*fenced*) for too
-    /// long. The process stays registered. If it answers again, it can lead the vbuckets for which it holds all
-    /// committed messages.
+    /// Evicts a process that has been declared dead (*fenced*) for too long: other nodes take over its replicas. The
+    /// process stays registered. If it answers again, it can lead the vbuckets for which it holds all committed
+    /// messages.
     Evict {
         /// The process.
         member: Member,
@@ -109,7 +110,8 @@ pub enum Command {
         vbucket: VBucketId,
         /// The epoch in which the proposer leads the vbucket.
         epoch: Epoch,
-        /// The leader reserves all offsets below the first offset of this lineage. See [`crate::lineage`].
+        /// The exclusive end of the reservation, as a lineage number. The leader may assign offsets below
+        /// `lineage_base(end)`. See [`crate::lineage`].
         end: Lineage,
     },
     /// Sets the *target* of vbuckets: the nodes that should hold their copies. Later `Move` commands copy the data.
@@ -143,10 +145,10 @@ pub struct IsrChange {
     pub isr: Vec<Member>,
 }
 
-/// One step that moves a copy or the leadership of a vbucket.
+/// One step in the reassignment of a vbucket: add a learner, change the leader, or drop a copy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Step {
-    /// `node`, to which the vbucket is reassigned, starts to copy it.
+    /// `node` becomes a learner: it starts to copy a vbucket that was reassigned to it.
     AddLearner {
         /// The vbucket to copy.
         vbucket: VBucketId,

@@ -37,10 +37,10 @@ pub const fn lineage_base(lineage: Lineage) -> Offset {
     if lineage.0 < LINEAGE_END.0 { Offset(lineage.0 << STRETCH_BITS) } else { Offset(u64::MAX) }
 }
 
-/// Decides whether a leader must reserve more offsets. If so, returns the `end` for `Command::ExtendLineage`.
-/// `reserved` is the exclusive end of the lineage numbers that the vbucket has reserved.
+/// Decides whether a leader must reserve more offsets. If so, returns the `end` for `Command::ExtendLineage`. The
+/// current reservation covers the offsets below `lineage_base(reserved)`.
 ///
-/// `None` while more than 2^39 reserved offsets are left above `log_end`, and when no lineage number is left.
+/// Returns `None` while more than 2^39 reserved offsets are unused. Also returns `None` when no lineage number is left.
 #[must_use]
 pub fn extension_due(reserved: Lineage, log_end: Offset) -> Option<Lineage> {
     let left = lineage_base(reserved).since(log_end);

@@ -22,7 +22,7 @@ struct Arena {
     blocks: usize,
     /// Whether the shard still writes blocks to this buffer.
     is_open: bool,
-    /// The newest block of this buffer that was delivered to readers, by its number in the feed.
+    /// The feed position of this buffer's newest readable block. `None` until one of its blocks enters the feed.
     last: Option<BlockSeq>,
 }
 
@@ -65,7 +65,7 @@ impl Arenas {
         self.pinned_bytes
     }
 
-    /// The last block of the oldest pinned buffer (see [`Arenas::pinned_bytes`]).
+    /// The feed position of the newest block in the oldest pinned buffer. [`Arenas::pinned_bytes`] defines *pinned*.
     pub(crate) fn oldest_pinned(&self) -> Option<BlockSeq> {
         self.pinned.front().and_then(|arena| arena.last)
     }

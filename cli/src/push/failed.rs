@@ -11,8 +11,8 @@ use crate::args::Chunk;
 use crate::exit::{IO_ERROR, OrExit as _};
 use crate::say::say;
 
-/// The file of failed messages. It has a temporary name until the push ends. A retry may read stdin from the same path,
-/// and must not overwrite its own input.
+/// The file of failed messages. It has a temporary name until the push ends, so that `push --failed FILE < FILE` does
+/// not overwrite its own input.
 pub(super) struct FailedFile {
     path: PathBuf,
     temporary: PathBuf,
@@ -41,7 +41,8 @@ impl FailedFile {
         Ok(Self { path: path.to_owned(), temporary, out, separator, messages: 0, too_long: 0, error: None })
     }
 
-    /// Adds a message as it was read from stdin. `None` counts a message that was too long to be kept in memory.
+    /// Writes a message to the file, unchanged. `None` stands for a message that was too long to keep in memory, and
+    /// only increments `too_long`.
     pub(super) fn add(&mut self, message: Option<&Bytes>) {
         let Some(message) = message else {
             self.too_long += 1;
@@ -52,8 +53,8 @@ impl FailedFile {
         self.error = self.error.take().or(written.err());
     }
 
-    /// Renames the complete file to the name that the user gave, and reports its contents. `unknown` is the number of
-    /// messages without an outcome.
+    /// Renames the complete file to the name that the user gave, and prints how many messages it holds. `unknown` is
+    /// the number of these messages that may have been committed after all.
     ///
     /// # Errors
     /// When a message could not be written, or the file could not be renamed.

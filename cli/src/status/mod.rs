@@ -1,7 +1,7 @@
-//! `broky status`: the state of a node, of its cluster, and of each other node.
+//! `broky status`: shows the state of a cluster and of each of its nodes.
 //!
-//! Every node knows the members of the cluster, the leaders and the copies. But a node knows only its own lag and
-//! activity. So the command asks each node that may be alive, at its address in the cluster map.
+//! Every node knows the cluster's members, leaders and replicas. But a node does not know the lag and activity of other
+//! nodes. So the command queries every node that may be alive. It takes the addresses from the cluster map.
 
 mod gather;
 mod model;

@@ -117,7 +117,8 @@ impl GroupBuilder {
         self.option("max_attempts", attempts.to_string())
     }
 
-    /// Sets the message key to which the group pushes messages that no member could process. Default: no key.
+    /// Sets the key for dead letters. When no member could process a message, the group pushes the message to this key.
+    /// Default: no key.
     pub fn dead_letter_key(self, key: impl Into<String>) -> Self {
         self.option("dead_letter_key", key)
     }

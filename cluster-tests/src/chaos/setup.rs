@@ -20,7 +20,7 @@ pub struct Setup {
     pub is_direct: bool,
     /// Number of vbuckets. Default 64.
     pub vbuckets: u32,
-    /// Memory for messages of each node, in the format of `--memory`. The default holds all messages of the default
+    /// Each node's memory for messages, in the format of `--memory`. The default holds all messages of the default
     /// load, so nodes evict no message.
     pub memory: String,
     /// Number of producers. Default 8.
@@ -29,7 +29,7 @@ pub struct Setup {
     pub rate_per_second: u32,
     /// Bytes of a payload. Default 1,024.
     pub payload_bytes: usize,
-    /// Number of subscribers to all keys, spread over the nodes. Default 4.
+    /// Number of subscribers that read all keys. Their connections are spread over the nodes. Default 4.
     pub readers: usize,
     /// Number of subscribers that each read a quarter of the keys. Default 2.
     pub filtered: usize,
@@ -47,19 +47,18 @@ pub struct Setup {
     /// Events that may happen, such as the loss of all copies of a vbucket, and events that must happen, such as a
     /// leader change.
     pub expect: Expectations,
-    /// Kinds of faults that the scenario must inject. If the scenario does not inject one of these kinds, the run is
-    /// invalid.
+    /// Kinds of faults that the scenario must inject. The run is invalid unless each kind occurs at least once.
     pub faults: Vec<String>,
     /// Minimum number of acknowledged pushes during the faults. Default 1,000.
     pub min_acked_during_faults: u64,
-    /// Time limits and other options of the history checker. Interruptions of pushes fail this check only if these
-    /// options set a limit for them.
+    /// Time limits and other options of the history checker. The checker accepts interruptions of any length, unless
+    /// `unavailable_max` is set.
     pub bounds: CheckOptions,
     /// For each vbucket, the harness takes the longest interruption of pushes. The 99th percentile of these times must
     /// not exceed this limit. Default: no limit.
     pub interruption_p99_max: Option<Duration>,
-    /// Adds the scenario's own checks of the report to the verdict, such as a limit for interruptions after a kill.
-    /// Default: none.
+    /// Applies the scenario's own rules to the checker's report, and adds the results to the verdict. An example is a
+    /// time limit for interruptions after a kill. Default: no rules.
     pub judge: fn(&Report, &mut Verdict),
     /// Options from the command line, which do not depend on the scenario.
     pub conditions: Conditions,

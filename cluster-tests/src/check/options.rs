@@ -1,9 +1,9 @@
-//! Limits for the judgement of a history, and for the checker's use of memory and disk.
+//! The options of the history checker: time limits that the cluster must meet, and the checker's memory and disk use.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Limits for the judgement of a history, and for the checker's use of memory and disk.
+/// The options of the history checker: time limits that the cluster must meet, and the checker's memory and disk use.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CheckOptions {
     /// The longest allowed interruption of pushes to a vbucket. With `None`, the default, there is no limit, and the
@@ -19,11 +19,11 @@ pub struct CheckOptions {
     pub caught_up_within: Duration,
     /// The number of findings of each kind that the report lists in full. Default 10.
     pub findings_max: usize,
-    /// The maximum memory for compact copies of the records, in bytes. When the copies need more memory, the checker
-    /// writes them to disk. Default 256 MiB. A lower value causes more and smaller writes.
+    /// The maximum memory in which the checker buffers the history's records, in bytes. The checker writes full buffers
+    /// to disk. Default 256 MiB. A lower value causes more and smaller writes.
     pub gathered_bytes_max: usize,
-    /// The folder for compact copies that do not fit into memory. With `None`, the default, the checker uses the
-    /// system's folder for temporary files.
+    /// The folder for the checker's temporary files, which hold the records that do not fit into memory. Default:
+    /// `None`, which selects the system's temporary folder.
     pub scratch: Option<PathBuf>,
 }
 

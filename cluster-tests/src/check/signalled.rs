@@ -20,17 +20,17 @@ use super::told::{Pass, Told, ToldOf};
 use super::vbucket::Log;
 use crate::history::Nanos;
 
-/// Number of messages that `judge_lost` can skip in one step. Without skipping, many gap notices could each scan the
-/// same million messages.
+/// `judge_lost` searches the log in chunks of this many entries. It looks for a message that a gap notice reported as
+/// lost, but that a later session received.
 ///
-/// For each chunk of this size, `judge_lost` records the latest start of a session that received one of its messages.
-/// If that start is not after the gap notice, the chunk cannot disprove the notice.
+/// The search skips chunks that no later session has read from. Otherwise, many gap notices could each scan the same
+/// million entries.
 const BLOCK: usize = 256;
 
-/// Reports false gap notices in one vbucket, and offsets that readers skipped without a notice.
+/// Checks one vbucket for false gap notices, and for offsets that readers skipped without a notice.
 ///
-/// `has_unknown` means that the vbucket has holes in its offsets, or holds a consumer group's records. Then skipped
-/// offsets without a known message are not reported.
+/// `has_unknown` means that the vbucket has holes in its offsets, or holds a consumer group's records. Readers may
+/// rightly skip such offsets. So with `has_unknown`, the check ignores skipped offsets at which it knows no message.
 pub(super) fn judge_log(log: &Log<'_>, told: &Told, has_unknown: bool, facts: &Facts, findings: &mut Findings) {
     for (cluster, told) in &told.by_cluster {
         for pass in &told.passes {
@@ -103,8 +103,8 @@ fn judge_lost(cluster: ClusterNo, log: &Log<'_>, told: &ToldOf, facts: &Facts, f
     }
 }
 
-/// The first entry in `range` whose message a reader received in a session that began after `at`. `latest` has the
-/// newest such start time for every [`BLOCK`] entries.
+/// Finds the first entry in `range` that was delivered to a session opened after the time `at`. For each chunk of
+/// [`BLOCK`] entries, `latest` holds the start time of the newest session that read from the chunk.
 fn served_after<'a>(
     entries: &'a [Entry],
     latest: &[Option<Nanos>],

@@ -1,4 +1,4 @@
-//! Stores the checker's compact records: in memory if they are few, on disk if they are many.
+//! Stores the checker's records ([`super::compact`]): in memory if they are few, on disk if they are many.
 //!
 //! Records that are checked together go into the same *partition*, which is unrelated to a key_partition. The checker
 //! loads one partition at a time, which limits its memory even with fifty million records. A small history, such as the
@@ -19,7 +19,7 @@ use serde::de::DeserializeOwned;
 
 use super::error::CheckError;
 
-/// Size of the buffer for one encoded record, in bytes. Every compact record is smaller.
+/// Size of the buffer for one encoded record, in bytes. Every record type of [`super::compact`] needs less.
 const RECORD_BYTES_MAX: usize = 512;
 
 /// A folder for records that do not fit into memory. The first write creates the folder. Dropping this value removes

@@ -55,7 +55,7 @@ pub enum Start {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Cursor {
-    /// The vbucket that the offsets belong to.
+    /// The vbucket that the position is in.
     pub vbucket: VBucketId,
     /// The number of the vbucket's history. When all copies are lost, a new history with a higher number begins.
     pub lineage: Lineage,
@@ -80,7 +80,7 @@ pub enum ReaderRole {
     Dump,
 }
 
-/// A node accepts a session and reports its start positions.
+/// A node accepts a session, and reports where the session starts in each vbucket.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Confirmed {
@@ -93,8 +93,8 @@ pub struct Confirmed {
     /// The version of the node's cluster map, if the node sent it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub map_version: Option<MapVersion>,
-    /// The start position in each vbucket that can have messages for the session. Gap notices can arrive together with
-    /// the confirmation. Their [`Gap`] records come just before or just after this record.
+    /// The session's start position in each vbucket that can have matching messages. If the confirmation also carried
+    /// gap notices, the history has a [`Gap`] record for each, just before or after this record.
     pub cursors: Vec<Cursor>,
 }
 

@@ -94,8 +94,8 @@ impl World {
         self.act(at, |shard, out, now| shard.handle_to_follower(now, inbound, frame, out)).unwrap().is_ok()
     }
 
-    /// Handles the notice that the dialler took a frame, so that the listener can send another one. The dialler is the
-    /// side that opened the connection.
+    /// Simulates flow control: the side that opened the connection has read a frame, so the other side can send one
+    /// more.
     pub(super) fn make_room(&mut self, id: StreamId) {
         if let Some(stream) = self.streams.get_mut(id) {
             stream.unread = stream.unread.saturating_sub(1);

@@ -35,7 +35,7 @@ pub struct ClusterOptions {
     pub is_durable: bool,
     /// Number of vbuckets (`--vbuckets`).
     pub vbuckets: u32,
-    /// Memory for messages of each node (`--memory`), for example `64MiB`.
+    /// Each node's memory for messages (`--memory`), for example `64MiB`.
     pub memory: String,
     /// The random seed of the fault proxy. With `None`, nodes and clients connect without a proxy. Containers never use
     /// the proxy.

@@ -8,7 +8,7 @@
 //! ([`super::quiet`]).
 //!
 //! **Invariant:** pulses decide nothing. A late pulse or answer, a broken connection, a log entry or an election only
-//! ends quiet mode. The usual heartbeats then resume at once, and silence counts from the last pulse.
+//! ends quiet mode. The usual heartbeats then resume at once, and their timeouts run from the last pulse.
 //!
 //! The leader sends a pulse only when all nodes have answered the previous one. So each pulse proves to its receiver
 //! that a leader with a quorum got the receiver's previous answer. [`super::contact`] needs that proof.
@@ -41,7 +41,8 @@ struct Offer {
 }
 
 impl Offer {
-    /// Whether the raft member with these metrics runs, and has the offered vote and log.
+    /// Whether `metrics` show a running raft member that has the same vote and last log entry as this offer. The member
+    /// must also have applied that entry.
     fn matches(&self, metrics: &Metrics) -> bool {
         metrics.running_state.is_ok()
             && metrics.vote == self.vote
@@ -49,7 +50,7 @@ impl Offer {
             && metrics.last_applied == Some(self.last)
     }
 
-    /// The length of the offer in one byte, and then the offer.
+    /// Encodes the offer, with a length prefix of one byte.
     fn encode(&self) -> io::Result<Vec<u8>> {
         let mut bytes = postcard::to_stdvec(self).map_err(io::Error::other)?;
         bytes.insert(0, u8::try_from(bytes.len()).map_err(io::Error::other)?);

@@ -189,8 +189,8 @@ fn crowded_bucket_still_finds_its_globs() {
 #[test]
 fn gram_that_occurs_often_is_tried_once() {
     let mut index = PatternIndex::new();
-    // These globs are all stored under the gram `aaaa` (four consecutive literal bytes). A lookup that tried them
-    // wherever the gram occurs would take 10^13 steps.
+    // The index stores all these patterns under the same *gram*: the four literal bytes `aaaa`. The key below contains
+    // this gram about 100,000 times. Trying the patterns at each occurrence would take 10^13 steps.
     for n in 1..100_u32 {
         let number = usize::try_from(n).unwrap();
         index.insert(&pattern(format!("*{}{}*", "aaaa", "?a".repeat(number))), n);

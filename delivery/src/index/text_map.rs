@@ -8,14 +8,14 @@
 
 use rustc_hash::FxHashMap;
 
-/// The values under one text in a [`TextMap`] or [`PrefixTree`](super::prefix_tree::PrefixTree). Both drop a slot once
-/// it is empty.
+/// A collection of values that a [`TextMap`] or [`PrefixTree`](super::prefix_tree::PrefixTree) stores under one key.
+/// Both containers remove a slot when it becomes empty.
 pub(super) trait Slot: Default {
     /// Whether the slot holds no value.
     fn is_empty(&self) -> bool;
 }
 
-/// A hash table that maps byte strings to collections of values (*slots*).
+/// A hash table that maps each byte string to a [`Slot`], which is a collection of values.
 #[derive(Debug)]
 pub(super) struct TextMap<T> {
     /// The arbitrary order of this hash table affects no result, because only `check_invariants` iterates over it.

@@ -22,7 +22,7 @@ const HASH_PREFIX: &str = "sha256:";
 
 /// The value of [`Rules::file_hash`] on a node without an access file.
 const NO_FILE: &str = "none";
-/// How many bytes of the access file's SHA-256 [`Rules::file_hash`] shows.
+/// [`Rules::file_hash`] shows this many bytes of the access file's SHA-256.
 const FILE_HASH_BYTES: usize = 8;
 
 /// Why a file with permissions cannot be used.
@@ -82,7 +82,7 @@ pub(crate) struct User {
     pub(crate) is_admin: bool,
     /// Counts the user's connections and pushed bytes. `None` when the user has no limit.
     pub(crate) meter: Option<Arc<Meter>>,
-    /// Limits the log lines about missing permissions.
+    /// Allows one log line per minute about this user's forbidden requests or excess connections.
     pub(super) complaints: Seldom,
 }
 
@@ -103,7 +103,8 @@ impl User {
         self.meter.as_ref().map(|meter| meter.limit)
     }
 
-    /// Rejects the messages of a request that the user may not push. Returns their number.
+    /// Rejects those messages in `push` that have a key forbidden to this user. Returns how many messages this call
+    /// rejected.
     pub(crate) fn reject_forbidden(&self, request: &[u8], push: &mut Push) -> usize {
         if self.push.is_all() {
             return 0;
@@ -158,7 +159,8 @@ pub(super) struct Rules {
     /// The first part of the access file's SHA-256 in hexadecimal digits, or `none`. `broky status` uses it to find
     /// nodes with different files.
     pub(super) file_hash: String,
-    /// The meters of the users with a limit, by the name of the user's table in the file.
+    /// Each user with a limit has a [`Meter`], which counts connections and pushed bytes. The key is the name of the
+    /// user's TOML table in the access file.
     meters: HashMap<String, Arc<Meter>>,
 }
 
@@ -265,7 +267,8 @@ impl Rules {
         Ok(rules)
     }
 
-    /// The meter for the user that the TOML table `table` describes. `None` when the user has no limit.
+    /// The [`Meter`] that counts a user's connections and pushed bytes. `table` is the name of the user's TOML table.
+    /// `None` when the user has no limit.
     fn meter(&mut self, table: &str, entry: &Entry, earlier: &Self) -> Result<Option<Arc<Meter>>, String> {
         let Some(limit) = &entry.limit else { return Ok(None) };
         let limit = Limit::parse(limit).map_err(|error| format!("{table}: {error}"))?;

@@ -62,7 +62,7 @@ pub(crate) struct HistoryBody {
     state: State,
 }
 
-/// The end mark of a history, which follows the last delivery. It is an empty message.
+/// An empty gRPC message. [`HistoryBody`] sends it after the last delivery, to show that the response is complete.
 const END: [u8; PREFIX_LEN] = [0; PREFIX_LEN];
 
 impl HistoryBody {
@@ -70,8 +70,8 @@ impl HistoryBody {
         Self { worker, request, deframer: Deframer::new(TO_OWNER_BYTES_MAX), state: State::Opening }
     }
 
-    /// The next frame, or `None` at the end. The last frame of a complete history is `END`. A history that ends early
-    /// has no `END`.
+    /// The next frame, or `None` at the end of the response. A complete response ends with the frame [`END`]. An
+    /// aborted response lacks that frame.
     pub(super) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Frame>> {
         loop {
             match self.state {

@@ -14,11 +14,11 @@ const PAUSE: Duration = Duration::from_millis(100);
 const GIVE_UP_AFTER: Duration = Duration::from_secs(30);
 
 impl Worker {
-    /// Pushes an encoded `PushRequest`, and repeats that until all of its messages are committed. A repeated push is
-    /// safe when the request names a producer.
+    /// Pushes an encoded `PushRequest`, and retries until all its messages are committed or [`GIVE_UP_AFTER`] has
+    /// passed. A retry causes no duplicates when the request has a producer id.
     ///
-    /// Retries are necessary because an event often reports the death of a node. The router may still send the first
-    /// attempt to the dead node.
+    /// Retries are necessary because these messages often announce the death of a node. The router may still send the
+    /// first attempt to the dead node.
     pub(super) async fn publish(self: Rc<Self>, request: Bytes) {
         let started = Instant::now();
         loop {

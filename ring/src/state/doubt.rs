@@ -27,8 +27,9 @@ impl ClusterState {
         self.edit_all(|vbucket| {
             vbucket.lineage_end = Lineage((vbucket.lineage_end.0 + UNKNOWN_LINEAGES).min(LINEAGE_END.0));
             if !vbucket.has_holders() {
-                // This lineage looks unused, but a lost raft entry may have elected a leader that assigned offsets. So
-                // skip the lineage. For all other vbuckets, clearing `isr` and `eligible` below begins a new lineage.
+                // The current lineage looks unused, but a lost raft entry may have elected a leader that assigned
+                // offsets. So begin a new lineage. The other vbuckets need no such call: `edit_all` begins a new
+                // lineage when it finds their `isr` and `eligible` cleared.
                 vbucket.begin_lineage();
             }
             vbucket.isr.clear();

@@ -1,5 +1,5 @@
-//! Allows one connection per instance id. An *instance* is a client of `fanout`. When an id connects again, its older
-//! connection ends.
+//! Allows one connection per instance id, which identifies a client of `fanout`. A new connection ends the older
+//! connection with the same id.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -37,7 +37,7 @@ impl Slots {
 impl Slot<'_> {
     /// Waits until a newer connection has this id.
     pub(crate) async fn replaced(&mut self) {
-        // No value ever arrives. The wait ends when `Slots::take` replaces the sender, which drops it.
+        // No value ever arrives. The wait ends when `Slots::take` drops this slot's sender for a newer one.
         let _ = (&mut self.replaced).await;
     }
 }

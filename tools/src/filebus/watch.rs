@@ -61,8 +61,8 @@ impl Watch {
         Self { events, change, name, interval: args.sleep_interval }
     }
 
-    /// Waits until FILE changes or `--sleep-interval` has passed. In a consumer, the wait fails when the reader of
-    /// stdout exits. Otherwise `consumer | head -1` would run until the next chunk.
+    /// Waits until FILE changes or `--sleep-interval` has passed. In a consumer, the wait fails when stdout is a closed
+    /// pipe. Without this check, `consumer | head -1` would not exit until a producer replaces FILE.
     pub(crate) fn wait(&self) -> anyhow::Result<()> {
         let deadline = Instant::now() + self.interval;
         let stdout = io::stdout();

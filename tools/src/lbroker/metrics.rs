@@ -8,7 +8,7 @@ use rmp::encode;
 /// The topics of the metrics begin with this text.
 pub(super) const METRICS_PREFIX: &str = "!system/metrics/";
 
-/// Numbers of events since the last report.
+/// The gateway's counters for the current metrics interval.
 #[derive(Clone, Copy, Default, Debug)]
 pub(super) struct Counters {
     /// Commands of clients.
@@ -28,7 +28,7 @@ pub(super) struct Report {
     pub(super) slowest: Option<(SocketAddr, u64)>,
     /// Number of messages that the gateway did not retain, because its memory for retained messages was full.
     pub(super) omitted: u64,
-    /// The length of the interval.
+    /// The length of the metrics interval.
     pub(super) elapsed: Duration,
 }
 

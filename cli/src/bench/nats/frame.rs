@@ -1,5 +1,5 @@
-//! Builds the `PUB` frame of a message. The frame is built once, and only the numbers in it change from message to
-//! message.
+//! Builds the NATS `PUB` frames of a benchmark. All messages reuse one frame. Only the digits of the key and the
+//! [`Stamp`] at the start of the payload change.
 
 use super::super::check::{STAMP_BYTES, Stamp};
 use super::super::subject::{KEY_DIGITS, SUBJECT, digits};
