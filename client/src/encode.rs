@@ -34,8 +34,8 @@ const TAG_SEQUENCE: u8 = 4 << 3 | VARINT;
 const TAG_WANT_POSITIONS: u8 = 5 << 3 | VARINT;
 const TAG_PRODUCER_EPOCH: u8 = 6 << 3 | FIXED32;
 
-/// Maximum number of bytes that [`append_options`] writes. The terms are acks, producer id, sequence, `want_positions`
-/// and producer epoch, each with its tag.
+/// Maximum number of bytes that [`append_options`] writes. The sum adds up these fields, each with its tag: acks,
+/// producer id, sequence, `want_positions` and producer epoch.
 pub(crate) const OPTIONS_BYTES_MAX: usize = 2 + 9 + 11 + 2 + 5;
 
 /// A message and its encoded length.

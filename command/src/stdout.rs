@@ -39,7 +39,7 @@ impl<B: AsRef<[u8]> + Send + 'static> Writer<B> {
         Ok(Self { is_writing: false, to_write, written })
     }
 
-    /// Whether the thread has a buffer that [`Writer::written`] has not returned yet.
+    /// Whether a write is in progress: true from [`Writer::write`] until [`Writer::written`] returns the buffer.
     pub fn is_writing(&self) -> bool {
         self.is_writing
     }

@@ -76,8 +76,8 @@ impl Acquaintances {
         lock(&self.met).values().filter(|it| it.is_recent()).map(|it| it.process.clone()).collect()
     }
 
-    /// The newest process of the node called `name`, if this process has exchanged messages with it recently. Prefer
-    /// the address in this answer to the one in the cluster map, because a restarted node may have a new address.
+    /// Of the recently contacted processes with the node name `name`, returns the one with the latest contact. Its
+    /// address can be newer than the one in the cluster map, because a restart can change a node's address.
     pub(super) fn latest(&self, name: &str) -> Option<pb::Process> {
         let met = lock(&self.met);
         let named = met.values().filter(|it| it.process.name == name && it.is_recent());
@@ -98,8 +98,8 @@ mod tests {
             address: address.to_owned(),
             ..pb::Process::default()
         };
-        // Both processes belong to the node n1. The newer process has the smaller boot id, so this test fails if
-        // `latest` chooses by boot id.
+        // The processes "old" and "new" both belong to the node n1. "new" has the smaller boot id, so this test fails
+        // if `latest` chooses the highest boot id.
         for (boot, address) in [(2, "old"), (1, "new"), (9, "self")] {
             acquaintances.meet(process(boot, address));
         }

@@ -6,13 +6,14 @@ use slab::Slab;
 use crate::feed::{BlockSeq, FeedId};
 use crate::subscription::{Subscription, SubscriptionId};
 
-/// Each call of [`crate::Delivery::handle_heartbeat`] serves a part of the subscriptions. This many calls serve all of
-/// them once.
+/// The subscriptions are divided into this many slots, so that their heartbeats are not all due at once. Each call of
+/// [`crate::Delivery::handle_heartbeat`] triggers the heartbeats of one slot.
 pub const HEARTBEAT_SLOTS: usize = 8;
 
 #[derive(Default, Debug)]
 pub(crate) struct Readers {
-    /// Each subscription, with a number that tells it apart from earlier ones at the same index.
+    /// Each subscription with its generation number. The slab reuses indices, so the generation keeps an old id from
+    /// matching a new subscription.
     table: Slab<(u32, Subscription)>,
     generation: u32,
     heartbeat_slot: usize,
@@ -54,7 +55,7 @@ impl Readers {
         self.table.iter_mut().map(|(index, (generation, subscription))| (id_of(index, *generation), subscription))
     }
 
-    /// Wakes readers that had read a whole feed, because the feed has a new block `next` for them.
+    /// Wakes the readers in `live`, which were waiting at the end of `feed`. They continue at the new block `next`.
     pub(crate) fn leave_live(
         &mut self,
         live: Vec<SubscriptionId>,

@@ -4,7 +4,7 @@ use broky_proto::limits::COUNTED_GAP_MAX;
 use broky_proto::v1;
 use bytes::Bytes;
 
-/// Counters of subscriptions and other readers, since the start of the node.
+/// Delivery statistics since the start of the node. They cover local subscriptions and relays to other nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct DeliveryStats {
     /// Messages handed to transports.
@@ -44,8 +44,8 @@ impl DeliveryStats {
     }
 }
 
-/// Returns the number of messages in all gaps below [`COUNTED_GAP_MAX`] offsets, and the number of longer gaps. It is
-/// unknown how many messages a longer gap contains.
+/// Returns the total of missed messages, and the number of gaps that this total omits. It omits gaps of
+/// [`COUNTED_GAP_MAX`] or more offsets, because most of their offsets never had a message.
 pub(crate) fn sum_gaps(gaps: &[v1::Gap]) -> (u64, u64) {
     let lengths = gaps.iter().map(|gap| gap.to.saturating_sub(gap.from));
     let (counted, uncounted): (Vec<_>, Vec<_>) = lengths.partition(|length| *length < COUNTED_GAP_MAX);

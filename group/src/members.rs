@@ -78,31 +78,32 @@ pub(crate) struct Member {
     pub(crate) name: String,
     pub(crate) weight: u32,
     pub(crate) credit: u64,
-    /// Whether the member confirms gap notices, according to its latest join. If not, the group sends each notice only
-    /// once.
+    /// Whether the member announced in its latest join that it confirms gap notices. If not, the group treats a notice
+    /// as confirmed as soon as it is sent.
     pub(crate) confirms_gaps: bool,
     /// The number of messages that the member holds.
     pub(crate) outstanding: usize,
     /// Those key_partitions of this member that have a message to deliver.
     pub(crate) ready: List<Partition>,
     presence: Presence,
-    /// The member's place in the order of turns: the member with the lowest pass receives the next message. A pass
-    /// below [`Members::pass`] counts as equal to that value, so that a member does not catch up after a pause.
+    /// The virtual time of this member's next turn. The member with the lowest pass receives the next message. The
+    /// scheduler raises a pass to at least [`Members::pass`], so that a member gets no burst of messages after a pause.
     pass: u128,
-    /// The value of [`Members::served`] after the latest delivery to this member. Among members with the same pass, the
-    /// member with the lowest value has waited longest, and is next.
+    /// The group's delivery count ([`Members::served`]) at the latest delivery to this member. It breaks ties: of
+    /// members with equal `pass`, the one that has waited longest is next.
     served: u64,
     /// When the member became *busy*: it ran out of credit, or holds as many messages as it may. `None` when the member
     /// is not busy.
     busy_since: Option<Timestamp>,
-    /// How long members with a lower weight wait for this member while it is busy.
+    /// While this member is busy (see `busy_since`), the group delays deliveries to members with lower weights for at
+    /// most this long. Applies only if no active member has a higher weight than this one.
     patience: Duration,
     /// Unless the member grants credit by this time, it becomes [`Presence::OutOfCredit`]. Set only with key affinity.
     credit_deadline: Option<Timestamp>,
 }
 
-/// The member with the lowest `pass` gets the next message. Each delivery adds `STRIDE / weight` to that member's
-/// `pass`, a fixed-point number with 64 bits of fraction. Its 64 integer bits never overflow.
+/// Each delivery adds `STRIDE / weight` to the receiver's [`Member::pass`]. `STRIDE` is large to keep the rounding
+/// error of this division small. A pass can overflow only after 2^64 deliveries.
 const STRIDE: u128 = 1 << 64;
 
 /// The members of one group.
@@ -110,9 +111,9 @@ const STRIDE: u128 = 1 << 64;
 pub(crate) struct Members {
     pub(crate) all: Pool<Member>,
     by_id: FxHashMap<MemberId, Key<Member>>,
-    /// The number of members that are not leaving, and not suspected to hang after a missed deadline.
+    /// The number of members in the state [`Presence::Active`].
     active: usize,
-    /// The highest pass (place in the order of turns) that any member had when it received a message.
+    /// The scheduler's current virtual time: the highest [`Member::pass`] at which a member has received a message.
     pass: u128,
     /// The number of deliveries to all members together.
     served: u64,
@@ -154,7 +155,7 @@ impl Members {
         self.by_id.remove(&member.id);
     }
 
-    /// Returns whether the member's presence has changed.
+    /// Sets the member's [`Presence`]. Returns whether the value changed.
     pub(crate) fn set_presence(&mut self, key: Key<Member>, presence: Presence) -> bool {
         let before = std::mem::replace(&mut self.all[key].presence, presence);
         self.active += usize::from(presence == Presence::Active);
@@ -187,7 +188,8 @@ impl Members {
         next
     }
 
-    /// The next member in turn for a gap notice, if possible an active one. A gap notice needs no credit.
+    /// Chooses the member that gets a gap notice: the next one in the round robin, even if it has no credit. Skips
+    /// inactive members, unless no member is active.
     pub(crate) fn next_to_notify(&self) -> Option<MemberId> {
         let key = self.first_in_turn(|member| member.presence == Presence::Active || self.active == 0)?;
         Some(self.all[key].id)
@@ -204,7 +206,7 @@ impl Members {
         waiting.min_by_key(|(_, member)| self.turn(member)).map(|(key, _)| key)
     }
 
-    /// The member's place in the order of turns. The lowest is next.
+    /// The sort key for weighted round robin. The member with the lowest key gets the next message.
     fn turn(&self, member: &Member) -> (u128, u64) {
         (member.pass.max(self.pass), member.served)
     }
@@ -215,7 +217,7 @@ impl Members {
         ready.find(|(_, member, _)| self.may_receive(member)).map(|(key, _, partition)| (key, partition))
     }
 
-    /// Records a delivery to a member. The delivery uses one credit and the member's turn.
+    /// Records a delivery to a member: takes one credit, and advances the member's `pass`.
     pub(crate) fn handle_delivered(&mut self, now: Timestamp, key: Key<Member>) {
         let member = &mut self.all[key];
         self.pass = self.pass.max(member.pass);
@@ -240,7 +242,7 @@ impl Members {
         }
     }
 
-    /// Adds credit. Returns true if the member had missed its deadline for credit, and now gets messages again.
+    /// Adds credit to a member. Returns true if this changes the member from [`Presence::OutOfCredit`] to active.
     pub(crate) fn grant(&mut self, key: Key<Member>, messages: u64) -> bool {
         let member = &mut self.all[key];
         member.credit = member.credit.saturating_add(messages);
@@ -305,7 +307,7 @@ impl Member {
         // 0: the division below needs a finite logarithm other than 0.
         let uniform = ((hash >> 11) as f64 + 0.5) / (1_u64 << 53) as f64;
         let score = f64::from(self.weight) / -uniform.ln();
-        // The bits of positive floats sort in the same order as the floats. Unlike floats, integers have a total order.
+        // Use the bits of `score`, because `f64` is not `Ord`. The bits of positive floats sort like the floats.
         (self.presence == Presence::Active, self.presence == Presence::Silent, score.to_bits(), self.id)
     }
 }

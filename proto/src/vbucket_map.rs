@@ -4,7 +4,8 @@ use crate::id::{VBucketCount, VBucketId};
 
 /// A value for each vbucket of a cluster.
 ///
-/// Use [`VBucketMap::at`] for ids that were checked when they were received, and [`VBucketMap::get`] for all others.
+/// [`VBucketMap::at`] panics for an unknown vbucket, so use it only with validated ids. Otherwise use
+/// [`VBucketMap::get`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct VBucketMap<T>(Box<[T]>);
 

@@ -1,9 +1,11 @@
-//! Relays messages from this node, which leads their vbuckets, to nodes that have subscribers but no in-sync copy of
-//! the vbucket.
+//! The leader's side of a relay. The leader sends a vbucket's messages to nodes that have subscribers for them, but no
+//! in-sync replica.
 //!
-//! Each link to a subscribing node is one reader of this node's feeds ([`broky_delivery::RelayId`]). The link gets the
-//! next frame when its transport has room. A node can also request older messages (*history*) for one of its
-//! subscriptions. This node serves the request with a subscription that ends after the requested offsets.
+//! Each link to a subscribing node is one reader of the leader's feeds ([`broky_delivery::RelayId`]). The link gets the
+//! next frame when its transport has room.
+//!
+//! A subscribing node can also request older messages (*history*). For each such request, the leader opens a temporary
+//! subscription, which ends after the requested offsets.
 
 use broky_delivery::{InterestKey, Range, RelayId, Relayed, SubscriptionId};
 use broky_proto::data_v1::{

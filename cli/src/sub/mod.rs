@@ -70,7 +70,7 @@ async fn subscribe(args: &SubArgs) -> anyhow::Result<()> {
             (Some(recent), options.start(start))
         }
     };
-    // For `--last`, `recent` already holds the newest messages. With `--until-end`, the command prints only these.
+    // With both `--last` and `--until-end`, the command prints only the messages that `recent` already holds.
     let is_over = args.until_end && recent.is_some();
     let opened = open(args, async |client| {
         let opener = opener(args, client, &options);
@@ -119,8 +119,8 @@ fn position_file(args: &SubArgs) -> anyhow::Result<Option<PositionFile>> {
     PositionFile::open(path).map(Some)
 }
 
-/// The error for a position file from a subscription with fewer patterns or key_partitions. Resuming from that position
-/// could skip messages that the new subscription wants.
+/// The error for a position file that does not cover all requested patterns and key_partitions. Resuming from such a
+/// file could skip messages that the new subscription wants.
 fn narrower(args: &SubArgs, token: &ResumeToken) -> anyhow::Error {
     let list = |texts: &[Bytes]| {
         let texts: Vec<_> = texts.iter().map(|text| format!("'{}'", String::from_utf8_lossy(text))).collect();

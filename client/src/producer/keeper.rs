@@ -8,8 +8,11 @@ use super::driver::Driver;
 use super::lanes::Lanes;
 use crate::client::Shared;
 
-/// Starts the task, which runs until the producer is closed and every message is settled. `patience` is the shorter of
-/// the delivery timeout and the silence timeout. It determines how often the drivers check for timeouts.
+/// Starts the task that manages a producer's lanes. The task runs until the producer is closed and every message is
+/// settled.
+///
+/// `patience` is the shorter of the delivery timeout and the silence timeout. It determines how often each lane's
+/// [`Driver`] checks for timeouts.
 pub(super) fn start(lanes: Arc<Lanes>, shared: Arc<Shared>, patience: Duration) {
     let mut maps = shared.feed.subscribe();
     // Apply the cluster map before the task starts, so that the first message already goes to its leader.

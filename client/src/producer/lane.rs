@@ -62,8 +62,8 @@ impl LaneHandle {
         self.lanes.lock().router.target(self.slot)
     }
 
-    /// The address of a node, other than `avoid`, that leads a vbucket of the lane's oldest unsettled messages. When
-    /// there are several leaders, `turn` selects one.
+    /// Picks another node after the stream to the address `avoid` has failed. The candidates are the leaders for the
+    /// unsettled messages in the lane's oldest batch. `turn` selects one candidate, round robin.
     pub(super) fn way_out(&self, avoid: &str, turn: usize) -> Option<Arc<str>> {
         self.lanes.lock().router.way_out(self.slot, avoid, turn)
     }

@@ -18,7 +18,8 @@ use crate::encode::{Encoder, Options, finish_request};
 use crate::message::AsMessage;
 use crate::transport::{CallError, Dialing, Method, RequestBody, within};
 
-/// Numbers of a batch, by which the broker recognizes messages that it has already stored. See `Client::push_numbered`.
+/// The producer id, epoch and first sequence of a batch. The broker uses them to detect duplicates. See
+/// `Client::push_numbered`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PushNumbers {
     /// The id of the producer. Messages with the same id and sequence in one vbucket are the same message.

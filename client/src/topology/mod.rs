@@ -51,7 +51,8 @@ pub struct Topology {
     vbuckets: VBucketCount,
     /// For each vbucket: the index of its leader in `nodes`, and the leader epoch.
     leaders: VBucketMap<(Option<usize>, Epoch)>,
-    /// A group number for each vbucket. Vbuckets with the same leader and group number have the same followers.
+    /// The number of each vbucket's replica set. Vbuckets with the same leader and the same number have the same
+    /// followers.
     groups: VBucketMap<u32>,
     message_bytes_max: Option<usize>,
 }
@@ -75,7 +76,7 @@ impl Topology {
         let leader = |(index, epoch): (u32, u64)| ((index as usize).checked_sub(1), Epoch(epoch));
         let mut leaders = response.leaders.into_iter().zip(response.epochs).map(leader);
         let leaders = VBucketMap::new(vbuckets, |_| leaders.next().unwrap_or_default());
-        // Nodes of older broky versions send no group numbers. Then every vbucket gets number 0.
+        // Nodes of older broky versions do not send the numbers of the replica sets. Then every vbucket gets number 0.
         let mut groups = response.groups.into_iter();
         let groups = VBucketMap::new(vbuckets, |_| groups.next().unwrap_or_default());
         let map_version = MapVersion(response.map_version);
@@ -121,9 +122,8 @@ impl Topology {
         self.vbuckets.vbucket_of(Token::of(key_partition, key))
     }
 
-    /// The group number of a vbucket. Vbuckets with the same leader and group number have the same followers. The
-    /// producer sends the messages of each group in a stream of its own, so that a slow follower delays only its own
-    /// groups.
+    /// The number of a vbucket's replica set. Vbuckets with the same leader and the same number have the same
+    /// followers. The producer uses one stream per replica set, so that a slow follower does not delay other sets.
     pub(crate) fn group(&self, vbucket: VBucketId) -> u32 {
         *self.groups.at(vbucket)
     }

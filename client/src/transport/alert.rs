@@ -18,7 +18,7 @@ use super::status::with_causes;
 pub(super) struct Alert(Arc<OnceLock<String>>);
 
 impl Alert {
-    /// Wraps a stream, to record its TLS error here.
+    /// Wraps a stream, so that it stores its first TLS error in this `Alert`.
     pub(super) fn watch(&self, stream: Stream) -> Watched {
         Watched { stream, alert: self.clone() }
     }

@@ -43,8 +43,7 @@ struct Args {
     /// Maximum number of findings of each kind to print in full.
     #[arg(long, value_name = "N", default_value_t = 10)]
     findings: usize,
-    /// Memory for the checker's compact copies of the records, in MiB. When the copies need more memory, the checker
-    /// writes them to disk.
+    /// Memory in which the checker buffers the history's records, in MiB. The checker writes full buffers to disk.
     #[arg(long, value_name = "MIB", default_value_t = 256)]
     gather_mib: usize,
     /// Folder for the records that exceed `--gather-mib`. Default: the system's temporary folder.

@@ -69,8 +69,8 @@ pub(super) struct Done {
     pub(super) verdict: Verdict,
     pub(super) folder: Folder,
     pub(super) lifetimes: Vec<Lifetime>,
-    /// When the run ended. After this moment, the harness kills the nodes one after the other, so the history omits
-    /// their later records.
+    /// When the run ended. The history omits later records of the nodes, because those only show the harness killing
+    /// the nodes one by one.
     pub(super) ended: Nanos,
     pub(super) faults: u64,
 }
@@ -191,8 +191,8 @@ impl Arena {
         known.unwrap_or_else(|| self.any())
     }
 
-    /// Waits until every vbucket has a leader and all its copies are in sync. The cluster must list all running nodes
-    /// as alive. Returns the duration of the wait.
+    /// Waits until every vbucket has a leader and all its copies are in sync. Also waits until the cluster lists all
+    /// running nodes as alive. Returns the duration of the wait.
     ///
     /// # Errors
     /// When the wait takes longer than `limit`.
@@ -204,9 +204,8 @@ impl Arena {
         Ok(since.elapsed())
     }
 
-    /// Waits until every vbucket has its copies and its leader on the nodes that the placement algorithm chose.
-    ///
-    /// The cluster must consist of exactly the running nodes. Returns the duration of the wait.
+    /// Waits until every vbucket has its copies and its leader on the nodes that the placement algorithm chose. Also
+    /// waits until the cluster consists of exactly the running nodes. Returns the duration of the wait.
     ///
     /// # Errors
     /// When the wait takes longer than `limit`.
@@ -251,8 +250,8 @@ impl Arena {
         Ok(Tolerance::watch(node.peer, node.admin))
     }
 
-    /// Fails the run if `tolerance` saw a moment at which the cluster could not survive the death of one node. Also
-    /// fails the run if `tolerance` made no check.
+    /// Evaluates the checks that [`Arena::watch_tolerance`] started. Fails the run if the cluster was ever unable to
+    /// survive the death of one node, or if no check ran.
     pub fn judge_tolerance(&mut self, tolerance: &Tolerance) {
         let (looks, faults) = tolerance.seen();
         self.verdict.rule("looked at whether one more node could be lost", looks, looks > 0);
@@ -265,8 +264,8 @@ impl Arena {
         self.cluster.running().map(|(at, _)| self.cluster.audit(at)).collect()
     }
 
-    /// Waits until, in every vbucket, the broker has acknowledged a message that was pushed after the wait began.
-    /// Returns the duration of the wait.
+    /// Waits until every vbucket has acknowledged a new push. Ignores pushes from before this call. Returns the
+    /// duration of the wait.
     ///
     /// # Errors
     /// When the wait takes longer than `limit`.
@@ -374,8 +373,8 @@ impl Arena {
         self.log.journal.flush();
         let (folder, lifetimes) = (self.crowd.folder().clone(), self.cluster.lifetimes().to_vec());
         let faults = self.log.installed();
-        // Report the connections whose source process the proxy could not identify. The proxy treats them as client
-        // connections, which a partition between nodes does not block. So a partition may have been incomplete.
+        // Report how many connections came from an unidentified process. The proxy treats them as client connections,
+        // and does not block them in a network partition. If a node opened one, the partition may have been incomplete.
         let strangers = self.cluster.proxy().map_or(0, Proxy::strangers);
         if strangers > 0 {
             self.verdict.figure("connections of nobody known", strangers);

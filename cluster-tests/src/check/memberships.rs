@@ -15,7 +15,7 @@ use crate::history::{GroupJoin, GroupStart, LeaveReason, Nanos};
 
 /// The largest number of groups in a run, and the largest number of memberships.
 const MEMBERSHIPS_MAX: usize = 1 << 24;
-/// The key_partition of a group's records: this text, followed by the group's name.
+/// A group stores its progress under a key_partition that consists of this prefix and the group's name.
 const RECORDS: &str = "!system/group/";
 
 /// A consumer group in one cluster.
@@ -31,7 +31,7 @@ pub(crate) struct Group {
     /// The token of the records in which the group stores its progress. The token is the hash of their key_partition.
     /// The group's coordinator is the leader of this token's vbucket.
     pub(crate) records: Token,
-    /// For each coordinator, by its epoch: when a member first got a message from this coordinator.
+    /// The time of each coordinator's first delivery to a member. The key is the coordinator's epoch.
     coordinators: BTreeMap<Epoch, Nanos>,
     /// When the group was drained: the first time that a member left because no more messages arrived. `None` if no
     /// member left for this reason.
@@ -90,7 +90,8 @@ impl Groups {
         Ok(())
     }
 
-    /// The membership that a record belongs to.
+    /// Finds the membership of `member`, for the history record at `origin`. Fails unless the same process has recorded
+    /// the member's join.
     pub(crate) fn of_record(&self, member: &str, origin: Origin) -> Result<(MemberNo, Membership), Fault> {
         let missing = || Fault::NoJoin { member: member.to_owned() };
         let number = self.names.find(member).map(MemberNo).ok_or_else(missing)?;

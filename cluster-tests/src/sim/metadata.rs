@@ -119,8 +119,8 @@ impl Metadata {
         now < self.leaderless_until
     }
 
-    /// Removes the leader of the control plane until the moment `until`. The next leader measures the silence of
-    /// processes from then on.
+    /// Leaves the control plane without a raft leader until the time `until`. The heartbeat timeouts of all processes
+    /// restart at that time.
     pub(super) fn lose_leader(&mut self, until: Timestamp) {
         self.leaderless_until = until;
         self.heard.values_mut().for_each(|heard| heard.last = heard.last.max(until));

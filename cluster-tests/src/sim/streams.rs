@@ -81,7 +81,7 @@ pub(super) enum Kind {
         open: Bytes,
         subscription: Option<SubscriptionId>,
     },
-    /// The call of a group's member.
+    /// The `Consume` call through which a member of a consumer group talks to its coordinator.
     Consume {
         member: usize,
     },
@@ -91,8 +91,8 @@ pub(super) enum Kind {
 #[derive(Clone, Debug)]
 pub(super) struct End {
     pub(super) place: Place,
-    /// The number of the party's process when the connection was opened. When the party has restarted, its number
-    /// differs, and the connection is dead.
+    /// The restart counter of the node at this side, from the time when the connection opened. If the node's counter
+    /// differs now, the connection is dead.
     pub(super) life: u64,
     pub(super) is_open: bool,
     /// The items in flight to this side, with their arrival times.
@@ -125,7 +125,7 @@ impl Stream {
         }
     }
 
-    /// The party that sends items to this side, and the party at this side.
+    /// The sender and the receiver of the items that travel to `side`.
     pub(super) fn way_to(&self, side: Side) -> (Place, Place) {
         (self.end(side.other()).place, self.end(side).place)
     }
@@ -196,7 +196,7 @@ impl Streams {
         self.all.keys().copied().collect()
     }
 
-    /// The connections that are open at a party, with the party's side of each.
+    /// The open connections of `place`. Each comes with the side that `place` is on.
     pub(super) fn at(&self, place: Place) -> Vec<(StreamId, Side)> {
         let ends = self
             .all

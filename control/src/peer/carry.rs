@@ -1,4 +1,5 @@
-//! Carries the bytes of a detour between two processes that do not reach each other.
+//! Forwards bytes between two nodes that cannot reach each other directly. Such a connection through this node is a
+//! *detour*.
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,12 +15,13 @@ pub(super) const CARRIED_MAX: usize = 64;
 /// This node closes a detour when one direction carries nothing for this long. Raft's heartbeats are far more frequent,
 /// so a detour in use stays open.
 const IDLE: Duration = Duration::from_secs(30);
-/// Timeout for connecting to the target of a detour. The node that asked for the detour does not wait longer either.
+/// Timeout for connecting to the target of a detour. A longer wait is useless, because the requesting node has given up
+/// by then.
 const CONNECT: Duration = Duration::from_secs(1);
 const BUFFER_BYTES: usize = 16 << 10;
 
-/// Carries bytes between `near` and the process at `address`, until one side closes, cannot be reached, or is idle for
-/// too long. Adds one to `count` when the target is connected.
+/// Connects to `address`, and forwards bytes between that connection and `near`. Ends when a side closes, fails, or is
+/// idle for too long. Increments `count` once the connection to `address` is open.
 pub(super) async fn carry(near: Stream, address: &str, count: &AtomicU64) {
     let carried = async {
         let mut far = tokio::time::timeout(CONNECT, TcpStream::connect(address)).await??;

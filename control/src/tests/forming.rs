@@ -173,7 +173,8 @@ fn node_that_joins_takes_over_the_settings_of_the_cluster() {
 fn waiting_node_names_the_reason_for_each_address() {
     let mut spec = Spec::many(2).remove(0);
     let namesake = Spec::lone(&spec.config.name);
-    // This node and its namesake are in no cluster, because both expect nodes that never start.
+    // `namesake` is a second node with the same name. Neither node forms a cluster, because both expect nodes that
+    // never start.
     let mut namesake = Spec { config: ControlConfig { expect: Some(2), ..namesake.config }, ..namesake };
     namesake.config.join = vec![namesake.address.to_string()];
     let (refusing, silent) = (free_address().to_string(), std::net::TcpListener::bind(free_address()).unwrap());

@@ -12,16 +12,16 @@ use super::events::{self, Event, Kind};
 use crate::admin::{Admin, ask};
 use crate::worker::ToWorker;
 
-/// How often a point is added to the history.
+/// How often the node samples its message counters for the charts of the status page.
 const EVERY: Duration = Duration::from_secs(2);
-/// The history keeps at most this many points. With one point every two seconds, they cover five minutes.
+/// The history keeps at most this many samples. With one sample every two seconds, they cover five minutes.
 const POINTS_MAX: usize = 150;
 
 /// The number of messages that each subscription has missed, by worker index and subscription id.
 type Missed = HashMap<(usize, SubscriptionId), u64>;
 
-/// Message counts of the last minutes, oldest first. Each has the time, and the numbers of messages pushed and
-/// delivered until then.
+/// Samples of the node's message counters from the last minutes, oldest first. Each sample is (time, total pushed,
+/// total delivered).
 #[derive(Default)]
 pub(crate) struct History(VecDeque<(Instant, u64, u64)>);
 
@@ -33,8 +33,7 @@ impl History {
         self.0.push_back((Instant::now(), pushed, delivered));
     }
 
-    /// The points of the history, oldest first. Each has its age in seconds, and the numbers of messages pushed and
-    /// delivered until then.
+    /// The samples, oldest first. Each is (age in seconds, total pushed, total delivered).
     pub(crate) fn points(&self) -> Vec<(f64, u64, u64)> {
         self.0.iter().map(|(at, pushed, delivered)| (at.elapsed().as_secs_f64(), *pushed, *delivered)).collect()
     }
@@ -58,8 +57,8 @@ pub(crate) async fn keep_history(admin: Arc<Admin>) {
 }
 
 impl Admin {
-    /// Reports each subscriber that has missed messages since the last call. `known` has the counts of the last call,
-    /// and gets the new ones.
+    /// Publishes an event for each subscriber that has missed messages since the last call. `known` holds each
+    /// subscriber's total of missed messages from the last call. This call updates the totals.
     async fn report_missed(&self, known: &mut Missed) {
         let mut missed = Vec::new();
         for (worker, inbox) in self.inboxes.get().into_iter().flatten().enumerate() {

@@ -1,4 +1,4 @@
-//! Wakes the tasks of a worker that wait for its stop.
+//! Notifies a worker's tasks when the worker stops.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;

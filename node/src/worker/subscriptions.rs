@@ -15,8 +15,8 @@ use crate::grpc::shutting_down;
 type Next = Option<Result<Bytes, Refusal>>;
 
 impl Worker {
-    /// Opens a subscription. If the client sends no name, lists of subscribers show `agent`, the client's `user-agent`
-    /// header. A consumer group subscribes without a `connection`.
+    /// Opens a subscription. `agent` is the client's `user-agent` header. It becomes the subscriber's name if `open`
+    /// has no name. `connection` is `None` for the subscription of a consumer group.
     pub(crate) fn open_subscription(
         self: &Rc<Self>,
         connection: Option<ConnectionId>,
@@ -35,7 +35,7 @@ impl Worker {
 
     /// Opens links to the leaders of subscribed vbuckets that this node does not hold.
     pub(super) fn look_after_upstreams(self: &Rc<Self>) {
-        // A lone node holds every vbucket.
+        // A lone node needs no links, because it holds every vbucket.
         if self.peers.map().nodes().count() > 1 {
             self.link_upstreams();
             self.peers.links_changed.notify_one();

@@ -5,8 +5,7 @@
 //! every vbucket. So all nodes get the same number of copies, except where the limits of their zone force fewer or more
 //! copies on them.
 
-/// The fair share of one node, when a number of things is divided evenly among some nodes. The things are copies or
-/// leaderships.
+/// One node's fair share of copies or leaderships: their total number, divided by the number of nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Share {
     things: u64,
@@ -59,11 +58,11 @@ pub(super) struct ZoneRule {
     pub(super) share: Share,
 }
 
-/// The limits and the fair share of copies for each zone. `sizes` has the number of nodes in each zone, at least 1.
+/// Computes the [`ZoneRule`] of each zone. `sizes` has the number of nodes in each zone, at least 1.
 ///
-/// The copies of a vbucket spread over the zones as evenly as possible. Let `deep` be the number of them in the fullest
-/// zone. Then every zone holds `deep - 1` or `deep` copies, but at most one per node. With enough zones `deep` is 1, so
-/// all copies are in distinct zones.
+/// The copies of one vbucket spread over the zones as evenly as possible. The fullest zone holds `deep` copies. Every
+/// other zone holds `deep - 1` or `deep`, but at most one per node. For example, 3 copies in 2 zones give `deep` = 2.
+/// With enough zones `deep` is 1, so all copies are in distinct zones.
 pub(super) fn zone_rules(sizes: &[u64], vbuckets: u64, replicas: u64) -> Vec<ZoneRule> {
     let room = |deep: u64| -> u64 { sizes.iter().map(|size| deep.min(*size)).sum() };
     let deep = (1..=replicas).find(|deep| room(*deep) >= replicas).unwrap_or(replicas);
@@ -106,8 +105,8 @@ enum State {
     Full,
 }
 
-/// The limits of all zones. They determine the *common share*: the number of copies per node in all zones that are not
-/// at a limit.
+/// Finds out which zones must hold their minimum or maximum number of copies. The nodes of all other zones share the
+/// remaining copies equally.
 struct Level<'a> {
     bounds: &'a [Bounds],
     vbuckets: u64,

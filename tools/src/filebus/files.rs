@@ -132,7 +132,8 @@ pub(crate) fn open_existing(path: &Path) -> io::Result<Option<File>> {
     }
 }
 
-/// Whether the path leads to this open file. An open file keeps its inode number, so no other file can have the same.
+/// Whether `path` still names the open `file`. Comparing inode numbers is safe, because the system does not reuse the
+/// number of an open file.
 pub(crate) fn is_at(file: &File, path: &Path) -> io::Result<bool> {
     match fs::metadata(path) {
         Ok(found) => file.metadata().map(|open| (open.dev(), open.ino()) == (found.dev(), found.ino())),

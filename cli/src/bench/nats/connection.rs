@@ -35,8 +35,8 @@ impl Greeting {
     }
 }
 
-/// Connects, with the TLS settings of this process. Sends the `CONNECT` command and `more`, and waits until the server
-/// has processed both.
+/// Connects, with the TLS settings of this process. Sends `CONNECT`, followed by the NATS commands in `more`. Waits
+/// until the server has processed them all.
 ///
 /// # Errors
 /// When no server answers at the address, when it is not a nats-server, or when it rejects the connection.

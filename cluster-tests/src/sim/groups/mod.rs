@@ -35,10 +35,10 @@ use super::message::{DEAD_LETTERS, RECORDS};
 use super::rng::Rng;
 use super::world::{Event, World};
 
-/// A group that the members of a run share.
+/// The name and settings of one simulated consumer group.
 pub(super) struct Spec {
     name: GroupName,
-    /// The key_partition of the group's records.
+    /// The key_partition under which the group stores its progress, options and members.
     records: String,
     /// The vbucket with the group's records. Its leader is the coordinator.
     vbucket: VBucketId,
@@ -54,7 +54,7 @@ pub(super) struct Groups {
     all: Vec<Spec>,
     members: Vec<Member>,
     rng: Rng,
-    /// The `Instant` that represents the virtual time 0, because the client's ledger takes `Instant`s. The ledger uses
+    /// The `Instant` that represents the virtual time 0. The client code in [`ledger`] needs `Instant`s. That code uses
     /// only differences between times, so the system clock does not influence the run.
     zero: Instant,
 }

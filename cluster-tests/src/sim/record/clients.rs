@@ -47,8 +47,8 @@ fn name_of(reader: usize) -> String {
     format!("reader-{reader}")
 }
 
-/// The lineage that an offset belongs to, from the offset's upper bits. A delivered message carries no lineage, and the
-/// reader may not know the lineage yet.
+/// Derives the lineage from the upper bits of an offset. The recorder needs this because a delivered message carries no
+/// lineage, and the reader may not know the lineage yet.
 fn lineage_of(offset: u64) -> Lineage {
     Lineage(offset >> STRETCH_BITS)
 }
@@ -151,8 +151,8 @@ impl World {
         session.is_open.then_some(session.number)
     }
 
-    /// Remembers that the history has a position of this reader in this vbucket. At the end of the run, the recorder
-    /// adds the reader's positions in all other vbuckets.
+    /// Notes that a position of reader `at` in this vbucket is already recorded. At the end of the run,
+    /// `record_last_positions` records positions only for the other vbuckets.
     fn note_stood(&mut self, at: usize, vbucket: u32) {
         let session = self.recorder.as_mut().and_then(|recorder| recorder.clients.readers.get_mut(&at));
         if let Some(session) = session {
@@ -227,8 +227,8 @@ impl World {
         self.record(|| Event::Close(Close { reader: name_of(at), session, reason }));
     }
 
-    /// Records the final position and the end of every open session. The reason is `Done` if the reader has read
-    /// everything, and otherwise `Stopped`.
+    /// Records the final position and the end of every open session. A session ends with [`CloseReason::Done`] if its
+    /// reader has read everything, and otherwise with [`CloseReason::Stopped`].
     pub(super) fn record_last_positions(&mut self) {
         for at in 0..self.readers.len() {
             let Some(session) = self.session_of(at) else { continue };

@@ -51,7 +51,7 @@ pub(super) struct MemberReport {
     weight: u32,
     credit: u64,
     outstanding_messages: usize,
-    /// Whether the member has missed the deadline to acknowledge a message, and has settled no message since.
+    /// Whether the group suspects that the member hangs. [`MemberStatus::is_silent`] lists the causes.
     is_silent: bool,
 }
 

@@ -1,6 +1,7 @@
-//! At the end of a run, each group must have settled all messages from its start position on. This rule reads the
-//! progress in the group's committed records; [`super::records`] checks that these records are true. For each lost
-//! message, a member must also have received a gap notice.
+//! Checks at the end of a run that each group has settled all messages since its start position. For each message that
+//! the group lost instead, a member must have received a gap notice.
+//!
+//! The check relies on the progress that the group has committed. [`super::records`] verifies that progress.
 
 use broky_proto::id::VBucketCount;
 
