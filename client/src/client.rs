@@ -99,8 +99,8 @@ impl Client {
     }
 
     /// Pushes a batch in one call and returns the outcome of each message, with its position. The call neither retries
-    /// nor deduplicates: a message with an unknown outcome may be stored. A [`Producer`] retries and deduplicates, and
-    /// is faster.
+    /// nor deduplicates: if an outcome is unknown, the message may or may not be stored. A [`Producer`] retries and
+    /// deduplicates, and is faster.
     ///
     /// # Errors
     /// When all messages fail for the same reason; see [`PushError`].
@@ -141,8 +141,8 @@ impl Client {
     /// Opens a subscription, and returns once the node has confirmed it. From then on the subscription delivers every
     /// matching committed message, or reports the loss of the message as a gap.
     ///
-    /// After the connect timeout, the client starts no further attempt to open the subscription. Later reconnects have
-    /// no time limit.
+    /// This call retries until the connect timeout has passed. Once the subscription is open, it reconnects without a
+    /// time limit.
     ///
     /// # Errors
     /// See [`SubscribeError`].

@@ -36,7 +36,7 @@ impl Folder {
         Ok((folder, journal))
     }
 
-    /// Creates another file of the run's history. `name` is the client, reader or node whose records go to this file.
+    /// Creates another file of the run's history. The file gets the records of the client, reader or node `name`.
     ///
     /// # Errors
     /// When the file cannot be written, or when it exists.

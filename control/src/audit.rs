@@ -1,7 +1,7 @@
-//! The audit: a file with the decisions of the control log, in the order in which this process applies them.
+//! The audit: a file with the decisions of the control plane, in the order in which this process applies them.
 //!
-//! Checkers are test programs. They read the files of all nodes after a test run of a whole cluster. Only the processes
-//! themselves see every entry: a checker that polled the cluster map would miss short-lived states.
+//! After a cluster test, a checker program reads the audit files of all nodes. Polling the cluster map instead would
+//! miss short-lived states.
 //!
 //! A separate thread writes the file, so no request waits for the disk. When the process is killed, the records that
 //! are not written yet are lost, and the last line of the file may be cut short.
@@ -41,7 +41,7 @@ pub enum AuditEvent {
         /// The process id.
         pid: u32,
     },
-    /// The cluster has registered this process. The member is its node id and incarnation.
+    /// The cluster has registered this process with this node id and incarnation.
     Registered(Member),
     /// The cluster map changed, by one log entry or by a snapshot that replaces several entries.
     Map(MapDiff),
@@ -61,7 +61,7 @@ pub struct Audit {
 }
 
 impl Audit {
-    /// Creates the file, overwrites an existing one, and starts the thread that writes it.
+    /// Creates or overwrites the audit file, and starts the thread that writes to the file.
     pub fn begin(path: &Path, node: &str) -> io::Result<Self> {
         let file = BufWriter::new(File::create(path)?);
         let (lines, received) = channel();

@@ -38,8 +38,8 @@ impl Control {
             loop {
                 match self.0.submit(Request::Command(command.clone())).await {
                     Ok(Answer::Outcome(outcome)) => return Ok(outcome),
-                    // These answers cannot occur for a command. `None` answers raft's internal entries, and `Seeded`
-                    // answers the entry with the initial cluster state.
+                    // A command never gets these results. `None` is the result of raft's internal entries. `Seeded` is
+                    // the result of the entry with the initial cluster state.
                     Ok(Answer::None | Answer::Seeded) => return Err(ProposeError::Unknown),
                     Err(ProposeError::NoLeader) if Instant::now() < deadline => tokio::time::sleep(timing::RETRY).await,
                     Err(error) => return Err(error),

@@ -8,7 +8,7 @@ const PERIOD: Duration = Duration::from_secs(60);
 /// How many different log lines a [`SeldomPerCause`] allows per [`PERIOD`].
 const CAUSES_MAX: usize = 16;
 
-/// Lets one log line a minute through.
+/// A rate limit that allows one log line per minute.
 #[derive(Debug, Default)]
 pub struct Seldom(Mutex<Option<Instant>>);
 
@@ -24,7 +24,7 @@ impl Seldom {
     }
 }
 
-/// Lets one log line a minute through for each cause, for at most [`CAUSES_MAX`] causes.
+/// A rate limit that allows one log line per minute for each cause. It tracks at most [`CAUSES_MAX`] causes.
 #[derive(Debug, Default)]
 pub(crate) struct SeldomPerCause(Mutex<Vec<(String, Instant)>>);
 

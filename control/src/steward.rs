@@ -1,6 +1,6 @@
-//! The steward: the duties of the raft leader besides replication. It writes the seed, the initial state of the
-//! cluster, into the log of a new group. It adapts the members of the group to the registered processes. And it
-//! proposes the next moves of replicas and vbucket leaders.
+//! The steward: the duties of the raft leader besides replication. It writes the initial cluster state (the *seed*)
+//! into a new raft log. It adds registered processes to the raft group, and removes the others. And it proposes the
+//! next moves of replicas and vbucket leaders.
 //!
 //! The steward is level-triggered: each round compares the current state with the desired one, and takes one step. So a
 //! lost step, or the unfinished work of an earlier leader, does no harm.
@@ -50,7 +50,8 @@ pub(super) async fn keep_in_order(shared: Arc<Shared>, group: Arc<Group>) {
 struct Steward {
     shared: Arc<Shared>,
     group: Arc<Group>,
-    /// Members of the raft group that belong to no registered process. The time is when the steward first noticed that.
+    /// Raft members that belong to no registered process, each with the time when the steward first found it
+    /// unregistered.
     unregistered: BTreeMap<RaftId, Instant>,
     /// The raft ids that this steward has ever seen registered. When such a raft id is not registered any more, its
     /// process was forgotten or replaced. The steward then removes the raft id from the group at once.
@@ -58,7 +59,8 @@ struct Steward {
     /// The map version at which the steward last found nothing to move. The steward looks for moves again when the map
     /// is newer.
     settled: Option<MapVersion>,
-    /// The epoch of each vbucket, and when it began. The time is `None` when the epoch is older than this steward.
+    /// The epoch of each vbucket, and when the steward noticed the change to this epoch. The time is `None` until the
+    /// steward sees a change.
     epochs: BTreeMap<VBucketId, (Epoch, Option<Instant>)>,
 }
 
@@ -84,8 +86,7 @@ impl Steward {
         }
     }
 
-    /// Waits until the next check is due. `quiet.rest` sleeps longer while the raft group is idle, so use it only when
-    /// no work is left.
+    /// Sleeps until the steward's next round. In quiet mode, a steward without work sleeps longer.
     async fn rest(&mut self) {
         let is_done =
             !self.group.is_leader() || self.settled == Some(self.version()) && matches!(self.next_step(), Next::Move);
@@ -185,16 +186,17 @@ impl Steward {
             tokio::time::sleep(timing::MOVE_PACE).await;
         }
         if self.version() == version {
-            // There was nothing to move, or every move was rejected. Look again when the map changes. Look sooner when
-            // some vbuckets must wait, because their leader has changed too recently.
+            // There was nothing to move, or every move was rejected. Skip the planning until the map changes, unless
+            // `unsettled` lists vbuckets. These vbuckets become movable when enough time has passed, without a map
+            // change.
             self.settled = unsettled.is_empty().then_some(version);
             return Ok(false);
         }
         Ok(true)
     }
 
-    /// Vbuckets that changed their leader less than [`timing::RETURN`] ago. They keep the new leader, unless its node
-    /// is draining or is not in the vbucket's target placement.
+    /// Vbuckets that changed their leader less than [`timing::RETURN`] ago. The steward does not move their leadership
+    /// yet, unless the leader's node is draining or is not in the target placement.
     fn unsettled(&mut self) -> BTreeSet<VBucketId> {
         let epochs: Vec<(VBucketId, Epoch)> = self
             .group

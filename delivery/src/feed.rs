@@ -139,7 +139,7 @@ pub(crate) struct Slot {
 pub(crate) struct Feed {
     oldest: BlockSeq,
     slots: Chunked<Slot>,
-    /// The numbers of the gap notes in the feed, ascending. A gap note is an entry that reports a gap to readers.
+    /// The sequence numbers of the feed's gap notes, ascending. A gap note is an entry that reports a gap to readers.
     notes: VecDeque<BlockSeq>,
     /// Below this block, the feed has dropped the cached results of pattern matching (`Slot::matches`).
     matches_floor: BlockSeq,
@@ -150,8 +150,8 @@ pub(crate) struct Feed {
     /// block. So a subscription that starts in the past must filter these blocks message by message. All gap notes are
     /// below this block, too.
     stale_until: BlockSeq,
-    /// No reader's position is below this block. The feed can evict earlier blocks without checking each reader. At
-    /// most [`Feed::tail`].
+    /// A lower bound for the positions of all readers. The feed can evict earlier blocks without checking each reader.
+    /// The bound never exceeds [`Feed::tail`].
     pub(crate) behind_floor: BlockSeq,
     /// Bytes of all blocks ever added.
     pub(crate) bytes_total: u64,

@@ -117,7 +117,7 @@ fn record_worker_gauges(workers: &[WorkerStats]) {
         .help("Pushes that wait for their outcome. High: followers are slow.");
     gauge("broky_push_inbound_bytes", sum(|w| w.inbound_bytes as u64))
         .help("Bytes of messages that have begun to arrive. High: many slow publishers of large batches.");
-    // Every worker counts the blocks of all shards, so the count of one worker is the total.
+    // Each worker's `blocks` already includes the blocks of all shards, so do not sum over the workers.
     gauge("broky_log_blocks", workers.first().map_or(0, |w| w.blocks as u64)).help("Blocks in memory.");
     gauge("broky_memory_used_bytes", sum(|w| w.memory_used_bytes as u64))
         .help("Bytes used of the memory budget. At its maximum the oldest messages are evicted, as is normal.");
@@ -226,7 +226,7 @@ fn record_process(admin: &Admin) {
         .help("Time since the node started. Falling: it was restarted.");
 }
 
-/// The name of a metric whose value was just set. Call `help` on it to add the help text.
+/// A metric that was just set, identified by its name. Call `help` to add its help text.
 #[must_use]
 enum Metric {
     Counter(&'static str),

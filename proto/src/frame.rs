@@ -95,11 +95,11 @@ pub fn join(framed: &[Bytes]) -> Bytes {
 /// skip it.
 const FILLER_TAG: [u8; 2] = [0xfa, 0x7f];
 
-/// Lengthens `framed`, which holds one or more messages with their prefixes, to `len` bytes or one byte less. Some
-/// HTTP/2 libraries treat many small frames as an attack, so the broker sends longer ones.
+/// Pads `framed` to `len` or `len - 1` bytes. `framed` holds one or more messages with their prefixes. Some HTTP/2
+/// libraries treat many small frames as an attack, so the broker sends longer ones.
 ///
 /// The added bytes are a *filler*: a field in the last message that decoders skip. The shortest filler has three bytes.
-/// If fewer bytes are missing, `framed` stays unchanged.
+/// If even that would exceed `len`, `framed` stays unchanged.
 #[must_use]
 pub fn fill_up(framed: Bytes, len: usize) -> Bytes {
     let missing = len.saturating_sub(framed.len());
@@ -138,7 +138,8 @@ pub struct Deframer {
     message_bytes_max: usize,
     /// Received bytes that [`Deframer::next_message`] has not returned yet.
     chunk: Bytes,
-    /// The start of a message that spans several chunks, with its prefix. While it holds bytes, `chunk` is empty.
+    /// The first bytes of a message that spans several chunks, gRPC prefix included. While `partial` holds bytes,
+    /// `chunk` is empty.
     partial: BytesMut,
 }
 

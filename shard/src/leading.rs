@@ -25,7 +25,7 @@ use crate::sessions::{Ends, Session, Stage, Turn};
 use crate::shard::Shard;
 use crate::writers::SetId;
 
-/// Assumed size of a frame without messages, in bytes, when the leader counts the unacknowledged bytes.
+/// The number of bytes that a frame without messages adds to a link's unacknowledged bytes.
 const FRAME_OVERHEAD: usize = 64;
 /// Maximum delay before the leader notifies a follower of a commit, when the follower's node has no subscribers.
 pub const NOTICE_DELAY: Duration = Duration::from_millis(2);
@@ -48,7 +48,8 @@ impl Shard {
         self.now = self.now.max(now);
         let Some(session) = self.leading.sessions.remove(&id) else { return };
         if session.has_joiners {
-            // Commits may wait for this follower, although it is outside the ISR. A round of proposals ends that wait.
+            // The follower was about to join an ISR, so commits may already wait for it. Review the ISRs at the next
+            // tick, to end that wait.
             self.leading.followers.request_round();
         }
         self.note_absent(session.member, is_refused);
@@ -60,7 +61,7 @@ impl Shard {
         self.leading.followers.note_absent(self.now, member, is_refused);
     }
 
-    /// Asks a follower where its logs end, for each vbucket whose replication on this link has yet to start.
+    /// Asks a follower for its log end in each vbucket that is not yet replicated over this link.
     pub(crate) fn ask(&mut self, id: SessionId, out: &mut Outbox) {
         let Some(session) = self.leading.sessions.get(&id).filter(|session| !session.is_settled()) else { return };
         let asked = session.stages().filter(|(_, stage)| *stage == Stage::Asked);
@@ -121,8 +122,9 @@ impl Shard {
         Ok(())
     }
 
-    /// Handles a follower's notice that it *detached* some vbuckets: it ignores their messages on this link. Most
-    /// likely the follower has a newer map. The next tick asks the follower again where these logs end.
+    /// Handles a follower's notice that it ignores the messages of some vbuckets on this link (it *detached* these
+    /// vbuckets). Most likely the follower has a newer map. At the next tick, the leader asks again for the follower's
+    /// log ends.
     fn handle_detached(&mut self, id: SessionId, detached: &Detached) -> Result<(), PeerError> {
         if detached.vbuckets.len() != detached.epochs.len() {
             return Err(PeerError::Lengths);
@@ -165,7 +167,8 @@ impl Shard {
         Ok(())
     }
 
-    /// Tells a follower at which offset each of these logs continues.
+    /// Sends a `Begin` frame to a follower. For each vbucket in `begins`, it names the offset at which the follower's
+    /// log continues.
     pub(crate) fn begin(&mut self, id: SessionId, begins: &[(VBucketId, Attachment)], out: &mut Outbox) {
         if begins.is_empty() {
             return;
@@ -183,8 +186,8 @@ impl Shard {
         let vbuckets = begins.iter().filter_map(entry).collect();
         let now = self.now;
         let Some(session) = self.leading.sessions.get_mut(&id) else { return };
-        // `Begin` can truncate the follower's logs. Waiting commit notices refer to the untruncated logs, so send these
-        // notices first.
+        // `Begin` can truncate the follower's logs. The commit notices in the queue refer to the logs before that
+        // truncation, so send the notices first.
         send_notice(id, session, out);
         let offsets = begins.iter().map(|(vbucket, attachment)| (*vbucket, attachment.next())).collect();
         let seq = session.send(now, FRAME_OVERHEAD, false, Ends::Offsets(offsets));
@@ -245,8 +248,9 @@ impl Shard {
             match sealed.sent.iter().find(|(sent, _)| sent == id) {
                 Some((_, seq)) => {
                     session.notices.seqs.push(*seq);
-                    // This notice commits only the messages of frame `seq`. If a vbucket's replication restarted since,
-                    // a later frame may have resent them. So also report that vbucket's high watermark.
+                    // The notice covers only frame `seq`. If a vbucket's replication restarted after that frame, the
+                    // follower may hold the messages from a later frame instead. For such a vbucket, also send the high
+                    // watermark, which applies to all frames.
                     let runs = sealed.block.runs.iter().filter(|run| session.stage(run.vbucket).is_newer_than(*seq));
                     let highs: Vec<_> = runs.map(|run| (run.vbucket, run.end())).collect();
                     session.notices.highs.extend(highs);
@@ -260,8 +264,8 @@ impl Shard {
         }
     }
 
-    /// Sends commit notices to followers whose nodes have subscribers. The others get the notices with the next block,
-    /// or by [`Shard::send_late_notices`]. That saves them a wake-up.
+    /// Sends the queued commit notices to each follower that has subscribers. Other followers get their notices with
+    /// the next block, or from [`Shard::send_late_notices`]. The delay saves those followers a wake-up.
     pub(crate) fn send_notices(&mut self, out: &mut Outbox) {
         for (id, session) in &mut self.leading.sessions {
             if session.is_read {
@@ -294,7 +298,8 @@ fn send_notice(id: SessionId, session: &mut Session, out: &mut Outbox) {
     }
 }
 
-/// The header of a newly sealed block. Its messages all have the current epochs of their vbuckets.
+/// Builds the replication header for a newly sealed block. Each message of such a block has the current epoch of its
+/// vbucket.
 fn meta_of(block: &Block, origins: &[Origin], replicas: &VBucketMap<Option<Replica>>) -> Replicated {
     let crc32 = crc32fast::hash(block.encoded());
     let mut meta = Replicated {

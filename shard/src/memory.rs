@@ -70,8 +70,8 @@ impl Shard {
         self.memory.used() + self.delivery.retained().bytes()
     }
 
-    /// Makes room for `need` bytes in the open block of a replica set. When the block would exceed its maximum size or
-    /// its arena, seals it first.
+    /// Makes room for `need` bytes in the open block of a replica set. If the bytes do not fit into the block or into
+    /// its arena, seals the block and starts a new one.
     ///
     /// # Errors
     /// There is no room: all messages in memory are uncommitted, so the shard cannot evict any.
@@ -129,7 +129,7 @@ impl Shard {
         }
     }
 
-    /// Drops the deduplication state of producers until the rest fits its share of the memory budget.
+    /// Forgets producers until the deduplication state fits its share of the memory budget.
     pub(crate) fn forget_producers(&mut self) {
         while let Some(vbucket) = self.memory.producers.next_to_forget() {
             if !self.replica_mut(vbucket).is_some_and(Replica::forget_producer) {
@@ -163,8 +163,8 @@ impl Shard {
             if self.memory.arenas.release_spare(need) {
                 continue;
             }
-            // An arena that the shard still writes to cannot be freed. If only such arenas are left, keep their blocks:
-            // readers need them next.
+            // Stop when the shard still writes to all remaining arenas. Evicting their blocks would free no arena, and
+            // readers would miss the newest messages.
             if !self.memory.arenas.has_closed() || !self.evict_oldest(out) {
                 return false;
             }
@@ -211,7 +211,7 @@ impl Shard {
             return;
         }
         let Some(through) = self.memory.arenas.oldest_pinned() else { return };
-        // A reader of any shard may hold the block, so every shard disconnects its readers that hold it.
+        // Readers of other shards may hold these blocks too. Ask those shards to disconnect such readers.
         out.mirror_cut = Some(through);
         self.handle_mirror_cut(self.feed(), through, out);
     }

@@ -42,8 +42,8 @@ impl ProducerCounts {
 
     /// The vbucket that has to drop a producer's deduplication state. `None` while the memory limit is not exceeded.
     ///
-    /// Among the next [`FORGET_AMONG`] vbuckets with such state, picks the vbucket with the most producers. This spares
-    /// a vbucket whose only producer may still be active.
+    /// Among the next [`FORGET_AMONG`] vbuckets with such state, picks the vbucket with the most producers. This
+    /// protects vbuckets with a single producer, because that producer may still be active.
     pub(crate) fn next_to_forget(&mut self) -> Option<VBucketId> {
         if self.sum <= self.sum_max {
             return None;

@@ -58,7 +58,8 @@ impl PositionFile {
         let temporary = self.temporary();
         let written = fs::write(&temporary, position.as_bytes()).and_then(|()| fs::rename(&temporary, &self.path));
         if written.is_err() {
-            // Ignore this error: the temporary file may not exist, and the first error is the cause.
+            // Ignore a failed removal, because the temporary file may not exist. The caller gets the error in
+            // `written`.
             let _ = fs::remove_file(&temporary);
         }
         written.with_context(|| format!("cannot keep the position in {}", self.path.display())).or_exit(IO_ERROR)?;
@@ -73,8 +74,8 @@ impl PositionFile {
     }
 }
 
-/// Follows symbolic links, and returns the path of the target file. The file need not exist. Saving a position renames
-/// a temporary file to this path. A rename to the link's own path would replace the link.
+/// Resolves symbolic links in `name`. The target file need not exist. Saving a position renames a temporary file, and a
+/// rename to the unresolved path would replace the link itself.
 fn target(name: &Path) -> PathBuf {
     let mut path = name.to_owned();
     for _ in 0..LINKS_MAX {

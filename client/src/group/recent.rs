@@ -13,9 +13,9 @@ use super::ledger::MessageId;
 /// How many settled messages a member remembers. The full list takes about 4 MiB. When the group redelivers a message
 /// that has left the list, the application gets the message a second time.
 const RECENT_MAX: usize = 65_536;
-/// A coordinator stores each settlement within this time. The time counts from the settlement, or from the member's
-/// join if that is later. The time includes the start of a new coordinator, which stores nothing while it waits for the
-/// other members to rejoin.
+/// The member assumes that a coordinator stores each settlement within this time. The time starts at the settlement or
+/// at the member's join, whichever is later. It is long, because a new coordinator stores nothing while it waits for
+/// the other members to rejoin.
 const STORED_WITHIN: Duration = Duration::from_secs(5);
 
 /// A settled message. A rejoining member reports the message to the coordinator as a `HeldMessage`.

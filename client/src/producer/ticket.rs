@@ -1,8 +1,8 @@
 //! Outcomes of pushed messages, and the futures that wait for them.
 //!
-//! All messages of a batch share one [`Outcomes`]. A [`Ticket`] is a reference to it and an index, so a ticket needs no
-//! allocation. Usually all messages of a batch have the same outcome, which is stored once. Only a batch with different
-//! outcomes gets a table.
+//! All messages of a batch share one [`Outcomes`]. A [`Ticket`] holds only the shared `Outcomes` and the message's
+//! index, so a ticket needs no allocation. Usually all messages of a batch have the same outcome, which is stored once.
+//! Only a batch with different outcomes stores one outcome per message.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -28,13 +28,12 @@ pub struct Position {
     pub offset: Offset,
 }
 
-/// Proof that a message is stored as the producer's `acks` require.
+/// Confirms that the broker has stored a message, with the guarantee that the producer's `acks` option selects.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Receipt {
     /// The message's position, if the producer asked for positions and the broker sent one.
     pub position: Option<Position>,
-    /// Whether an earlier attempt of this producer had already stored the message. The broker stores the message once
-    /// in both cases.
+    /// True if this push was a retry, and the broker had already stored the message. The broker did not store it again.
     pub duplicate: bool,
 }
 

@@ -70,7 +70,7 @@ pub(super) struct Slot {
 }
 
 impl Slot {
-    /// The position before a message that the client has received, but the application has not.
+    /// This position, moved back so that the message at `offset` comes next.
     pub(super) fn before_message(self, epoch: u64, offset: u64) -> Self {
         Self { epoch, next: offset, is_known: true, ..self }
     }
@@ -159,8 +159,9 @@ impl Cursors {
 
     /// Where the next stream starts: at the known positions, or at `wanted` while no position is known.
     ///
-    /// A stream can break before the node has sent the positions of all vbuckets. On the resume, the node would send
-    /// only new messages of the remaining vbuckets. So if `wanted` is `Earliest`, the request names offset 0 for them.
+    /// A stream can break before the node has sent the positions of all vbuckets. When a resume request omits a
+    /// vbucket, the node skips that vbucket's old messages. So if `wanted` is `Earliest`, the request names offset 0
+    /// for each vbucket without a position.
     pub(super) fn start(&self, wanted: v1::start::Start) -> v1::Start {
         let Some(cluster) = self.cluster else { return v1::Start { start: Some(wanted) } };
         let is_earliest = matches!(wanted, v1::start::Start::Earliest(_));
@@ -174,8 +175,8 @@ impl Cursors {
 
     /// The positions for a resume token. `None` until a node has confirmed the subscription.
     ///
-    /// The token must not skip messages that the client has received, but the application has not taken. So each entry
-    /// of `before` moves a vbucket's position back to such a message. The last entry for a vbucket wins.
+    /// The token must not skip messages that still wait in the client's buffer. So each entry of `before` moves a
+    /// vbucket's position back to such a message. The last entry for a vbucket wins.
     pub(super) fn positions(&self, before: impl Iterator<Item = (VBucketId, Slot)>) -> Option<v1::Resume> {
         let mut slots = self.slots.clone();
         for (vbucket, slot) in before {
@@ -298,8 +299,8 @@ impl Cursors {
     }
 }
 
-/// Builds a `Resume` with a cursor for each vbucket whose position is known. Any other vbucket gets a cursor at offset
-/// 0 if its entry in `unknown` is true, and no cursor otherwise.
+/// Builds a `Resume` with a cursor for each known position. `unknown` selects which of the other vbuckets get a cursor
+/// at offset 0. The rest get no cursor.
 fn resume(cluster: ClusterId, slots: &[Slot], unknown: &[bool]) -> v1::Resume {
     let slots = slots.iter().zip(unknown).zip(0_u32..).filter(|((slot, unknown), _)| slot.is_known || **unknown);
     let cursors = slots.map(|((slot, _), vbucket)| v1::Cursor {

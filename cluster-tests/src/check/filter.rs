@@ -1,7 +1,7 @@
 //! The filter of a reader's subscription, and the test whether a message matches the filter.
 //!
-//! The checker does not use the broker's matching code on purpose: a shared bug would stay hidden. The checker's own
-//! code can be slow, because it matches each key with each filter only once.
+//! The checker has its own matching code, so that it can find bugs in the broker's code. Speed does not matter here,
+//! because the checker matches each key with each filter only once.
 
 use rustc_hash::FxHashMap;
 
@@ -118,8 +118,8 @@ pub(crate) fn is_of_system(keys: &Names, entry: &Entry) -> bool {
 pub(crate) struct Matches(FxHashMap<(FilterNo, KeyNo), bool>);
 
 impl Matches {
-    /// Whether a filter matches a message. The key is unknown if the run has too many different keys, or if no push was
-    /// recorded. Then only a filter for all messages matches.
+    /// Whether a filter matches a message. A message with an unknown key matches only filters that want all messages. A
+    /// key is unknown if the run has too many different keys, or if the push was not recorded.
     pub(crate) fn wants(&mut self, filters: &Filters, keys: &Names, number: FilterNo, entry: &Entry) -> bool {
         let Some(filter) = filters.filter(number) else { return false };
         let Some(key) = entry.key else { return filter.is_everything() };

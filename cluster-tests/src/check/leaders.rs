@@ -7,7 +7,7 @@
 //! If nodes recorded their roles, acknowledgements and appends, the checker also takes the leaders and the first offset
 //! of each epoch from these records.
 //!
-//! The control log must give each epoch to one leader only, in ascending order.
+//! In the cluster map, a vbucket's epoch must never fall, and each epoch must have only one leader.
 
 use std::collections::BTreeMap;
 
@@ -21,8 +21,7 @@ use super::names::ClusterNo;
 use super::vbucket::Log;
 use crate::history::{Nanos, Role};
 
-/// Reports acknowledgements that a replaced leader of one vbucket has sent. Uses only the histories that clients
-/// recorded.
+/// Checks one vbucket for acknowledgements from a replaced leader. Uses only the records of clients.
 pub(super) fn judge_log(log: &Log<'_>, facts: &Facts, findings: &mut Findings) {
     for (cluster, entries) in log.clusters() {
         let mut newest: Option<(Epoch, &Entry)> = None;
@@ -93,8 +92,8 @@ fn lead(
     });
 }
 
-/// Checks invariant I8 for one vbucket with the events that nodes recorded. `acts` are these events, in order of time.
-/// They name the leader and the first offset of each epoch.
+/// Checks that each epoch has one leader, and that no leader acknowledges offsets of a later epoch (invariant I8).
+/// `acts` are the events that nodes recorded for one vbucket, in order of time.
 pub(super) fn judge_acts(acts: &[Act], facts: &Facts, findings: &mut Findings) {
     let mut leaders = Leaders::new();
     let mut begins: BTreeMap<ClusterNo, BTreeMap<Epoch, (Offset, Origin)>> = BTreeMap::new();
@@ -117,9 +116,8 @@ pub(super) fn judge_acts(acts: &[Act], facts: &Facts, findings: &mut Findings) {
     judge_begins(acts, &begins, facts, findings);
 }
 
-/// Reports each acknowledgement whose offset is at or above the first offset of a later epoch. Such an acknowledgement
-/// comes from a replaced leader, because a valid leader acknowledges only messages of its own epoch and of earlier
-/// epochs.
+/// Reports each acknowledgement from a replaced leader. Such an acknowledgement has an offset at or above the first
+/// offset of a later epoch. `begins` holds the first offset of each epoch.
 fn judge_begins(
     acts: &[Act],
     begins: &BTreeMap<ClusterNo, BTreeMap<Epoch, (Offset, Origin)>>,

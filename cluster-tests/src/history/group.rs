@@ -57,7 +57,7 @@ pub struct GroupDeliver<'a> {
     pub offset: Offset,
     /// The number of deliveries of the message so far, as the group counts them.
     pub attempt: u32,
-    /// The epoch of the group's coordinator, which sent the message.
+    /// The epoch of the group coordinator that delivered the message.
     pub coordinator: Epoch,
     /// The id of the message's producer, which the member finds in the payload. Absent if the payload has no producer
     /// and sequence number.

@@ -15,15 +15,16 @@ use crate::links::Use;
 use crate::shared::Shared;
 use crate::timing;
 
-/// How long a follower waits for the leader's [`Offer`] on a new connection. The leader first connects to all other
-/// nodes.
+/// How long a follower waits for the leader's [`Offer`] on a new connection. The timeout is long, because the leader
+/// connects to all nodes before it sends the offer.
 const OFFER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Serves a connection on which the raft leader sends pulses.
 pub(crate) async fn answer_pulses(shared: Arc<Shared>, mut stream: Stream) {
     let Ok(Ok(offer)) = timeout(OFFER_TIMEOUT, Offer::read(&mut stream)).await else { return };
     let Some(group) = shared.groups.joined().filter(|group| group.id == offer.group) else { return };
-    // Normal heartbeats continue until the first pulse. That pulse shows that all nodes have the leader's raft state.
+    // Enter quiet mode only after the first pulse. The leader sends that pulse when all nodes have confirmed its raft
+    // state.
     let Ok(mut received) = exchange(&shared, &group, &offer, &mut stream).await else { return };
     let Some(quiet) = shared.quiet.begin(&group.raft) else { return };
     let error = loop {
@@ -52,7 +53,7 @@ async fn exchange(shared: &Arc<Shared>, group: &Group, offer: &Offer, stream: &m
     let answered = Instant::now();
     send(stream, &[0]).await?;
     let Ok(pulse) = timeout_at(answered + timing::PULSE + timing::PULSE_LATE, receive(stream)).await else {
-        // The leader may be alive behind a broken direct link, so look for a detour at once.
+        // The leader may be alive, with only the direct link broken. So look for a path through a third node at once.
         if let Some((_, leader)) = group.leader() {
             shared.note_silence(&leader.address, Use::Other);
         }

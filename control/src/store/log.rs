@@ -18,7 +18,8 @@ const VOTE: &str = "vote";
 const COMMITTED: &str = "committed";
 const PURGED: &str = "purged";
 
-/// Storing a snapshot from the raft leader may take this long. A slower disk counts as failed.
+/// How long a purge waits until a snapshot from the raft leader is stored. After this time, the purge fails with a
+/// storage error.
 const INSTALL_MAX: Duration = Duration::from_secs(30);
 /// How many bytes of log entries raft reads at once, to send them to a member of the raft group that is behind.
 const READ_BYTES_MAX: usize = 4 << 20;
@@ -152,8 +153,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn truncate(&mut self, since: LogId) -> Result<(), StorageError> {
-        // Increment the counter before raft fails the proposals of the deleted entries. A changed counter tells a
-        // proposer that its entry may have been appended, so the outcome is unknown.
+        // Increment the counter before raft fails the proposals of the deleted entries. A proposer that sees the new
+        // value reports an unknown outcome, because another voter may still commit the deleted entry.
         self.truncations.fetch_add(1, Ordering::Relaxed);
         let truncated = self.store.write_aside(Durability::Immediate, move |write| {
             Ok(write.open_table(LOG)?.retain_in(since.index.., |_, _| false)?)

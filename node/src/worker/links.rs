@@ -14,7 +14,8 @@ use crate::data::{FrameQueue, Method, Outbound};
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
 
-/// One task for each linked process. The task opens the link, and reopens it after a break.
+/// One task for each peer process that the shard needs a link to. The task opens the link, and reopens it after a
+/// break.
 #[derive(Default)]
 pub(super) struct Links(RefCell<BTreeMap<Member, AbortHandle>>);
 

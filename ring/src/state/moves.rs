@@ -1,9 +1,9 @@
 //! The steps that move a copy: add a learner, let it catch up, add it to the ISR (the vbucket's leader proposes
 //! `AlterIsr`), transfer leadership, and drop the old copy last.
 //!
-//! Each step is an entry of its own, and the vbucket can stay in the resulting state for any time. So an interrupted
-//! move does no harm. The proposer of a step may have seen an older state, so each step is checked again when it is
-//! applied.
+//! Each step is a separate entry in the raft log, and the vbucket can stay in the resulting state for any time. So an
+//! interrupted move does no harm. The proposer of a step may have seen an older state, so each step is checked again
+//! when it is applied.
 
 use broky_proto::id::{NodeId, VBucketId};
 use serde::{Deserialize, Serialize};

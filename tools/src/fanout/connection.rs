@@ -48,7 +48,8 @@ enum End {
 }
 
 impl End {
-    /// The end of a connection that the instance has closed. `unread` is the input after the last whole frame.
+    /// The reason to report when the instance has closed the connection. `unread` is the input after the last whole
+    /// frame.
     fn closed(unread: &[u8]) -> Self {
         if unread.is_empty() { Self::Closed } else { Self::Truncated }
     }
@@ -109,7 +110,7 @@ struct Connection<'a> {
     instance: Instance<GroupMessage>,
     membership: Membership,
     received: BytesMut,
-    /// Frames that wait for the socket.
+    /// Frames that are not yet written to the socket.
     unsent: BytesMut,
 }
 
@@ -155,8 +156,8 @@ impl<'a> Connection<'a> {
                     self.take_ready()?;
                 }
                 () = &mut timer => {
-                    // If this process was paused, timely acknowledgements can still be in the socket. Read them before
-                    // the deadlines are checked.
+                    // If this process was paused, the socket may hold acknowledgements that arrived in time. Read them
+                    // before checking the deadlines.
                     if reader.try_read_buf(&mut self.received).is_ok_and(|bytes| bytes > 0) {
                         self.handle_received()?;
                     }
@@ -194,8 +195,8 @@ impl<'a> Connection<'a> {
         let (id, attempt) = (id_of(&message), message.attempt());
         let record = Record::new(id, message.payload_bytes());
         if let Err(message) = self.instance.handle_record(Instant::now(), id, message) {
-            // The instance holds another record with this id. The group redelivers this message when the deadline of
-            // the other record has passed.
+            // The instance already holds a record with this id. Return the message to the group, and delay its
+            // redelivery until the held record's deadline has passed.
             message.nack_after(self.fanout.limits.ack);
             return;
         }
@@ -241,7 +242,8 @@ impl<'a> Connection<'a> {
 
     /// Leaves the group, which then delivers the instance's records to other instances.
     fn suspend(&mut self) {
-        // Leave first. Otherwise the group could deliver the returned records to this instance again.
+        // Dropping the records returns them to the group. Leave the group first, so that it does not redeliver them to
+        // this instance.
         self.membership = Membership::Out;
         drop(self.instance.take_records());
     }

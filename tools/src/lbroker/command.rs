@@ -11,7 +11,7 @@ use super::msgpack::{Cursor, Partial, Stop, Token};
 
 /// The longest topic, in bytes. A topic is the key of a message, and nodes reject longer keys.
 pub(super) const TOPIC_BYTES_MAX: usize = 4_096;
-/// The longest pattern, in bytes. It bounds the time to match a topic.
+/// Maximum length of a pattern, in bytes. The limit keeps the matching of topics fast.
 pub(super) const PATTERN_BYTES_MAX: usize = 1_024;
 
 /// A command of a client.
@@ -51,8 +51,8 @@ impl Decoder {
         Self { command_bytes_max, partial: None }
     }
 
-    /// Reads the command at the start of `bytes`. Returns the command and its length, or `None` when bytes are missing.
-    /// Then the next call must pass the same bytes and those that arrived since.
+    /// Reads the command at the start of `bytes`. Returns the command and its length, or `None` when the command is
+    /// incomplete. After `None`, the next call must pass the same bytes and those that arrived since.
     ///
     /// # Errors
     /// When the bytes are no command. Every later call fails, too.

@@ -1,5 +1,6 @@
-//! A leader proposes to add a follower to the ISR, and the follower restarts before the control log decides. Then the
-//! leader dies. The control log must refuse the proposal, because the restarted follower is empty (KIP-903).
+//! A leader proposes to add a follower to the ISR, and the follower restarts before the control plane applies the
+//! proposal. Then the leader dies. The control plane must reject the proposal, because the restarted follower has no
+//! messages (KIP-903).
 
 use std::time::{Duration, Instant};
 
@@ -35,7 +36,7 @@ async fn run(arena: &mut Arena) -> Result<(), HarnessError> {
         arena.pass_some(Duration::from_millis(200), Duration::from_millis(500)).await;
         arena.kill(follower)?;
         arena.start(follower)?;
-        // Wait, so that the control log registers the follower's new process before the delayed proposal arrives.
+        // Wait, so that the control plane registers the follower's new process before the delayed proposal arrives.
         arena.pass_some(Duration::from_millis(200), Duration::from_millis(500)).await;
         arena.mend_network()?;
         arena.pass_some(Duration::from_millis(100), Duration::from_millis(700)).await;

@@ -1,7 +1,7 @@
 //! Invariant I4 (offsets): no offset holds two messages, and no message has two offsets.
 //!
-//! The simulator learns the place of a message from acknowledgements, from the replicas' committed logs, and from
-//! deliveries. All of them must show the same message and the same epoch at an offset.
+//! The simulator learns the vbucket and offset of a message from acknowledgements, from the replicas' committed logs,
+//! and from deliveries. All three sources must show the same message and the same epoch at an offset.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,8 @@ use broky_proto::id::VBucketId;
 
 use super::{Broken, MessageId, Place, Sight};
 
-/// For each place, the known message and its epoch. For each message, its known place.
+/// The stored messages, indexed both ways. `placed` maps a vbucket and offset to the message and its epoch. `at` maps a
+/// message to its vbucket and offset.
 #[derive(Default)]
 pub(super) struct Offsets {
     placed: BTreeMap<(VBucketId, u64), (MessageId, u64)>,
@@ -17,7 +18,7 @@ pub(super) struct Offsets {
 }
 
 impl Offsets {
-    /// Notes that a message is at a place. Returns whether the place is new.
+    /// Records the vbucket, offset and epoch of a message. Returns false if they were already recorded.
     pub(super) fn note(&mut self, id: MessageId, place: Place) -> Result<bool, Broken> {
         let key = (place.vbucket, place.offset);
         match self.placed.get(&key) {
@@ -37,7 +38,7 @@ impl Offsets {
         self.at.retain(|_, place| place.0 != vbucket || place.1 >= below);
     }
 
-    /// The first offset in `[from, to)` whose message matches the filter of `sight`.
+    /// The offset of the first message in `[from, to)` that matches the filter of `sight`.
     pub(super) fn find(&self, sight: Sight, from: u64, to: u64) -> Option<u64> {
         if from >= to {
             return None;
@@ -46,15 +47,15 @@ impl Offsets {
         range.find(|(_, (id, _))| sight.wants(*id)).map(|((_, offset), _)| *offset)
     }
 
-    /// The offsets in `[from, to)` with messages that producers pushed. With a `tag`, returns only those whose key
-    /// begins with this byte.
+    /// The offsets in `[from, to)` with messages that producers pushed. If `tag` is set, the message's key must begin
+    /// with this byte.
     pub(super) fn pushed(&self, vbucket: VBucketId, tag: Option<u8>, from: u64, to: u64) -> impl Iterator<Item = u64> {
         let range = self.placed.range((vbucket, from)..(vbucket, to.max(from)));
         let is_wanted = move |id: &MessageId| !id.is_of_group() && tag.is_none_or(|tag| tag == id.tag());
         range.filter(move |(_, (id, _))| is_wanted(id)).map(|((_, offset), _)| *offset)
     }
 
-    /// Whether every offset in `[from, to)` has a record of a consumer group.
+    /// Whether every offset in `[from, to)` holds a record with the stored state of a consumer group.
     pub(super) fn are_records(&self, vbucket: VBucketId, from: u64, to: u64) -> bool {
         let range = self.placed.range((vbucket, from)..(vbucket, to));
         range.filter(|(_, (id, _))| id.is_record()).count() as u64 == to - from

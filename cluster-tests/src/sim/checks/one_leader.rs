@@ -1,5 +1,5 @@
-//! Invariant I8 (one leader per epoch): epochs rise, each epoch has one leader, and offsets and epochs of messages rise
-//! together.
+//! Invariant I8 (one leader per epoch): epochs rise, and each epoch has one leader. Within a vbucket, a message at a
+//! higher offset never has a lower epoch.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ pub(super) struct Change {
     pub(super) holders: Vec<Member>,
     pub(super) is_new_leader: bool,
     pub(super) is_new_lineage: bool,
-    /// The first offset of the lineage after the change.
+    /// The offset at which the vbucket's current lineage begins.
     pub(super) base: u64,
 }
 
@@ -74,8 +74,8 @@ impl OneLeader {
         Ok(())
     }
 
-    /// Notes the epoch of a stored message. Checks that this epoch lies between the epochs of the messages before and
-    /// after the message.
+    /// Records the epoch of a stored message. Checks that epochs do not decrease from the previous known message to
+    /// this one, or from this one to the next.
     pub(super) fn note_stored(&mut self, place: Place) -> Result<(), Broken> {
         let Place { vbucket, offset, epoch, .. } = place;
         let of_it = |at: &u64| *at;

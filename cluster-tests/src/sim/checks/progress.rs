@@ -7,16 +7,18 @@ use super::Broken;
 use crate::sim::world::World;
 
 impl World {
-    /// Describes the first reason why the run is not at rest, and names its rule. `None` at rest: no push waits for an
-    /// outcome, all copies and readers are up to date, and the consumer groups have settled all messages.
+    /// Describes the first unfinished work in the run, as a broken rule. Returns `None` when all of this holds:
+    /// - Every push has an outcome.
+    /// - All copies and readers are up to date.
+    /// - The consumer groups have settled all messages.
     pub(in crate::sim) fn unrest(&self) -> Option<Broken> {
         let unrest = self.unrest_of_nodes().or_else(|| self.unrest_of_clients());
         let unsettled = || Some(("all is settled", self.checks.groups.unsettled(&self.checks.offsets, self.vbuckets)?));
         unrest.map(|words| ("progress", words)).or_else(unsettled)
     }
 
-    /// Describes the first reason why the nodes are not at rest. `None` at rest: all copies are in sync, and all nodes
-    /// know the newest cluster map.
+    /// Describes the first unfinished work of the nodes. Returns `None` when all copies are in sync, and all nodes know
+    /// the newest cluster map.
     pub(in crate::sim) fn unrest_of_nodes(&self) -> Option<String> {
         let map = self.metadata.map();
         let alive = map.nodes().filter(|(_, node)| !node.is_draining).count();

@@ -1,5 +1,5 @@
-//! The queues that carry a group member's `Consume` call between the worker with the client's connection and the
-//! group's coordinator. The coordinator can be another worker, on this node or on another node.
+//! The queues of a group member's `Consume` call. They connect the group's coordinator to the worker that serves the
+//! member's connection. The coordinator can be another worker, on this node or on another node.
 //!
 //! Requests and responses have separate queues. So the coordinator handles a member's acknowledgements even while the
 //! member reads no messages.
@@ -46,7 +46,7 @@ pub(crate) struct ResponseReceiver {
 struct Queued {
     /// A framed `ConsumeResponse`, or the reason why the call ends.
     response: Result<Bytes, Refusal>,
-    /// The number of `room` permits that the response holds until the receiver takes it.
+    /// The bytes of queue capacity that this response occupies until the receiver takes it.
     cost: usize,
 }
 
@@ -58,7 +58,7 @@ impl MemberCall {
     /// Creates the queues of a call. Returns the coordinator's end, and the two ends for the worker with the client's
     /// connection. `memory_bytes` is the memory budget of one worker.
     ///
-    /// When unread responses fill their queue, the call ends. The queue is larger than all messages that a group may
+    /// When unread responses fill their queue, the call ends. The queue has room for twice the bytes that a group may
     /// hold. So it fills only when the group redelivers messages to a member that has not read the earlier deliveries.
     pub(crate) fn new(memory_bytes: usize) -> (Self, mpsc::Sender<Bytes>, ResponseReceiver) {
         let bytes_max = (memory_bytes / 2).min(2 * MESSAGE_BYTES_HELD_MAX) + LONG_RESPONSES_BYTES;
