@@ -61,8 +61,8 @@ async fn accept(listener: TcpListener, target: Arc<Mutex<SocketAddr>>, cut: Arc<
         let cut = cut.clone();
         tokio::spawn(async move {
             let mut is_cut = std::pin::pin!(cut.notified());
-            // Register for `cut` before the connection to the node is made. So a call of `cut` in the meantime also
-            // ends this connection.
+            // Start waiting for the notification before connecting to the node. Then a `Relay::cut` during the connect
+            // also closes this connection.
             is_cut.as_mut().enable();
             tokio::select! {
                 () = is_cut => {}
@@ -77,6 +77,6 @@ async fn relay(mut client: TcpStream, target: SocketAddr) {
     // Nagle's algorithm would delay small messages. An error is harmless: it only makes the relay slower.
     let _ = client.set_nodelay(true);
     let _ = node.set_nodelay(true);
-    // Either side may close the connection.
+    // Ignore errors, because either side may close the connection at any time.
     let _ = tokio::io::copy_bidirectional(&mut client, &mut node).await;
 }

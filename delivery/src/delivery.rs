@@ -46,8 +46,8 @@ pub struct Delivery {
     interests: Interests,
     matcher: Matcher,
     readers: Readers,
-    /// Requests to other nodes for history (messages from before a subscription opened). [`Delivery::take_fills`]
-    /// returns them to the caller, which sends them.
+    /// Unsent requests for *history*: messages that other nodes stored before a subscription opened. The caller takes
+    /// the requests with [`Delivery::take_fills`], and sends them to those nodes.
     fills: Vec<(SubscriptionId, Vec<(VBucketId, Range)>)>,
     relays: Relays,
     retained: Retained,
@@ -87,8 +87,8 @@ impl Delivery {
         &self.feeds
     }
 
-    /// Returns the part of a vbucket that readers can see, to change it. Use this only for changes that need no notice
-    /// to readers.
+    /// Gives mutable access to a vbucket's [`View`], which describes the offsets that readers can see. Readers are not
+    /// notified, so use this only for changes that need no notice.
     pub fn view_mut(&mut self, vbucket: VBucketId) -> &mut View {
         self.feeds.view_mut(vbucket)
     }
@@ -161,9 +161,8 @@ impl Delivery {
         }
     }
 
-    /// Removes the oldest entry of a feed from memory. Passes it to `on_evicted`, which updates the caller's memory
-    /// accounts. The entry is a block, or a *gap note*: a gap that is reported to readers between two blocks. A gap
-    /// note has an empty block of the kind [`Kind::Relayed`].
+    /// Removes the oldest entry of a feed: a block or a gap note. Passes the block to `on_evicted`, so that the caller
+    /// can account for the freed memory. For a gap note, passes an empty block and [`Kind::Relayed`].
     ///
     /// Returns false if the feed is empty.
     pub fn evict_oldest(&mut self, feed: FeedId, on_evicted: impl FnOnce(Kind, &Block)) -> bool {
@@ -215,8 +214,8 @@ impl Delivery {
         true
     }
 
-    /// Makes a heartbeat due for the subscriptions of one slot, and adds their readers to `wake`. Each call takes the
-    /// next of the [`crate::HEARTBEAT_SLOTS`] slots, so that the node does not send all heartbeats at once.
+    /// Marks one share of the subscriptions as due for a heartbeat, and adds their readers to `wake`. It takes
+    /// [`crate::HEARTBEAT_SLOTS`] calls to reach all subscriptions, so the node does not send all heartbeats at once.
     pub fn handle_heartbeat(&mut self, wake: &mut Vec<SubscriptionId>) {
         self.readers.handle_heartbeat(wake);
     }
@@ -239,7 +238,8 @@ impl Delivery {
         self.interests.release(subscription.interest);
     }
 
-    /// Ends a subscription. If its confirmation is still queued, the reader receives the confirmation before `refusal`.
+    /// Ends a subscription with the error `refusal`. If the frame that confirms the subscription is still queued, the
+    /// reader receives that frame first.
     pub fn end(&mut self, id: SubscriptionId, refusal: Refusal) {
         if let Some(subscription) = self.readers.get_mut(id) {
             subscription.ended = Some(refusal);
@@ -251,9 +251,8 @@ impl Delivery {
         self.readers.end_where(refusal, wake, |_| true);
     }
 
-    /// Removes and returns the changes to the interests of this core's subscriptions, in order. An interest is the
-    /// patterns and key_partitions of a subscription. The caller reports the changes to other nodes, which relay the
-    /// matching messages.
+    /// Returns the interests that this core's subscriptions have added or withdrawn since the previous call, in order.
+    /// The caller reports these changes to other nodes, which relay the matching messages.
     pub fn take_wants(&mut self) -> Vec<Want> {
         std::mem::take(&mut self.interests.wants)
     }
@@ -278,8 +277,8 @@ impl Delivery {
         self.readers.get(id)?.filling.as_deref()
     }
 
-    /// Queues a part of a subscription's history (messages from before it opened), which another node sent. `delivery`
-    /// is an encoded `Delivery`.
+    /// Queues messages that another node sent as *history*: they were stored before the subscription opened. `delivery`
+    /// holds them as the encoded protobuf message `Delivery`.
     pub fn handle_fill(&mut self, id: SubscriptionId, delivery: Bytes, wake: &mut Vec<SubscriptionId>) {
         if let Some(filling) = self.readers.get_mut(id).and_then(|subscription| subscription.filling.as_mut()) {
             filling.push(delivery);
@@ -325,7 +324,7 @@ impl Delivery {
         self.feeds.blocks()
     }
 
-    /// Counters of subscriptions and other readers, since the start of the node.
+    /// Counters since the start of the node, such as delivered messages and reported gaps.
     #[must_use]
     pub fn stats(&self) -> DeliveryStats {
         self.stats

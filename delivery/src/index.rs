@@ -5,7 +5,8 @@
 //! not match:
 //! - Exact patterns are in a hash table.
 //! - Patterns with wildcards are in a radix tree, by literal prefix.
-//! - Below each prefix, globs are in a hash table, by literal suffix. `*.suffix` is a glob with the empty prefix.
+//! - A *glob* has a wildcard other than a final `*`. Each prefix in the tree has a hash table of its globs, by literal
+//!   suffix. The glob `*.suffix` has the empty prefix.
 //!
 //! Globs with the same prefix and suffix differ only in the middle: see `index/bucket.rs`.
 //!
@@ -48,20 +49,21 @@ pub struct PatternIndex<V> {
     exact: TextMap<Values<V>>,
     /// Patterns with a wildcard, by literal prefix.
     branches: PrefixTree<Branch<V>>,
-    /// For pairs that were inserted several times: the number of insertions after the first. These counts are separate,
-    /// so that the lists that a lookup reads contain each value once.
+    /// For each (pattern, value) pair that was inserted several times: the number of insertions after the first.
+    /// `exact` and `branches` hold each pair only once, so lookups never see the repeats.
     repeats: BTreeMap<Pattern, BTreeMap<V, usize>>,
-    /// The number of (pattern, value) pairs for each result of `deciding_bytes(pattern)`.
+    /// Maps a length to the number of (pattern, value) pairs that examine this many leading bytes of a key.
+    /// [`Self::deciding_bytes`] returns the largest length.
     deciding: BTreeMap<usize, usize>,
     len: usize,
 }
 
-/// The patterns with one literal prefix.
+/// The wildcard patterns that share the same literal prefix.
 #[derive(Debug)]
 struct Branch<V> {
     /// Values of the pattern that consists of the prefix and `*`.
     values: Values<V>,
-    /// The other patterns, by literal suffix.
+    /// All other wildcard patterns with this prefix, by literal suffix. For `a*.log`, the suffix is `.log`.
     globs: TextMap<Bucket<V>>,
 }
 
@@ -218,7 +220,7 @@ impl<V: Copy + Ord> Slot for Branch<V> {
 fn deciding_bytes(pattern: &Pattern) -> usize {
     match pattern.kind() {
         PatternKind::Prefix | PatternKind::MatchAll => pattern.literal_prefix().len(),
-        // One more byte shows that a key is longer than the pattern.
+        // A longer key does not match, so the byte after the pattern's end matters too.
         PatternKind::Exact => pattern.literal_prefix().len() + 1,
         PatternKind::Glob => usize::MAX,
     }

@@ -1,4 +1,5 @@
-//! Tests which later messages of a producer the leader may store after it has rejected one.
+//! After a leader rejects a message, later messages of the same producer must not overtake it. These tests check which
+//! messages the leader may still store.
 
 use std::collections::VecDeque;
 
@@ -55,7 +56,8 @@ fn message_that_another_node_accepted_needs_no_retry() {
     assert!(row.is_whole(E));
 }
 
-/// The requests of one stream, each with messages of one vbucket.
+/// The requests of one stream. Each request is a producer epoch and the sequence numbers of its messages, all for the
+/// same vbucket.
 type Stream = VecDeque<(ProducerEpoch, Vec<u64>)>;
 
 /// A leader, and a producer that pushes requests until they are stored.
@@ -144,14 +146,14 @@ proptest! {
                 }
             }
         }
-        // The leader must accept all unsettled messages. It could not if it had already stored a later message.
+        // The leader must now accept all unsettled messages. It would reject a message that a later one has overtaken.
         for (epoch, request) in world.go_back(1) {
             prop_assert!(world.take(epoch, &request, || false), "{:?}", world.row);
         }
     }
 
-    /// A producer without epochs, on one stream. It resends rejected messages in order, mixed with messages that it
-    /// sent before it knew of the rejection.
+    /// The producer never raises its epoch, and uses one stream. It resends rejected messages in order. New messages
+    /// arrive between the resends, as if the producer had sent them before it learned of the rejection.
     #[test]
     fn producer_without_epochs_loses_no_order_on_one_stream(refuse in prop::collection::vec(any::<bool>(), 1..200)) {
         let (mut row, mut stored): (Row, Vec<u64>) = (Row::default(), Vec::new());

@@ -1,4 +1,4 @@
-//! The small values that commands, map and state share.
+//! Small types that the raft commands, the cluster map and the cluster state all use.
 //!
 //! A copy of data belongs to a process, not to a machine: an in-memory node loses all data when it crashes. So the
 //! leader and the ISR of a vbucket are processes. A [`Member`] names a process: a node *and* its incarnation (KIP-903).
@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 /// The highest number of copies that an operator can configure for each vbucket.
 pub const REPLICAS_MAX: u8 = 7;
 
-/// The position of an entry in the control log. It rises with each entry. Every epoch, version and incarnation is such
-/// a position.
+/// The index of an entry in the control plane's raft log. Leader epochs, versions and incarnations all take their
+/// values from this index.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug, Serialize, Deserialize)]
 pub struct LogIndex(pub u64);
 
@@ -65,7 +65,8 @@ impl Copies {
         (1..=REPLICAS_MAX).contains(&self.replicas) && (1..=self.replicas).contains(&self.min_isr)
     }
 
-    /// Lowers both numbers to fit a cluster of `nodes` nodes: at most one copy per node, and at least one copy in all.
+    /// Lowers `replicas` and `min_isr` to at most `nodes`, because a node holds only one copy of a vbucket. Treats zero
+    /// nodes as one.
     #[must_use]
     pub fn capped(self, nodes: usize) -> Self {
         let nodes = u8::try_from(nodes).unwrap_or(u8::MAX).max(1);

@@ -18,8 +18,8 @@ pub(crate) struct Assignment {
     pub(crate) isr: Vec<Member>,
     pub(crate) isr_version: IsrVersion,
     pub(crate) min_isr: usize,
-    /// Former ISR members that can still be elected. Since they left, the ISR has been too small to commit, so they
-    /// hold all committed messages.
+    /// Former ISR members that can still be elected. They hold all committed messages, because the ISR has been too
+    /// small to commit ever since they left it.
     pub(crate) eligible: Vec<Member>,
     /// Whether every replica is in the ISR.
     pub(crate) is_whole: bool,
@@ -27,7 +27,7 @@ pub(crate) struct Assignment {
     pub(crate) lineage_end: Lineage,
     /// Nodes that copy the vbucket to become replicas.
     pub(crate) learners: Vec<NodeId>,
-    /// The other nodes that are replicas or learners of the vbucket.
+    /// The replicas and learners of the vbucket, except this node.
     pub(crate) others: Vec<NodeId>,
 }
 

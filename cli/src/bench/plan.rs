@@ -9,9 +9,11 @@ use super::args::{BenchArgs, Consumer, Mode, Pacing, ReadFrom};
 use super::check::STAMP_BYTES;
 use super::units::{narrow, wide};
 
-/// The default window is this number divided by the number of subscribers, within the bounds below. That limits the
-/// memory of a broker that copies each message for each subscriber. It also keeps each subscriber's backlog far below
-/// 64 MiB, at which nats-server drops the connection.
+/// Budget for the undelivered bytes of all subscribers together. By default, `--window` is one subscriber's share of
+/// this budget, within the bounds below.
+///
+/// The budget limits the memory of a broker that copies each message for each subscriber. The resulting window is far
+/// below 64 MiB, the backlog at which nats-server disconnects a subscriber.
 const UNDELIVERED_BYTES: usize = 128 << 20;
 /// Upper bound of the default window. The window is the number of payload bytes that publishers may be ahead of the
 /// slowest subscriber. At this size, publishers and subscribers do not wait for each other. A larger window would not
@@ -20,8 +22,8 @@ const WINDOW_BYTES_MAX: usize = 1 << 20;
 /// Lower bound of the default window, reached with very many subscribers. A smaller window would make each write to a
 /// subscriber too small to be worth a system call.
 const WINDOW_BYTES_MIN: usize = 64 << 10;
-/// Maximum number of sequence numbers that the benchmark stores to check the order of messages. Each number takes 4
-/// bytes.
+/// Limit on publishers x keys x subscribers. To check the order of messages, the benchmark stores a 4-byte sequence
+/// number for each such combination.
 const SEQUENCES_MAX: u64 = 512 << 20;
 
 /// The broker under test.
@@ -142,7 +144,8 @@ impl Plan {
         })
     }
 
-    /// Whether payloads contain a number and an intended send time ([`super::check::Stamp`]).
+    /// Whether payloads are large enough for a [`super::check::Stamp`], which holds the message's sequence number and
+    /// intended send time.
     pub(crate) fn is_stamped(&self) -> bool {
         self.size >= STAMP_BYTES
     }

@@ -33,8 +33,8 @@ impl AckClock {
         }
     }
 
-    /// Starts a new measurement for these key_partitions, and returns the result of the previous measurement. The time
-    /// without an ack counts from a key_partition's latest ack, even if that ack came before this call.
+    /// Starts to measure the pauses between acks for the key_partitions that `is_watched` selects. Returns the longest
+    /// pauses of the previous measurement. The first pause starts at the latest ack before this call.
     pub(super) fn watch(&mut self, is_watched: Vec<bool>) -> Interruption {
         let watched = self.last.iter().zip(&is_watched).filter(|(_, is_watched)| **is_watched);
         if let Some(last) = watched.map(|(last, _)| *last).max() {

@@ -185,7 +185,8 @@ struct Pusher<'a> {
     message_bytes_max: usize,
     pace: Pace,
     lines: Lines,
-    /// Number of messages that the command passed to the producer, or rejected itself.
+    /// Number of messages handled so far: those passed to the producer, plus those that `broky push` rejected without
+    /// sending them.
     pushed: u64,
     /// The message that waits for room in the producer.
     offered: Option<Bytes>,
@@ -278,8 +279,8 @@ impl<'a> Pusher<'a> {
         Ok(())
     }
 
-    /// Stops reading stdin. The file of `--failed` gets the messages that were read but not pushed. Returns their
-    /// number.
+    /// Stops reading stdin. Returns the number of messages that were read but not pushed. With `--failed FILE`, also
+    /// records these messages in that file.
     async fn leave(&mut self, input: &mut Input) -> u64 {
         input.stop();
         let mut left = 0;

@@ -2,7 +2,7 @@
 
 use serde::Deserialize;
 
-/// The `access_hash` of a node without `--access`, the file of users and permissions.
+/// The `access_hash` that a node reports when it has no file of users and permissions (`--access`).
 pub(super) const NO_ACCESS: &str = "none";
 
 /// The state of the node that answers.

@@ -18,7 +18,8 @@ use crate::subscription::MessageView;
 /// none of this before the group's deadline, the group delivers the message again. Settlements are sent in the
 /// background.
 ///
-/// The message may move to another task or thread. While it exists, the whole gRPC response stays in memory.
+/// The message may move to another task or thread. It shares the buffer of the gRPC response that delivered it, and
+/// keeps that whole buffer in memory.
 #[must_use = "dropping a message returns it to the group"]
 pub struct GroupMessage {
     session: Arc<Session>,

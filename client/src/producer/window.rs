@@ -20,11 +20,11 @@
 //! whenever `next` moves back, the window raises its epoch, and the nodes accept messages again. Once a vbucket has
 //! stored a message of the new epoch, it stores no delayed message of a lower epoch.
 //!
-//! In each vbucket, the first message of an epoch must be the oldest unsettled one. A vbucket gets a new epoch in two
-//! cases:
+//! In each vbucket, a new producer epoch must start with the oldest unsettled message. A vbucket gets a new producer
+//! epoch in two cases:
 //! - `next` moves back. Then the window continues with its oldest unsettled batch.
-//! - The vbucket comes from another window. Its messages there are settled. This window must then use a higher epoch
-//!   than the other one. If it has to raise its epoch, it first waits until no request is unanswered
+//! - The vbucket moves here from another window, which has settled all its messages of that vbucket. This window must
+//!   then use a higher epoch than the other window. Before it raises its epoch, it waits for all outstanding answers
 //!   ([`Window::go_on_from`]).
 //!
 //! Source: Kafka's idempotent producer (KIP-98), and its recovery after a loss (KIP-360).
@@ -104,8 +104,8 @@ pub(crate) struct Window {
     awaiting: VecDeque<u64>,
     /// Whether the node rejected messages with `SHUTTING_DOWN`. The retry then goes to another node.
     is_leave_wanted: bool,
-    /// The latest rejection, not counting a retryable `OUT_OF_SEQUENCE`. That code only says that an earlier message
-    /// was rejected. So a message that fails with that code reports this error instead.
+    /// The latest rejection other than a retryable `OUT_OF_SEQUENCE`, which only says that an earlier message was
+    /// rejected. When a message fails with that code, the application gets `cause` instead.
     cause: Option<PushError>,
     /// Bytes of messages that were settled since the last call of [`Window::take_released`].
     released: usize,
@@ -135,14 +135,14 @@ impl Window {
         }
     }
 
-    /// Returns the bytes of messages settled since the previous call. The router subtracts them from the bytes in
-    /// flight.
+    /// Returns the total size in bytes of the messages settled since the previous call. The router subtracts this size
+    /// from the bytes in flight.
     pub(crate) fn take_released(&mut self) -> usize {
         std::mem::take(&mut self.released)
     }
 
-    /// Appends a message to the open batch. Calls `handle` with the table that will receive the batch's outcomes, and
-    /// the message's index in that table. Returns the result of `handle`, and whether a full batch was closed.
+    /// Appends a message to the open batch. Calls `handle` with two arguments: the batch's table of outcomes, and the
+    /// message's index in that table. Returns the result of `handle`, and whether a full batch was closed.
     #[inline]
     pub(crate) fn append<T>(
         &mut self,
@@ -191,8 +191,8 @@ impl Window {
         self.held_from = None;
     }
 
-    /// Prepares for a vbucket that moves here from another lane, which used producer epochs up to `epoch`. Nodes reject
-    /// lower epochs. So if this window's epoch is lower, its next request raises it.
+    /// Prepares for a vbucket that moves here from another lane. That lane used producer epochs up to `epoch`, and
+    /// nodes reject lower epochs. If this window's epoch is below `epoch`, the next request gets a new, higher epoch.
     pub(crate) fn go_on_from(&mut self, epoch: ProducerEpoch) {
         self.must_raise_epoch |= self.epoch < epoch;
     }
@@ -302,10 +302,10 @@ impl Window {
         self.phase == Phase::Draining && self.awaiting.is_empty()
     }
 
-    /// Applies the answer to the oldest unanswered request.
+    /// Handles the node's next response, which belongs to the oldest unanswered request.
     ///
     /// # Errors
-    /// When the answer does not cover the messages of that request. Then the window does not change.
+    /// When the response's outcomes do not cover the messages of that request. Then the window does not change.
     pub(crate) fn handle_response(&mut self, response: PushResponse) -> Result<Next, Violation> {
         let number = *self.awaiting.front().ok_or(Violation("no request is unanswered"))?;
         let mut wants_retry = false;
@@ -384,8 +384,8 @@ impl Window {
         self.drop_settled();
     }
 
-    /// The tokens of the unsettled messages in the oldest batch. A token is the hash that selects a message's vbucket,
-    /// so the router can find the leaders of these messages.
+    /// The tokens of the unsettled messages in the oldest batch. A token is the hash that selects a message's vbucket.
+    /// The router uses the tokens to find the leaders of these messages.
     pub(crate) fn oldest_tokens(&self) -> Vec<Token> {
         self.queue.front().map(Batch::unsettled_tokens).unwrap_or_default()
     }

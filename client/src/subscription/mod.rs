@@ -58,9 +58,9 @@ pub struct Subscription {
     until: Option<ResumeToken>,
     intake: Intake,
     state: State,
-    /// The batch whose gaps and messages the `Stream` implementation yields one by one.
+    /// The partly consumed batch. The `Stream` implementation yields its gaps and messages one by one.
     left: Option<Left>,
-    /// Messages that the application has taken since the client last sent credit to the node.
+    /// Number of messages that have used up credit since the client last sent new credit to the node.
     taken: u64,
     /// Messages that the application has taken from the current stream.
     taken_from_stream: Taken,
@@ -93,9 +93,9 @@ pub struct SubscriptionStats {
     pub reconnects: u64,
     /// Messages dropped because the application already had them. After a reconnect, a node may repeat messages.
     pub duplicates: u64,
-    /// Offsets for which the subscription got neither a message nor a gap. Counted only when one pattern is `*`, and
-    /// the subscription is not limited to key_partitions. Messages whose keys begin with `!system` raise this number,
-    /// because `*` does not match them. Any other skipped offset is a bug.
+    /// Number of offsets for which the subscription got neither a message nor a gap. Always 0 unless the subscription
+    /// has the pattern `*` and reads all key_partitions. `*` does not match keys that begin with `!system`, so messages
+    /// with such keys raise this number. Any other skipped offset is a bug.
     pub skipped: u64,
 }
 
@@ -262,7 +262,7 @@ impl Subscription {
         self.give_credit(messages);
     }
 
-    /// Reports the application's progress to the node, when a report is due.
+    /// Reports to the node how many messages the application has taken from the current stream, if a report is due.
     fn report_progress(&mut self) {
         if self.intake.wants_progress
             && let Some(progress) = self.taken_from_stream.report(Instant::now())
@@ -271,7 +271,8 @@ impl Subscription {
         }
     }
 
-    /// Gives the node new credit once half of the credit is used.
+    /// Records that `messages` more messages have used up credit. Once half of the credit is used, grants the used
+    /// amount to the node again.
     fn give_credit(&mut self, messages: u64) {
         if self.options.credit == 0 {
             return;
@@ -283,8 +284,8 @@ impl Subscription {
     }
 }
 
-/// Number of messages that the `Stream` yields between two checks whether a progress report is due. Reading the clock
-/// for each message would cost too much.
+/// The subscription regularly reports to the node how many messages the application has taken. The `Stream` checks only
+/// once per this many messages whether a report is due, because reading the clock is expensive.
 const REPORT_EVERY_MESSAGES: u64 = 256;
 
 impl Stream for Subscription {

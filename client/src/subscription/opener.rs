@@ -11,7 +11,7 @@ use super::{Start, Subscription};
 use crate::client::Shared;
 use crate::transport::ConnectError;
 
-/// A subscription that is not open yet. Await this value to open it. `Client::subscription` creates the value.
+/// The builder that `Client::subscription` returns. Await the builder to open the subscription.
 ///
 /// ```no_run
 /// # async fn example(client: broky_client::Client) -> Result<(), broky_client::SubscribeError> {
@@ -48,8 +48,8 @@ impl Opener {
     }
 
     /// Starts with the retained value of each matching key: the last message that was pushed with `retain`. The
-    /// subscription then continues with live messages, and skips or repeats no message in between. This replaces the
-    /// start position in the options.
+    /// subscription then continues with live messages. No message is skipped or repeated at the switch. The start
+    /// position in the options is ignored.
     ///
     /// `MessageView::is_retained` distinguishes retained values from live messages, and `Batch::has_latest` marks the
     /// end of the values. When the stream breaks before that end, the subscription delivers all retained values again.

@@ -41,9 +41,9 @@ impl ResumeToken {
         &self.bytes
     }
 
-    /// Whether the subscription that created this token matched all messages that `options` match. If not, resuming
-    /// with `options` can skip wanted messages. Always true for tokens from older broky versions, which store no
-    /// patterns.
+    /// Whether the token's patterns and key_partitions include every message that `options` selects. If not, resuming
+    /// with `options` can skip wanted messages, because the earlier subscription did not read them. Always true for
+    /// tokens from older broky versions, which store no patterns.
     #[must_use]
     pub fn covers(&self, options: &SubscribeOptions) -> bool {
         let v1::Resume { patterns, key_partitions, .. } = &self.resume;
@@ -127,8 +127,8 @@ pub enum Start {
     Live,
     /// The subscription begins with the oldest message that the nodes still have in memory.
     Earliest,
-    /// The subscription continues at a position of this or another subscription. In vbuckets without a position in the
-    /// token, it gets only new messages.
+    /// The subscription continues at the positions in the token, which may come from any subscription. If the token has
+    /// no position for a vbucket, the subscription gets only new messages of that vbucket.
     Resume(ResumeToken),
 }
 

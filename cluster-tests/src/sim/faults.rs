@@ -11,7 +11,7 @@ use super::streams::{Side, StreamId};
 use super::world::{Event, World};
 use crate::history::FaultPhase;
 
-/// A fault. The nemesis injects each kind repeatedly, and a fault with a duration ends by itself.
+/// A fault that the simulator injects. Each kind occurs repeatedly, and a fault with a duration ends by itself.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Fault {
     Kill,
@@ -178,7 +178,7 @@ impl World {
         self.record_fault(fault.name(), target, FaultPhase::Start);
     }
 
-    /// The duration of a fault: usually short, sometimes much longer.
+    /// Draws a random duration for a fault: around `mean`, or in 40 % of the calls around a tenth of `mean`.
     fn lasting(&mut self, mean: Duration) -> Duration {
         let mean = if self.nemesis.rng.chance(400) { mean / 10 } else { mean };
         self.nemesis.rng.around(mean)

@@ -1,4 +1,4 @@
-//! A cluster state without processes, for tests of the decisions that depend on it.
+//! A cluster state that tests change directly, without running any node.
 
 use std::num::NonZeroU16;
 

@@ -44,7 +44,8 @@ fn until<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
     }
 }
 
-/// Repeats `attempt` until it is fast enough, because a busy machine delays some attempts.
+/// Repeats `attempt` until the duration that it returns is within `limit`. A single attempt can be too slow on a busy
+/// machine.
 #[track_caller]
 fn until_in_time(what: &str, limit: Duration, attempt: impl Fn() -> Duration) {
     until(what, || {
@@ -136,8 +137,8 @@ impl Spec {
     }
 }
 
-/// A loopback address that only this process uses. A free port of 127.0.0.1 could be taken by an outgoing connection of
-/// another process before the test binds it.
+/// A loopback address that only this process uses. 127.0.0.1 is unsuitable: there, another process could take a free
+/// port for an outgoing connection before the test binds the port.
 fn free_address() -> SocketAddr {
     static NEXT: AtomicU16 = AtomicU16::new(1);
     let [.., high, low] = std::process::id().to_be_bytes();
@@ -236,7 +237,7 @@ fn until_formed(instances: &[Instance]) -> ClusterId {
     clusters[0]
 }
 
-/// Waits until all instances vote and one leads. Returns the index of the leader.
+/// Waits until all instances are raft voters, and one is the raft leader. Returns the index of the leader.
 #[track_caller]
 fn until_settled(instances: &[Instance]) -> usize {
     let expected = names(instances);
@@ -244,7 +245,7 @@ fn until_settled(instances: &[Instance]) -> usize {
     leader(instances)
 }
 
-/// Waits until one of these instances leads. Returns its index.
+/// Waits until one of these instances is the raft leader. Returns its index.
 #[track_caller]
 fn leader(instances: &[Instance]) -> usize {
     until("somebody leads", || instances.iter().position(Instance::is_raft_leader))

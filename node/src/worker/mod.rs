@@ -85,7 +85,7 @@ impl Worker {
         self.shard.read().config().shard
     }
 
-    /// Changes the shard, and carries out the actions that it requests.
+    /// Calls `change` on the shard. Then carries out the actions that the shard has put into its outbox.
     fn act<T>(self: &Rc<Self>, change: impl FnOnce(&mut Shard, &mut Outbox) -> T) -> T {
         if self.peers.is_idle.get() {
             self.shard.write().handle_time(self.peers.now());

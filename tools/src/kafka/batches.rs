@@ -16,9 +16,9 @@ use super::protocol::KafkaError;
 const PREFIX_BYTES: usize = 12;
 /// Position of `lastOffsetDelta` in a batch.
 const LAST_OFFSET_AT: usize = 23;
-/// Position of the producer's id.
+/// Position of `producerId` in a batch.
 const PRODUCER_AT: usize = 43;
-/// Position of the attributes.
+/// Position of `attributes` in a batch.
 const ATTRIBUTES_AT: usize = 21;
 const TRANSACTIONAL: i16 = 1 << 4;
 const MARKER: i16 = 1 << 5;
@@ -35,7 +35,7 @@ pub(crate) fn records(data: PartitionData, next: u64) -> Result<(Vec<Record>, u6
         .collect();
     starts.sort_unstable();
     let mut starts = starts.into_iter().peekable();
-    // The ids of the producers whose transaction at the current offset was aborted.
+    // The ids of the producers that are inside an aborted transaction at the current offset.
     let mut aborted = HashSet::new();
     let mut rest = data.records.unwrap_or_default();
     let (mut records, mut end) = (Vec::new(), next);

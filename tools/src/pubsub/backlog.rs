@@ -1,9 +1,8 @@
 //! The lines that `submsg` has received, and stdout has not accepted yet.
 //!
-//! With `--buffer-size`, the backlog behaves like the ring buffer of the original `/dev/baf` device: a reader that is
-//! exactly this many bytes behind loses nothing. One byte more is an *overrun*: all lines that wait are lost, and so
-//! are new lines until the reader reads again. Then it gets the newest lines. Lost lines are counted, and lines are
-//! always whole.
+//! With `--buffer-size`, the backlog behaves like the ring buffer of `/dev/baf`, the device that `submsg` replaces. Up
+//! to this many bytes can wait without a loss. One byte more is an *overrun*: the backlog drops all waiting lines. It
+//! also drops new lines until stdout accepts bytes again. It drops only whole lines, and counts them.
 //!
 //! Without `--buffer-size`, the caller stops receiving when [`Backlog::is_full`] returns true, and the nodes hold the
 //! lines.
@@ -18,9 +17,9 @@ pub(crate) struct Backlog {
     gathered_lines: u64,
     /// Number of bytes in the write to stdout that is in progress.
     writing_bytes: usize,
-    /// The size of `--buffer-size`.
+    /// The value of `--buffer-size`.
     bytes_max: Option<usize>,
-    /// Whether new lines are lost, until stdout accepts bytes again.
+    /// Whether the backlog has exceeded `--buffer-size`. It then drops new lines until stdout accepts bytes again.
     is_overrun: bool,
     lost_lines: u64,
     /// An empty buffer for reuse.
@@ -37,8 +36,8 @@ impl Backlog {
         self.bytes_max.is_none() && self.gathered.len() >= CHUNK_BYTES
     }
 
-    /// Whether a line of this length, with its line end, would cause an overrun. An empty backlog accepts a line of any
-    /// length.
+    /// Whether a line of `line_bytes` bytes, including its line end, would make the backlog exceed `--buffer-size`.
+    /// False if the backlog is empty, or already drops lines.
     pub(crate) fn would_overrun(&self, line_bytes: usize) -> bool {
         let waiting = self.gathered.len() + self.writing_bytes;
         !self.is_overrun && waiting > 0 && self.bytes_max.is_some_and(|max| waiting + line_bytes > max)

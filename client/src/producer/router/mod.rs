@@ -68,10 +68,10 @@ struct Lane {
     is_live: bool,
     /// Whether the lane's node has left the cluster. The lane then ends once every message in it has an outcome.
     is_leaving: bool,
-    /// Number of this lane's first batch after the start of the latest [`changeover`]. A changeover moves vbuckets to
-    /// new lanes while they still have unsettled messages.
+    /// Batches from this number on were opened after the latest [`changeover`] began. In a changeover, vbuckets move to
+    /// new lanes although their earlier messages are still unsettled.
     split_mark: u64,
-    /// Positions in other lanes, from which vbuckets have moved to this lane. To keep each vbucket's order, this lane
+    /// One position for each lane that is handing vbuckets over to this lane. To keep each vbucket's order, this lane
     /// holds back its newest batches until all messages before these positions have an outcome.
     waits_for: Vec<Mark>,
 }
@@ -91,8 +91,8 @@ pub(crate) struct Router {
     /// Counts of the settled messages in removed lanes.
     settled: FlushSummary,
     lanes_ever: u64,
-    /// An upper bound of the producer epochs that removed lanes have used. A vbucket whose lane was removed must
-    /// continue above this epoch, because nodes reject lower epochs.
+    /// The removed lanes used no producer epoch above this one. A lane that takes over their vbuckets must use at
+    /// least this epoch, because nodes reject lower epochs.
     past_epoch: ProducerEpoch,
     /// Lanes (streams to nodes) that still need a driver task.
     unattended: Vec<Slot>,
@@ -145,8 +145,9 @@ impl Router {
         (slot, handle, is_closed)
     }
 
-    /// Returns the lane (stream to a node) for a message. `token` is the hash that selects the message's vbucket. Also
-    /// returns the vbucket if the caller must record the lane with [`Router::set_pin`].
+    /// Returns the lane for a message, and the message's vbucket. `token` is the hash that selects the vbucket. The
+    /// caller must pass both results to [`Router::set_pin`]. The vbucket is `None` while all messages take the `home`
+    /// lane.
     #[inline(never)]
     fn route(&mut self, token: Token) -> (Slot, Option<VBucketId>) {
         let Some(routes) = &self.routes else { return (self.home, None) };
@@ -179,8 +180,8 @@ impl Router {
         }
     }
 
-    /// Picks the lane for a vbucket whose previous message did not go to its current leader. `pin` says where that
-    /// message went. `right` is the lane to the current leader, if it is open.
+    /// Picks the lane for a vbucket that is not using the lane to its current leader. `pin` names the lane of the
+    /// vbucket's previous message, if any. `right` is the lane to the current leader, if that lane is open.
     fn change_lane(&mut self, pin: Pin, destination: Option<usize>, right: Option<Slot>) -> Slot {
         let pinned = pin.lane.filter(|lane| !self.lane(*lane).window.is_settled(pin.mark));
         let Some(destination) = destination else {
@@ -232,8 +233,8 @@ impl Router {
         self.adopt(slot);
     }
 
-    /// Gives a target to a lane that the producer opened before it knew the leaders. If the connected node leads
-    /// vbuckets without a lane, they use this lane. That saves opening another stream.
+    /// Reuses a lane that was opened to an arbitrary node, which saves opening another stream. If that node leads a
+    /// group of vbuckets that has no lane yet, the group gets this lane.
     fn adopt(&mut self, slot: Slot) {
         let Some(routes) = &mut self.routes else { return };
         let Some(lane) = self.lanes.get_mut(slot.at()).filter(|lane| lane.is_live && lane.target.is_none()) else {
@@ -276,8 +277,8 @@ impl Router {
         self.lane(slot).target.clone().filter(|_| self.routes.is_some())
     }
 
-    /// Picks the address to connect to after a lane's stream to `avoid` has failed. The candidates are the other nodes
-    /// that lead a vbucket of the lane's oldest unsettled batch. `turn` selects one of them, round robin.
+    /// Picks another node for a lane after its stream to the address `avoid` has failed. The candidates are the leaders
+    /// of the vbuckets that have unsettled messages in the lane's oldest batch. `turn` selects one, round robin.
     pub(crate) fn way_out(&self, slot: Slot, avoid: &str, turn: usize) -> Option<Arc<str>> {
         let routes = self.routes.as_ref()?;
         let tokens = self.lane(slot).window.oldest_tokens();
@@ -378,7 +379,7 @@ impl Router {
         self.simplify();
     }
 
-    /// Returns to a single lane (stream) for all messages, once there is only one node and one lane.
+    /// Stops routing by vbucket when only one node and one lane remain. All messages then take that lane.
     fn simplify(&mut self) {
         let mut live = self.live();
         if let (Some(only), None) = (live.next(), live.next())

@@ -1,5 +1,5 @@
-//! Takes in the records about nodes, processes and faults. The checker groups the records about replicas by vbucket,
-//! and may write them to disk. All other records are few and stay in memory.
+//! Reads the history's records about nodes, processes and faults into the checker. Records of a replica's actions, such
+//! as appends, are kept per vbucket and may be written to disk. All other records are few and stay in memory.
 
 use broky_proto::id::{Member, VBucketId};
 
