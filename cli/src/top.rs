@@ -59,7 +59,7 @@ struct Report {
 struct Row<'a> {
     node: &'a Node,
     report: Option<Report>,
-    /// The seconds since the previous overview, and the node's report in that overview.
+    /// The seconds since the previous refresh, and this node's counters at that time. Rates are computed from them.
     before: Option<(f64, Report)>,
 }
 

@@ -97,7 +97,8 @@ impl From<ConnectError> for Refusal {
             ConnectError::Unreachable { .. } => {
                 Self::Final(fail(UNAVAILABLE, format!("{error}; check --tls-ca, --tls-cert and --tls-key")))
             }
-            // An invalid address is a usage error. With the exit code `UNAVAILABLE`, scripts would retry the command.
+            // Report an invalid address as `USAGE`. `UNAVAILABLE` would make scripts retry a command that cannot
+            // succeed.
             ConnectError::NoAddress | ConnectError::BadAddress(_) => Self::Final(fail(USAGE, error)),
             ConnectError::Closed => Self::Final(fail(UNAVAILABLE, error)),
         }
@@ -125,7 +126,7 @@ impl From<GroupError> for Refusal {
 }
 
 impl Reach<'_> {
-    /// Connects to a node. Retries until a node answers.
+    /// Connects to a node. Retries as [`Reach::retry`] does.
     pub async fn connect(self) -> anyhow::Result<Client> {
         self.retry(async || connect(self.servers).await.map_err(Refusal::from)).await
     }

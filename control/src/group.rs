@@ -54,15 +54,15 @@ pub(crate) struct Group {
     /// The initial state of the cluster, for the group's first log entry. `None` unless this process took part in the
     /// founding.
     pub(super) seed: Option<Machine>,
-    /// When this process last heard a leader that reaches a quorum.
+    /// When this process last heard from a raft leader that was in contact with a quorum.
     led: Mutex<Option<Instant>>,
     followed: Mutex<Followed>,
     contacts: Mutex<Contacts>,
     tasks: Mutex<Vec<AbortHandle>>,
     /// Wakes the [`steward`] task, which adds and removes raft members to match the registered nodes.
     pub(super) steward_due: Notify,
-    /// Set when the group was loaded from the data directory of an earlier process. Before registering, this process
-    /// must then check that no other process has replaced it ([`super::comeback`]).
+    /// Set when this node has restarted with its old data directory. Before it registers, it must then check that no
+    /// replacement runs under its name ([`super::comeback`]).
     pub(super) is_reopened: AtomicBool,
 }
 
@@ -80,7 +80,7 @@ impl Group {
         Self::start(shared, store, header, seed).await
     }
 
-    /// Opens the group database of an earlier process of this node, and continues under the raft id of that process.
+    /// Opens the raft database that this node wrote before its restart, and continues under the stored raft id.
     pub(super) async fn reopen(shared: &Arc<Shared>, path: &Path) -> Result<Arc<Self>, GroupError> {
         let (store, header) = Store::open(path)?;
         let (ours, theirs) = (shared.config.name.clone(), header.name.clone());
@@ -162,8 +162,8 @@ impl Group {
 
     /// The cluster state after applying the whole log, including entries that are not known to be committed.
     ///
-    /// When the raft group loses its majority, the survivors found a new group with this state. They keep those
-    /// entries, because the dead members may have committed them. No survivor has applied conflicting entries.
+    /// When the raft group loses its majority, the survivors start a new group from this state. The uncertain entries
+    /// are included, because the dead members may have committed them. No survivor has applied conflicting entries.
     pub(super) fn newest_state(&self) -> Result<Machine, StoreError> {
         let (mut machine, applied) = self.replicated.snapshot();
         for entry in self.log.behind(applied)? {
@@ -195,8 +195,8 @@ impl Group {
         let lives = if leader == self.raft_id {
             let is_alone = metrics.membership_config.voter_ids().count() == 1;
             let is_acked = metrics.millis_since_quorum_ack.is_some_and(|millis| Duration::from_millis(millis) < limit);
-            // In quiet mode, pulses replace raft's heartbeats. Answers to pulses appear in `followed`, but not in
-            // raft's metrics.
+            // In quiet mode, pulses replace raft's heartbeats. Raft's metrics do not show the answers to pulses, so
+            // also check `followed`, which records them.
             is_alone || is_acked || lock(&self.followed).by_quorum().is_some_and(|at| at.elapsed() < limit)
         } else {
             lock(&self.led).is_some_and(|at| at.elapsed() < limit)
@@ -204,7 +204,7 @@ impl Group {
         lives.then_some(leader)
     }
 
-    /// Records that this process has heard a leader that reaches a quorum.
+    /// Records that this process has just heard from a raft leader that is in contact with a quorum.
     pub(super) fn note_led(&self) {
         *lock(&self.led) = Some(Instant::now());
     }
@@ -241,7 +241,7 @@ impl Group {
         u64::try_from(followed.elapsed().as_millis()).ok()
     }
 
-    /// The latest moment at which this process certainly knew every decision of the group.
+    /// The latest moment at which this process was certainly up to date with all decisions of the raft group.
     pub(super) fn last_contact(&self) -> Option<Instant> {
         let index = self.log.last().index().unwrap_or_default();
         let LogIndex(known) = self.replicated.with(|machine| machine.index_of(index));
@@ -291,7 +291,7 @@ fn raft_config() -> Config {
 /// How often [`follow`] checks whether raft still works.
 const HEALTH: Duration = Duration::from_millis(512);
 
-/// Publishes each new cluster map of the group to the rest of the node.
+/// Whenever raft commits a new cluster map, publishes the map to the rest of the node.
 async fn follow(shared: Arc<Shared>, group: Arc<Group>) {
     let mut map = group.replicated.map();
     loop {
@@ -337,7 +337,7 @@ mod tests {
 
     const DEADLINE: Duration = Duration::from_secs(30);
 
-    /// The network of a test leader. All other members vote for every candidate, and accept no log entries.
+    /// A fake network for a raft leader under test. The other members grant every vote, and accept no log entries.
     struct Voters;
 
     type Failed<E> = RPCError<RaftId, Peer, RaftError<RaftId, E>>;

@@ -104,8 +104,7 @@ impl View<'_> {
         (!gone.is_empty()).then_some(Change::Remove(gone))
     }
 
-    /// The voters that can take over the lead from this node while it is being drained. Empty when this node is not
-    /// being drained.
+    /// When this node, the raft leader, is being drained: the voters that can replace it as leader. Otherwise empty.
     pub(super) fn successors(&self) -> BTreeSet<RaftId> {
         let is_successor = |id: &RaftId| *id != self.me && self.fitness(*id) == Fitness::Fit;
         self.membership.voter_ids().filter(|id| self.is_leaving() && is_successor(id)).collect()
@@ -121,7 +120,8 @@ impl View<'_> {
         let current: BTreeSet<RaftId> = self.membership.voter_ids().filter(|id| !self.is_gone(*id)).collect();
         let has = |fitness: Fitness| current.iter().any(|id| self.fitness(*id) == fitness);
         let fit = self.wanted.keys().filter(|id| self.fitness(**id) == Fitness::Fit).count();
-        // A voter that helped found the raft group registers soon after. Until then, count it as a living node.
+        // The founders of the raft group vote before they are registered. Count them as living nodes until they
+        // register.
         let pending = current.iter().filter(|id| self.fitness(**id) == Fitness::Pending).count();
         let goal = voter_count(fit + pending, has(Fitness::Dead));
         let ready = |id: &RaftId| self.fitness(*id) == Fitness::Fit && self.caught_up.contains(id);

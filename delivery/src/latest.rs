@@ -27,8 +27,8 @@ const HAS_LATEST: [u8; 2] = [7 << 3, 1];
 /// The progress of a subscription through the retained values.
 #[derive(Debug)]
 pub(crate) struct Latest {
-    /// Per vbucket: the subscription gets the retained values below this offset. Zero when another node sends the
-    /// vbucket's retained values.
+    /// For each vbucket, an offset. The subscription gets only the retained values that were stored below this offset.
+    /// Zero when another node sends the vbucket's retained values.
     below: VBucketMap<Offset>,
     /// The search for retained values continues in this vbucket, at offset `next`.
     vbucket: VBucketId,
@@ -40,7 +40,7 @@ pub(crate) struct Latest {
 pub(crate) struct Values {
     framed: Vec<u8>,
     pub(crate) messages: u32,
-    /// Whether the reader has all values now.
+    /// Whether these are the last retained values that this search finds for the reader.
     pub(crate) is_last: bool,
 }
 

@@ -35,8 +35,8 @@ impl Shard {
         }
     }
 
-    /// Delivers all committed messages, evicts old ones if the memory budget is exceeded, and acknowledges frames of
-    /// leaders.
+    /// Delivers all committed messages, and evicts old ones if the memory budget is exceeded. As a follower, also
+    /// acknowledges the frames that leaders have sent.
     fn advance(&mut self, out: &mut Outbox) {
         self.deliver_committed(out);
         self.forget_producers();
@@ -77,7 +77,7 @@ impl Shard {
             Some(_) | None => replica.log().high_watermark(),
         };
         self.pending.next_committed(|vbucket| {
-            // A faulty leader may have sent a message of a vbucket that does not exist.
+            // Use lookups that cannot panic: a faulty leader may have named a vbucket that does not exist.
             let replica = replicas.get(vbucket).and_then(Option::as_ref);
             Progress {
                 readable: feeds.find(vbucket).map(|view| view.log().end()).unwrap_or_default(),

@@ -17,7 +17,8 @@ pub(crate) const PROPOSE_AGAIN: Duration = Duration::from_secs(1);
 /// Minimum time between two proposals that add followers to an ISR. Each accepted proposal sends a new cluster map to
 /// every node. With this pause, one proposal adds all followers that catch up at nearly the same time.
 const JOIN_PACE: Duration = Duration::from_millis(250);
-/// When the periodic check (tick) is this late, the worker itself was stalled. Its followers then only seem silent.
+/// When the periodic check (tick) is this late, the worker itself was stalled. Acknowledgements of followers may then
+/// be unread, so the followers must not time out.
 const STALLED: Duration = Duration::from_millis(500);
 
 /// A follower that has no link, or has not caught up on its link. It is out of sync after [`LAG_MAX`], or at once if
@@ -58,8 +59,9 @@ pub(crate) struct Followers {
 }
 
 impl Followers {
-    /// Notes a tick that was due at `due`. Returns whether the tick is so late that the worker itself was stalled. Then
-    /// all time-outs start anew, because the worker may not have read the followers' frames yet.
+    /// Records a periodic check (tick) that was due at `due`. Returns true if the tick is so late that the worker
+    /// itself was stalled. In that case, restarts the timeouts of absent followers, because their frames may still be
+    /// unread.
     pub(crate) fn handle_tick(&mut self, now: Timestamp, due: Timestamp) -> bool {
         // An idle worker ticks rarely or never, and `due` does not show that pause. So also check the time since the
         // previous tick.
@@ -80,8 +82,8 @@ impl Followers {
         self.absent.retain(|member, _| members.contains(member));
     }
 
-    /// Notes that a link to a follower has opened. The follower stays in `absent` until it has caught up. Otherwise a
-    /// follower whose link breaks repeatedly would never time out.
+    /// Notes that a link to a follower has opened. The follower's timeout keeps running until the follower has caught
+    /// up. If each new link reset the timeout, a follower that keeps reconnecting would never time out.
     pub(crate) fn note_link(&mut self, member: Member) {
         if let Some(absent) = self.absent.get_mut(&member) {
             absent.is_refused = false;
@@ -101,7 +103,7 @@ impl Followers {
         self.absent.insert(member, Absent { since: Timestamp::default(), is_refused: true });
     }
 
-    /// Notes that a link keeps a follower in sync.
+    /// Notes that a follower has a link and is in sync, so that it is no longer [`Absent`].
     pub(crate) fn note_in_sync(&mut self, member: Member) {
         self.absent.remove(&member);
     }
@@ -136,7 +138,8 @@ impl Followers {
         Some(Round { leaving, is_again, may_join })
     }
 
-    /// Notes that this round may propose new ISR members. The next round that may do so waits for [`JOIN_PACE`].
+    /// Starts the pause of [`JOIN_PACE`] between proposals that add followers to an ISR. Call this when the current
+    /// [`Round`] may make such a proposal.
     pub(crate) fn note_joiners(&mut self, now: Timestamp) {
         self.joined_at = now;
     }

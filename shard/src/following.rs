@@ -28,16 +28,17 @@ use crate::open_block::{Origin, Sealed};
 use crate::outbox::{Frame, InboundId, Outbox};
 use crate::shard::Shard;
 
-/// Why the follower closes a link from a leader. Messages stored before stay valid, and the leader opens another link.
+/// Why the follower closes a link from a leader. The follower keeps the messages that it has already stored, and the
+/// leader opens another link.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum InboundError {
     /// The frame breaks the protocol.
     #[error(transparent)]
     Peer(#[from] PeerError),
-    /// The messages do not continue the log.
+    /// The follower cannot append the messages, for example because they do not start at the end of its log.
     #[error("vbucket {vbucket}: {source}")]
     Accept {
-        /// The vbucket whose log the messages do not continue.
+        /// The vbucket of the rejected messages.
         vbucket: VBucketId,
         /// Why the replica rejected the messages.
         source: broky_replication::AcceptError,
@@ -45,7 +46,7 @@ pub enum InboundError {
     /// The leader chose an offset below the follower's high watermark. Continuing there would lose committed messages.
     #[error("vbucket {vbucket}: {source}")]
     Attach {
-        /// The vbucket whose log cannot continue.
+        /// The vbucket for which the leader chose the offset.
         vbucket: VBucketId,
         /// Why the replica cannot continue at the offset that the leader chose.
         source: broky_replication::AttachError,
@@ -95,8 +96,8 @@ impl Shard {
         }
     }
 
-    /// Notifies the leaders when this node gets its first subscriber or loses its last one. Leaders delay commit
-    /// notices to followers without subscribers.
+    /// Notifies the leaders when this node gets its first subscriber or loses its last one. Leaders need to know this,
+    /// because they delay their commit notices while a follower has no subscribers.
     pub(crate) fn note_readers(&mut self, were_here: bool, out: &mut Outbox) {
         let is_read = self.upstreams.is_read();
         if is_read != were_here {
@@ -221,8 +222,8 @@ impl Shard {
         Ok(block.seq)
     }
 
-    /// The vbuckets of a frame whose messages this node must ignore (*detach*), because it does not follow the sender
-    /// in the frame's epoch.
+    /// Lists the vbuckets in `runs` for which this node does not follow `leader` in the given epoch. The follower
+    /// *detaches* these vbuckets: it ignores their messages, and stores the rest of the frame.
     fn detached_runs(&self, leader: Member, runs: &[ReplicatedRun]) -> Detached {
         let mut detached = Detached::default();
         for run in runs {
@@ -334,8 +335,8 @@ impl Shard {
         Ok(())
     }
 
-    /// Removes the oldest blocks from a link's list of uncommitted blocks, as far as they are below the high
-    /// watermarks. After reporting a commit by high watermark, the leader does not report it again by frame number.
+    /// Removes committed blocks from the front of a link's `blocks`. Usually a commit notice with a frame number
+    /// removes them. But no such notice follows when the leader has reported the commit by high watermarks.
     fn forget_committed(&mut self, id: InboundId) {
         let Some(link) = self.from_leaders.links.get_mut(&id) else { return };
         let replicas = &self.replicas;
@@ -380,8 +381,8 @@ fn origin(origin: &ReplicatedOrigin) -> Origin {
     Origin { first, index: first, count, producer, sequence, reply: None }
 }
 
-/// Merges runs (ranges of consecutive offsets) of the same vbucket. Searches only the last 16 merged runs, so a vbucket
-/// may remain in several runs.
+/// Merges runs (ranges of consecutive offsets) of the same vbucket. Each run is compared only with the last 16 runs of
+/// the result. So the result may still have several runs of one vbucket.
 fn merged(runs: &[ReplicatedRun]) -> Arc<[Run]> {
     let mut merged: Vec<Run> = Vec::with_capacity(runs.len());
     for run in runs {

@@ -1,11 +1,11 @@
 //! Blocks that wait to be committed, in the order in which the shard sealed or received them.
 //!
-//! The shard delivers a block when all its messages are committed. Blocks of one replica set commit in order. So the
-//! first run of a block (its messages of one vbucket) usually shows whether the block can be committed.
+//! The shard delivers a block when all its messages are committed. The vbuckets of a block have the same replicas, and
+//! usually commit together. So the shard checks the other vbuckets of a block only once the first has committed.
 //!
-//! While the ISRs of a replica set's vbuckets differ, the list is *uneven*: the shard checks every run. When only a
-//! part of a block is committed, the shard splits the block. So a vbucket with slow followers does not delay the
-//! others.
+//! When these vbuckets have different ISRs, they can commit at different times. The list is then *uneven*, and the
+//! shard checks every vbucket of each block. It splits a partly committed block, and delivers the committed part. So a
+//! vbucket with slow followers does not delay the others.
 
 use std::collections::VecDeque;
 
@@ -51,7 +51,8 @@ impl Pending {
         self.blocks.is_empty()
     }
 
-    /// Removes and returns the arenas of split blocks, one entry for each block.
+    /// Returns the arena of each block that was split since the previous call. The parts are copies, so the caller must
+    /// release the original blocks in these arenas.
     pub(crate) fn take_gone(&mut self) -> Vec<ArenaId> {
         std::mem::take(&mut self.gone)
     }
@@ -60,7 +61,7 @@ impl Pending {
         self.blocks.iter()
     }
 
-    /// The replies that wait for the newest uncommitted block with messages of a vbucket.
+    /// Finds the newest uncommitted block with messages of a vbucket. Returns the replies that wait for that block.
     pub(crate) fn last_of(&mut self, vbucket: VBucketId) -> Option<&mut Vec<Waiter>> {
         self.holding(vbucket).next_back().map(|sealed| &mut sealed.waiting)
     }
@@ -154,8 +155,8 @@ fn split(sealed: Sealed, takes: impl Fn(VBucketId, Offset) -> bool) -> (Option<S
         origins: origins_of(&origins, &part.numbers),
         block: part.block,
         waiting,
-        // Followers got the whole block in one frame, so a commit notice with that frame's number would commit both
-        // parts. With an empty `sent`, the leader sends them high watermarks instead.
+        // The leader normally reports a commit to followers by the frame numbers in `sent`. But both parts were in one
+        // frame, so its number would commit both. An empty `sent` makes the leader report high watermarks instead.
         sent: Vec::new(),
     };
     match rest {

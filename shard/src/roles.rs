@@ -96,8 +96,10 @@ impl Shard {
         *self.replicas.at_mut(id) = Some(Replica::new(lineage, base));
     }
 
-    /// Makes the replica a leader, a follower or idle, as the map says. `early` has the messages that the shard
-    /// rejected before it knew that it leads.
+    /// Makes the replica a leader, a follower or idle, as the map says.
+    ///
+    /// `early` lists messages that the shard rejected because it did not have this map yet. A new leader records these
+    /// rejections, so that later messages of the same producers cannot overtake the retries.
     fn take_role(&mut self, id: VBucketId, assignment: &Assignment, early: Vec<Numbered>) {
         let me = self.config.me;
         let limit = lineage_base(assignment.lineage_end);
@@ -171,8 +173,8 @@ impl Shard {
         }
     }
 
-    /// Removes the uncommitted messages of a vbucket, from the offset `from` on. Replies that wait for the vbucket
-    /// report `unknown`.
+    /// Removes the uncommitted messages of a vbucket, from the offset `from` on. Pushes that wait for a commit in this
+    /// vbucket get the outcome `unknown`.
     pub(crate) fn purge(&mut self, id: VBucketId, from: Offset) {
         self.lose_waiters(id);
         self.pending.purge(id, from);
@@ -183,8 +185,8 @@ impl Shard {
 
     /// Starts or stops the replication of a vbucket on the links to its followers.
     ///
-    /// After an ISR change, also restarts the replication on links to learners. This shard may have missed a version of
-    /// the cluster map that made a learner drop its log.
+    /// After an ISR change, also asks the learners again how far their logs go. A learner may have dropped its log
+    /// because of a cluster map that this shard never saw.
     fn restage(&mut self, id: VBucketId, former: &Assignment, assignment: &Assignment) {
         let leads = assignment.leader == Some(self.config.me) && assignment.is_held;
         let (epoch_changed, isr_changed) =

@@ -43,11 +43,11 @@ impl Writers {
         *self.set_of.at(vbucket)
     }
 
-    /// Moves a vbucket to the replica set of this node and `others`. If the former set now has no vbuckets, returns the
-    /// arena of that set's open block. The caller must close this arena.
+    /// Moves a vbucket to the replica set that consists of this node and `others`. If the former set now has no
+    /// vbuckets, returns the arena of that set's open block. The caller must close this arena.
     ///
     /// # Panics
-    /// When the open block has messages of the vbucket: the caller has to flush first.
+    /// When the former set's open block has messages of the vbucket: the caller has to flush first.
     pub(crate) fn assign(&mut self, vbucket: VBucketId, mut others: Vec<NodeId>) -> Option<ArenaId> {
         others.sort_unstable();
         let before = self.set_of(vbucket);
@@ -101,7 +101,7 @@ impl Writers {
         &mut self.writers[usize::from(set.0)].open
     }
 
-    /// Total size in bytes of all open blocks that have `has_retained` set.
+    /// Total size in bytes of the open blocks that may set or remove a retained value.
     pub(crate) fn retained_bytes(&self) -> usize {
         let open = self.writers.iter().map(|writer| &writer.open);
         open.filter(|open| open.has_retained).map(OpenBlock::len).sum()

@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 
 use thiserror::Error;
 
-/// The length of the shortest private key in base64. An access token has the same length.
+/// A path of at least this many base64 characters may be a secret. The shortest private key and an access token both
+/// have this length.
 const SECRET_BYTES_MIN: usize = 64;
 /// Errors show this text instead of a path that may be a secret.
 const HIDDEN: &str = "(hidden: give the name of a file, not its content)";
@@ -17,7 +18,8 @@ pub enum TlsError {
     /// A file cannot be read or written.
     #[error("{}: {error}", path.display())]
     File {
-        /// The file. A placeholder when the path looks like the content of a private key.
+        /// The path of the file. If the user seems to have passed a private key instead of a path, a placeholder hides
+        /// the key.
         path: PathBuf,
         /// The error of the system.
         error: io::Error,

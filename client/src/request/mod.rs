@@ -30,12 +30,12 @@ use crate::transport::CallError;
 
 /// The request header that names the inbox key to reply to.
 const REPLY_TO: &str = "broky-reply-to";
-/// The header with the number of the request. The reply has the same value.
+/// The header with the id of a request. The reply carries the same id.
 const CORRELATION_ID: &str = "broky-correlation-id";
-/// The header of a reply that reports an error: the reason, as text.
+/// The header that marks a reply as an error. Its value is the reason, as text.
 const ERROR: &str = "broky-error";
 
-/// The longest timeout of a request, because a message's `ttl_ms` has 32 bits.
+/// The longest timeout of a request. The timeout becomes the message's `ttl_ms`, which has only 32 bits.
 const TIMEOUT_MAX: Duration = Duration::from_millis(u32::MAX as u64);
 
 /// The inbox and the producer for the requests and replies of one client. Both are created on first use.
@@ -69,8 +69,7 @@ impl Requests {
     }
 }
 
-/// A request that is not sent yet. Await this value to send the request, and to get the reply. `Client::request`
-/// creates the value.
+/// The builder that `Client::request` returns. Await the builder to send the request and get the reply.
 #[must_use = "nothing is sent before it is awaited"]
 pub struct Request {
     client: Client,

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 /// The shortest time between two progress reports of a subscription.
 const REPORT_EVERY: Duration = Duration::from_millis(500);
 
-/// Messages that the application has taken from one stream.
+/// Counts the messages that the application has taken from one stream.
 #[derive(Default)]
 pub(super) struct Taken {
     pub(super) messages: u64,

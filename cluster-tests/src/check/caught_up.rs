@@ -2,8 +2,8 @@
 //!
 //! A reader must *pass* each acknowledged message that matches its filter within a time limit. The reader passes a
 //! message when it gets the message, or a gap notice for it. It also passes the message when its position moves beyond
-//! the message without a delivery or a notice. The time counts from the acknowledgement or from the end of the faults,
-//! whichever is later. The time also runs while the reader is between two sessions.
+//! the message without a delivery or a notice. The clock starts at the acknowledgement or at the end of the faults,
+//! whichever is later. The clock keeps running while the reader is between two subscriptions.
 //!
 //! The checker does not judge readers that are slow on purpose. It also ignores a message if the reader stopped before
 //! the time limit for this message. A final reader, which reads the whole log after the faults, must instead read to

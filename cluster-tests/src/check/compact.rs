@@ -93,7 +93,7 @@ pub(crate) struct Sighting {
     pub(crate) hash64: Hash64,
     pub(crate) is_final: bool,
     pub(crate) is_dump: bool,
-    /// The start time of the reader's session in which the reader got the message.
+    /// The start time of the subscription that delivered the message.
     pub(crate) since: Nanos,
 }
 
@@ -129,7 +129,7 @@ pub(crate) enum StepKind {
     },
 }
 
-/// One record of a group's member about one vbucket.
+/// One event that a member of a consumer group recorded for a vbucket: a delivery, a settlement or a gap.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct GroupStep {
     pub(crate) vbucket: VBucketId,
@@ -183,9 +183,11 @@ pub(crate) enum Outcome {
     Unknown,
 }
 
-/// A message with its outcome and one of its places in a log. Acknowledgements, deliveries and dumps show the places. A
-/// dump lists the messages in one node's copy of the log. A message with several places has one entry for each place. A
-/// message without a known place has one entry, whose `place` is `None`.
+/// A message, its outcome, and one log position at which the message appeared. Positions come from acknowledgements,
+/// deliveries and dumps (listings of one node's log).
+///
+/// A message that appeared at several positions has one entry for each. A message without a known position has one
+/// entry with `place: None`.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Entry {
     pub(crate) message: MessageId,
@@ -202,7 +204,7 @@ pub(crate) struct Entry {
     /// Whether this is the first entry of the message. A message can have several entries, and checks use this flag to
     /// count the message once.
     pub(crate) is_first: bool,
-    /// Whether a reader got the message, at this place in the log or at another place.
+    /// Whether any reader got the message, at any log position.
     pub(crate) is_present: bool,
     /// Whether a final reader got the message, at any log position. A final reader reads the whole log after the
     /// faults.

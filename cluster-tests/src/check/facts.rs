@@ -62,7 +62,7 @@ pub struct Counts {
     pub pushes: u64,
     /// Number of acknowledgements that clients got.
     pub acks: u64,
-    /// Number of deliveries of a message to a reader.
+    /// Number of messages that readers got, summed over all readers, including repeats.
     pub deliveries: u64,
     /// Number of gap notices that readers got. A gap notice reports missing messages.
     pub gaps: u64,
@@ -74,8 +74,8 @@ pub struct Counts {
     pub appends: u64,
     /// Number of log hashes that nodes recorded.
     pub chains: u64,
-    /// Number of pushes whose key the checker did not keep, because its table of keys was full. The checker cannot tell
-    /// which readers' patterns match these messages.
+    /// Number of pushes for which the checker did not keep the key, because its table of keys was full. The checker
+    /// cannot tell which readers should get these messages.
     pub unnamed_keys: u64,
 }
 
@@ -120,7 +120,8 @@ impl Facts {
     }
 }
 
-/// The history's records in compact form. They are partitioned, so that the checker can load one partition at a time.
+/// The history's records, reduced to the fields that the checker needs. They are partitioned, so that the checker can
+/// load one partition at a time.
 #[derive(Debug)]
 pub(crate) struct Spools {
     pub(crate) traces: Spool<Trace>,

@@ -23,7 +23,7 @@ pub struct Origin {
 /// A record that proves a finding.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Evidence {
-    /// The record's part in the finding, for example `acked` or `delivered`.
+    /// A label that says what the record shows, for example `acked` or `delivered`.
     pub role: &'static str,
     /// The source and line number of the record.
     pub origin: Origin,
@@ -44,8 +44,8 @@ pub struct Finding {
     pub what: String,
     /// The records that prove the violation.
     pub evidence: Vec<Evidence>,
-    /// Entries of the control log for the vbucket from around the time of the violation, as text. Empty if the history
-    /// has none.
+    /// The control plane's decisions about the vbucket around the time of the violation, as text. Empty if none were
+    /// recorded.
     pub isr_history: Vec<String>,
 }
 

@@ -80,7 +80,7 @@ pub struct GroupFigures {
     pub left: u64,
     /// Number of memberships that the broker ended with an error.
     pub refused: u64,
-    /// Number of messages that members got. A message counts once for each group.
+    /// Number of distinct messages that each group delivered, summed over all groups.
     pub messages: u64,
     /// Number of gap notices that members got.
     pub gaps: u64,
@@ -189,7 +189,7 @@ impl Judge<'_> {
             return Repeat::Returned;
         }
         let settled = settled.map(|settled| settled.at);
-        // Whether, at the time `at`, the message was unsettled or its settlement was possibly not stored yet.
+        // Whether the coordinator may have had no stored settlement of the message at the time `at`.
         let is_unstored = |at: Nanos| settled.is_none_or(|settled| at <= settled.plus(STORED_WITHIN));
         let ended = self.facts.groups.membership(before.member).and_then(|membership| membership.ended);
         match ended.filter(|(at, _)| *at <= again.at && is_unstored(*at)) {
@@ -210,8 +210,8 @@ impl Judge<'_> {
         {
             return Repeat::NewCoordinator;
         }
-        // A node's death shortly before the previous delivery also counts. The client may have received the message
-        // through that node, and passed it to the application only later.
+        // A node's death can explain the repetition even if it came shortly before the previous delivery. The client
+        // may have received the message through that node, and passed it to the application only later.
         let is_near = |exit: Nanos| before.at <= exit.plus(STORED_WITHIN) && exit <= again.at;
         let has_exit = self.facts.lives.exits().any(|exit| is_near(exit) && is_unstored(exit));
         if has_exit { Repeat::NodeDied } else { Repeat::Unexplained }

@@ -23,13 +23,14 @@ pub(super) struct Told {
 /// The gap notices and skipped offsets of all readers of one vbucket in one cluster.
 #[derive(Default, Debug)]
 pub(super) struct ToldOf {
-    /// Offset ranges that a reader's session skipped without a gap notice. Each range contains messages that match the
-    /// session's filter, or leads into another lineage.
+    /// Offset ranges that a subscription skipped without a gap notice. A range is listed only if it contains messages
+    /// that match the subscription, or ends in another lineage than it begins in.
     pub(super) passes: Vec<Pass>,
-    /// Offset ranges that a reader of all messages skipped without a gap notice, and in which no message is known.
+    /// Offset ranges that a subscriber to all keys skipped without a gap notice. The recorded history shows no message
+    /// at these offsets.
     pub(super) unknown: Vec<Pass>,
-    /// The union of the ranges in `passes`, and of those dropped because of [`PASSES_MAX`]. Excludes ranges that only a
-    /// *dump* (a listing of one node's log) skipped.
+    /// All offsets in `passes`, including the ranges that did not fit there ([`PASSES_MAX`]). Offsets that are missing
+    /// only from a *dump* (a listing of one node's log) are not included.
     pub(super) passed: Ranges,
     /// Offset ranges that gap notices report as lost, each with the time and the record of its first notice.
     lost: BTreeMap<(Offset, Offset), (Nanos, Origin)>,

@@ -42,7 +42,7 @@ pub struct PeerStats {
     pub port: Arc<Port>,
     /// Connections accepted.
     pub accepted: AtomicU64,
-    /// Connections that sent no valid hello in time, and connections that this node closed because the port was full.
+    /// Connections that sent no valid hello in time, or that this node closed because of the port's connection limit.
     pub bad: AtomicU64,
     /// Connections rejected after a valid hello: from another cluster, from a replaced process, or meant for another
     /// process.
@@ -51,7 +51,7 @@ pub struct PeerStats {
     pub carried: AtomicU64,
     /// Comparisons of this node's cluster map with that of a peer.
     pub comparisons: AtomicU64,
-    /// Comparisons that brought a newer map.
+    /// Number of times that this node got a newer cluster map by comparing its map with a peer's.
     pub newer_maps: AtomicU64,
 }
 
@@ -144,8 +144,8 @@ pub(crate) async fn accept_peers<G, S>(
 /// report this process as dead. A peer that uses TLS cannot read the answer, but it sees that a process lives here.
 fn turn_away(socket: io::Result<OwnedFd>) {
     let Ok(mut socket) = socket.map(std::net::TcpStream::from) else { return };
-    // Read first: if a socket is closed with unread bytes, the system resets the connection, and the answer is lost. The
-    // socket is in non-blocking mode, so neither call waits.
+    // Read first: if a socket is closed with unread bytes, the system resets the connection, and the answer is lost.
+    // The socket is in non-blocking mode, so neither call waits.
     let _ = socket.read(&mut [0; FIRST_BYTES_MAX]);
     let _ = socket.write(&Reply::Busy.encode());
 }

@@ -1,4 +1,5 @@
-//! Changes to the part of a vbucket that readers here see: a new lineage, epoch, log start or source.
+//! Changes to the part of a vbucket that readers see. The vbucket can get a new lineage, epoch or log start. Its
+//! readers can also switch between the local log and a relay from another node.
 //!
 //! Readers are at different positions in a feed. So each gap is noted in the feed itself, between the blocks before and
 //! after it. A reader receives the gap when it reaches the note, in order with all messages.
@@ -73,8 +74,8 @@ impl Delivery {
         });
     }
 
-    /// Forgets the retained values of a vbucket, because this node no longer holds them. Ends the subscriptions that
-    /// still need them.
+    /// Removes the retained values of a vbucket, after this node has dropped or replaced the vbucket's log. Ends the
+    /// subscriptions that have not received these values yet.
     pub fn drop_retained(&mut self, vbucket: VBucketId, wake: &mut Vec<SubscriptionId>) {
         self.retained.clear(vbucket);
         let refusal = Refusal::new(ErrorCode::NotReady, format!("the values of vbucket {vbucket} left this node"));
@@ -83,7 +84,7 @@ impl Delivery {
         });
     }
 
-    /// Ends the subscriptions that started in the past and still catch up from the vbucket's log. Call this before
+    /// Ends the subscriptions that are still replaying old messages from the vbucket's current log. Call this before
     /// replacing the log.
     fn end_readers_of_history(&mut self, vbucket: VBucketId, wake: &mut Vec<SubscriptionId>) {
         let since = self.feeds.view(vbucket).since;
@@ -112,8 +113,8 @@ impl Delivery {
     /// Restarts this node's log of a vbucket at `next`, because the leader no longer has the messages before this
     /// offset.
     pub fn skip_to(&mut self, vbucket: VBucketId, next: Offset, wake: &mut Vec<SubscriptionId>) {
-        // Replace the log with an empty one, so that it has no hole before `next`. A subscription that starts in the
-        // past ignores earlier gap notes, and would skip a hole without a gap.
+        // Replace the log with an empty one, so that it has no hole before `next`. A gap note alone is not enough:
+        // subscriptions that replay old messages ignore earlier gap notes, and would skip the hole silently.
         let log = self.feeds.view(vbucket).log().anew_at(next);
         self.replace_log(vbucket, log, GapReason::Evicted, wake);
     }

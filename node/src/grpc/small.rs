@@ -18,11 +18,11 @@ use std::rc::Rc;
 use broky_proto::frame;
 use bytes::Bytes;
 
-/// Small frames are padded to this size, which is nearly exempt from h2's limit on unread small frames. More padding
-/// would be slower, because h2 writes each longer frame with a separate system call.
+/// Small frames are padded to this size. Each unread frame then adds only 1 to h2's penalty (see the module header).
+/// More padding would be slower, because h2 writes each longer frame with a separate system call.
 const FILLED_BYTES: usize = 255;
-/// A connection starts to pad small frames once it has omitted this many bytes of padding in total. This is half of the
-/// 25,600 bytes at which a client's h2 may close the connection.
+/// A connection sends small frames unpadded until that has saved this many bytes in total. The saved bytes roughly
+/// equal the penalty that the client's h2 counts. h2 may close the connection at twice this number.
 const ALLOWANCE_BYTES: usize = 12_800;
 
 /// Pads the small frames of one connection, after the connection has used up [`ALLOWANCE_BYTES`].

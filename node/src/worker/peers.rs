@@ -28,7 +28,7 @@ use crate::data::{self, FrameQueue, Method, Outbound};
 pub(crate) enum FromWorker {
     /// Propose this command to the control plane.
     Propose { command: Command },
-    /// Check whether this process is gone, because this worker cannot reach it.
+    /// The worker cannot reach the process `member`. Check whether that process is gone.
     Unreachable { member: Member, how: NoAnswer },
 }
 
@@ -293,8 +293,8 @@ impl Worker {
         }
     }
 
-    /// Calls the shard's periodic check, which times out links and updates ISRs. Sleeps while the worker has no links
-    /// to other nodes and fetches no history.
+    /// Calls the shard's periodic check, which times out links and updates ISRs. Pauses while the worker neither has
+    /// links to other nodes nor fetches older messages for a subscription.
     pub(super) async fn keep_ticking(self: Rc<Self>) {
         loop {
             let is_alone = {

@@ -1,4 +1,5 @@
-//! Chains of exchanges: node A gives a copy to node B, and B gives another copy to C. A [`Seat`] is a node.
+//! Shifts load from node A to node C through a chain of exchanges. A gives its copy of one vbucket to B, and B gives
+//! its copy of another vbucket to C. A [`Seat`] identifies a node.
 //!
 //! Often A cannot give any copy directly to C, because C already holds the same vbuckets, or C's zone is full. A chain
 //! through other nodes can still exist. Breadth-first search from the receiver finds the shortest chain, like an

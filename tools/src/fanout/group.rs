@@ -27,7 +27,7 @@ const PAUSE: Duration = Duration::from_millis(200);
 /// How long [`Group::touch`] waits for gaps (notices of lost messages) before it leaves the group.
 const TOUCH: Duration = Duration::from_millis(50);
 
-/// The group of all daemons with this id and topic.
+/// The consumer group that all fanout daemons with the same `--id` and `--topic` share.
 pub(crate) struct Group {
     client: Client,
     pub(crate) name: String,
@@ -48,9 +48,9 @@ impl Group {
         self.client.group(&self.name, [self.topic.clone()]).ack_deadline(DEADLINE)
     }
 
-    /// Joins the group and leaves it again. This creates the group if necessary, so that it keeps records until the
-    /// first service instance connects. It also keeps an existing group from expiring: by default, a group ends after
-    /// seven days without members.
+    /// Joins the group and leaves it again, for two reasons:
+    /// - This creates a missing group. The group then keeps records until the first service instance connects.
+    /// - This keeps an existing group from expiring. By default, a group ends after seven days without members.
     pub(crate) async fn touch(&self) -> Result<(), GroupError> {
         let mut member = self.member().credit(1).name("fanout").await?;
         while let Ok(Some(event)) = tokio::time::timeout(TOUCH, member.next()).await {
@@ -65,8 +65,8 @@ impl Group {
     }
 }
 
-/// The id by which an instance acknowledges a message: partition and offset in Kafka, if the message comes from there.
-/// Otherwise vbucket and offset in broky.
+/// The id by which a service instance acknowledges a message. For a message copied from Kafka, the id is its Kafka
+/// partition and offset. For other messages, it is the vbucket and offset in broky.
 pub(crate) fn id_of(message: &GroupMessage) -> RecordId {
     let headers = message.view().headers();
     let number = |name| std::str::from_utf8(headers.get(name)?).ok()?.parse::<i64>().ok();

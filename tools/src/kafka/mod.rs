@@ -31,7 +31,7 @@ const REACH_WITHIN: Duration = Duration::from_secs(30);
 
 #[derive(Debug, clap::Args)]
 pub struct KafkaArgs {
-    /// The topic in Kafka. In broky, its records have this key.
+    /// The topic in Kafka. Its name becomes the key of the copied messages in broky.
     #[arg(long, value_name = "T")]
     pub(crate) topic: String,
     /// Brokers of the Kafka cluster: host:port, separated by commas.

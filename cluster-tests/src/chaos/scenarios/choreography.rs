@@ -1,5 +1,5 @@
-//! Five nodes are paused, killed and resumed in turn. So nodes with the newest messages and nodes without them run at
-//! different times.
+//! Five nodes are paused, killed and resumed in turn. At one point, the nodes that have the newest messages are
+//! paused, and only nodes that may lack them run.
 //!
 //! Issue 7567 of nats-server describes how the same steps lost acknowledged messages. There, a node that restarted
 //! empty voted for a leader that lacked the newest messages.

@@ -135,7 +135,7 @@ impl Checks {
         self.no_silent_skip.note(sight, from, to);
     }
 
-    /// Notes a message that a node pushes for a consumer group.
+    /// Notes a message that a group's coordinator pushes: the group's stored state, or a dead letter.
     pub(super) fn note_pushed_for_group(&mut self, key: &[u8], payload: &[u8]) {
         self.no_phantom.note_pushed_for_group(key, payload);
     }

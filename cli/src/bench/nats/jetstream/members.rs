@@ -6,7 +6,7 @@
 //! - **Push**: the members subscribe to the same subject as a queue group. The server sends messages until
 //!   `max_ack_pending` messages are unacknowledged.
 //!
-//! The acknowledgements of all messages of one read go out in one write.
+//! After each read from its socket, a member acknowledges all received messages with a single write.
 
 use std::future::poll_fn;
 use std::task::{Context, Poll};
@@ -54,8 +54,8 @@ impl Members {
         reader: impl Fn() -> Reader,
     ) -> Result<Self> {
         let is_push = group.consumer == Consumer::Push;
-        // A pull consumer allows twice as many unacknowledged messages. Each member requests its next batch early, so
-        // it can hold one and a half batches.
+        // Double the limit for a pull consumer. Each member requests its next batch early, so it can hold one and a
+        // half batches of unacknowledged messages.
         let unacknowledged_max = u32::from(group.members) * u32::from(group.credit) * if is_push { 1 } else { 2 };
         let config = group_config(is_push.then_some(inbox), cluster.replicas(), unacknowledged_max);
         let (address, consumer) = cluster.consume(&config, read_from).await?;
