@@ -58,15 +58,15 @@ impl Contacts {
         self.0.push_back((asked, map));
     }
 
-    /// The time of the latest contact with a raft leader. Ignores answers that name a newer map than `known`, the
-    /// version that this process has.
+    /// The time of the latest contact with a raft leader. `known` is this process's map version. An answer with a newer
+    /// map version is ignored, because this process still lacks some of that leader's decisions.
     pub(super) fn latest(&self, known: MapVersion) -> Option<Instant> {
         self.0.iter().filter(|(_, map)| *map <= known).map(|(asked, _)| *asked).max()
     }
 }
 
-/// The time at which each raft member last accepted this process as the raft leader. A member does so when it appends
-/// this process's log entries, or rejects them only because of a log conflict.
+/// The time at which each raft member last accepted this process as the raft leader. A member accepts the leader when
+/// it answers an append request with success or with a log conflict.
 #[derive(Debug, Default)]
 pub(super) struct Followed {
     vote: Vote,
@@ -118,9 +118,11 @@ pub(super) struct Losses {
 }
 
 impl Losses {
-    /// Records that a probe has just found the voter `member` dead. Keeps the time of the first such probe, unless
-    /// `contact`, the latest contact with a raft leader, is later. In that case the first probe may have been wrong.
-    /// For example, a process that has just registered rejects probes until it knows its own member id.
+    /// Records that a probe has just found the voter `member` dead. The time of death is that of the first such probe.
+    ///
+    /// `contact` is this process's latest contact with a raft leader. A time of death before `contact` is replaced with
+    /// the current time, because the earlier probe may have been wrong. For example, a live process rejects probes
+    /// until it knows its own member id.
     fn note(&self, member: Member, contact: Option<Instant>, map: &ClusterMap) {
         let mut losses = lock(&self.seen);
         losses.retain(|member, _| map.is_current(*member));
@@ -163,7 +165,7 @@ impl Shared {
         }
     }
 
-    /// Whether this process knew every decision of its group at the moment when the group lost its majority.
+    /// Whether this process knew every decision of its raft group when that group lost its majority.
     pub(super) fn knew_every_decision(&self, group: &Group) -> bool {
         let metrics = group.metrics();
         let membership = metrics.membership_config.membership();
@@ -191,7 +193,8 @@ fn was_in_contact_at_loss(
     lost: impl Fn(&RaftId) -> Option<Instant>,
 ) -> bool {
     let counts = |seen: &Instant| contact.is_none_or(|contact| *seen >= contact);
-    // While raft replaces the voters, there are two sets. Either set may have continued alone, so check both.
+    // During a membership change, raft has an old and a new set of voters. Either set may have made decisions without
+    // the other, so check both.
     membership.get_joint_config().iter().all(|voters| {
         let others = voters.iter().filter(|id| **id != me);
         let majority = voters.len() / 2 + 1;
@@ -203,9 +206,9 @@ fn was_in_contact_at_loss(
     })
 }
 
-/// Whether this process has missed no decision. `contact` is its latest contact with a raft leader, and `lost` is when
-/// the group lost its majority. True when the time between them was too short for the other nodes to fence this
-/// process.
+/// Whether this process has missed no decision of its raft group. `contact` is the time of its latest contact with a
+/// raft leader. `lost` is the time at which the raft group lost its majority. True when the interval was too short for
+/// the other nodes to fence this process.
 fn knew_every_decision(contact: Option<Instant>, lost: Option<Instant>) -> bool {
     contact.zip(lost).is_some_and(|(contact, lost)| lost.saturating_duration_since(contact) < timing::SILENCE)
 }

@@ -56,8 +56,8 @@ impl Shared {
         let _ = tokio::time::timeout(PERIOD * ELECTIONS_MAX, metrics.wait_for(is_over)).await;
     }
 
-    /// Begins a raft election, because the current leader is being drained and has asked for it. The chosen successor
-    /// repeats its election while the old leader still leads.
+    /// Starts a raft election at the request of a raft leader that is being drained. If this process is the chosen
+    /// successor, it retries until a new leader is known, up to [`ELECTIONS_MAX`] elections in total.
     pub(super) fn succeed(&self, request: &pb::SucceedRequest) {
         let (old, successor) = (RaftId(request.leader), RaftId(request.successor));
         let Some(group) = self.groups.joined().filter(|group| group.id.0 == *request.group) else { return };
@@ -75,7 +75,7 @@ impl Shared {
     }
 }
 
-/// The members of the raft group that have every entry of its log.
+/// The members of the raft group that have replicated the raft leader's whole log.
 fn with_whole_log(metrics: &Metrics) -> impl Iterator<Item = RaftId> {
     let has_all = |(id, matched): (&RaftId, &Option<super::types::LogId>)| {
         (matched.index() >= metrics.last_log_index).then_some(*id)

@@ -38,7 +38,7 @@ pub(super) fn differences(mine: &[pb::Setting], other: &pb::Process) -> Vec<Stri
     mine.iter().filter_map(differs).collect()
 }
 
-/// The cluster's values that differ from the settings of this node, as text.
+/// Describes each setting in which the cluster overrides this node's value, for example `--vbuckets 1024 (not 64)`.
 pub(super) fn overruled(config: &ControlConfig, map: &ClusterMap) -> Vec<String> {
     let copies = map.copies();
     let vbuckets = map.vbucket_count().unwrap_or(config.vbuckets);

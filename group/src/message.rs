@@ -21,8 +21,8 @@ pub enum DeadReason {
 /// depend on it.
 #[derive(Clone, Copy)]
 pub(crate) enum State {
-    /// This coordinator has not read the message from the log. It knows the message only from a stored record or from a
-    /// member's report.
+    /// This coordinator has not read the message from the log yet. Either the stored progress lists the message, or a
+    /// member claims to hold it.
     Unread,
     /// The message waits for a member.
     Queued,
@@ -30,7 +30,7 @@ pub(crate) enum State {
     Outstanding { holder: Key<Member>, deadline: Timestamp },
     /// A member has returned the message. The group redelivers it at the time `until`.
     Delayed { until: Timestamp },
-    /// The next `Group::flush` requests that the coordinator pushes the dead letter.
+    /// The message has become a dead letter. The next `Group::flush` asks the coordinator to push it.
     DeadLetterDue,
     /// The coordinator is pushing the dead letter. The group waits until the dead letter is committed.
     DeadLetterSent,
@@ -76,7 +76,8 @@ impl Message {
         }
     }
 
-    /// The deadline of a message that a member holds. For other messages, this is the latest possible time.
+    /// The time by which the holding member must settle this message. The maximum timestamp if no member holds the
+    /// message.
     pub(crate) fn deadline(&self) -> Timestamp {
         if let State::Outstanding { deadline, .. } = self.state { deadline } else { Timestamp(u64::MAX) }
     }

@@ -65,8 +65,8 @@ pub struct Gap {
     pub from: Offset,
     /// The offset after the last lost message. The range can include messages that members have received.
     pub to: Offset,
-    /// The number of lost offsets. As with every gap, messages that do not match the group's patterns count too. A
-    /// value of [`COUNTED_GAP_MAX`](broky_proto::limits::COUNTED_GAP_MAX) or more means that the number is unknown.
+    /// The number of lost offsets, including those of messages that do not match the group's patterns. A value of
+    /// [`COUNTED_GAP_MAX`](broky_proto::limits::COUNTED_GAP_MAX) or more means that the number is unknown.
     pub messages: u64,
 }
 

@@ -36,7 +36,8 @@ pub(crate) enum Known {
     Unsettled(Key<Message>),
     /// The message is settled, or it does not match the group's patterns.
     Settled,
-    /// The group has not read this offset yet. Neither the stored progress nor a member has reported the message.
+    /// The group has not read this offset yet. The stored progress does not list the message, and no member claims to
+    /// hold it.
     Ahead,
 }
 
@@ -50,20 +51,22 @@ pub(crate) struct VBucket {
     pub(crate) recorded: Offset,
     /// The offset after the last message that a member has received, as far as this coordinator knows.
     pub(crate) delivered: Offset,
-    /// The offset after the last message that a member received from an earlier coordinator. The group postpones no
-    /// message below this offset, because a later message that a member already has would overtake the postponed one.
+    /// The offset after the last message that a member received from an earlier coordinator. The group never postpones
+    /// a message below this offset. A member may already have a later message, so postponing would break the order.
     pub(crate) claimed: Offset,
     /// Whether the group's progress in this vbucket has changed since the last progress record.
     pub(crate) is_dirty: bool,
     /// [`Progress::end`] of the last progress record that the group submitted for storage. `None` before the first one.
     pub(crate) stored_end: Option<Offset>,
-    /// No message below this offset is unsettled, according to the latest committed record.
+    /// All messages below this offset are settled, according to the latest committed progress record.
     pub(crate) stored_floor: Offset,
-    /// Tracks messages that the group dropped because their key_partition is blocked. The group rereads them later.
+    /// The postponed key_partitions, each blocked by a failed message. The group drops their later messages from
+    /// memory, and rereads these messages from the log when the failed message is settled.
     pub(crate) postponed: Postponed,
     read: Ring,
-    /// Messages at or after `next` whose state is already known, by offset. The state comes from the stored progress,
-    /// from a member's report, or from an earlier read. The value is `None` for a settled message.
+    /// Messages at or after `next` with a state that is already known, by offset. The group knows the state from the
+    /// stored progress, from a member that holds the message, or from an earlier read. The value is `None` for a
+    /// settled message.
     expected: BTreeMap<Offset, Option<Key<Message>>>,
 }
 
@@ -73,8 +76,8 @@ impl Ring {
         if offset < first {
             return None;
         }
-        // Try the distance from the first offset as the index. It is correct when every message matches the group's
-        // patterns.
+        // Fast path: if the entries have consecutive offsets, the index is `offset - first`. That is usual when every
+        // message matches the group's patterns.
         let guess = usize::try_from(offset.since(first)).unwrap_or(usize::MAX);
         if self.entries.get(guess).is_some_and(|entry| entry.offset == offset) {
             return Some(guess);
@@ -97,8 +100,8 @@ impl Ring {
         }
     }
 
-    /// Removes settled entries from the start of the list. Removes all settled entries when they are more than half of
-    /// a long list.
+    /// Removes settled entries from the start of the list. If at least [`COMPACT_MIN`] entries remain, and more than
+    /// half of them are settled, removes all settled entries.
     fn trim(&mut self) {
         while self.entries.pop_front_if(|entry| entry.message.is_none()).is_some() {
             self.settled -= 1;
@@ -145,8 +148,9 @@ impl VBucket {
         }
     }
 
-    /// Moves the read position back to the first postponed message whose `key_partition` is no longer blocked
-    /// (`is_free`). Returns the number of postponed messages to read again, or `None` when no key_partition is free.
+    /// Moves the read position back, to reread the postponed messages of key_partitions that are no longer blocked.
+    /// `is_free` identifies these key_partitions. Returns the number of their postponed messages, or `None` when there
+    /// is no such key_partition.
     pub(crate) fn rewind(&mut self, is_free: impl Fn(Token) -> bool) -> Option<u64> {
         let (first, messages) = self.postponed.release(self.next, is_free)?;
         self.recorded = self.recorded.max(self.next);
@@ -155,8 +159,8 @@ impl VBucket {
         Some(messages)
     }
 
-    /// Whether this is a postponed message that the group must now deliver. When the coordinator rereads the log, it
-    /// skips settled messages, and a postponed one would otherwise look settled.
+    /// Whether the group postponed this message, and must deliver it now. The group keeps no entry for a postponed
+    /// message. Without this check, the coordinator would skip the message as settled when it rereads the log.
     pub(crate) fn is_returning(&self, token: Token, offset: Offset) -> bool {
         self.postponed.is_returning(token, offset) && !self.expected.contains_key(&offset)
     }
@@ -168,19 +172,21 @@ impl VBucket {
         self.postponed.first_returning(self.next).map_or(unread, |first| first.min(unread))
     }
 
-    /// After a failover: adds an unread message that the stored progress lists as settled.
+    /// Records that the message at `offset` is already settled, before this coordinator reads it. A new coordinator
+    /// learns this from the stored progress.
     pub(crate) fn expect_settled(&mut self, offset: Offset) {
         self.expected.insert(offset, None);
         self.claimed = self.claimed.max(Offset(offset.0.saturating_add(1)));
     }
 
-    /// After a failover: adds an unread message that the stored progress lists as unsettled, or that a member holds.
+    /// Records that the message at `offset` is unsettled, before this coordinator reads it. A new coordinator learns
+    /// this from the stored progress, or from a member that still holds the message.
     pub(crate) fn expect(&mut self, offset: Offset, key: Key<Message>) {
         self.expected.insert(offset, Some(key));
     }
 
-    /// Removes an offset from `expected`. Either the group has just read the message, or it will read the message later
-    /// as a new one.
+    /// Removes an offset from `expected`. Call this when the group has just read the message. Also call it when the
+    /// group drops a message that it will read from the log later.
     pub(crate) fn forget(&mut self, offset: Offset) {
         self.expected.remove(&offset);
     }
@@ -229,8 +235,8 @@ impl VBucket {
         self.read.entries.len() - self.read.settled + self.expected.values().flatten().count()
     }
 
-    /// Creates the progress record to store for this vbucket. It covers the offsets below the first message that was
-    /// never delivered. Without such a message, it covers all offsets that the group has read.
+    /// Creates the progress record to store for this vbucket. The record ends before the first message that still waits
+    /// for its first delivery. If no message waits, the record covers all offsets that the group has read.
     pub(crate) fn progress(&self, messages: &Pool<Message>, gap: Option<Gap>) -> Progress {
         let mut end = self.next.max(self.recorded);
         let mut unsettled = Vec::<UnsettledRun>::new();

@@ -38,7 +38,7 @@ pub enum Bug {
     ResetOffsetAfterLoss,
     /// After a leader change, a node that receives relayed messages does not tell the new leader where to continue.
     RelayWithoutPosition,
-    /// A consumer group stores messages as settled while members still hold them.
+    /// A consumer group's stored progress marks messages as settled, although members still hold these messages.
     StoreBeforeSettled,
     /// A key_partition of a consumer group moves to another member while the previous member still holds messages.
     MoveHeldPartition,

@@ -1,8 +1,8 @@
 //! Brings a follower's logs up to date.
 //!
-//! One pass reads the committed blocks, from the oldest that any lagging vbucket lacks to the newest. It sends the
-//! messages that the follower lacks. So a follower that lacks everything costs one read of every block, for any number
-//! of vbuckets.
+//! In a *pass*, the leader reads the committed blocks in order, and sends the messages that the follower lacks. The
+//! pass starts at the oldest block with such a message. One pass serves all lagging vbuckets, so the leader reads each
+//! block only once.
 //!
 //! At the end of the pass, one step sends the uncommitted messages and makes the vbuckets *live*: from then on, the
 //! follower gets each new block. No new message can arrive during this step, so none is missed. The step also sends the
@@ -116,8 +116,8 @@ impl Shard {
             };
             let feed = self.feed();
             if pass.at >= self.delivery.feeds().tail(feed) {
-                // Seal the open blocks, because `finish` sends only sealed blocks. The flush can commit more blocks,
-                // and the pass must read those before it ends.
+                // Seal the open blocks, because `finish` sends only sealed blocks. The flush can commit more blocks.
+                // Then the catch-up must send those blocks first, so check the tail again.
                 self.flush(out);
                 if pass.at >= self.delivery.feeds().tail(feed) {
                     if let Some(session) = self.leading.sessions.get_mut(&id) {
@@ -231,8 +231,8 @@ impl Shard {
         send(session, id, self.now, chunk, out);
     }
 
-    /// Ends the catch-up of the vbuckets that are marked with `turn`: sends their uncommitted messages and their
-    /// deduplication state. From then on, the follower gets each new block of these vbuckets.
+    /// Ends the catch-up of the vbuckets that are [`Stage::Behind`] with this `turn`. Sends their uncommitted messages
+    /// and their deduplication state. From then on, the follower gets each new block of these vbuckets.
     fn finish(&mut self, id: SessionId, turn: Turn, out: &mut Outbox) {
         let now = self.now;
         let Some(session) = self.leading.sessions.get_mut(&id) else { return };
@@ -276,12 +276,12 @@ fn work_of(block: &Block) -> usize {
     block.framed.len() + block.messages as usize * MESSAGE_WORK
 }
 
-/// Adds the messages of `block` that the follower lacks to `chunk`, but only of vbuckets that are marked with `turn`.
-/// Returns whether the block had to be scanned.
+/// Copies the follower's missing messages from `block` into `chunk`. Considers only vbuckets that are [`Stage::Behind`]
+/// with this `turn`. Returns whether the block had to be scanned.
 ///
 /// `origins` names the producer of each message, so that the follower recognises retries if it becomes the leader.
-/// Committed blocks need no `origins`: a follower that lacks them is outside the ISR, and gets the whole deduplication
-/// state before it joins.
+/// Committed blocks need no `origins`. A follower that lacks committed blocks is outside the ISR, and gets the whole
+/// deduplication state before it joins.
 fn collect(
     session: &mut Session,
     turn: Turn,

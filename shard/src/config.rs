@@ -21,10 +21,10 @@ pub struct ShardConfig {
     /// Number of vbuckets of the cluster.
     pub vbuckets: VBucketCount,
     /// Memory budget in bytes: for blocks, their index, retained values, and the state of the producers. At least
-    /// [`ShardConfig::MEMORY_BYTES_MIN`]. When raised, slow and resuming readers lose fewer messages.
+    /// [`ShardConfig::MEMORY_BYTES_MIN`]. With a larger budget, slow or resuming readers lose fewer messages.
     pub memory_bytes: usize,
-    /// Maximum size of a block in bytes; only a single larger request exceeds it. Larger blocks cost less CPU time per
-    /// message, but more CPU time for a reader that wants only a part of a block.
+    /// Maximum size of a block in bytes. A block exceeds it only to hold a single request that is larger. Larger blocks
+    /// cost less CPU time per message. But they cost more CPU time for a reader that wants only a part of a block.
     pub block_bytes_max: usize,
 }
 

@@ -2,8 +2,8 @@
 //!
 //! A shard owns a vbucket when the vbucket's number modulo the number of shards equals the shard's number. It appends
 //! pushed messages to an open block ([`open_block`]). When all tasks that are ready to push have run, the shard seals
-//! the block. The block commits through the high watermarks of its vbuckets. Then the readers of every shard of the
-//! node receive it.
+//! the block. The block is committed when the high watermarks of its vbuckets have passed its messages. Then the node's
+//! readers receive it, on all shards.
 //!
 //! Towards other nodes, a shard leads a vbucket ([`leading`], [`catch_up`], [`isr`]) or follows it ([`following`]). The
 //! cluster map decides which ([`roles`]).

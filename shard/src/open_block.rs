@@ -26,8 +26,8 @@ pub(crate) struct Origin {
     pub(crate) reply: Option<ReplyKey>,
 }
 
-/// Where consecutive messages come from: their producer, and their place in the request. `sequence` and `index` are
-/// those of the first message.
+/// The producer and the request of consecutive messages. `sequence` is the first message's producer sequence, and
+/// `index` is that message's index in the request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Source {
     pub(crate) producer: ProducerId,
@@ -50,8 +50,9 @@ pub(crate) struct StoredAt {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Waiter {
     pub(crate) reply: ReplyKey,
-    /// For a duplicate: its index in the request. The block holds the original message, so the duplicate gets the same
-    /// outcome. `None` when the block holds messages of the request itself: then [`Origin::index`] gives the indices.
+    /// Set when the request contains a duplicate of a message in this block. The value is the duplicate's index in the
+    /// request. The duplicate gets the same outcome as the original. `None` when the reply waits for the request's own
+    /// messages, which [`Origin::index`] identifies.
     pub(crate) duplicate: Option<u32>,
 }
 
@@ -59,8 +60,8 @@ pub(crate) struct Waiter {
 #[derive(Debug)]
 pub(crate) struct Sealed {
     pub(crate) block: Block,
-    /// Position, key and token of each message. Empty for a block from another node: the shard scans such a block only
-    /// to match it with subscriptions.
+    /// The byte range, the key and the token of each message. Empty for a block from another node. The shard computes
+    /// the entries of such a block later, and only if delivery needs them.
     pub(crate) entries: Vec<Entry>,
     pub(crate) origins: Vec<Origin>,
     /// Replies that wait until the block is committed.
@@ -75,7 +76,8 @@ pub(crate) struct OpenBlock {
     buffer: BytesMut,
     entries: Vec<Entry>,
     runs: Vec<Run>,
-    /// By vbucket: 1 plus the index of its offset range in `runs`, or 0 when the block has no message of the vbucket.
+    /// Finds each vbucket's entry in `runs`. The value is the entry's index plus one, or 0 when the block has no
+    /// message of the vbucket.
     run_of: VBucketMap<u32>,
     has_system: bool,
     /// Whether a message in the block may set or remove a retained value.
@@ -90,7 +92,8 @@ pub(crate) struct OpenBlock {
 }
 
 impl OpenBlock {
-    /// Creates an empty block. Only with `has_followers` does it record the producer and the request of each message.
+    /// Creates an empty block. If `has_followers` is true, the block records the producer and the request of each
+    /// message.
     pub(crate) fn new(vbuckets: VBucketCount, has_followers: bool) -> Self {
         Self {
             arena: ArenaId::default(),
@@ -114,12 +117,12 @@ impl OpenBlock {
         self.entries.is_empty()
     }
 
-    /// Bytes that fit into the current buffer.
+    /// The number of free bytes in the current buffer.
     pub(crate) fn room(&self) -> usize {
         self.buffer.capacity() - self.buffer.len()
     }
 
-    /// Makes the block continue in another buffer, which belongs to `arena`.
+    /// Gives the empty block a new buffer, which belongs to `arena`.
     ///
     /// # Panics
     /// When the block has messages: they would be lost.

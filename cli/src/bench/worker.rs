@@ -74,7 +74,7 @@ struct Crew<T> {
 impl<T: Target> Crew<T> {
     async fn serve(self) {
         let mut phase = self.shared.phase.subscribe();
-        // `shared` owns the sender, so the channel stays open during the wait.
+        // `wait_for` cannot fail, because `shared` keeps the sender of `phase` alive.
         let finished = async { phase.wait_for(|phase| *phase == Phase::Finished).await.is_ok() };
         let crew = async {
             if let Err(error) = self.start().await {

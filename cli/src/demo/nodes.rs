@@ -25,7 +25,8 @@ const FORMED_WITHIN: Duration = Duration::from_secs(20);
 const PERIOD: Duration = Duration::from_millis(20);
 /// Number of log lines to show when a node does not start.
 const LOG_LINES: usize = 20;
-/// Attempts to find ports. Another process may take a free port before the node does.
+/// Maximum number of attempts to start the nodes. Each attempt uses new ports. Another process may take a chosen port
+/// before the node binds it.
 const ATTEMPTS: usize = 3;
 
 /// The nodes of the demo. Dropping this value kills them and removes their logs.

@@ -19,8 +19,9 @@ pub(super) struct Job {
 }
 
 impl Job {
-    /// Runs the command with the payload as its stdin, and returns its stdout. Blocks until the command has ended. Cuts
-    /// the output at the protocol's size limit for a message. The client then rejects the reply as too large.
+    /// Runs the command with the payload as its stdin, and returns its stdout. Blocks until the command has ended.
+    /// Reads at most `MESSAGE_BYTES_HARD_MAX` bytes of output. A truncated reply is never sent, because the client
+    /// library rejects a payload of this size.
     ///
     /// # Errors
     /// When the command cannot be started, or fails. The error is a text for the requester.

@@ -14,7 +14,8 @@ impl MessageView<'_> {
     /// sends a reply.
     #[must_use]
     pub fn reply_to(&self) -> Option<Bytes> {
-        // Accept only inbox keys. Otherwise a requester could use the responder's permissions to push to any key.
+        // Accept only reply keys that begin with `!system/inbox/`. Otherwise a requester could use the responder's
+        // permissions to push to any key.
         self.headers().remove(REPLY_TO).filter(|key| key.starts_with(PREFIX.as_bytes()))
     }
 }

@@ -131,8 +131,7 @@ impl Follower {
             }
             next = tokio::select! {
                 message = responses.next() => decode(message),
-                // Another stream of this client to the same node broke or went silent. So this stream may be silent
-                // too.
+                // Another stream to the same node broke or went silent, so the map stream may be dead too.
                 () = self.pool.distrusted(address) => return Err(format!("{address} cannot be relied on")),
                 // A push to this node is unanswered, so the node may be dead. Then only another node can send the next
                 // map.

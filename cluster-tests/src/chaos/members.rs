@@ -143,7 +143,7 @@ impl Shared {
     }
 }
 
-/// Runs one member at a time on its own thread. When the member leaves or dies, starts a new member.
+/// A thread that runs one group member at a time. When the member leaves or dies, the thread starts a new member.
 struct Seat {
     number: usize,
     addresses: Vec<String>,
@@ -206,8 +206,8 @@ impl Seat {
                 LeaveReason::Refused
             }
         };
-        // Do not `await` between the `select!` and this line. The client's tasks share this thread, so they then cannot
-        // send anything before the member's death is recorded.
+        // Do not `await` between the `select!` and this line. An `await` would let the client's tasks run on this
+        // thread. They could then send data before the member's death is recorded.
         self.journal.note(Event::GroupLeave(GroupLeave { member: name.to_owned(), reason }));
         match reason {
             LeaveReason::Done | LeaveReason::Left => {

@@ -1,5 +1,5 @@
-//! The first half of the checker's second pass: for each message, it gathers all records, and determines the outcome
-//! and the places in the log.
+//! The first half of the checker's second pass. For each message, it gathers all history records. From them it
+//! determines the message's outcome, and the offsets at which the message is stored.
 //!
 //! The records are the message's pushes, outcomes and deliveries. This file judges the rules that need no other
 //! records:
@@ -37,7 +37,7 @@ pub(super) struct Message<'a> {
 }
 
 impl Message<'_> {
-    /// All records that show the message at a place in the log: deliveries to readers, and dumps. A dump lists the
+    /// All history records that show the message at an offset: deliveries to readers, and dumps. A dump lists the
     /// messages in one node's copy of the log.
     pub(super) fn sightings(&self) -> impl Iterator<Item = (Nanos, Origin, &Sighting)> {
         self.traces.iter().filter_map(|trace| match &trace.what {
@@ -51,8 +51,8 @@ impl Message<'_> {
     }
 }
 
-/// Judges the messages in one partition of the checker's records ([`super::spool`]), and writes their entries for the
-/// checks per vbucket. `traces` are the records about these messages.
+/// Runs the checks that concern a single message, for each message in `traces`. `traces` must contain all history
+/// records of these messages. Writes each message to `spools` for the later checks of its vbucket.
 pub(super) fn judge(
     mut traces: Vec<Trace>,
     facts: &Facts,
@@ -165,8 +165,8 @@ impl Message<'_> {
     }
 }
 
-/// Writes an [`Entry`] for each place of a message in a log. If no place is known, writes one entry for the vbucket of
-/// the message's key_partition.
+/// Writes one [`Entry`] for each log position at which the message is known. If there is none, writes one entry for the
+/// vbucket of the message's key_partition.
 fn hand_on(message: &Message<'_>, facts: &Facts, spools: &mut Spools) -> Result<(), CheckError> {
     let invocation = message.invoked.map(|(_, _, invocation)| invocation);
     let partition = invocation.map(|invocation| invocation.partition).unwrap_or_default();
@@ -191,7 +191,8 @@ fn hand_on(message: &Message<'_>, facts: &Facts, spools: &mut Spools) -> Result<
     if message.places.is_empty() {
         return spools.push_entry(&entry);
     }
-    // The acknowledged place comes first. Checks that count each message once only look at the message's first entry.
+    // Write the acknowledged position first, so that its entry gets `is_first`. Some checks ignore all other entries,
+    // to avoid counting a message twice.
     let mut places: Vec<&(Spot, Place)> = message.places.iter().collect();
     places.sort_by_key(|(_, place)| place.acked.is_none());
     for (spot, place) in places {
@@ -202,7 +203,7 @@ fn hand_on(message: &Message<'_>, facts: &Facts, spools: &mut Spools) -> Result<
     Ok(())
 }
 
-/// Makes a finding about a message, with the records of its push and its outcome.
+/// Creates a [`Finding`] about a message. As evidence, it cites the history records of the message's push and outcome.
 pub(super) fn about(kind: Kind, at: Nanos, what: String, message: &Message<'_>) -> Finding {
     let pushed = message.invoked.map(|(_, origin, _)| origin);
     Finding::new(kind, at, what).maybe_with("pushed", pushed).maybe_with("answered", message.answer)

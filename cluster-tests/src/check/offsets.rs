@@ -1,6 +1,6 @@
 //! Invariant I4: offsets have no holes, and no offset is used twice.
 //!
-//! Acknowledgements and deliveries name the place of a message. Each of these is a violation:
+//! Acknowledgements and deliveries state the offset of a message. Each of these is a violation:
 //! - Two messages have one offset.
 //! - One message has two offsets.
 //! - A message is outside the offset range of its lineage (see `broky_ring::lineage`).
@@ -10,8 +10,8 @@
 //! can be unknown, and no reader may have got the message. But every stored message comes from a push.
 //!
 //! So the checker counts the offsets without a known message, and the pushed messages without a known offset. If the
-//! first count is higher, some offsets must be holes. A message can count several times, because the broker can store a
-//! retry again after the loss of a lineage.
+//! first count is higher, some offsets must be holes. The second count can include a message several times: after a
+//! lineage is lost, the broker can store a retry again.
 
 use std::collections::BTreeMap;
 
@@ -50,7 +50,8 @@ pub(super) fn judge_duplicate(message: &Message<'_>, findings: &mut Findings) {
     }
 }
 
-/// Reports offsets with two messages or two epochs, and offsets outside their lineage.
+/// Reports each offset that appears with two different messages or epochs. Also reports offsets outside the range of
+/// their lineage.
 pub(super) fn judge_log(log: &Log<'_>, findings: &mut Findings) {
     for (_, entries) in log.clusters() {
         for at_offset in entries.chunk_by(|one, other| offset_of(one) == offset_of(other)) {
@@ -74,8 +75,8 @@ fn judge_offset(entries: &[Entry], findings: &mut Findings) {
     if entries.len() < 2 {
         return;
     }
-    // This list omits messages that only a dump shows, because [`super::agreed`] judges them. A dump lists the messages
-    // in one node's copy of the log.
+    // Compare only messages that were acknowledged or delivered at this offset. [`super::agreed`] checks the messages
+    // that appear only in a dump of a node's log.
     let mut claims: Vec<(Nanos, &Entry)> = entries.iter().filter_map(|entry| Some((claimed(entry)?, entry))).collect();
     claims.sort_by_key(|(at, entry)| (*at, entry.message));
     let [(_, one), rest @ ..] = claims.as_slice() else { return };
@@ -125,8 +126,8 @@ fn judge_lineages(entries: &[Entry], findings: &mut Findings) {
     }
 }
 
-/// Reports the offsets without a known message, if there are more of them than messages without a known offset. Then
-/// some of these offsets hold no message at all.
+/// Reports *holes*: offsets that hold no message. An offset that looks empty may still hold a pushed message for which
+/// no offset is known. So this check reports holes only if more offsets look empty than these messages could fill.
 ///
 /// Returns whether it reported any offset. If so, [`super::signalled`] does not report these offsets again as skipped.
 pub(super) fn judge_holes(log: &Log<'_>, told: &Told, findings: &mut Findings) -> bool {
@@ -165,8 +166,9 @@ pub(super) fn judge_holes(log: &Log<'_>, told: &Told, findings: &mut Findings) -
     true
 }
 
-/// An upper bound for the extra offsets that retries occupy. A new lineage cannot deduplicate against lost lineages. So
-/// a message can also have an offset in each earlier lineage, if its push preceded the lineage that now holds it.
+/// An upper bound for the extra offsets that retries occupy. After a lineage is lost, the broker stores a retried
+/// message again in the new lineage. So a message that was first pushed before its lineage began may also occupy one
+/// offset in each earlier lineage.
 fn retried(log: &Log<'_>) -> u64 {
     let lineage = |entry: &Entry| entry.place.map(|place| (place.cluster, place.lineage));
     let lineages = log.entries.chunk_by(|one, other| lineage(one) == lineage(other));
@@ -181,7 +183,7 @@ fn retried(log: &Log<'_>) -> u64 {
     later.sum()
 }
 
-/// The offsets without a known message between two known messages of the same lineage.
+/// The offset ranges that `entries` skips within a lineage. No message is known at these offsets.
 fn between(entries: &[Entry]) -> Ranges {
     let mut ranges = Ranges::default();
     let places = || entries.iter().filter_map(|entry| entry.place);
@@ -197,8 +199,8 @@ pub(super) fn offset_of(entry: &Entry) -> Option<Offset> {
     entry.place.map(|place| place.offset)
 }
 
-/// The time of the first record that shows the message at this offset. `None` if no acknowledgement or delivery shows
-/// the message there, but only a dump of a node's log.
+/// When the message was first known to be at this offset. `None` unless the message was acknowledged or delivered at
+/// this offset.
 fn claimed(entry: &Entry) -> Option<Nanos> {
     let place = entry.place?;
     (place.acked.is_some() || place.seen.is_some()).then(|| first_known(&place, entry.settled))

@@ -1,8 +1,12 @@
-//! The second half of the checker's second pass: it judges one vbucket after the other.
+//! The second half of the checker's second pass: it checks one vbucket after the other.
 //!
-//! The records of readers can be many, so this pass loads the records of a quarter of the readers at a time. It keeps
-//! only a summary of all readers ([`Told`]): skips without a gap notice, gap notices, and the ranges that final readers
-//! covered. Final readers read the whole log after the faults. Then this pass judges the vbucket as a whole.
+//! Readers produce many records. To limit memory, this pass loads the records of only a quarter of the readers at a
+//! time. From them it builds one summary per vbucket ([`Told`]):
+//! - the gap notices
+//! - the offsets that readers skipped without a gap notice
+//! - the offsets that *final readers* covered; these readers read the whole log after the faults
+//!
+//! Then this pass checks the vbucket's messages against the summary.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +23,7 @@ use super::names::ClusterNo;
 use super::told::Told;
 use super::{agreed, available, committed, groups, kept, leaders, monotonic, offsets, order, signalled, walk};
 
-/// The messages of one vbucket. Messages with a known place in the log come first, sorted by cluster and offset.
+/// The messages of one vbucket. Messages with a known offset come first, sorted by cluster and offset.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Log<'a> {
     pub(super) vbucket: VBucketId,
@@ -27,14 +31,14 @@ pub(super) struct Log<'a> {
 }
 
 impl<'a> Log<'a> {
-    /// The messages with a known place in the log of a cluster, sorted by offset.
+    /// The messages that have a known offset in `cluster`, sorted by offset.
     pub(super) fn of_cluster(&self, cluster: ClusterNo) -> &'a [Entry] {
         let first = self.entries.partition_point(|entry| entry.place.is_some_and(|place| place.cluster < cluster));
         let end = self.entries.partition_point(|entry| entry.place.is_some_and(|place| place.cluster <= cluster));
         self.entries.get(first..end).unwrap_or_default()
     }
 
-    /// For each cluster: the messages with a known place in the log, sorted by offset.
+    /// For each cluster of the test run: the messages with a known offset, sorted by offset.
     pub(super) fn clusters(&self) -> impl Iterator<Item = (ClusterNo, &'a [Entry])> {
         let of = |entry: &Entry| entry.place.map(|place| place.cluster);
         self.entries.chunk_by(move |one, other| of(one) == of(other)).filter_map(move |entries| {
@@ -43,8 +47,8 @@ impl<'a> Log<'a> {
         })
     }
 
-    /// The number of messages that can be at an unknown offset of this vbucket. Rejected messages do not count, and
-    /// neither do messages whose acknowledgement names the offset.
+    /// The number of messages that may be stored at an unknown offset of this vbucket. Excludes rejected messages, and
+    /// messages that were acknowledged with an offset.
     pub(super) fn unplaced(&self) -> u64 {
         let is_elsewhere = |entry: &&Entry| {
             let is_known = entry.place.is_some_and(|place| place.acked.is_some());
@@ -142,8 +146,8 @@ fn judge_acts(acts: &[Act], logs: &BTreeMap<VBucketId, Log<'_>>, facts: &Facts, 
 fn judge_log(log: &Log<'_>, told: &Told, facts: &Facts, coverage: &mut Coverage, findings: &mut Findings) {
     order::judge_log(log, findings);
     offsets::judge_log(log, findings);
-    // A consumer group stores its progress in a vbucket, and the history has no pushes for these records. So in that
-    // vbucket, do not report offsets without a known message as holes, or as skipped by a reader.
+    // A consumer group stores its progress as messages in one vbucket. The test history does not contain these
+    // messages, so their offsets look empty. Do not report empty offsets of that vbucket as holes or as skipped.
     let has_unknown = facts.has_group_records(log.vbucket) || offsets::judge_holes(log, told, findings);
     signalled::judge_log(log, told, has_unknown, facts, findings);
     leaders::judge_log(log, facts, findings);

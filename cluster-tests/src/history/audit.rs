@@ -46,8 +46,8 @@ pub struct Meta {
     pub leader: Option<Member>,
     /// The ISR. Its members hold all committed messages.
     pub isr: Vec<Member>,
-    /// Members that left the ISR and can still be elected. Since they left, the ISR has had fewer than `min_isr`
-    /// members. So no message was committed, and these members also hold all committed messages (KIP-966).
+    /// Members that left the ISR and can still be elected (KIP-966). The ISR has been below `min_isr` ever since they
+    /// left. So no message was committed without them, and they still hold all committed messages.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub eligible: Vec<Member>,
     /// The number of copies that must be in sync before a message is committed.

@@ -1,5 +1,5 @@
-//! A placement under construction. It starts with the copies of the previous placement that are still allowed, and adds
-//! the missing ones. A [`Seat`] is a node.
+//! A placement under construction. It starts with those copies of the previous placement that still meet the placement
+//! rules, and adds the missing copies. A [`Seat`] identifies a node by its index in the list of candidates.
 
 use std::ops::RangeInclusive;
 
@@ -40,7 +40,8 @@ enum Welcome {
 }
 
 impl<'a> Draft<'a> {
-    /// Creates a draft with the copies of `previous` that are still allowed, in the same order.
+    /// Creates a draft from `previous`. Keeps each copy if its node is still a candidate and [`Field::fits`] accepts
+    /// it. The copies keep their order.
     pub(super) fn keep(field: &'a Field, previous: &[Placement]) -> Self {
         let seats = field.seats().count();
         let mut draft = Self {
@@ -137,7 +138,7 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// Makes `to`, which holds the vbucket, its leader.
+    /// Makes the node `to` the leader of the vbucket. Does nothing if `to` holds no copy of the vbucket.
     pub(super) fn lead(&mut self, vbucket: VBucketId, to: Seat) {
         let before = self.leader(vbucket);
         let set = self.sets.at_mut(vbucket);

@@ -67,11 +67,11 @@ pub struct Candidate {
     pub is_open: bool,
 }
 
-/// Computes one [`Placement`] per vbucket, by vbucket ascending.
+/// Computes one [`Placement`] per vbucket, in the order of the vbucket ids.
 ///
-/// `previous` is the placement to stay close to, by vbucket; it is empty for a new cluster. Each vbucket gets
-/// `replicas` copies, or one per node when there are fewer nodes. Nodes may come in any order. If two have the same id,
-/// the first one counts.
+/// `previous` has the current placements in the same order, and is empty for a new cluster. The result stays close to
+/// `previous`. Each vbucket gets `replicas` copies, or one per node when there are fewer nodes. `nodes` may be in any
+/// order. If two entries have the same id, the later one is ignored.
 #[must_use]
 pub fn placement(nodes: &[Candidate], vbuckets: VBucketCount, replicas: u8, previous: &[Placement]) -> Vec<Placement> {
     let field = Field::new(nodes, vbuckets, replicas);

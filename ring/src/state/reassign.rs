@@ -15,7 +15,7 @@ use crate::map::Liveness;
 use crate::member::REPLICAS_MAX;
 use crate::placement::Placement;
 
-/// Why the new *target* of a vbucket, the nodes that should hold it, was rejected. Nothing changed.
+/// Why a vbucket's new target was rejected. The *target* lists the nodes that should hold the vbucket. Nothing changed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error, Serialize, Deserialize)]
 pub enum ReassignRefusal {
     /// The vbucket does not exist. Do not retry.

@@ -370,7 +370,8 @@ fn recovery_skips_the_epochs_and_lineages_of_lost_entries() {
     cluster.fence(2);
     cluster.fence(3);
     doubted(&mut cluster);
-    // Second case: no vbucket has a leader. Recover once before and once after the eviction of the only node.
+    // Second case: no vbucket has a leader. Run the recovery twice: after the only node is fenced, and after it is
+    // evicted.
     let mut cluster = Cluster::of(&["a"], 16, Copies::DEFAULT);
     cluster.fence(1);
     doubted(&mut cluster);

@@ -3,8 +3,8 @@
 //! An instance gets records as long as it acknowledges each one in time. An idle instance gets a *probe* (`ack_request`
 //! in the code), and must acknowledge it like a record. An instance that misses a deadline is *suspended*: it leaves
 //! the group, and other instances get its records. After a pause, the suspended instance gets another probe, and
-//! rejoins the group if it answers. The pause doubles with each suspension, so an instance that answers only probes
-//! delays few records.
+//! rejoins the group if it answers. The pause doubles with each suspension. So an instance that acknowledges probes but
+//! no records rejoins less and less often, and delays few records.
 //!
 //! The time to acknowledge begins when the record is ready to be sent. So a record also times out when the instance
 //! does not read from its connection.
@@ -105,8 +105,8 @@ impl<R> Instance<R> {
         self.phase == Phase::Active && self.held.len() < self.limits.in_flight
     }
 
-    /// Assigns a record to the instance. Returns the record as `Err` when the instance holds another one with this id:
-    /// an acknowledgement could not tell them apart.
+    /// Assigns a record to the instance. Returns the record as `Err` when `id` is the id of probes, or of a record that
+    /// the instance holds. An acknowledgement with this id would be ambiguous.
     pub(crate) fn handle_record(&mut self, now: Instant, id: RecordId, record: R) -> Result<(), R> {
         if self.held.contains_key(&id) || id == RecordId::ACK_REQUEST {
             return Err(record);
@@ -118,7 +118,7 @@ impl<R> Instance<R> {
         Ok(())
     }
 
-    /// Handles an acknowledgement of the instance.
+    /// Handles an acknowledgement that the instance has sent.
     pub(crate) fn handle_ack(&mut self, now: Instant, id: RecordId) -> Acked<R> {
         (self.active_at, self.heard_at) = (now, now);
         if id == RecordId::ACK_REQUEST {
@@ -135,7 +135,7 @@ impl<R> Instance<R> {
         Acked::Record(record)
     }
 
-    /// The time of the next call of [`Instance::handle_timeout`].
+    /// When the caller must next call [`Instance::handle_timeout`].
     pub(crate) fn next_timeout(&self) -> Instant {
         let next = match (self.asked, self.phase) {
             (Some(asked), _) => asked,

@@ -12,10 +12,10 @@ pub enum Fault {
     /// The value has too many levels of nested arrays and maps.
     #[error("more than {depth_max} arrays and maps in each other")]
     TooDeep {
-        /// The limit.
+        /// The maximum number of nested levels.
         depth_max: usize,
     },
-    /// The msgpack value is not a command, which must be a map with exactly one entry.
+    /// The msgpack value is not a command. A command is a map with exactly one entry.
     #[error("this is no command: a command is a map with one entry, such as {{\"Subscribe\": [\"*\"]}}")]
     NotCommand,
     /// The name is not Publish, Subscribe or Unsubscribe.
@@ -32,7 +32,7 @@ pub enum Fault {
     /// The command does not fit into the gateway's buffer for one command.
     #[error("a command of more than {bytes_max} bytes (--message-max)")]
     CommandTooLong {
-        /// The limit.
+        /// The maximum size of one command, in bytes.
         bytes_max: usize,
     },
     /// The topic or pattern is not UTF-8.
@@ -41,15 +41,15 @@ pub enum Fault {
     /// The topic or pattern is too long.
     #[error("a topic or pattern of {bytes} bytes; the limit is {bytes_max}")]
     TextTooLong {
-        /// Its length.
+        /// The length of the topic or pattern, in bytes.
         bytes: usize,
-        /// The limit.
+        /// The maximum length of a topic or pattern, in bytes.
         bytes_max: usize,
     },
     /// The client has too many subscriptions.
     #[error("more than {patterns_max} subscriptions on one connection")]
     TooManyPatterns {
-        /// The limit.
+        /// The maximum number of subscriptions per connection.
         patterns_max: usize,
     },
 }

@@ -35,19 +35,19 @@ pub(in crate::sim) struct Facts {
     tag: Option<u8>,
     /// The vbucket with the group's records.
     vbucket: VBucketId,
-    /// Whether the group has committed a roster (the record of its options and members). The progress records before
-    /// the first roster have the group's start positions.
+    /// Whether the group has committed a roster (the record of its options and members). Until then, progress records
+    /// only state where the group starts, so the simulator does not check them.
     has_begun: bool,
-    /// The offset after the newest known record.
+    /// The offset in `vbucket` after the group's newest known progress or roster record.
     records_end: u64,
     /// The newest committed position in each vbucket.
     stored: BTreeMap<VBucketId, Progress>,
-    /// For each vbucket: the group's stored progress declares all messages below this offset as settled, and
-    /// [`records`] has checked these messages.
+    /// For each vbucket: the offset up to which [`records`] has verified the group's stored progress. According to that
+    /// progress, all messages below the offset are settled.
     checked: BTreeMap<VBucketId, u64>,
     /// The messages that a member has processed, or that have a committed dead letter.
     settled: BTreeSet<(VBucketId, u64)>,
-    /// The gaps of the coordinators' subscriptions: vbucket, first offset, and the offset after the last one.
+    /// The offset ranges that the group's coordinators could not read, as `(vbucket, from, to)`. `to` is exclusive.
     lost: Vec<(VBucketId, u64, u64)>,
     /// The lost messages that the group's stored progress declares as settled. A member must receive a gap notice for
     /// each.
@@ -91,7 +91,7 @@ impl Groups {
         self.0[group].settled.insert((vbucket, offset));
     }
 
-    /// Notes a gap in the subscription of a coordinator.
+    /// Notes that the group's coordinator could not read the offsets `from..to`, and received a gap instead.
     pub(in crate::sim) fn note_lost(&mut self, group: usize, vbucket: VBucketId, from: u64, to: u64) {
         self.0[group].lost.push((vbucket, from, to));
     }
@@ -101,7 +101,8 @@ impl Groups {
         self.0[group].notices.push((vbucket, range));
     }
 
-    /// Handles a committed message that a coordinator pushed: checks a record of the group, or notes a dead letter.
+    /// Handles a committed message that a coordinator pushed. If the message stores the group's state, checks that
+    /// state. If it is a dead letter, marks the original message as settled.
     pub(super) fn see(&mut self, offsets: &Offsets, place: Place, message: &v1::Message) -> Result<(), Broken> {
         if let Some(rest) = message.key.strip_prefix(RECORDS.as_bytes()) {
             let (number, name) = rest.split_first().unwrap();
@@ -119,7 +120,8 @@ impl Groups {
         Ok(())
     }
 
-    /// Notes that a vbucket lost all messages below an offset. A group begins again when its records are lost.
+    /// Notes that `vbucket` lost all messages below the offset `below`. Consumer groups that stored their progress in
+    /// this vbucket start anew, so this also resets their known progress.
     pub(super) fn lose(&mut self, vbucket: VBucketId, below: u64) {
         for facts in self.0.iter_mut().filter(|facts| facts.vbucket == vbucket) {
             (facts.has_begun, facts.records_end) = (false, below);
