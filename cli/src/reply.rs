@@ -1,7 +1,8 @@
 //! `broky reply`: runs a command for each request, and replies with the output of the command.
 //!
-//! The requests come from a subscription or, with `--group`, from a member of a group. The member acknowledges a
-//! request after the reply. So when this process dies, another member replies.
+//! The process reads requests from a subscription. With `--group`, it joins a consumer group instead, and acknowledges
+//! each request after the reply. So when this process dies, the group redelivers the unanswered requests to another
+//! member.
 
 mod backlog;
 mod command;

@@ -48,8 +48,8 @@ fn drop_tls_variables(tls: &mut TlsArgs, matches: &clap::ArgMatches) {
     }
 }
 
-/// Removes flags that come from environment variables from the usage line of an error. clap lists these flags as if
-/// they were mandatory. The corrected line comes from parsing the arguments again without the variables.
+/// Corrects the usage line of an error. When an environment variable sets a flag, clap shows the flag there as if it
+/// were mandatory. Parsing the arguments again without the variables yields the correct line.
 fn correct_usage(mut error: clap::Error, words: &[OsString]) -> clap::Error {
     let plain = map_args(Args::command(), |arg| arg.env(None::<&str>)).try_get_matches_from(words).err();
     let plain = plain.filter(|plain| plain.kind() == error.kind());
@@ -94,9 +94,11 @@ fn addresses(command: &mut Command) -> Option<&mut Vec<String>> {
     }
 }
 
-/// Converts addresses to the form `host:port`, and removes empty addresses. A wrong address stays unchanged, so that
-/// the command can show it in its error. A list that has only empty addresses also stays unchanged, and the command
-/// rejects it. If a node ignored an empty `--join`, it would found a new cluster.
+/// Converts addresses to the form `host:port`, and removes empty addresses. An invalid address stays, so that the
+/// command can show it in its error.
+///
+/// If all addresses are empty, the list stays unchanged, and the command rejects it. Clearing such a `--join` list
+/// would make the node found a new cluster.
 fn tidy(addresses: &mut Vec<String>) {
     let usual = |address: &String| parse_host_port(address).unwrap_or_else(|_| address.trim().to_owned());
     let all: Vec<_> = addresses.iter().map(usual).filter(|address| !address.is_empty()).collect();
@@ -105,8 +107,8 @@ fn tidy(addresses: &mut Vec<String>) {
     }
 }
 
-/// Parses the value of a setting, without the blanks around it. When the value comes from a variable, an error names
-/// that variable.
+/// Parses the value of a setting, without the blanks around it. When the value comes from an environment variable, an
+/// error names that variable.
 #[derive(Clone)]
 pub(crate) struct Setting<T>(pub(crate) fn(&str) -> Result<T, String>);
 

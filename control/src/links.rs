@@ -20,8 +20,8 @@ use super::shared::{Shared, lock};
 use super::timing;
 use crate::peer::{DialError, Link, dial};
 
-/// The size limit of messages between peers, in bytes. The map or the initial state of the largest cluster fits into
-/// one message.
+/// The size limit of a gRPC message between control planes, in bytes. Even the largest cluster map or initial cluster
+/// state fits into one message.
 pub(super) const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
 /// The purpose of a connection between control planes. Each purpose has its own connection.
@@ -93,8 +93,8 @@ impl Shared {
         }
         let hello = self.hello(None);
         let mut dialling = std::pin::pin!(dial(address, &hello, timing::DIAL, self.tls()));
-        // The caller may time out before the dial fails. So after `HEAD_START`, also search for a connection through a
-        // third node.
+        // If the dial takes longer than `HEAD_START`, also search for a connection through a third node. Do not wait
+        // for the dial to fail, because the caller may time out before that.
         let dialled = match tokio::time::timeout(timing::HEAD_START, &mut dialling).await {
             Ok(dialled) => dialled,
             Err(_) => {

@@ -39,9 +39,8 @@ pub(crate) fn overtake(feed: FeedId, feeds: &mut Feeds, readers: &mut Readers, i
         let resuming = subscription.resuming.as_deref();
         let history = resuming.and_then(|resuming| Some((resuming, resuming.history_at(feed, oldest)?)));
         let mut from = match history {
-            // This reader is still replaying history from this node's logs. So in each vbucket, its gap begins at the
-            // log start offset. Ignore gap notes that end before its resume offset, because it does not want those
-            // offsets.
+            // This reader is still replaying older messages from this node's logs. So in each vbucket, the reader's gap
+            // begins at the log start offset. Ignore gap notes that end before the reader's first wanted offset.
             Some((resuming, since)) => {
                 feeds.starts(Some(since), |gap| Offset(gap.to) > resuming.start_of(vbucket_of(gap)))
             }
@@ -55,8 +54,8 @@ pub(crate) fn overtake(feed: FeedId, feeds: &mut Feeds, readers: &mut Readers, i
     feeds.at_mut(feed).behind_floor = floor;
 }
 
-/// Moves the offsets in `from` past the first `skip` wanted messages of a feed's oldest block, because the reader has
-/// received these messages.
+/// The reader has already received `skip` messages of the feed's oldest block. Advances `from` past these messages, so
+/// that the reader's gap excludes them.
 fn skip_part(
     from: &mut VBucketMap<Offset>,
     skip: u32,
@@ -83,8 +82,8 @@ fn skip_part(
     }
 }
 
-/// Chooses subscriptions to end, so that their transports release evicted blocks of a feed. Chooses the holders of the
-/// blocks up to `through`, oldest block first.
+/// Chooses subscriptions to end, so that their transports release evicted blocks of a feed. A subscription qualifies
+/// if its transport holds block `through` or an older one. The subscription with the oldest block comes first.
 ///
 /// A *waiting* transport is ready for more messages, and releases its blocks by itself. It is chosen only if no stalled
 /// transport holds evicted blocks. With several shards, it is never chosen, because stalled transports of other shards
@@ -112,8 +111,8 @@ pub(crate) fn holders_of_evicted(
         }
     }
     holders.sort_unstable();
-    // The node records only the newest block that each transport holds. A transport whose recorded block is after
-    // `through` may still hold older blocks. So raise `through` far enough to include the first holder.
+    // The node records only the newest block of each transport. Even if that block is after `through`, the transport
+    // may hold older blocks too. So raise `through` until it selects at least the first entry of `holders`.
     let Some((is_waiting, first, _)) = holders.first().copied() else { return Vec::new() };
     if is_waiting && feeds.count() > 1 {
         return Vec::new();

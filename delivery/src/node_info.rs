@@ -11,7 +11,7 @@ use bytes::Bytes;
 pub struct DeliveryConfig {
     /// The cluster's id. Confirmations carry it, and resume positions must match it.
     pub cluster: ClusterId,
-    /// The incarnation of this process, which confirmations carry.
+    /// The incarnation of this process. Clients receive it in the confirmation of a subscription.
     pub incarnation: Incarnation,
     /// Number of vbuckets in the cluster.
     pub vbuckets: VBucketCount,

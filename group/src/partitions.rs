@@ -45,13 +45,13 @@ pub(crate) struct Partition {
     /// While the owner holds this many messages of the key_partition, new messages wait. Each delivery computes the
     /// limit from the owner's credit. The limit does not fall while the owner holds messages.
     outstanding_max: usize,
-    /// The number of unsettled messages that a member returned, or did not settle in time. Until these messages are
-    /// settled, new messages of the key_partition wait.
+    /// The number of unsettled messages that a member gave back for redelivery, or did not settle in time. Until these
+    /// messages are settled, new messages of the key_partition wait.
     retries: usize,
-    /// The number of messages that wait for the end of a delay, or for the commit of their dead letter. Meanwhile, all
-    /// messages of the key_partition wait.
+    /// The number of messages that wait for a delayed redelivery, or for the commit of their dead letter. Meanwhile,
+    /// all messages of the key_partition wait.
     suspended: usize,
-    /// When a failed message began to block this key_partition.
+    /// The time at which a failed message began to block this key_partition.
     failed_at: Timestamp,
 }
 
@@ -94,7 +94,8 @@ impl Partitions {
         key
     }
 
-    /// Records that a delivery of one message failed for the first time. `key` identifies the message's key_partition.
+    /// Records a message's first failed delivery. New messages of the key_partition `key` then wait until that message
+    /// is settled.
     pub(crate) fn handle_failed(&mut self, key: Key<Partition>, now: Timestamp) {
         self.all[key].add_retry(now);
     }
@@ -104,7 +105,8 @@ impl Partitions {
         self.by_token.get(&token).map_or(0, |key| self.all[*key].unsettled)
     }
 
-    /// When a failed message began to block the key_partition with this token (hash). `None` if it is not blocked.
+    /// The time at which a failed message blocked the key_partition with this token (hash). `None` if the
+    /// key_partition is not blocked.
     pub(crate) fn blocked_since(&self, token: Token) -> Option<Timestamp> {
         let partition = self.by_token.get(&token).map(|key| &self.all[*key]);
         partition.filter(|partition| partition.retries > 0).map(|partition| partition.failed_at)

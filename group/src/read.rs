@@ -49,9 +49,9 @@ impl Group {
         let vbucket = self.vbuckets.at(id);
         vbucket.forget(offset);
         vbucket.push(offset, key);
-        // If a member has received this offset or a later one, the message may be a redelivery. A postponed message
-        // (`is_returning`) is an exception, because this coordinator skipped it. But below `claimed`, an earlier
-        // coordinator may have delivered it.
+        // If a member has received this offset or a later one, treat the message as a redelivery. Do not do so for a
+        // postponed message (`is_returning`), which this coordinator never delivered. But below `claimed`, even a
+        // postponed message is a redelivery, because an earlier coordinator may have delivered it.
         let was_passed = vbucket.was_passed(offset) && (!is_returning || offset < vbucket.claimed);
         self.stats.message_bytes_held += body.len();
         let message = &mut self.messages[key];
@@ -67,8 +67,8 @@ impl Group {
         }
     }
 
-    /// Takes a gap of the subscription: the messages from `from` up to, but not including, `to` are lost. A message
-    /// that a member holds is not lost, because the member can still settle it.
+    /// Handles a gap in the group's subscription: reports the offsets `from..to` as lost. Leaves out messages that a
+    /// member holds, because the member can still settle them.
     pub fn handle_gap(&mut self, id: VBucketId, from: Offset, to: Offset) {
         self.skip_to(id, from);
         let vbucket = self.vbuckets.at(id);
@@ -92,13 +92,14 @@ impl Group {
         }
     }
 
-    /// Advances the read position to `end`. The stored progress may list a skipped message as unsettled. Such a message
-    /// is reported as lost, unless a member holds it.
+    /// Advances the vbucket's read position to `end`. If this skips an unsettled message, the group reports the message
+    /// as lost, unless a member holds it.
     fn skip_to(&mut self, id: VBucketId, end: Offset) {
         while let Some((offset, message)) = self.vbuckets.at(id).pop_expected(end) {
             let Some(key) = message else {
-                // A member settled the message before this coordinator read it. Stored progress covers only offsets
-                // below the read position. So store it again, now that the position passes the message.
+                // A member settled the message before this coordinator read it. The stored progress lacks that
+                // settlement, because it covers only offsets below the read position. The position now passes the
+                // message, so store the progress again.
                 self.mark_dirty(id);
                 continue;
             };

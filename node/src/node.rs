@@ -97,7 +97,7 @@ impl Node {
             peer: advertised(config.advertise.as_deref(), peer_address, false),
             admin: advertised(config.advertise.as_deref(), admin_address, false),
         };
-        // This channel needs no bound, because the peer port limits how many of these connections are open.
+        // This channel carries accepted connections. It needs no bound, because the peer port limits their number.
         let (data, data_connections) = mpsc::unbounded_channel();
         let audit = config.audit.as_deref().map(|path| Audit::begin(path, &config.name));
         let audit = audit.transpose().map_err(system("the audit"))?;
@@ -336,7 +336,7 @@ impl Shell {
         }
     }
 
-    /// Passes a data connection of another node to the worker with the requested shard.
+    /// Another node has connected to one of this node's shards. Passes the connection to that shard's worker.
     fn hand_on(&self, connection: DataConnection) {
         let hello = connection.hello;
         let inboxes = self.inboxes.get().map(Vec::as_slice).unwrap_or_default();

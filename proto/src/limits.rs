@@ -3,7 +3,7 @@
 
 /// Default maximum size of one encoded message: 1 MiB. `--message-max` changes it.
 pub const MESSAGE_BYTES_MAX: usize = 1 << 20;
-/// The greatest value of `--message-max`: such a message still fits into a batch.
+/// The greatest value of `--message-max`. A message of this size still fits into a `PushRequest`.
 pub const MESSAGE_BYTES_HARD_MAX: usize = BATCH_BYTES_MAX - 1024;
 /// Maximum size of one encoded `PushRequest`: 4 MiB.
 pub const BATCH_BYTES_MAX: usize = 4 << 20;

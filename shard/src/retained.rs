@@ -1,4 +1,4 @@
-//! Retained values: for each key, keeps the last committed message that has `retain`, and copies it to followers.
+//! Stores and replicates retained values. A key's retained value is its last committed message with the `retain` flag.
 //!
 //! Leaders and followers take the values from committed blocks, so all in-sync replicas hold the same values. A
 //! follower that catches up cannot get values from blocks that the leader has evicted. The leader sends these values
@@ -32,7 +32,7 @@ impl Shard {
         self.config.memory_bytes / 4
     }
 
-    /// Stores the messages of a committed block that have `retain` as retained values.
+    /// Updates the retained values from a committed block. Only messages with the `retain` flag change a value.
     pub(crate) fn retain(&mut self, encoded: &[u8], out: &mut Outbox) {
         let retained = stored_of(encoded).filter(|stored| stored.is_retained);
         // Copy each message, because its block will be evicted.
@@ -49,8 +49,8 @@ impl Shard {
         }
     }
 
-    /// Whether `bytes` more bytes fit into the memory limit for retained values. An uncommitted block with any retained
-    /// value is charged to the limit with its full size.
+    /// Whether `bytes` more bytes fit into the memory limit for retained values. If an uncommitted block contains a
+    /// retained value, the size of the whole block counts as used memory.
     pub(crate) fn has_room_for_values(&self, bytes: usize) -> bool {
         let pending = self.pending.iter().filter(|sealed| sealed.block.has_retained);
         let pending: usize = pending.map(|sealed| sealed.block.framed.len()).sum();
@@ -114,7 +114,7 @@ impl Shard {
         }
     }
 
-    /// Stores retained values from the leader. Their messages precede the start of this follower's log.
+    /// Stores retained values that the leader sent separately, because they are older than this follower's log.
     ///
     /// # Errors
     /// The vbucket does not exist.
@@ -137,7 +137,7 @@ impl Shard {
         Ok(())
     }
 
-    /// Drops the retained values of a vbucket, because this node has dropped or replaced its log.
+    /// Drops the retained values of a vbucket, because this node has dropped or replaced the vbucket's log.
     pub(crate) fn drop_values(&mut self, vbucket: VBucketId, out: &mut Outbox) {
         self.from_leaders.lacks_values.remove(&vbucket);
         self.delivery.drop_retained(vbucket, &mut out.wake);

@@ -12,8 +12,8 @@ use broky_proto::id::{Numbered, ProducerEpoch, ProducerId, Sequence, VBucketId};
 use broky_replication::Row;
 use rustc_hash::FxHashMap;
 
-/// Maximum number of remembered rows (messages of one producer in one vbucket). When it is reached, the router forgets
-/// the half of the producers whose last rejection is the oldest.
+/// The router keeps ordering state for at most this many pairs of producer and vbucket. At the limit, it forgets half
+/// of the producers, and keeps those with the most recent failures.
 const ROWS_MAX: usize = 1 << 16;
 
 /// The ordering state for each pair of producer and vbucket (a *row*) that has had a failed message. A message has
@@ -21,7 +21,7 @@ const ROWS_MAX: usize = 1 << 16;
 #[derive(Default, Debug)]
 pub(crate) struct Rows {
     producers: FxHashMap<ProducerId, Producer>,
-    /// Number of remembered pairs of producer and vbucket.
+    /// Number of entries in the `rows` of all producers together.
     count: usize,
 }
 
@@ -29,22 +29,23 @@ pub(crate) struct Rows {
 #[derive(Default, Debug)]
 pub(crate) struct Producer {
     rows: FxHashMap<VBucketId, Held>,
-    /// The arrival number of the producer's latest request with a failed message.
+    /// The number of the producer's latest request that had a failed message. The router numbers requests as they
+    /// arrive.
     broken_at: u64,
 }
 
 #[derive(Clone, Default, Debug)]
 struct Held {
     row: Row,
-    /// Identifies the retry of the failed message: producer epoch, sequence, and the arrival number of its request. The
-    /// router rejects messages of this epoch that have a higher sequence but arrived earlier. They could overtake
-    /// messages that the router has already rejected.
+    /// The producer epoch, sequence and request number of the producer's retry. The router rejects a message of this
+    /// epoch that has a higher sequence, but arrived before the retry. Such a message could overtake messages that the
+    /// router has already rejected.
     fence: Option<(ProducerEpoch, Sequence, u64)>,
 }
 
 impl Held {
-    /// Updates the row for a message that is committed or about to be sent. An awaited retry or a new producer epoch
-    /// also sets or widens `fence`.
+    /// Records a message that is committed or about to be sent. If it retries a failed message or starts a new producer
+    /// epoch, this also updates `fence`.
     fn pass(&mut self, message: Numbered, arrival: u64) {
         let Numbered { epoch, sequence, .. } = message;
         let before = self.row;
@@ -89,7 +90,8 @@ impl Rows {
         if self.producers.is_empty() { None } else { self.producers.get_mut(&producer) }
     }
 
-    /// Records a failed message (rejected or `unknown`) that the producer may retry.
+    /// Records a failed message (rejected or `unknown`). The router then rejects the producer's later messages for this
+    /// vbucket until the producer retries.
     pub(crate) fn break_at(&mut self, vbucket: VBucketId, message: Numbered, arrival: u64) {
         if self.count >= ROWS_MAX {
             self.forget();
@@ -101,7 +103,7 @@ impl Rows {
         self.count += producer.rows.len() - before;
     }
 
-    /// Forgets the half of the producers whose last rejection is the oldest.
+    /// Forgets half of the producers. Keeps those with the most recent failures.
     fn forget(&mut self) {
         let mut arrivals: Vec<u64> = self.producers.values().map(|producer| producer.broken_at).collect();
         let middle = arrivals.len() / 2;

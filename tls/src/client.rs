@@ -92,10 +92,10 @@ impl ClientTls {
         Ok(Stream::Tls(Box::new(stream.into())))
     }
 
-    /// Begins TLS for the admin port on a blocking connection to `address`, `host:port`.
+    /// Begins TLS on a blocking connection to a node's admin port. `address` has the form `host:port`.
     ///
     /// # Errors
-    /// When `address` is not `host:port`. The handshake runs during the first read or write, which returns its errors.
+    /// When the host in `address` is invalid. Handshake errors appear later, at the first read or write.
     pub fn connect_blocking(
         &self,
         address: &str,
@@ -106,7 +106,7 @@ impl ClientTls {
     }
 }
 
-/// `identity` is empty, or has the files of the certificate and the key.
+/// `identity` has the paths of the client's certificate and key. It is empty for a client without a certificate.
 fn read_config(ca: &Path, identity: &[PathBuf]) -> Result<ClientConfig, TlsError> {
     let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(read_roots(ca)?), provider()).build();
     let verifier = verifier.map_err(|error| TlsError::content(ca, error.to_string()))?;
@@ -142,7 +142,9 @@ pub(crate) fn explain(error: io::Error) -> io::Error {
 }
 
 /// Adds an explanation to the error when the two sides use different CAs, or this side's certificate has expired.
-/// All CAs of `broky cert` have the same name, so rustls reports a bad signature instead of an unknown issuer.
+///
+/// A bad signature is explained as a different CA too. All CAs of `broky cert` have the same name, so rustls can tell
+/// them apart only by their signatures.
 #[must_use]
 pub fn explain_certificate(error: io::Error) -> io::Error {
     let cause = match error.get_ref().and_then(|inner| inner.downcast_ref()) {

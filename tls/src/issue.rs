@@ -24,7 +24,7 @@ use crate::verify::is_trusted;
 const VALID: Duration = Duration::days(365);
 /// How long the certificate of the CA is valid.
 const CA_VALID: Duration = Duration::days(3_650);
-/// Certificates are valid from this long before they were made, because clocks differ.
+/// A certificate's validity starts this far in the past, because the clocks of machines differ.
 const BACKDATED: Duration = Duration::hours(1);
 /// The name in the certificate of the CA.
 const CA_NAME: &str = "broky CA";

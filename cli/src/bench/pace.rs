@@ -71,7 +71,7 @@ pub(crate) struct Pace {
 }
 
 impl Pace {
-    /// The publisher's schedule of intended send times starts at `now_ns`.
+    /// In open-loop mode, the publisher follows a [`Schedule`] that starts at `now_ns`.
     pub(crate) fn new(plan: &Plan, publisher: u16, now_ns: u64) -> Self {
         let schedule = (plan.mode == Mode::OpenLoop).then(|| Schedule {
             start_ns: now_ns,

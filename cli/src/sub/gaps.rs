@@ -1,5 +1,5 @@
-//! Reports gaps (lost messages) to the user. After a total loss, every vbucket has a gap. To keep the report short, one
-//! line summarizes the gaps of a reason if there are many.
+//! Reports gaps (lost messages) to the user. When many gaps have the same reason, one line summarizes them. Otherwise
+//! the loss of all replicas would print a line for every vbucket.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

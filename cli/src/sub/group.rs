@@ -160,8 +160,9 @@ impl Session<'_> {
             if self.is_over && self.output.is_drained() && (self.failure.is_some() || !is_busy) {
                 break 0;
             }
-            // With `--exclusive`, the `--then` command must stop when the membership ends. `member.next()` reports the
-            // end as an error. So poll an ended member while the command runs, even after `--count` is reached.
+            // With `--exclusive`, the `--then` command must stop when the membership ends. This loop stops the command
+            // when `member.next()` returns an error. So once the membership has ended, call `next()` even if `--count`
+            // is reached.
             let needs_lock = self.args.exclusive && then.is_running();
             if needs_lock && self.failure.is_some() {
                 // Leave the loop without waiting for stdout. A blocked stdout must not keep the `--then` command

@@ -9,9 +9,9 @@ use crate::transport::{CallError, ConnectError};
 
 /// Why a subscription could not be opened, or ended.
 ///
-/// After an error, the subscription has ended and returns nothing more. Its resume token is before every message that
-/// the application has not received. With that token, `Client::subscribe` or `Subscription::restart` continues without
-/// a loss, unless the error itself reports a loss.
+/// After an error, the subscription has ended and returns nothing more. To continue, use its resume token with
+/// `Client::subscribe` or `Subscription::restart`. The application then misses no message, unless the error itself
+/// reports a loss.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum SubscribeError {
     /// The options break a limit of the protocol. Nothing was sent. Correct the options.
@@ -27,7 +27,7 @@ pub enum SubscribeError {
     #[error("bad pattern: {0}")]
     BadPattern(String),
     /// The resume position belongs to another cluster. Either the resume token comes from another cluster, or a new
-    /// cluster has replaced the old one, whose messages are lost. Nothing was skipped silently.
+    /// cluster has replaced the old one. In that case, the old messages are lost. Nothing was skipped silently.
     ///
     /// To continue, call `Subscription::restart` with a new `Start`, or subscribe with `Start::Earliest`. After
     /// `Subscription::follow_new_clusters`, a subscription continues by itself.
@@ -67,7 +67,7 @@ pub enum SubscribeError {
 }
 
 impl SubscribeError {
-    /// Converts a call's error when the subscription ends instead of retrying the call.
+    /// Converts a gRPC call's error into the error that ends the subscription.
     pub(super) fn refused(error: CallError) -> Self {
         match error {
             CallError::Refused { code: ErrorCode::BadPattern, message, .. } => Self::BadPattern(message),

@@ -58,7 +58,7 @@ impl Outcome {
         text
     }
 
-    /// The main measured values as JSON, for scripts. Interruptions are in milliseconds.
+    /// The main measured values as JSON, for scripts. The times for which pushes were interrupted are in milliseconds.
     #[must_use]
     pub fn json(&self) -> serde_json::Value {
         let (counts, interruptions) = (&self.report.counts, &self.report.interruptions);

@@ -3,7 +3,7 @@
 //!
 //! A lost message is no violation if all its *holders* were dead at one moment after the push. The holders of a vbucket
 //! are the members that have every committed message: the ISR, and the eligible members. An eligible member has left
-//! the ISR, but lacks no committed message: since it left, the ISR has been below `min_isr`.
+//! the ISR, but lacks no committed message. Since it left, the ISR has been below `min_isr`, so nothing was committed.
 //!
 //! If an entry names no holders, the holders of the previous entry still count, because they still have the messages.
 //! So an empty ISR in the control log alone does not excuse a loss.
@@ -179,8 +179,8 @@ impl ControlLog {
         versions.any(|version| version.meta.lineage == lineage && version.holders().next().is_some())
     }
 
-    /// Describes the control log's entries for a vbucket from around the time `at`, and the deaths of the vbucket's
-    /// holders. A holder is a member that has every committed message.
+    /// Returns a timeline of a vbucket around the time `at`, as lines of text. It shows entries of the control log, and
+    /// the deaths of the members that had every committed message.
     pub(crate) fn around(&self, cluster: ClusterNo, vbucket: VBucketId, at: Nanos, lives: &Lives) -> Vec<String> {
         let versions = self.versions(cluster, vbucket);
         let now = versions.partition_point(|version| version.at <= at);

@@ -5,8 +5,9 @@
 //! I5, `signalled` I6, `groups` I7, `leaders` I8, `converged` I9, `agreed` I10, `available` I11, `caught_up` I12,
 //! `monotonic` I13, `coverage` I14.
 //!
-//! The checker makes two passes. The first pass (`intake`) reads each record once and keeps small facts (`facts`). It
-//! makes the other records compact (`compact`) and divides them into partitions (`spool`), on disk if there are many.
+//! The checker makes two passes. The first pass (`intake`) reads each record once. It keeps data about the whole run,
+//! such as the faults, in memory (`facts`). It reduces the other records to the fields that it checks (`compact`). It
+//! divides these records into partitions (`spool`), on disk if there are many.
 //!
 //! The second pass takes one partition at a time. It first determines the outcome and the offset of each message
 //! (`messages`). Then it judges each vbucket (`vbucket`), by the records of readers (`walk`) and of nodes.
@@ -156,7 +157,7 @@ impl Checker {
     }
 }
 
-/// Judges records from memory, all of one source.
+/// Checks a slice of records against the invariants, as if one process had written them all.
 ///
 /// # Errors
 /// When the checker cannot judge the records.

@@ -110,7 +110,7 @@ pub(super) struct Process {
     /// Parts of push requests for other nodes. They wait here until the other node accepts the connection.
     pub(super) unsent: BTreeMap<StreamId, Vec<Bytes>>,
     pub(super) requests: BTreeMap<usize, Request>,
-    /// The numbers of the unanswered push requests on each client connection, in order.
+    /// For each client connection: its unanswered push requests, oldest first, as keys of `requests`.
     pub(super) pushed: BTreeMap<StreamId, VecDeque<usize>>,
     pub(super) waiting: BTreeMap<usize, Waiting>,
     pub(super) coordinators: Coordinators,

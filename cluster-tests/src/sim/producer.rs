@@ -60,7 +60,7 @@ pub(super) struct Producer {
     pub(super) epoch: u32,
     stream: Option<StreamId>,
     is_connected: bool,
-    /// Messages that the producer still has to send, by sequence number.
+    /// Messages that the producer still has to send, sorted by sequence number.
     queue: VecDeque<Message>,
     /// Requests without an answer, in order.
     sent: VecDeque<Sent>,

@@ -72,7 +72,7 @@ impl<E> Schedule<E> {
         self.at(self.now.plus(wait), event);
     }
 
-    /// Removes and returns the next event. Its moment becomes the current one.
+    /// Removes and returns the next event, and advances the simulated clock to the event's time.
     pub(super) fn next(&mut self) -> Option<E> {
         let entry = self.heap.pop()?;
         self.now = entry.at;

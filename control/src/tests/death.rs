@@ -51,7 +51,7 @@ fn process_that_was_started_in_the_raft_leaders_place_is_not_taken_for_it() {
     let group = shared.groups.joined().unwrap();
     let (_, leader) = group.leader().unwrap();
     drop(instances);
-    // Another process gets the leader's address. It knows no other node, and answers at once.
+    // A new process listens on the dead leader's address. The process knows no other node, and answers at once.
     let mut spec = specs[first].clone();
     spec.config.join = vec![free_address().to_string()];
     let _stranger = spec.start();
@@ -93,8 +93,8 @@ fn paused_raft_leader_is_replaced_and_returns_as_a_follower() {
         println!("elected after {elected:?}, fenced after {fenced:?}");
         until("it is back", || paused.map().is_alive(me).then_some(()));
         assert_eq!(paused.ended(), None);
-        // `until_in_time` checks the time from the election to the fence. If the whole attempt took 3 s or more, return
-        // its total duration instead, to force a retry.
+        // Return the time from the election until the old leader was fenced. If the two steps together took 3 s or
+        // more, return their sum instead, so that `until_in_time` repeats the attempt.
         if fenced < Duration::from_secs(3) { fenced - elected } else { fenced }
     });
 }
@@ -110,7 +110,7 @@ fn record_of_a_lost_leader_is_deleted_once_a_leader_answers() {
     let knows_nothing = |instance: &Instance| !instance.control().0.evidence.has_lost_leader();
     until("the leader has answered", || instances.iter().all(knows_nothing).then_some(()));
     let node = old.me().node;
-    // The two other members must not be fenced. A fence would change their entries in the map.
+    // The two surviving members must not be fenced (marked as dead). That would change their entries in the map.
     let entries = || {
         let map = instances[0].map();
         instances.iter().map(|other| map.node(other.me().node).cloned()).collect::<Vec<_>>()
@@ -129,7 +129,7 @@ fn member_reported_as_unreachable_is_not_fenced_while_the_leader_reaches_it() {
     let (reporter, about) = (&instances[(leader + 1) % 3], &instances[(leader + 2) % 3]);
     let me = about.me();
     reporter.control().report_unreachable(me, NoAnswer::Refused);
-    // This command changes nothing. Waiting for its commit gives the leader time to check the report.
+    // This command changes nothing. Waiting for its commit gives the raft leader time to probe the reported node.
     let drained = instances[leader].propose(Command::Undrain { node: me.node }).unwrap();
     assert_eq!(drained, Outcome::Node(Ok(Effect::Unchanged)));
     assert_eq!(instances[leader].liveness(me.node), Some(Liveness::Alive));

@@ -110,8 +110,8 @@ fn two_survivors_of_five_re_found_once() {
         instances.extend(dead.iter().map(Spec::start));
         assert_eq!(until_formed(&instances), cluster);
         until_settled(&instances);
-        // A vbucket keeps its lineage if a surviving node held a replica of it. In this test, restarted nodes do not
-        // copy their replicas back. So the survivors of the second round may hold no replica.
+        // A vbucket keeps its lineage if a surviving node held a replica of it. In this test, restarted nodes stay
+        // empty. So in the second round, all survivors may be empty, and every lineage may change.
         let now = lineages(&instances[0]);
         let is_kept = now.iter().zip(&before).any(|(now, before)| now == before);
         assert!(is_kept || is_second, "{before:?} {now:?}");

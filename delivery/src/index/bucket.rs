@@ -23,8 +23,8 @@ use crate::pattern::{Token, tokens_match};
 const FEW_GLOBS_MAX: usize = 16;
 /// With at most this many globs, trying each glob is faster than computing the key's 64-bit Bloom filter first.
 const UNFILTERED_GLOBS_MAX: usize = 3;
-/// A lookup computes the 64-bit Bloom filter only for texts up to this length. A longer text sets nearly every bit, so
-/// the filter would reject no glob.
+/// A lookup skips the 64-bit Bloom filter when it must match more bytes of the key than this. A longer key sets nearly
+/// every bit, and the filter would reject no glob.
 const FILTERED_BYTES_MAX: usize = 256;
 /// A lookup collects up to this many matching grams without a heap allocation.
 const GRAMS_INLINE: usize = 32;
@@ -35,9 +35,11 @@ type Gram = [u8; 4];
 /// Globs with the same literal prefix and the same literal suffix.
 #[derive(Debug)]
 pub(super) struct Bucket<V> {
-    /// Globs that every lookup tries: the first [`FEW_GLOBS_MAX`] that were added, and all without a [`Gram`].
+    /// Globs that every lookup tries. New globs go here while the list has fewer than [`FEW_GLOBS_MAX`]. A glob without
+    /// four consecutive literal bytes (a [`Gram`]) always goes here.
     few: Globs<V>,
-    /// All globs that are not in `few`. Each is stored under one of its grams. No result depends on the map's order.
+    /// All globs that are not in `few`. The map key is a [`Gram`]: four consecutive literal bytes of the glob. No
+    /// result depends on the map's iteration order.
     by_gram: FxHashMap<Gram, Globs<V>>,
 }
 
@@ -48,7 +50,8 @@ struct Globs<V>(Vec<Glob<V>>);
 
 #[derive(Debug)]
 struct Glob<V> {
-    /// A Bloom filter of the pairs of neighbouring literal bytes in `middle`. A matching text has all these bits.
+    /// The Bloom filter of `middle` ([`pairs_of_tokens`]). A lookup skips this glob if the key's filter lacks one of
+    /// these bits.
     pairs: u64,
     middle: Box<[Token]>,
     values: Values<V>,
@@ -199,7 +202,8 @@ fn pairs_of_text(text: &[u8]) -> u64 {
     text.array_windows().fold(0, |bits, [left, right]| bits | pair(*left, *right))
 }
 
-/// The bits that every text matching `middle` has in its Bloom filter ([`pairs_of_text`]).
+/// The Bloom filter of a glob: one bit for each pair of neighbouring literal bytes. A text can match only if its own
+/// filter ([`pairs_of_text`]) has all these bits.
 fn pairs_of_tokens(middle: &[Token]) -> u64 {
     middle.array_windows().fold(0, |bits, tokens| match *tokens {
         [Token::Literal(left), Token::Literal(right)] => bits | pair(left, right),
@@ -207,7 +211,8 @@ fn pairs_of_tokens(middle: &[Token]) -> u64 {
     })
 }
 
-/// The filter bit of two neighbouring bytes: the top six bits of a multiplicative hash.
+/// Maps two neighbouring bytes to one bit of the Bloom filter. The top six bits of a multiplicative hash give the bit's
+/// position.
 fn pair(left: u8, right: u8) -> u64 {
     1 << (u32::from(u16::from_be_bytes([left, right])).wrapping_mul(0x9E37_79B1) >> 26)
 }

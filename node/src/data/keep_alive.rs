@@ -18,8 +18,8 @@ use super::Method;
 pub(super) const KEEP_ALIVE: Duration = Duration::from_secs(1);
 /// When a ping has no answer for this long, the link ends.
 pub(super) const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Interval and timeout of the pings that the accepting node sends. When a ping times out, the node closes the link.
-/// Pushes that are still under way are then not stored: their sender has most likely stopped waiting for the outcome.
+/// Interval and timeout of the pings that the accepting node sends. When a ping times out, the node closes the link,
+/// and drops pushes that are still in transit. The sending node has most likely stopped waiting for their outcome.
 pub(super) const SERVED_KEEP_ALIVE: Duration = Duration::from_secs(2);
 pub(super) const SERVED_KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// On a replication link, the interval and the timeout of HTTP/2 pings are longer by this time.
@@ -35,7 +35,8 @@ pub(super) struct PingTimer {
 }
 
 impl PingTimer {
-    /// If `method` shows that this is a replication link, delays all later deadlines by [`REPLICATION_DELAY`].
+    /// If `method` shows that this is a replication link, lengthens the ping interval and timeout by
+    /// [`REPLICATION_DELAY`].
     pub(super) fn adapt(&self, method: Method) {
         self.is_replication.store(method == Method::Replicate, Ordering::Relaxed);
     }

@@ -7,7 +7,7 @@ use super::share::{Share, ZoneRule, zone_rules};
 use crate::member::Zone;
 use crate::ring::{TokenRing, distance, range_start, tokens_of};
 
-/// A node, as an index into the list of candidates sorted by node id. An index is faster to look up than an id.
+/// A node's index in `Field::seats`, which is sorted by node id. An index is faster to look up than an id.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct Seat(pub(super) usize);
 
@@ -83,8 +83,7 @@ impl Field {
         self.ring.walk(range_start(vbucket, self.vbuckets)).filter_map(|node| self.seat_of(node))
     }
 
-    /// The clockwise distance from the start of the vbucket's range to the node's nearest token. The node with the
-    /// shortest distance is the vbucket's first candidate.
+    /// The clockwise distance on the token ring from the start of a vbucket to the next token of the node `seat`.
     pub(super) fn distance(&self, vbucket: VBucketId, seat: Seat) -> u32 {
         let start = range_start(vbucket, self.vbuckets);
         let Some(info) = self.seats.get(seat.0) else { return u32::MAX };
@@ -92,9 +91,10 @@ impl Field {
         info.tokens.get(next).or(info.tokens.first()).map_or(u32::MAX, |token| distance(start, *token))
     }
 
-    /// Whether the vbucket's next copy may go to the node `seat`. `held` lists the nodes that already have a copy. The
-    /// node must not be in `held`, and its zone must be below its maximum. The copies not yet placed must still suffice
-    /// for every zone to reach its minimum.
+    /// Whether the vbucket's next copy may go to the node `seat`. `held` lists the nodes that already have a copy.
+    ///
+    /// Each zone has a minimum and a maximum number of copies per vbucket. The node's zone must be below its maximum.
+    /// Enough copies must remain for every zone to reach its minimum.
     pub(super) fn fits(&self, held: &[Seat], seat: Seat) -> bool {
         if held.contains(&seat) || held.len() >= self.replicas {
             return false;

@@ -42,8 +42,8 @@ pub(crate) struct Source {
     begin: Begin,
     /// Whether to leave out records that are too large for broky.
     pub(crate) skips_large: bool,
-    /// How far this process has copied each partition. If broky loses the stored positions, copying continues from
-    /// these.
+    /// How far this process has copied each partition. If broky loses the stored positions, copying continues from the
+    /// positions in this map.
     positions: BTreeMap<i32, watch::Receiver<Position>>,
     /// Whether this process holds the topic's lock and copies. Otherwise `positions` can be outdated.
     is_active: bool,
@@ -98,7 +98,7 @@ impl Source {
         }
     }
 
-    /// Stores the last positions. A restart then pushes no record again, and does not depend on broky's deduplication.
+    /// Stores in broky how far each Kafka partition is copied. After a restart, the command then sends no duplicates.
     pub(crate) async fn finish(&self) {
         let save = async {
             for (partition, position) in &self.positions {
@@ -162,8 +162,8 @@ impl Source {
             }
             let mut opened = Vec::new();
             for partition in &new {
-                // A partition that was created after the first start has only new records, so copy it from its
-                // beginning.
+                // If a partition was created after this topic's copying first started, all its records are new. So copy
+                // the partition from its beginning.
                 let is_new = was_absent || stored.is_started;
                 opened.push(self.open(&kafka, *partition, &stored, is_new).await?);
             }

@@ -65,7 +65,7 @@ impl Token<'_> {
     /// as in the original lbroker, because the libraries of many subscribers reject such a text.
     fn write(self, raw: &[u8], out: &mut Vec<u8>) {
         let start = out.len();
-        // The length of a token comes from a field of 32 bits.
+        // The conversion cannot fail, because msgpack's length fields have at most 32 bits.
         let len = |data: &[u8]| u32::try_from(data.len()).unwrap_or(u32::MAX);
         let (is_written, data): (bool, &[u8]) = match self {
             Self::Fixed => (true, raw),
@@ -256,7 +256,8 @@ impl Default for Nesting {
 }
 
 impl Nesting {
-    /// Counts a value with this number of children. Returns whether the outermost value is complete.
+    /// Records that the parser has read a scalar, or the header of an array or map with `children` values. Returns
+    /// whether the outermost value is complete.
     #[inline]
     fn handle_value(&mut self, children: u64) -> Result<bool, Fault> {
         self.missing -= 1;
@@ -282,8 +283,8 @@ pub(super) struct Partial {
 }
 
 impl Partial {
-    /// Continues at the position of the last call. `bytes` starts with the first byte of the value. Returns `None` when
-    /// the value is complete. Otherwise returns how many bytes are missing at least.
+    /// Resumes parsing where the previous call stopped. `bytes` must start at the first byte of the value. Returns
+    /// `None` when the value is complete, and otherwise the minimum number of missing bytes.
     pub(super) fn advance(&mut self, bytes: &[u8]) -> Result<Option<usize>, Fault> {
         let mut cursor = Cursor::new(bytes.get(self.read..).unwrap_or_default());
         loop {

@@ -1,4 +1,4 @@
-//! Takes in the records of the members of consumer groups.
+//! The checker's first pass over the records that consumer group members wrote.
 
 use super::{Intake, Refusal, check_range};
 use crate::check::compact::{GroupStep, GroupStepKind, Sighting, Spot};
@@ -33,9 +33,9 @@ impl Intake {
         let missing = || Fault::NoJoin { member: deliver.member.to_string() };
         let cluster = self.groups.group(group).map(|group: &Group| group.cluster).ok_or_else(missing)?;
         let spot = Spot { cluster, vbucket, lineage, offset };
-        // The checker considers a gap notice false when a later session still gets one of the lost messages. But a
-        // coordinator can deliver a message from its own memory after the log has lost the message. So give group
-        // deliveries the session start 0, which is before every gap notice.
+        // When a reader subscribes after a gap notice and still gets a lost message, the checker reports the notice as
+        // false. This rule does not fit groups: a coordinator can deliver a message from its own memory after the log
+        // has lost it. So pretend that the member subscribed at time 0, before every gap notice.
         let since = Nanos(0);
         let sighting = Sighting { spot, epoch, crc32, hash64, is_final: false, is_dump: false, since };
         self.take_sighting(origin, at, (deliver.producer, deliver.sequence), sighting)

@@ -50,9 +50,9 @@ impl Worker {
         Ok(running)
     }
 
-    /// Waits until readers can see all messages that are now in the vbucket's log. Groups store their records as
-    /// retained values, which can be outdated until then. The wait matters at a new leader, which may not know yet that
-    /// the former leader's last messages are committed.
+    /// Waits until readers can see all messages that are now in the vbucket's log. Before that, a coordinator could
+    /// load outdated group records. This matters at a new leader, which may not know yet that the former leader's last
+    /// messages are committed.
     pub(super) async fn until_readable(&self, vbucket: VBucketId) {
         let Some(end) = self.shard.read().log(vbucket).map(|log| log.end()) else { return };
         while self.shard.read().delivery().feeds().view(vbucket).log().end() < end {
