@@ -1,6 +1,7 @@
 //! Starts the log of a node, with the filter from `--log` or `BROKY_LOG`.
 //!
-//! A wrong filter does not stop the node. The mistake is reported directly on stderr, because the filter could hide it.
+//! A wrong filter does not stop the node. The node reports the mistake directly on stderr, because the filter could
+//! hide a log line.
 //!
 //! While a majority of the nodes is down, openraft logs the same errors many times a second. The node logs each of
 //! these errors only once a minute, so that the node's own lines can be found.
@@ -22,7 +23,7 @@ use crate::say::{LogWriter, say};
 /// The filter of a node without `--log`. It hides `openraft::replication`, which logs an error for every attempt to
 /// reach a dead node.
 const DEFAULT: &str = "info,openraft=error,openraft::replication=off";
-/// The beginning of the log targets of openraft, the raft library.
+/// The prefix of all `tracing` targets in the openraft library.
 const LIBRARY: &str = "openraft";
 /// Each log statement in openraft's code writes at most one line in this time.
 const REPEATED_EVERY: Duration = Duration::from_secs(60);
@@ -99,7 +100,7 @@ mod tests {
 
     use super::*;
 
-    /// Counts the written lines, for the tests.
+    /// A log output that only counts the lines written to it.
     #[derive(Clone, Default)]
     struct Lines(Arc<AtomicUsize>);
 

@@ -20,9 +20,9 @@ use rustix::event::PollFlags;
 
 use crate::stdio::when_ready;
 
-/// Maximum number of bytes in the queue. A single line may be longer.
+/// Maximum number of bytes in the queue. An empty queue accepts one line of any length.
 const WAITING_BYTES_MAX: usize = 1 << 20;
-/// How long a process waits at its end until stderr has accepted all lines.
+/// How long an exiting process waits for the queued lines to be written.
 const FINISH_WITHIN: Duration = Duration::from_secs(2);
 
 static LINES: Lines = Lines::new();
@@ -103,7 +103,7 @@ fn submit(line: Vec<u8>) {
     }
 }
 
-/// The queue in front of stderr.
+/// The lines that wait to be written to stderr.
 struct Lines {
     queue: Mutex<Queue>,
     /// Notified when a line was added or written.

@@ -11,7 +11,8 @@ use super::shared::lock;
 use super::timing;
 use super::types::GroupId;
 
-/// A promise of this process to help found the new raft group `group`, and no other group.
+/// This process's promise to help create the raft group `group`. While the promise holds, the process helps create no
+/// other group.
 #[derive(Clone)]
 pub(super) struct Promised {
     pub(super) group: Arc<Group>,
@@ -42,7 +43,7 @@ impl Groups {
         lock(&self.current).joined.clone()
     }
 
-    /// The new raft group that this process has promised to help found ([`super::founding`]).
+    /// This process's current promise to help create a raft group (see [`super::founding`]).
     pub(super) fn promised(&self) -> Option<Promised> {
         lock(&self.current).promised.clone()
     }
@@ -64,7 +65,8 @@ impl Groups {
         lock(&self.current).promised = Some(Promised { group, expires: Instant::now() + timing::PROMISE });
     }
 
-    /// Ends this process's [promise](Promised) if `is_expected` accepts the promised raft group. Returns that group.
+    /// Ends this process's promise to help create a raft group, and returns that group. Does nothing if `is_expected`
+    /// returns false for the group.
     pub(super) fn take_promised(&self, is_expected: impl Fn(&Group) -> bool) -> Option<Arc<Group>> {
         let promised = lock(&self.current).promised.take_if(|promised| is_expected(&promised.group));
         promised.map(|promised| promised.group)
@@ -75,8 +77,8 @@ impl Groups {
         lock(&self.current).joined = Some(group);
     }
 
-    /// Switches this process to the newly founded raft group `group`, and deletes the previous group. Does nothing
-    /// unless the process's current [promise](Promised) is for `group`.
+    /// Switches this process to the newly created raft group `group`, and deletes the previous group. Does nothing if
+    /// the process no longer has a [promise](Promised) to help create `group`.
     pub(super) async fn adopt(&self, group: &Arc<Group>) {
         let old = {
             let mut current = lock(&self.current);
@@ -92,8 +94,8 @@ impl Groups {
         }
     }
 
-    /// Leaves the raft group `id`, which a new group of the same cluster has replaced. After that, the search for a
-    /// cluster finds the new group.
+    /// Leaves the raft group `id` after the cluster has replaced it with a new raft group. [`super::seek`] then finds
+    /// the new group.
     pub(super) async fn leave(&self, id: GroupId) {
         let _changing = self.changing.lock().await;
         let left = lock(&self.current).joined.take_if(|joined| joined.id == id);

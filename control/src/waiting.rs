@@ -1,6 +1,6 @@
 //! The reason why a process is not in a cluster yet, as text for the log, `/readyz` and `broky status`.
 //!
-//! The text names each unusable address of `--join` with its fault, so that users notice a mistyped address.
+//! The text lists each unusable `--join` address and says why it is unusable, so that users notice a mistyped address.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -64,7 +64,8 @@ impl Reason {
 }
 
 impl Shared {
-    /// Why an address of `--join` is unusable. `None` when another node answers there.
+    /// Describes why an address of `--join` is unusable: the call failed, or another process there has this node's
+    /// name. `None` if the address is usable.
     pub(super) fn fault_of(&self, address: &str, answer: &Result<pb::MeetResponse, CallError>) -> Option<String> {
         match answer {
             Ok(answer) => {

@@ -22,8 +22,8 @@ impl Piece {
     }
 }
 
-/// Scans a message that begins with its tag and length. Returns the message without these two, and its fields. The
-/// push has validated the message, so the scan fails only on bytes from a faulty node.
+/// Scans a message that begins with its protobuf tag and length. Returns the bytes after this prefix, and the scanned
+/// fields. Messages are validated when they are pushed, so the scan fails only on bytes from a faulty node.
 pub(crate) fn scan_stored(stored: &[u8]) -> Option<(&[u8], Fields)> {
     let (_, message) = stored_messages(stored).next()?.ok()?;
     Some((message, Fields::scan(message).ok()?))
@@ -59,8 +59,8 @@ pub(crate) enum Found {
 #[derive(Debug)]
 pub(crate) struct Wanted {
     pub(crate) framed: Bytes,
-    /// Bytes that this call copied to build the delivery. Zero if an earlier call built the delivery, or if the
-    /// delivery is the block itself.
+    /// Number of bytes that [`Matches::wanted`] copied to build `framed`. Zero if `framed` was cached, or is the whole
+    /// block.
     pub(crate) gathered_bytes: usize,
 }
 
@@ -79,8 +79,8 @@ impl Matches {
         self.gathered_bytes
     }
 
-    /// The index of an interest for [`Matches::wanted`], and the number of messages that it wants. `None` if the
-    /// interest wants no message of the block.
+    /// Looks up an interest. Returns the index to pass to [`Matches::wanted`], and the number of matching messages.
+    /// `None` if no message of the block matches.
     pub(crate) fn find(&self, interest: InterestId) -> Option<(usize, u32)> {
         let at = self.matched.binary_search_by_key(&interest, |matched| matched.interest).ok()?;
         self.matched.get(at).map(|matched| (at, matched.count))
@@ -106,8 +106,8 @@ impl Matches {
         (!pieces.is_empty()).then_some(Found::Some(pieces))
     }
 
-    /// The messages that the interest at index `at` wants, as a framed delivery. The caller must pass the number of
-    /// copied bytes to `Feed::note_gathered`.
+    /// Returns a framed delivery of the messages that one interest wants. `at` is the index from [`Matches::find`]. The
+    /// caller must pass `gathered_bytes` to `Feed::note_gathered`, which tracks the size of the cached deliveries.
     pub(crate) fn wanted(&mut self, at: usize, block: &Block) -> Option<Wanted> {
         let matched = self.matched.get_mut(at)?;
         if let Some(framed) = &matched.framed {

@@ -34,7 +34,7 @@ pub struct Progress {
     /// Exceptions to `postponed`: offsets of settled messages that could belong to a postponed key_partition, in
     /// ascending order.
     pub settled: Vec<Offset>,
-    /// Offsets that the group missed, until a member confirms the gap notice for them.
+    /// Offsets that the group can no longer deliver. The record keeps this gap until a member confirms the gap notice.
     pub gap: Option<Gap>,
 }
 
@@ -58,8 +58,8 @@ pub struct Roster {
     pub members: Vec<(MemberId, String)>,
 }
 
-/// Why stored bytes are not a valid record. Do not start the group: without its progress, the group would skip or
-/// repeat messages.
+/// Why stored bytes are not a valid record. After this error, the caller must not start the consumer group. Without its
+/// stored progress, the group would skip or repeat messages.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum RecordError {
     /// The bytes are not protobuf.

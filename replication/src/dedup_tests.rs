@@ -12,7 +12,7 @@ fn message(sequence: u64) -> Numbered {
     Numbered { producer: P, epoch: ProducerEpoch(1), sequence: Sequence(sequence) }
 }
 
-/// The same message, resent in the next producer epoch.
+/// Like [`message`], but in the next producer epoch, as after a resend.
 fn again(sequence: u64) -> Numbered {
     Numbered { epoch: ProducerEpoch(2), ..message(sequence) }
 }

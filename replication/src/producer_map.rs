@@ -2,7 +2,7 @@
 //!
 //! With many key_partitions, consecutive messages go to different vbuckets. A lookup in a vbucket's hash map then
 //! misses the processor's cache twice. Most vbuckets have one busy producer. So the map stores one producer *inline*:
-//! in its own struct, outside the hash table.
+//! in a field of [`ProducerMap`], outside the hash table.
 
 use broky_proto::id::ProducerId;
 use rustc_hash::FxHashMap;

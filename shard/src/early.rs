@@ -11,25 +11,25 @@ use std::collections::BTreeMap;
 
 use broky_proto::id::{Epoch, Numbered, ProducerId, VBucketId};
 
-/// Maximum number of remembered rejections: one per vbucket, leader epoch and producer. Beyond it, the shard cannot
-/// keep a producer's order during a resend. So the forwarding node does not resend, and reports the rejection to the
-/// producer.
+/// Maximum number of [`Refused`] entries. There is one per vbucket, leader epoch and producer. Without an entry, a
+/// resend could reorder the producer's messages. So when an entry does not fit, the forwarding node reports the
+/// rejection to the producer instead of resending.
 const ROWS_MAX: usize = 1 << 18;
 
-/// The range of one producer's messages that the shard rejected before it learned that it is the leader. `first` and
-/// `last` have the producer's latest epoch. As leader, the shard rejects later messages until `first` is resent, even
-/// if a former leader has stored `first`.
+/// The first and last message that the shard rejected from one producer before learning of its own leadership. Messages
+/// of older producer epochs are ignored. As leader, the shard rejects later messages until `first` is resent, even if a
+/// former leader has stored `first`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Refused {
     first: Numbered,
     last: Numbered,
 }
 
-/// Rejected messages, by vbucket and by the future leader epoch for which they were sent.
+/// Messages that were rejected because they were sent for a leader epoch that this shard does not know yet.
 #[derive(Debug, Default)]
 pub(crate) struct EarlyRejections {
     refused: BTreeMap<(VBucketId, Epoch), BTreeMap<ProducerId, Refused>>,
-    /// Number of producers in all entries.
+    /// Total number of [`Refused`] entries in `refused`.
     count: usize,
 }
 

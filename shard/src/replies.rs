@@ -59,7 +59,7 @@ impl Replies {
         }
     }
 
-    /// Ends a reply's wait for one block. A complete reply stays here until [`Replies::take_done`].
+    /// Like [`Replies::done`], but keeps a complete reply until [`Replies::take_done`] collects it.
     pub(crate) fn done_later(&mut self, key: ReplyKey) {
         let mut done = std::mem::take(&mut self.done);
         self.done(key, &mut done);
@@ -71,8 +71,8 @@ impl Replies {
         replies.append(&mut self.done);
     }
 
-    /// Sets the outcome of `count` messages to `unknown`, after a leader change. `first` is the index of the first of
-    /// them in the request.
+    /// Reports messages as `unknown`, because their leader changed before the commit. The messages have the indexes
+    /// `first..first + count` in the request.
     pub(crate) fn lose(&mut self, key: ReplyKey, first: u32, count: u32) {
         let Some(held) = self.table.get_mut(key.0) else { return };
         let reason = "the vbucket's leader changed before the message was committed";

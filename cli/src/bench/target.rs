@@ -33,7 +33,7 @@ pub(crate) trait Target: 'static {
 
 /// Sends messages.
 pub(crate) trait Publish {
-    /// Sends all messages of `outgoing`, and leaves none in a buffer. Waits when the broker does not accept them.
+    /// Sends all messages of `outgoing`, and leaves none in a buffer. Waits while the broker applies backpressure.
     async fn publish(&mut self, outgoing: &mut Outgoing<'_>) -> Result<()>;
 
     /// Waits until the broker has accepted all published messages.
@@ -42,8 +42,7 @@ pub(crate) trait Publish {
 
 /// Receives messages for one or more subscribers of a connection.
 pub(crate) trait Receive {
-    /// Number of subscribers that receive through this value. [`Sink::message`] identifies each subscriber by its
-    /// index.
+    /// Number of subscribers that share this receiver. [`Sink::message`] identifies each subscriber by its index.
     fn subscribers(&self) -> usize {
         1
     }

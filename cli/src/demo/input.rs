@@ -14,11 +14,11 @@ const PARTITIONS: u64 = 64;
 /// Longer lines are cut, so that no message exceeds a limit of the nodes.
 const LINE_BYTES_MAX: usize = 64 << 10;
 
-/// Size of a message's unique id. It consists of a prefix for this run of the demo, and the number of the message.
+/// Size of a message's unique id. The id is a prefix for this run of the demo, followed by the message number.
 const UID_BYTES: usize = 20;
 const RUN_BYTES: usize = UID_BYTES - size_of::<u64>();
 
-/// Prefix of all unique ids in one run of the demo: the time and a part of the random bytes of a KSUID.
+/// Prefix of all unique ids in one run of the demo. It is the start of a KSUID: a timestamp, then random bytes.
 type Run = [u8; RUN_BYTES];
 
 /// The lines to push, and the key_partition and id of each.

@@ -8,8 +8,8 @@
 //! The demo computes the expected messages of each subscriber from the input, not from the broker. A subscriber must
 //! get every acked message once, in order per key_partition, with the pushed bytes.
 //!
-//! The interruption is the longest time between two consecutive acks for pushes to the dead node's key_partitions, as
-//! the producer sees them. The demo measures it until the node is started again.
+//! The demo also measures the *interruption*: the longest time between two acks at the producer. The measurement covers
+//! only the key_partitions that the killed node led, and ends when that node is restarted.
 
 mod acks;
 mod input;
@@ -42,11 +42,10 @@ use crate::signals::Signals;
 use crate::status::{Status, fetch};
 use crate::units::show_count;
 
-/// A pattern, and a function that selects the keys that the pattern must match.
+/// A subscription pattern, and a predicate that is true for the keys that the subscriber must receive.
 type Subscriber = (&'static str, fn(&[u8]) -> bool);
 
-/// The demo's subscribers. Each has a pattern, and a function that selects the keys that the pattern must match. The
-/// function does not use the broker's pattern code, so it can check that code.
+/// The demo's subscribers. Their predicates are independent of the broker's code, so they reveal pattern matching bugs.
 const SUBSCRIBERS: [Subscriber; 4] = [
     ("*", |_| true),
     ("line.short", |key| key == b"line.short"),
@@ -54,7 +53,7 @@ const SUBSCRIBERS: [Subscriber; 4] = [
     ("*.???", |key| key.len() >= 4 && key.get(key.len() - 4) == Some(&b'.')),
 ];
 const NAMES: [&str; 3] = ["n1", "n2", "n3"];
-/// When the demo chooses a node, kills it, and restarts it. Each value is the percentage of lines pushed by then.
+/// The percentages of pushed lines at which the demo chooses a node, kills it, and restarts it.
 const CHOICE_PERCENT: u64 = 35;
 const DEATH_PERCENT: u64 = 40;
 const RETURN_PERCENT: u64 = 60;
@@ -146,7 +145,7 @@ impl Demo {
         let victim = choosing.await??;
         self.kill(&victim, nodes);
         self.pusher.push(at(percent)..at(RETURN_PERCENT), &mut self.readers).await?;
-        // Wait for the acks of the lines pushed so far, before measuring the interruption. With a short input, a new
+        // Wait for all acks first, and then measure how long the kill interrupted them. With a short input, a new
         // leader may not have acked any push yet.
         self.pusher.settle(..at(RETURN_PERCENT)).await;
         let interruption = self.pusher.watch(victim.leads.clone());

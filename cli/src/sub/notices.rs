@@ -1,8 +1,8 @@
 //! Reports on stderr about the connection: `subscribed to 'log.*' at n1`, `no node answers, retrying`, `reconnected
 //! after 12 s at n1`.
 //!
-//! Programs may wait for the line `broky: subscribed to ..`. All matching messages that are committed after it are
-//! delivered.
+//! Programs may wait for the line `broky: subscribed to ..`. Once this line is printed, the command receives every
+//! newly committed message that matches.
 
 use std::ffi::OsString;
 use std::sync::Arc;
@@ -51,15 +51,16 @@ impl Connected for GroupMember {
 pub(crate) struct Notices {
     is_quiet: bool,
     names: Names,
-    /// When the current outage began, if `broky sub` has reported it. The command then also reports the end of the
-    /// outage.
+    /// The start of the current outage. `None` until the command has reported the outage. If this is set, the command
+    /// also reports the reconnect.
     lost_since: Option<Instant>,
     /// Whether a report of the current outage has named a certificate as the cause.
     has_named_certificate: bool,
 }
 
 impl Notices {
-    /// Reports that the subscription to these patterns is active. `group` is the name of the group for a member.
+    /// Reports that the subscription to these patterns is active. `group` names the consumer group, if the command has
+    /// joined one.
     pub(crate) async fn start(
         client: &Client,
         subscription: &impl Connected,
@@ -148,8 +149,8 @@ impl Names {
         Ok(Self { watch, latest })
     }
 
-    /// Returns the name of the node at `address`, or else `address` itself. The lookup can fail because a node may have
-    /// more addresses than the cluster map lists.
+    /// Returns the name of the node at `address`. Returns `address` itself if the cluster map lists the node under
+    /// another address.
     fn at(&mut self, address: &str) -> String {
         while let Some(Some(newer)) = self.watch.next().now_or_never() {
             self.latest = Some(newer);

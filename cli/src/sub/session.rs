@@ -1,8 +1,8 @@
 //! Writes the messages of a subscription to stdout, and stores its position.
 //!
 //! The session does three things at the same time. It collects messages from the subscription, writes them to stdout,
-//! and stores the position after the written messages each second. These steps do not wait for each other. So a signal
-//! ends the session even while a write to stdout blocks.
+//! and stores the resume position each second. These steps do not wait for each other. So a signal ends the session
+//! even while a write to stdout blocks.
 
 use std::process::Stdio;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -87,7 +87,8 @@ impl<'a> Session<'a> {
         Ok(session)
     }
 
-    /// Queues the messages of `--last` as the first output. If `is_over` is true, the session ends after them.
+    /// Queues the earlier messages that `--last N` asks for, before all other output. If `is_over` is true, the session
+    /// ends after these messages.
     pub(super) fn begin_with(&mut self, recent: Recent, is_over: bool) {
         for message in recent.messages {
             if !self.is_over {
@@ -106,7 +107,7 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Runs until the count is reached, the subscription ends, or a signal arrives. Returns the exit code.
+    /// Runs until `--count` is reached, the subscription ends, or a signal arrives. Returns the exit code.
     pub(super) async fn run(&mut self, client: &Client) -> anyhow::Result<u8> {
         let mut signals = Signals::of_command()?;
         let mut reader_gone = stdout::closed();
@@ -167,7 +168,7 @@ impl<'a> Session<'a> {
         self.output.send(|| if is_kept { self.subscription.resume_token() } else { None });
     }
 
-    /// Stores the position after the written messages.
+    /// Updates the `--position` file, so that the next run resumes at the first message not yet written to stdout.
     fn keep(&mut self) -> anyhow::Result<()> {
         let Some(file) = &mut self.file else { return Ok(()) };
         if self.output.is_drained() {
@@ -177,8 +178,8 @@ impl<'a> Session<'a> {
         self.written.as_ref().map_or(Ok(()), |position| file.keep(position))
     }
 
-    /// Handles an event, and all further events that are available now, until the output buffer is full. Then reports
-    /// gaps.
+    /// Handles the subscription event `first`, and all further events that are ready. Stops early when the output
+    /// buffer is full. Then reports any gaps on stderr.
     fn take_all(&mut self, first: Option<Next>, notices: &mut Notices) {
         let mut next = Some(first);
         while let Some(event) = next {

@@ -1,4 +1,5 @@
-//! Consumer groups: [`GroupMember`] receives a share of the messages, and settles each of them.
+//! Consumer groups: [`GroupMember`] receives a share of the messages, and *settles* each of them with an ack, a nack or
+//! a dead letter.
 //!
 //! The group's coordinator is a node. It gives each message to one member. When the member does not settle it in time,
 //! the coordinator gives it to another member. On the client's side:
@@ -63,9 +64,9 @@ impl GroupMember {
         poll_fn(|cx| self.session.poll_next(cx)).await
     }
 
-    /// Sends the settlements so far, and leaves the group. The group delivers the unsettled messages to other members.
-    /// Messages that the application never took from this member use up none of their `max_attempts`. Waits at most a
-    /// second until the node has received the settlements.
+    /// Sends all unsent settlements, and leaves the group. The group delivers the unsettled messages to other members.
+    /// Messages that the application never took from this member use up none of their `max_attempts`. The call waits at
+    /// most a second for the node to receive the settlements.
     pub async fn leave(self) {
         self.session.leave();
         self.session.finished().await;

@@ -14,10 +14,11 @@ use crate::subscription::{Gap, Received, checksum};
 pub(super) struct Response {
     pub(super) messages: Vec<Arrived>,
     pub(super) gaps: Vec<Gap>,
-    /// The coordinator's epoch, and the id of its cluster. They confirm that the member has joined. Only the first
-    /// response of a stream contains them.
+    /// Confirms that the member has joined, with the coordinator's epoch and the cluster id. Set only in the first
+    /// response of a stream.
     pub(super) joined: Option<(Epoch, ClusterId)>,
-    /// The lineage of the vbucket with the group's records. It comes with `joined`. Older broky versions omit it.
+    /// The lineage of the vbucket that stores the group's records. Set together with `joined`, except by older broky
+    /// versions.
     pub(super) lineage: Option<Lineage>,
 }
 

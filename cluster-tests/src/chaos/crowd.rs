@@ -17,10 +17,10 @@ use crate::supervisor::Supervisor;
 /// The harness waits until a reader has all messages. When the reader gets no new message for this time, the harness
 /// stops waiting, even if messages are missing.
 const PATIENCE: Duration = Duration::from_secs(15);
-/// When no subscriber receives a message for this time, the harness assumes that the filtered subscribers have all
-/// their messages.
+/// When no subscriber receives a message for this time, the harness assumes that all have caught up. This matters for
+/// subscribers that read only some keys, because their reported position may never reach the end of the log.
 const QUIET: Duration = Duration::from_secs(3);
-/// Number of subscribers that share one client. Applies only to the subscribers of [`Setup::herd`].
+/// Number of subscribers that share one client, in scenarios that add many subscribers with [`Setup::herd`].
 const HERD_PER_CLIENT: usize = 50;
 /// Pause of a slow subscriber after each delivery.
 const SLOW_REST: Duration = Duration::from_millis(500);
@@ -124,8 +124,8 @@ impl Crowd {
                 subscriber.until(&ends, PATIENCE).await;
             }
         }
-        // A filtered subscriber reports its position only when it gets a message. So the harness cannot tell whether
-        // the subscriber has reached the end of the log. Wait until no more messages arrive instead.
+        // A subscriber that reads only some keys reports its position only when it gets a message. So the harness
+        // cannot tell whether it has reached the end of the log. Instead, wait until no more messages arrive.
         let (mut known, mut since) = (self.messages(), Instant::now());
         while since.elapsed() < QUIET {
             tokio::time::sleep(Duration::from_millis(50)).await;

@@ -5,7 +5,7 @@
 //! - a living leader
 //! - a full ISR of living processes: the requested number of copies, or one per node if there are fewer nodes
 //!
-//! Every living node that records the control log must also know the newest entry for the vbucket.
+//! Every living node with an audit file must also have applied the control plane's newest decision about the vbucket.
 
 use std::time::Duration;
 

@@ -5,8 +5,8 @@
 //! kernel serves the connections. A stream is seeded by the master seed, the link, and the number of earlier
 //! connections on the link.
 //!
-//! The same seed gives the same decisions for the same sequence of chunks. But two runs can divide the data into
-//! different chunks, because the division depends on the time of each read.
+//! A *chunk* is the data from one read. The same seed gives the same decisions for the same sequence of chunks. But two
+//! runs can divide the data into different chunks, because the division depends on the time of each read.
 //!
 //! A fault that is not active draws no random numbers. So the decisions about this fault do not depend on the amount of
 //! traffic before its start. That amount varies between runs.

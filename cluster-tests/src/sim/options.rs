@@ -15,7 +15,7 @@ pub struct Options {
     pub seed: u64,
     /// The number of nodes at the beginning, 1 to 6.
     pub nodes: u64,
-    /// The number of vbuckets, 1 to 16. Few vbuckets make events coincide more often.
+    /// The number of vbuckets, 1 to 16. With few vbuckets, concurrent events more often affect the same vbucket.
     pub vbuckets: u64,
     /// The number of copies of each vbucket, 1 to 3.
     pub replicas: u64,
@@ -37,15 +37,16 @@ pub struct Options {
     pub delay_min_us: u64,
     /// The mean delay of a frame on a link, in microseconds.
     pub delay_mean_us: u64,
-    /// Number of frames in a thousand that get lost. Like TCP, the link resends a lost frame after 200 ms or more.
+    /// The probability that a frame gets lost, in thousandths. Like TCP, the link resends a lost frame after 200 ms or
+    /// more.
     pub stalls_per_mille: u64,
-    /// Number of messages in a thousand, to and from the control plane, that get lost.
+    /// The probability that a control plane message gets lost, in thousandths.
     pub lost_per_mille: u64,
-    /// Number of messages in a thousand, to and from the control plane, that arrive twice.
+    /// The probability that a control plane message arrives twice, in thousandths.
     pub twice_per_mille: u64,
     /// The maximum drift of a node's clock, in parts per million.
     pub drift_ppm: u64,
-    /// Number of subscribers in a thousand that read slowly.
+    /// The probability that a subscriber reads slowly, in thousandths.
     pub slow_per_mille: u64,
     /// Maximum number of frames in flight to a subscriber or a relay. When the limit is reached, the sender waits.
     pub window: u64,
@@ -53,14 +54,14 @@ pub struct Options {
     pub kill_every_ms: u64,
     /// The mean time between two pauses of a node (SIGSTOP), in milliseconds. 0 means never.
     pub pause_every_ms: u64,
-    /// The mean time between two network partitions, in milliseconds. 0 means never. Each partition blocks one
-    /// direction between two parties.
+    /// The mean time between two network partitions, in milliseconds. 0 means never. A partition blocks one direction
+    /// between two nodes, or between a node and the control plane.
     pub cut_every_ms: u64,
     /// The mean time between two isolations, in milliseconds. 0 means never. An isolation cuts a node off from the
     /// other nodes, from the control plane, or from both.
     pub isolate_every_ms: u64,
-    /// The mean time between two slowdowns of a link, in milliseconds. 0 means never. A slowdown adds up to 5 s to the
-    /// delays.
+    /// The mean time between two slowdowns of a link, in milliseconds. 0 means never. A slowdown delays each frame by
+    /// at most 5 s more.
     pub clog_every_ms: u64,
     /// The mean time between two resets of a connection, in milliseconds. 0 means never.
     pub reset_every_ms: u64,

@@ -47,9 +47,9 @@ impl Rng {
         from.get(usize::try_from(at).unwrap_or_default()).copied()
     }
 
-    /// A random time with about this mean. Short times are frequent, and no time is longer than 3.5 times the mean.
+    /// A random duration that averages about `mean`. Short durations are frequent, and none exceeds 3.5 times `mean`.
     ///
-    /// The function uses coin tosses and no floats, because floats can differ between machines.
+    /// The function uses only integers, because floats can differ between machines.
     pub(super) fn around(&mut self, mean: Duration) -> Duration {
         let nanos = u64::try_from(mean.as_nanos()).unwrap_or(u64::MAX);
         let tosses = u64::from((self.next() | 1 << 5).trailing_zeros());

@@ -78,9 +78,9 @@ impl Drop for Process {
     }
 }
 
-/// If the first argument of this process is `--leash`, replaces the process with a node that dies with the harness.
-/// Otherwise the function returns without an effect. Every program that uses a [`super::Supervisor`] must call this
-/// function first in `main`.
+/// If the first argument of this process is `--leash`, executes the node's binary in place of this program. The kernel
+/// kills that node when the harness dies. Without `--leash`, the function does nothing. Every program that uses a
+/// [`super::Supervisor`] must call this function first in `main`.
 ///
 /// # Errors
 /// When the node's binary cannot be executed, or when the harness has already ended.

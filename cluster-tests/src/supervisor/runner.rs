@@ -71,6 +71,6 @@ pub(super) enum Order {
 #[derive(Clone, Debug)]
 pub(super) struct Files {
     pub(super) log: PathBuf,
-    /// The file for the decisions of the control log (`--audit`).
+    /// The file in which the process records the decisions of the control plane (`--audit`).
     pub(super) audit: PathBuf,
 }

@@ -54,7 +54,7 @@ impl Permission {
         })
     }
 
-    /// Whether this allows all keys that a pattern of a subscription can match.
+    /// Whether this permission allows every key that the subscription pattern can match.
     pub(super) fn allows_pattern(&self, pattern: &[u8]) -> bool {
         let (literal, has_wildcard) = literal_prefix(pattern);
         if !has_wildcard {
@@ -66,14 +66,15 @@ impl Permission {
     }
 }
 
-/// Whether a permission for `prefix` includes `key`. A system key needs a prefix that begins with [`SYSTEM_PREFIX`]. A
-/// subscription pattern also needs this beginning to match system keys, so an allowed pattern matches only allowed
+/// Whether a permission for `prefix` includes `key`. System keys are included only if `prefix` begins with
+/// [`SYSTEM_PREFIX`]. Subscription patterns treat system keys the same way, so an allowed pattern matches only allowed
 /// keys.
 fn covers(prefix: &[u8], key: &[u8]) -> bool {
     key.starts_with(prefix) && (!is_system_key(key) || is_system_key(prefix))
 }
 
-/// The beginning of a pattern up to its first wildcard, without escapes, and whether there is a wildcard.
+/// Returns the unescaped text before a pattern's first wildcard, and whether the pattern has a wildcard. For example,
+/// `log.*` gives `("log.", true)`.
 fn literal_prefix(pattern: &[u8]) -> (Vec<u8>, bool) {
     let (mut literal, mut rest) = (Vec::with_capacity(pattern.len()), pattern);
     loop {

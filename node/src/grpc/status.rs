@@ -13,7 +13,8 @@ const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
 /// requires this header when a server rejects a compression. The node may reject a message after it has sent the
 /// response headers, so every response has this header.
 const ACCEPTED_ENCODINGS: HeaderValue = HeaderValue::from_static("identity");
-/// The error text begins with these words when a message is marked as compressed, but the call names no compression.
+/// The start of the error text for an invalid compression flag. An example is a compressed message in a call without
+/// `grpc-encoding`.
 const BAD_COMPRESSION_FLAG: &str = "compression flag";
 
 /// The trailers of a successful call.
@@ -64,12 +65,12 @@ pub(crate) fn user_agent(headers: &HeaderMap) -> String {
     headers.get(header::USER_AGENT).and_then(|agent| agent.to_str().ok()).unwrap_or_default().to_owned()
 }
 
-/// The compression that a call names for its messages; `None` for `identity`.
+/// The compression algorithm in the call's `grpc-encoding` header. `None` if the header is missing or `identity`.
 pub(crate) fn encoding(headers: &HeaderMap) -> Option<HeaderValue> {
     headers.get("grpc-encoding").filter(|encoding| encoding.as_bytes() != b"identity").cloned()
 }
 
-/// The refusal of a body that is not a sequence of messages. `encoding` is the compression that the call names.
+/// Converts a gRPC framing error in the request body to a refusal. `encoding` is the call's `grpc-encoding` header.
 ///
 /// Source: <https://github.com/grpc/grpc/blob/master/doc/compression.md>.
 pub(crate) fn framing(error: FrameError, too_large: ErrorCode, encoding: Option<&HeaderValue>) -> Refusal {

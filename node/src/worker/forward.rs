@@ -101,16 +101,16 @@ impl Worker {
         self.forwards.links.borrow_mut().remove(&member);
         queue.abandon();
         self.route(|router, out| {
-            // If the transport has taken a frame, the peer may have stored its messages, even without an answer. If it
-            // has taken none, all messages are certainly unsent, and the router can resend them.
+            // Once the transport has taken a frame from the queue, the peer may have stored unanswered messages. Before
+            // that, all messages are certainly unsent, so the router can safely resend them.
             let unsent = if queue.has_given() { Vec::new() } else { router.unanswered_at(member) };
             router.handle_link_down(self.peers.now(), member, &unsent, out);
         });
     }
 
-    /// Closes the links to processes that are dead or no longer in the map. The router resends their unanswered
-    /// messages to the current leaders. It does not resend messages without a producer id, because the leaders could
-    /// not detect duplicates. Their outcome becomes unknown.
+    /// Closes the links to processes that are dead or no longer in the map. The router resends the unanswered messages
+    /// of these links to the current leaders. Messages without a producer id get the outcome `unknown` instead, because
+    /// the leaders could not detect duplicates.
     pub(super) fn prune_forwards(self: &Rc<Self>) {
         let map = self.peers.map();
         let is_replaced = |member: &Member| map.node(member.node).is_some_and(|it| it.incarnation > member.incarnation);

@@ -5,8 +5,8 @@ use std::cell::Cell;
 /// The lowest possible limit on the total size of requests. It applies to nodes with little memory.
 const BYTES_MAX_MIN: usize = 32 << 20;
 
-/// The total size of a worker's requests in one state, and the limit for that total. One instance tracks partly
-/// received requests. Another tracks requests that wait for other shards or nodes.
+/// Adds up the sizes of requests, and limits the total. A worker has one instance for partly received requests, and one
+/// for requests that wait for other shards or nodes.
 pub(crate) struct RequestBytes {
     total: Cell<usize>,
     max: usize,
@@ -34,7 +34,7 @@ impl RequestBytes {
         self.total.get() < self.max
     }
 
-    /// Whether the worker may accept a request of `bytes` that is already read. This allows twice the limit in total,
+    /// Whether a request of `bytes` that is already read may wait for its outcome. The total may reach twice the limit,
     /// because each stream may read one more request after the limit is reached.
     pub(super) fn may_wait(&self, bytes: usize) -> bool {
         self.total.get().saturating_add(bytes) <= 2 * self.max

@@ -75,8 +75,8 @@ impl Fields {
         if reader.is_done() { Ok(fields) } else { fields.read_rest(reader) }
     }
 
-    /// Reads the fields that most messages have, while they come in the order of their numbers. Encoders write them in
-    /// this order, and testing for one expected tag is much faster than decoding any tag.
+    /// The fast path of the scan: reads the common fields, if they appear in ascending field order. Encoders write them
+    /// in this order, and testing for one expected tag is much faster than decoding any tag.
     #[inline(always)]
     fn read_usual(&mut self, reader: &mut Reader<'_>) -> Result<(), WireError> {
         self.read_if_next(1, LEN, reader)?;

@@ -1,7 +1,8 @@
 //! The follower's side of the handshake that precedes the replication of a vbucket.
 //!
 //! The leader asks for a summary of the follower's log (`Attach`), and compares the summary with its own log. Then the
-//! leader sends the offset at which the follower continues (`Begin`). The follower truncates or restarts its log there.
+//! leader sends the offset at which the follower continues (`Begin`). The follower truncates its log to that offset. If
+//! the logs have no usable part in common, the follower *restarts* with an empty log at that offset.
 
 use broky_proto::data_v1::{Attach, Begin, BeginVBucket, Detached, Summaries, Summary, to_leader};
 use broky_proto::id::{Epoch, Lineage, MapVersion, Offset, VBucketId};
@@ -87,7 +88,8 @@ impl Shard {
         let attachment =
             if entry.restart { Attachment::Restart { start: next } } else { Attachment::Keep { to: next } };
         if entry.restart {
-            // The restart can skip offsets. Deliver the committed messages first, so that they precede the gap.
+            // A restart discards this follower's log, and can continue at a higher offset. Deliver the committed
+            // messages first, so that readers get them before the resulting gap.
             self.deliver_committed(out);
         }
         let Some(replica) = self.replicas.at_mut(vbucket) else { return Ok(false) };

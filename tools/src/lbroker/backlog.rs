@@ -2,9 +2,9 @@
 //! cluster.
 //!
 //! **Limit.** Clients can publish faster than the gateway receives the messages back. Then the waiting messages would
-//! fill the memory of the nodes, and in the end the nodes would evict messages that no subscriber has received. So the
-//! gateway marks a message from time to time. When too much was published since the last mark that has come back,
-//! publishers wait.
+//! fill the memory of the nodes, and in the end the nodes would evict messages that no subscriber has received. So
+//! publishers wait while too many bytes have not come back. The gateway updates this amount from samples, the *marked*
+//! messages. When a marked message comes back, all earlier bytes leave the backlog.
 //!
 //! **Order.** A client can publish a message and then end its subscription. It still gets the message, because the
 //! gateway first waits until the message has come back.
@@ -21,7 +21,8 @@ use tokio::sync::Notify;
 
 /// Publishers pause while this many published bytes have not come back from the cluster to the gateway.
 const BYTES_MAX: usize = 8 << 20;
-/// Published bytes between two *marked* messages. The gateway tracks when the cluster delivers a marked message.
+/// The gateway *marks* one message each time that clients have published this many bytes. The backlog shrinks only when
+/// a marked message comes back from the cluster, or is lost.
 const MARK_BYTES: usize = 1 << 20;
 /// How long to wait for the cluster to deliver a committed message. A message that the cluster has lost never arrives.
 const LOST_AFTER: Duration = Duration::from_secs(1);

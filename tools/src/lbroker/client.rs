@@ -22,8 +22,8 @@ pub struct Message {
 
 /// A connection to a server of the lbroker protocol.
 ///
-/// The protocol has no replies. So a call that sends returns when the system has accepted the bytes, and nothing tells
-/// whether the server has carried out the command.
+/// The protocol has no replies. So each method of [`Sender`] returns as soon as the socket has accepted the bytes. The
+/// client cannot know whether the server has carried out the command.
 ///
 /// ```no_run
 /// # async fn example() -> std::io::Result<()> {

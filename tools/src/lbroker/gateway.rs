@@ -4,7 +4,8 @@
 //! get the messages of all publishers, once and in the same order.
 //!
 //! Messages have the `key_partition` [`KEY_PARTITION`]. It puts all topics into one vbucket, which keeps the order of
-//! messages across topics. It also separates them from other messages of the cluster, which need not be msgpack.
+//! messages across topics. It also separates the gateway's messages from other messages of the cluster, which need not
+//! be msgpack.
 //!
 //! Everything runs on one thread, so the shared state needs no locks.
 
@@ -39,8 +40,8 @@ pub(super) struct Gateway {
     pub(super) command_bytes_max: usize,
     producer: Producer,
     pub(super) backlog: Backlog,
-    /// Number of messages since the last report that were skipped: the key is not UTF-8, or the payload is not one
-    /// msgpack value.
+    /// Number of invalid messages that the gateway has skipped in the current metrics interval. A valid message has a
+    /// UTF-8 key, and one msgpack value as its payload.
     ignored: Cell<u64>,
 }
 
@@ -169,7 +170,7 @@ pub(super) enum LogFormat {
     Json,
 }
 
-/// Continues after an error that ended the subscription.
+/// Reopens the subscription after an error. It then receives only new messages.
 async fn restart(subscription: &mut Subscription, error: &SubscribeError) -> anyhow::Result<()> {
     say!("broky: the subscription to the cluster ended, so messages may be missing: {error}");
     subscription.restart(Start::Live).await.map_err(|error| fail(UNAVAILABLE, error))

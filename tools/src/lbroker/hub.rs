@@ -31,7 +31,7 @@ const CHUNK_BYTES: usize = 32 << 10;
 /// Number of bytes that a connection takes from its queue for one write. [`Hub::trim`] cannot drop messages that have
 /// left the queue.
 const WRITE_BYTES: usize = 64 << 10;
-/// The hub trims no queue below this size, in bytes.
+/// When memory is short, the hub drops messages only from queues that are larger than this many bytes.
 const TRIM_BYTES_MIN: usize = 1 << 10;
 /// Maximum number of topics in the cache `routes`. The hub clears a full cache.
 const ROUTES_MAX: usize = 4_096;
@@ -50,7 +50,7 @@ pub(super) struct Hub {
     /// The interests that have messages in `open`.
     pending: Vec<InterestId>,
     pub(super) counters: Counters,
-    /// The memory of all waiting messages, and its limit.
+    /// Tracks the memory that all queued messages use. `buffer_bytes_max` is the limit.
     memory: Memory,
     buffer_bytes_max: usize,
     retained: Option<Retained>,
@@ -62,7 +62,7 @@ struct Connection {
     queue: Queue,
     /// Wakes the connection's task when `queue` gets messages.
     waker: Option<Waker>,
-    /// Messages that the connection has missed since the last report.
+    /// Number of messages that the hub has dropped from `queue` in the current metrics interval.
     missed: u64,
 }
 

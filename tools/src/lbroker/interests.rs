@@ -120,7 +120,7 @@ impl Interests {
         self.interests.get(interest.0).map_or(&[], |interest| &interest.connections)
     }
 
-    /// A number that changes when [`Interests::matching`] can return another result.
+    /// A version number of the interests. When it changes, cached results of [`Interests::matching`] are invalid.
     pub(super) fn changes(&self) -> u64 {
         self.changes
     }

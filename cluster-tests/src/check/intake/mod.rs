@@ -1,8 +1,8 @@
 //! The checker's first pass: it reads each record once, and routes the record to the checks that need it.
 //!
-//! Small facts stay in memory ([`Facts`]). Kinds of records that occur in large numbers go into [`Spools`], from which
-//! the checker later loads one portion at a time. Some rules need only one record, or two successive records of a
-//! session. The first pass checks these rules itself.
+//! Rare records, such as process starts, stay in memory ([`Facts`]). Frequent records go into [`Spools`], which
+//! overflow to disk. The checker later loads them one portion at a time. Some rules need only one record, or two
+//! successive records of a session. The first pass checks these rules itself.
 
 mod clients;
 mod groups;
@@ -30,7 +30,7 @@ pub(crate) struct Intake {
     pub(super) options: CheckOptions,
     pub(super) sources: Vec<String>,
     run: Option<Run>,
-    /// For each file: the name of the run that the file belongs to, and the record that contains this name.
+    /// The run name in each history file's header, and the header's location. All files must name the same run.
     heads: Vec<(String, Origin)>,
     clusters: Names,
     clusters_since: Vec<(Nanos, Origin)>,
@@ -179,8 +179,8 @@ impl Intake {
             return Err(Fault::SecondRun.into());
         }
         self.run = Some(run.clone());
-        // Insert at the front: `finish` takes the file and line of an invalid `run` record from the first entry of
-        // `heads`.
+        // `finish` expects the `run` record first in `heads`. It needs the record's location to report an invalid
+        // vbucket count.
         self.heads.insert(0, (run.run.clone(), origin));
         Ok(())
     }

@@ -30,7 +30,7 @@ impl AckedKept {
     }
 }
 
-/// The index of the node whose process is this member. `None` if the process is dead.
+/// The index of the node that runs the process `member`. `None` if the process is dead.
 fn lives(world: &World, member: Member) -> Option<usize> {
     world.nodes.iter().position(|node| node.is_running && node.member() == Some(member))
 }

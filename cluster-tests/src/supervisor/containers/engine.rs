@@ -25,7 +25,7 @@ pub enum NoEngine {
     /// `docker info` fails.
     #[error("no Docker engine here")]
     Docker,
-    /// Neither docker-compose nor the plugin exists.
+    /// Neither `docker-compose` nor `docker compose` works.
     #[error("no docker-compose here")]
     Compose,
 }

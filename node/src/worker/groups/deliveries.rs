@@ -187,7 +187,7 @@ impl Response {
 
     pub(super) fn push_gap(&mut self, vbucket: VBucketId, lineage: Lineage, gap: broky_group::Gap) {
         // The group merges gaps and does not keep their reasons, so infer the reason from the gap's length. A vbucket
-        // that loses all replicas continues at a far higher offset. No eviction causes such a long gap.
+        // that loses all replicas skips at least `COUNTED_GAP_MAX` offsets. An eviction never skips that many.
         let is_lost = gap.messages >= COUNTED_GAP_MAX;
         let reason = if is_lost { GapReason::Lost } else { GapReason::Evicted }.into();
         let (from, to) = (gap.from.0, gap.to.0);

@@ -49,7 +49,7 @@ const METRICS: [Metric; 7] = [
     ),
 ];
 
-/// Renders the metrics of all groups. Empty when there are none.
+/// Renders the metrics of at most [`GROUPS_MAX`] consumer groups. Without groups, the text is empty.
 pub(crate) fn render(mut groups: Vec<GroupReport>) -> String {
     groups.sort_by(|one, other| one.name.cmp(&other.name));
     groups.truncate(GROUPS_MAX);
