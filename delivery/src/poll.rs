@@ -4,9 +4,9 @@
 //! blocks, the reader uses the match results that the feed remembers. For older blocks, or when only a part of a block
 //! may be sent, the reader checks each message itself.
 //!
-//! A reader that keeps up gets one delivery per block: the block's own bytes if it wants all messages. A reader that is
-//! behind gets small deliveries joined ([`frame::join`]), because each frame costs the transport and the client more
-//! than its bytes do.
+//! A reader that keeps up gets one delivery per block: the block's own bytes if it wants all messages. For a reader
+//! that is behind, [`frame::join`] merges small deliveries into one frame. That saves the overhead per frame in the
+//! transport and the client.
 
 use broky_proto::error::Refusal;
 use broky_proto::frame;
@@ -45,16 +45,17 @@ pub enum Poll {
 
 /// One poll of a reader searches about this many bytes of old blocks: 1 MiB. Then the poll yields to other readers.
 pub(crate) const SCAN_BYTES_MAX: usize = 1 << 20;
-/// For a reader that is behind, deliveries below this size are copied into one frame. The copy costs no extra memory,
-/// because a transport needs about this many bytes of bookkeeping for each queued frame.
+/// For a reader that is behind, deliveries below this size are copied into one frame. This needs no more memory than
+/// separate frames, because each queued frame has about this many bytes of overhead.
 const SMALL_BYTES: usize = 256;
 /// Joined deliveries stay below this size: 16 KiB, the default limit of an HTTP/2 frame.
 const JOINED_BYTES_MAX: usize = 16 << 10;
-/// At least one in this many heartbeats carries cursors (the reader's positions), if the reader has caught up and the
-/// feeds have new blocks.
+/// A reader that has caught up gets its positions (cursors) at least once in this many heartbeats. If no block has
+/// arrived since the last cursors, heartbeats omit them.
 const CURSORS_EVERY_HEARTBEATS: u32 = 60;
 
-/// The result of reading one feed. `Yield` means that more blocks are left to search, but other readers come first.
+/// The result of reading one feed. `Yield` means that the search is unfinished, and pauses so that other readers can
+/// run.
 enum Step {
     Frame(Bytes),
     Nothing,
@@ -136,8 +137,8 @@ impl Reader<'_> {
         let moved = bytes.saturating_sub(heartbeats.cursors_at_bytes);
         let is_due =
             moved >= self.info.config.cursor_interval_bytes || heartbeats.since_cursors >= CURSORS_EVERY_HEARTBEATS;
-        // The cursors name the end of each vbucket, as this shard sees it. So send them only to a reader that is
-        // exactly there. A resuming reader may have read further at another node.
+        // The cursors are the end offsets of the vbuckets at this shard. So they are correct only for a reader that has
+        // caught up. They can be too low for a resuming reader, which may have read further at another node.
         if moved == 0
             || !is_due
             || !self.subscription.is_live()
@@ -221,8 +222,8 @@ impl Reader<'_> {
         }
     }
 
-    /// Joins a small delivery with the small ones that follow it in the feed. If none follows, returns `first`
-    /// unchanged. `held` is the newest block that the transport got before `first`.
+    /// Joins the small delivery `first` with the small ones that follow it in the feed. If none follows, returns
+    /// `first` unchanged. `held` is the value that `transport.holds` had before `first` was read.
     fn join_small(
         &mut self,
         feed: FeedId,
@@ -245,7 +246,8 @@ impl Reader<'_> {
         if parts.is_empty() {
             return (first.framed, messages);
         }
-        // The joined delivery is a copy: the transport holds none of these blocks.
+        // The joined delivery is a copy, so it keeps no block in memory. Restore `holds`, which `note_read` has
+        // advanced.
         self.subscription.transport.holds = held;
         (frame::join(&parts), messages)
     }
@@ -279,8 +281,8 @@ impl Reader<'_> {
     fn read_block(&mut self, feed: FeedId, seq: BlockSeq, skip: u32, looked: &mut usize) -> Option<Part> {
         let (subscription, interest) = (&*self.subscription, &*self.interest);
         let source = self.feeds.at_mut(feed);
-        // A deliberate bug that tests the simulator: the reader uses match results from before its interest existed.
-        // They do not include the interest, so the reader misses messages.
+        // `StaleMatches` is a deliberate bug that tests the simulator. The reader then uses cached matches that are
+        // older than its interest, and so misses messages.
         let is_since = interest.is_since(feed, seq) || Bug::StaleMatches.is_planted();
         let is_matched = is_since && source.remembers_matches(seq);
         let allowance = subscription.allowance();
@@ -289,8 +291,8 @@ impl Reader<'_> {
         let wants = resuming.map(|resuming| resuming.wants_at(feed, seq));
         let is_history = wants.is_some_and(|wants| wants.is_history);
         if let Some(gaps) = &slot.gaps {
-            // Skip gap notes from before the subscription opened. In those older blocks, the reader reads only this
-            // node's own logs, which have no holes.
+            // Skip gap notes from before the subscription opened. From that part of the feed, the reader takes only
+            // messages of this node's own replicas, and their logs have no holes.
             // `SkipGap` is a deliberate bug that tests the simulator: readers skip all gap notes.
             if is_history || Bug::SkipGap.is_planted() {
                 return None;

@@ -1,8 +1,9 @@
 //! Parts of blocks: copies of some of a block's messages.
 //!
 //! A block holds vbuckets with the same replicas, so in steady state it commits and is sent as a whole. But while the
-//! ISRs of its vbuckets differ, only some messages may commit. And when a follower truncates one log, only some
-//! messages remain. The shard then copies these messages into a *part*, which has its own buffer.
+//! ISRs of its vbuckets differ, only some messages may commit. And when a follower truncates one vbucket's log, only
+//! some messages remain. In both cases, the shard copies the committed or remaining messages into a *part*, which has
+//! its own buffer.
 
 use broky_delivery::{ArenaId, Block, Entry, Run, is_system_key};
 use broky_proto::frame::{PREFIX_LEN, prefix};
@@ -92,8 +93,9 @@ pub(crate) fn stored_of(encoded: &[u8]) -> impl Iterator<Item = StoredMessage<'_
     })
 }
 
-/// Returns the [`Origin`]s (producer and request) for a part of a block. `numbers` has the indices of the part's
-/// messages in the whole block, ascending. In the result, `Origin::first` is an index into the part.
+/// Returns the [`Origin`]s (producer and request) of messages that were copied from one block into a smaller one.
+/// `numbers` has their indices in the old block, ascending. In the result, `Origin::first` is an index into the new
+/// block.
 pub(crate) fn origins_of(origins: &[Origin], numbers: &[u32]) -> Vec<Origin> {
     let mut kept = Vec::new();
     let mut at = 0;

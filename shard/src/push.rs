@@ -33,7 +33,7 @@ pub fn shards_of(push: &Push, vbuckets: VBucketCount, shards: u16) -> Vec<ShardI
     (0..shards).zip(owners).filter(|(_, owns)| *owns).map(|(shard, _)| ShardId(shard)).collect()
 }
 
-/// A request while the shard stores its messages.
+/// The state of one push request while the shard stores its messages.
 struct Storing<'a> {
     now_unix_ns: i64,
     request: &'a [u8],
@@ -47,7 +47,7 @@ struct Storing<'a> {
 /// Whether the limit for the memory of retained values applies to a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ValueLimit {
-    /// The shard rejects values that do not fit.
+    /// The shard rejects retained values that would exceed the memory limit.
     Enforced,
     /// The shard stores retained values even beyond the limit. For the node's own records, which must not be rejected.
     Ignored,
@@ -56,9 +56,9 @@ pub enum ValueLimit {
 impl Shard {
     /// Stores those messages of a scanned request that this shard owns.
     ///
-    /// `request` holds the scanned bytes, and `now_unix_ns` is the wall clock. The outcome goes to `out.replies` under
-    /// `ticket`. With [`Acks::Committed`] this happens when all blocks with messages of the request are committed,
-    /// otherwise at once.
+    /// `request` holds the scanned bytes, and `now_unix_ns` is the wall clock. The shard adds a reply with `ticket` and
+    /// the outcome to `out.replies`. With [`Acks::Committed`] this happens when all blocks with messages of the request
+    /// are committed, otherwise at once.
     pub fn push(&mut self, now_unix_ns: i64, request: &[u8], push: &Push, ticket: Ticket, out: &mut Outbox) {
         self.push_with(ValueLimit::Enforced, now_unix_ns, request, push, ticket, out);
     }
@@ -127,8 +127,8 @@ impl Shard {
             && !self.has_room_for_values(storing.request.len())
     }
 
-    /// Stores consecutive messages of one vbucket one by one. Some may be duplicates, have to be rejected, or need a
-    /// new block.
+    /// The slow path: stores consecutive messages of a vbucket individually. It handles duplicates, rejections and a
+    /// full block.
     #[cold]
     fn store_each(&mut self, storing: &mut Storing<'_>, run: &[wire::Entry], vbucket: VBucketId, out: &mut Outbox) {
         let (set, lacks_room) = (self.writers.set_of(vbucket), self.lacks_room_for_values(storing));
@@ -145,7 +145,7 @@ impl Shard {
         }
     }
 
-    /// Remembers a message that was rejected because this shard does not know its leader epoch yet. If the shard
+    /// Remembers a rejected message if it was sent for a leader epoch that this shard does not know yet. If the shard
     /// becomes leader in that epoch, it rejects the producer's later messages until this one is resent. Returns false
     /// when `self.early` has no room for the message.
     fn note_early(&mut self, push: &Push, entry: &wire::Entry, epoch: Epoch, vbucket: VBucketId) -> bool {
@@ -237,8 +237,8 @@ impl Shard {
         }
     }
 
-    /// Makes the reply to a duplicate wait until the vbucket's stored messages are committed. The original message is
-    /// one of them.
+    /// Delays the reply to a duplicate message until the vbucket's newest block is committed. By then, the original
+    /// message is committed too.
     fn wait_for_last_of(&mut self, vbucket: VBucketId, set: SetId, waiter: Waiter) {
         let open = self.writers.open(set);
         let waiting = if open.has(vbucket) { Some(&mut open.waiting) } else { self.pending.last_of(vbucket) };
@@ -306,9 +306,9 @@ impl Storing<'_> {
     }
 }
 
-/// Rejects a message for a future leader epoch when the table of such rejections ([`crate::early`]) is full. After
-/// `NotLeader`, the forwarding node would resend the message, and later messages could overtake it. So the code is
-/// `Overloaded`, which that node reports to the producer.
+/// The rejection for a message that does not fit into the table of [`crate::early`]. The usual code `NotLeader` would
+/// make the forwarding node resend the message, and later messages could overtake it. So the code is `Overloaded`,
+/// which that node reports to the producer.
 fn forgotten(entry: &wire::Entry) -> Exception {
     let reason = "the node does not lead yet, and has rejected too many messages to remember them".to_owned();
     Exception { index: entry.index, kind: ExceptionKind::Rejected { code: ErrorCode::Overloaded, reason } }
@@ -320,7 +320,7 @@ fn room_needed(bytes: usize, messages: usize) -> usize {
     bytes + PREFIX_LEN * (1 + bytes / (DELIVERY_BYTES_MAX / 2))
 }
 
-/// Number of consecutive messages, from the one at `at` on, that go to one vbucket in one epoch.
+/// Number of consecutive messages that have the same vbucket and leader epoch, starting at `push.entries[at]`.
 #[inline]
 fn run_len(push: &Push, at: usize, vbuckets: VBucketCount) -> usize {
     let Some((first, rest)) = push.entries.get(at..).and_then(<[_]>::split_first) else { return 0 };
@@ -340,8 +340,9 @@ fn fits(run: &[wire::Entry], open: &OpenBlock) -> bool {
     open.len() + bytes <= DELIVERY_BYTES_MAX
 }
 
-/// Records where `count` consecutive messages are stored; the first one has the index `first` in its request. Records
-/// nothing for a duplicate that is so old that the replica no longer knows its epoch.
+/// Adds the positions of `count` consecutive messages to `outcome`. The messages start at the index `first` of the
+/// request, and at `offset` in the log. A very old duplicate gets no position, because the replica no longer knows the
+/// original's leader epoch.
 fn note_positions(
     outcome: &mut PartOutcome,
     (first, count): (u32, u32),

@@ -26,20 +26,21 @@ pub struct ShardStats {
     pub pushed_messages: u64,
     /// Messages that this shard copied from leaders, as a follower.
     pub replicated_messages: u64,
-    /// Messages that other nodes relayed for subscriptions at this node. Also includes messages that the shard copies
-    /// from its log, so that readers miss nothing when they switch from a relay to the local replica.
+    /// Messages that other nodes relayed for subscriptions at this node. When readers switch from a relay to the local
+    /// replica, they may lack some messages. The shard copies these from its log. This number includes those copies.
     pub relayed_messages: u64,
     /// Pushed messages that were not stored again, because an earlier attempt had stored them.
     pub duplicate_messages: u64,
     /// Pushed messages that this shard rejected.
     pub rejected_messages: u64,
-    /// Committed blocks, as leader or follower. When a block commits in parts, each part counts.
+    /// Blocks that this shard has committed, as leader or follower. A block that commits in parts adds one per part.
     pub blocks: u64,
     /// Bytes of the committed blocks that `blocks` counts.
     pub block_bytes: u64,
     /// Messages evicted from memory to stay within the budget.
     pub evicted_messages: u64,
-    /// Producers whose deduplication state the shard dropped to free memory. Their retries may be stored twice.
+    /// How often the shard dropped a producer's deduplication state to free memory. Retries of such a producer may be
+    /// stored twice.
     pub forgotten_producers: u64,
 }
 
@@ -70,7 +71,7 @@ pub struct Shard {
 pub(crate) struct Leading {
     /// Links to followers.
     pub(crate) sessions: Sessions,
-    /// The leader's state about its followers. It outlives the links to them.
+    /// The leader's state about each follower. This state remains when the link to the follower closes.
     pub(crate) followers: Followers,
 }
 

@@ -35,8 +35,8 @@ use crate::shard::Shard;
 /// then try another node.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// The state of this shard's request (*watch*) that a leader relays a vbucket. The fields are the link to the leader
-/// and the id of the request.
+/// The state of a *watch*: a request to a vbucket's leader to relay its messages to this shard. The fields are the link
+/// to the leader and the id of the watch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Source {
     None,
@@ -82,9 +82,9 @@ pub(crate) struct Upstreams {
     asked: BTreeMap<u64, Asked>,
     names: FxHashMap<InterestKey, u64>,
     next_name: u64,
-    /// Number of interests without key partitions. These interests can match messages in every vbucket.
+    /// Number of interests that do not filter by key_partition. These interests can match messages in every vbucket.
     wide: usize,
-    /// By vbucket: the number of interests that name a key partition of this vbucket.
+    /// For each vbucket: the number of interests with a key_partition filter that selects this vbucket.
     narrow: VBucketMap<u32>,
     sources: VBucketMap<Source>,
     /// Per vbucket: since when readers have waited for it. Readers wait while no node relays the vbucket and this node
@@ -163,7 +163,7 @@ impl Shard {
         self.cluster.assignment(vbucket).leader.filter(|leader| *leader != self.config.me)
     }
 
-    /// Handles the interests that began or ended at `from`, a shard of this node.
+    /// Handles the notice that shard `from` of this node has added or removed interests.
     pub(crate) fn handle_wants(&mut self, from: ShardId, wants: Vec<Want>, out: &mut Outbox) {
         let were_here = self.upstreams.is_read();
         for want in wants {
@@ -249,8 +249,8 @@ impl Shard {
                 self.leave_source(vbucket, out);
             }
         }
-        // Subscriptions wait until every link has confirmed their interest. Count the closed link as confirmed: its
-        // replacement gets all interests before it relays a message.
+        // A subscription waits until the leaders on all links have confirmed its interest. Stop waiting for the closed
+        // link. That is safe, because a new link gets all interests before it relays a message.
         for name in self.upstreams.asked.keys().copied().collect::<Vec<_>>() {
             self.note_answered(name, id, out);
         }
@@ -273,8 +273,8 @@ impl Shard {
         *self.upstreams.sources.at_mut(vbucket) = Source::None;
     }
 
-    /// Asks the current leader of each needed vbucket to relay it (*watches* the vbucket there). Ends outdated
-    /// requests.
+    /// Asks the current leader of each needed vbucket to relay it. Cancels relays from former leaders, and relays that
+    /// are no longer needed.
     pub(crate) fn rewatch(&mut self, out: &mut Outbox) {
         self.upstreams.lacks_vbuckets = false;
         if self.upstreams.asked.is_empty() && self.upstreams.links.is_empty() {
@@ -297,8 +297,8 @@ impl Shard {
                     let name = self.upstreams.next_name;
                     *self.upstreams.sources.at_mut(vbucket) = Source::Asked(link, name);
                     let view = self.delivery.feeds().view(vbucket);
-                    // A planted bug that tests the simulator: this node does not tell the new leader at which offset to
-                    // continue. So the leader relays only the messages that it commits later.
+                    // A deliberate bug that tests the simulator: this node does not tell the new leader at which offset
+                    // to continue. The leader then relays only new messages, and readers can miss earlier ones.
                     let is_forgotten = Bug::RelayWithoutPosition.is_planted();
                     let has_position = view.is_relayed() && !is_forgotten;
                     let (lineage, offset) = (view.seen().lineage().0, view.seen().end().0);
@@ -393,8 +393,8 @@ impl Shard {
         Ok(())
     }
 
-    /// Returns the frame's offset ranges for the vbuckets that this shard still receives on link `id`. Also returns
-    /// whether these are all of the frame's ranges.
+    /// Returns the offset ranges in `spans`, without the vbuckets that link `id` no longer relays. The flag is true if
+    /// no range was removed.
     fn attached_spans(&self, id: UpstreamId, spans: &Spans) -> Result<(Vec<Span>, bool), PeerError> {
         let mut spans = spans.all(self.config.vbuckets)?;
         let all = spans.len();
@@ -414,7 +414,7 @@ impl Shard {
         Ok(())
     }
 
-    /// Moves readers past ranges of offsets that hold no message for them.
+    /// Advances the relayed vbuckets to the ends of `spans`. No reader at this node wants a message in these ranges.
     fn skip_spans(&mut self, spans: Vec<Span>, out: &mut Outbox) {
         for Span { vbucket, end, .. } in spans {
             self.delivery.view_mut(vbucket).pass_relayed_to(end);
@@ -430,8 +430,8 @@ impl Shard {
         }
         let mut runs = Vec::with_capacity(spans.len());
         for Span { vbucket, first, end } in &spans {
-            // The range includes the offsets of messages that the leader did not relay, so its length can exceed
-            // `Run::count`, a `u32`. Keep only the last `u32::MAX` offsets.
+            // The range also covers messages that the leader filtered out, so its length may not fit into a `u32`. The
+            // run gets the last `u32::MAX` offsets at most, and readers skip the earlier ones.
             let first = Offset(first.0.max(end.0.saturating_sub(u64::from(u32::MAX))));
             #[expect(clippy::cast_possible_truncation, reason = "just made to fit")]
             let count = (end.0 - first.0) as u32;

@@ -149,7 +149,8 @@ pub(crate) enum ReadFrom {
 }
 
 impl ReadFrom {
-    /// Whether subscribers may read from a node. `is_leader` says whether the node leads the first key.
+    /// Whether subscribers may read from a node. `is_leader` says whether the node leads the vbucket of the benchmark's
+    /// first key.
     pub(crate) fn fits(self, is_leader: bool) -> bool {
         match self {
             Self::Any => true,

@@ -11,8 +11,8 @@ use super::units::{narrow, wide};
 
 /// Length of an encoded [`Stamp`], in bytes.
 pub(crate) const STAMP_BYTES: usize = 16;
-/// A subscriber remembers at most this many ranges of skipped messages, to tell late messages from repeated ones. A
-/// late message whose range is not remembered counts as repeated.
+/// A subscriber remembers at most this many ranges of skipped messages, to tell late messages from duplicates. A late
+/// message outside these ranges is reported as a duplicate.
 const HOLES_MAX: usize = 1024;
 
 /// The stamp of a benchmark message: the first bytes of its payload, in little endian. They are: u16 publisher, u16
@@ -22,7 +22,7 @@ pub(crate) struct Stamp {
     pub(crate) publisher: u16,
     pub(crate) key: u16,
     /// Number of this message among those with the same publisher and key. The number wraps around, so the checker
-    /// compares only distances.
+    /// compares two numbers with a wrapping subtraction.
     pub(crate) sequence: u32,
     pub(crate) intended_ns: u64,
 }
@@ -61,7 +61,7 @@ pub(crate) struct Findings {
     pub(crate) foreign: u64,
 }
 
-/// A range of skipped messages, which may still arrive. `slot` is the index of their publisher and key in
+/// A range of skipped sequence numbers of one publisher and key. The messages may still arrive. `slot` is an index into
 /// `Checker::expected`.
 #[derive(Clone, Copy, Debug)]
 struct Hole {
@@ -74,7 +74,7 @@ struct Hole {
 /// messages in flight.
 const AHEAD_MAX: u32 = 1 << 26;
 
-/// The messages with one publisher and key that the members of a consumer group have received.
+/// Tracks which sequence numbers a consumer group has received, for one pair of publisher and key.
 #[derive(Clone, Default)]
 struct AnyOrder {
     /// The first sequence number that is missing.
@@ -85,8 +85,8 @@ struct AnyOrder {
 }
 
 impl AnyOrder {
-    /// Adds a message. Returns how far `missing` has moved, or `None` if the message is a repetition or from another
-    /// run.
+    /// Records the arrival of a message. Returns by how much `missing` has advanced. Returns `None` if the message is a
+    /// duplicate, or comes from another benchmark run.
     fn add(&mut self, sequence: u32) -> Option<u64> {
         let ahead = sequence.wrapping_sub(self.missing);
         if ahead >= AHEAD_MAX {
@@ -127,7 +127,7 @@ impl Checker {
         Self { keys, expected, any_order: Box::default(), holes: Vec::new(), passed: 0 }
     }
 
-    /// A checker for the members of a group, which accepts the messages in any order.
+    /// A checker that accepts messages in any order, for a consumer group.
     pub(crate) fn in_any_order(publishers: usize, keys: usize) -> Self {
         let any_order = vec![AnyOrder::default(); publishers * keys].into();
         Self { keys, expected: Box::default(), any_order, holes: Vec::new(), passed: 0 }

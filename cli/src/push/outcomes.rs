@@ -16,8 +16,8 @@ use tokio::time::Instant;
 use super::failed::FailedFile;
 use crate::say::say;
 
-/// After queuing this many bytes, `push` removes all committed messages from its queue. At other times, it removes
-/// messages only from the front.
+/// Each time that this many bytes were queued, `broky push` sweeps all committed messages out of its queue. Between
+/// sweeps, messages leave only at the front, so one retried message holds back all later ones.
 const QUEUED_BYTES_MAX: usize = 32 << 20;
 /// Number of failure lines to show. Consecutive messages that failed for the same reason share a line.
 const SHOWN_MAX: u64 = 10;
@@ -39,12 +39,12 @@ pub(super) struct Outcomes<'a> {
 struct Inner {
     /// Messages in the order of stdin, beginning with the oldest one without an outcome.
     waiting: VecDeque<Waiting>,
-    /// Bytes that were added to `waiting` since committed messages were last removed from the middle of that queue.
+    /// Bytes added to `waiting` since the last sweep for committed messages (see [`QUEUED_BYTES_MAX`]).
     queued_bytes: usize,
     /// Number of messages that `push` rejected before the producer sent them.
     refused: u64,
-    /// The latest consecutive messages that failed for the same reason. The user does not see them yet, because the
-    /// next message may fail for this reason too.
+    /// The latest consecutive messages that failed for the same reason. Their error line is not printed yet, because
+    /// the next failure may belong on the same line.
     run: Option<Run>,
     runs: u64,
     /// Number of failed messages that were not shown, because of [`SHOWN_MAX`].
@@ -54,8 +54,8 @@ struct Inner {
     committed: u64,
     /// When `push` last checked the outcomes of its messages.
     looked: Instant,
-    /// When a node last answered, rounded down to the check before that answer. Initially, the start of the command.
-    /// The timeout for unreachable nodes starts at this time.
+    /// The start of the timeout for unreachable nodes. Initially, this is the start of the command. Each answer from a
+    /// node sets this field to the value of `looked`.
     answered: Instant,
     /// Whether the user has been told why no message is committed.
     is_wait_told: bool,
@@ -131,8 +131,8 @@ impl<'a> Outcomes<'a> {
         self.inner.borrow_mut().settle(self.producer.summary().committed);
     }
 
-    /// Collects outcomes regularly, until no node has answered for the whole timeout. Returns the error of the last
-    /// message that timed out.
+    /// Collects outcomes regularly, until no node has answered for the whole delivery timeout. Returns the error of the
+    /// last message that timed out.
     pub(super) async fn until_unreachable(&self) -> PushError {
         loop {
             tokio::time::sleep(LOOK_EVERY).await;
@@ -155,16 +155,16 @@ impl<'a> Outcomes<'a> {
         }
     }
 
-    /// If no node has answered for the whole timeout, returns the error of the last message that timed out.
+    /// If no node has answered for the whole delivery timeout, returns the error of the last message that timed out.
     pub(super) fn unreachable(&self) -> Option<PushError> {
         let inner = self.inner.borrow();
         let is_silent = inner.answered.elapsed() >= self.timeout;
         inner.unanswered.clone().filter(|_| is_silent)
     }
 
-    /// Returns the final counts, and reports how many failures were not shown. `pushed` is the total number of
-    /// messages, and is `Some` only if `push` stopped waiting for outcomes. Messages without an outcome then count as
-    /// unknown.
+    /// Returns the number of messages with each outcome, and prints how many failures were not shown. If the command
+    /// has stopped waiting for outcomes, pass the total number of messages as `pushed`. Messages without an outcome are
+    /// then reported as unknown.
     pub(super) fn report(&self, settled: &FlushSummary, pushed: Option<u64>) -> FlushSummary {
         let mut inner = self.inner.borrow_mut();
         while let Some(waiting) = inner.waiting.pop_front() {
@@ -241,8 +241,9 @@ impl Inner {
         None
     }
 
-    /// Records that a node has answered since the last check. The exact time is unknown, so this uses the time of that
-    /// check. With a later time, a message could time out before [`Outcomes::unreachable`] reports the silence.
+    /// Restarts the timeout for unreachable nodes, because a node has answered since the last check. The exact time of
+    /// the answer is unknown, so the timeout starts at that check. With a later start, a message could time out while
+    /// [`Outcomes::unreachable`] still returns `None`.
     fn handle_answer(&mut self) {
         self.answered = self.looked;
         self.unanswered = None;
@@ -251,8 +252,8 @@ impl Inner {
 
     fn note_error(&mut self, error: &PushError) {
         match error {
-            // Treat these errors as no answer. That includes retriable rejections until the timeout, because the
-            // rejecting node may be shutting down.
+            // These errors do not reset the timeout for unreachable nodes. Even a retriable rejection does not, because
+            // it may come from a node that is shutting down.
             PushError::Rejected { retry: true, .. } | PushError::NotSent { .. } | PushError::Unknown { .. } => {
                 self.unanswered = Some(error.clone());
             }

@@ -27,7 +27,8 @@ const CHECK_EVERY: Duration = Duration::from_millis(50);
 pub(super) struct Then {
     /// The result of the command, once it has ended. `None` when there is no running command.
     ended: Option<oneshot::Receiver<io::Result<ExitStatus>>>,
-    /// The processes that [`Then::stop`] ends. `None` without `--exclusive`, and after the command has succeeded.
+    /// The command's processes, for [`Then::stop`]. They are tracked only with `--exclusive`, and only until the
+    /// command has succeeded.
     processes: Option<ProcessTree>,
 }
 
@@ -71,7 +72,7 @@ impl Then {
             Ending::Interrupt => Signal::INT,
             Ending::Terminate => Signal::TERM,
         };
-        // Send SIGKILL only when `sub` receives a third signal, because programs such as `timeout` signal twice.
+        // Programs such as `timeout` send their signal twice. So `sub` escalates to SIGKILL only at the third signal.
         for (signal, next) in [(first, "SIGTERM"), (Signal::TERM, "SIGKILL")] {
             if self.is_gone(&mut processes) {
                 return;

@@ -1,4 +1,5 @@
-//! The state that a member shares with its messages, its background task, and the request body of its stream.
+//! The shared state of a consumer group member. The member, each [`GroupMessage`], the background task and the stream's
+//! request body all use it.
 //!
 //! Settlements wait in the [`Ledger`] until the transport can send. So one request contains many of them. Received
 //! messages wait in this state until the application takes them. The credit limits their number.
@@ -32,7 +33,7 @@ const HELD_MAX: usize = 65_536;
 pub(crate) struct Session {
     state: Mutex<State>,
     phase: watch::Sender<Phase>,
-    /// Whether the group has a dead letter key.
+    /// Whether the group has a key to which it pushes dead letters.
     pub(super) has_dead_letters: bool,
 }
 
@@ -57,14 +58,14 @@ enum LastRequest {
 #[derive(Default)]
 struct State {
     ledger: Ledger,
-    /// Number of streams so far. Each request body has the number of its stream. When a newer stream begins, the older
-    /// body ends.
+    /// The number of the current stream. It rises with each reconnect. A request body ([`Requests`]) with an older
+    /// number ends.
     stream: u64,
     join: Option<Bytes>,
     /// The coordinator's epoch. `None` until the coordinator has confirmed the current stream.
     epoch: Option<Epoch>,
     cluster: Option<ClusterId>,
-    /// The lineage of the vbucket with the group's records, once a coordinator has reported it.
+    /// The lineage of the vbucket that stores the group's records. `None` until a coordinator has reported it.
     lineage: Option<Lineage>,
     unstored: Unstored,
     messages: VecDeque<Delivered>,
@@ -100,8 +101,8 @@ impl Session {
         Self { state: Mutex::new(state), phase: watch::Sender::new(Phase::Active), has_dead_letters }
     }
 
-    /// Begins a stream, and returns its request body. The first request is `join`, with the messages that the member
-    /// holds.
+    /// Begins a stream, and returns its request body. The first request is `join`, extended by a list of the messages
+    /// that the member still holds.
     pub(super) fn begin(self: &Arc<Self>, join: &Join) -> Requests {
         let (body, stream) = {
             let mut state = self.lock();
@@ -264,8 +265,8 @@ impl State {
         Ok(())
     }
 
-    /// Returns an error when the group's stored progress was lost since the member's previous join. That shows as a new
-    /// cluster id, or as a new lineage of the vbucket with the group's records.
+    /// Returns an error if the group has lost its stored progress since the member's previous join. After such a loss,
+    /// the cluster has a new id, or the vbucket that stores the progress has a new lineage.
     fn loss(&self, cluster: ClusterId, lineage: Option<Lineage>) -> Option<GroupError> {
         if self.cluster.is_some_and(|known| known != cluster) {
             return Some(GroupError::ClusterLost);
@@ -273,8 +274,9 @@ impl State {
         (self.lineage? != lineage?).then_some(GroupError::PositionLost)
     }
 
-    /// Makes the next request tell the coordinator that the member leaves. That request nacks only unsettled messages
-    /// that the application has taken. So the deliveries still in the queue do not count towards `max_attempts`.
+    /// Makes the next request tell the coordinator that the member leaves. That request nacks the unsettled messages
+    /// that the application has taken. Messages still in the queue get no nack, so they use up none of their
+    /// `max_attempts`.
     fn prepare_leave(&mut self) {
         if !self.is_over && self.last_request == LastRequest::NotDue {
             self.messages.iter().for_each(|waiting| self.ledger.forget(waiting.delivery));
@@ -320,8 +322,8 @@ impl Outgoing for Requests {
             return Poll::Ready(Some(join));
         }
         if std::mem::take(&mut state.is_woken_to_settle) {
-            // Let the other ready tasks run before this task sends the settlements. Then sending them does not delay
-            // the application's next push, and more settlements share a request.
+            // Yield before sending the settlements. This lets the application's next push go first, and lets more
+            // settlements share a request.
             ready!(pin!(tokio::task::yield_now()).poll(cx));
         }
         if let Some(request) = state.next_request() {

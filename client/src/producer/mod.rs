@@ -121,7 +121,7 @@ impl Producer {
         self.lanes.flush().await
     }
 
-    /// The counts of settled messages since the producer was created.
+    /// The number of messages with each outcome since the producer was created.
     #[must_use]
     pub fn summary(&self) -> FlushSummary {
         self.lanes.summary()
@@ -160,8 +160,8 @@ impl Producer {
         Ok(handle)
     }
 
-    /// Encodes the message into the open batch. This function is not async, so that the encoder's fields stay in
-    /// registers. Across an await they would be stored in the future, for every message.
+    /// Encodes the message into the open batch. This function is not async, for speed. Local variables that live across
+    /// an await are stored in the future, and cannot stay in registers.
     #[inline]
     fn append<T>(
         &self,

@@ -48,7 +48,7 @@ pub(super) struct Intake {
 }
 
 impl Intake {
-    /// Pass `awaits_latest` if the subscription starts with the retained values.
+    /// Set `awaits_latest` to true if the subscription starts with the retained values.
     pub(super) fn new(cursors: Cursors, awaits_latest: bool) -> Self {
         Self { cursors, is_confirmed: false, wants_progress: false, awaits_latest, expired: 0, spare: Arc::default() }
     }
@@ -124,7 +124,7 @@ impl Intake {
         batch.entries.retain(|Entry { fields, is_retained, .. }| {
             *is_retained || self.cursors.admit(fields.vbucket, fields.epoch, fields.offset) == Admission::Fresh
         });
-        // The node's cursors are after all messages of the delivery. Ignore them when a message is damaged, because a
+        // The delivery's cursors point past all its messages. Ignore the cursors when a message is damaged, because a
         // resume must start at that message.
         if !is_damaged {
             rest.cursors.iter().for_each(|cursor| self.cursors.apply_cursor(cursor));
@@ -145,8 +145,8 @@ impl Intake {
         let gaps = left.iter().flat_map(|(batch, gap, _)| batch.gaps.iter().skip(*gap).rev());
         let gaps = gaps.map(|(gap, before)| (gap.vbucket, *before));
         let messages = left.iter().flat_map(|(batch, _, message)| batch.entries.iter().skip(*message).rev());
-        // `Cursors::positions` uses the last position that it gets for a vbucket. The earliest position must win, so
-        // the order is reversed: messages from the last to the first, then gaps.
+        // Each vbucket must resume at its first unread gap or message. `Cursors::positions` keeps the last position
+        // that it gets for a vbucket. So pass the unread items in reverse order: first the messages, then the gaps.
         self.cursors.positions(messages.filter_map(|entry| self.before(entry)).chain(gaps))
     }
 

@@ -60,7 +60,8 @@ macro_rules! events {
 events! {
     /// The header of the run. It is the first record in one of the history files.
     Run(Run),
-    /// The first record of each file that does not contain the run's header. It names the run that the file belongs to.
+    /// Names the run that a file belongs to. Every file begins with this record, except the file that begins with
+    /// `Run`.
     File(FileHead),
     /// A client pushes a message.
     PushInvoke(PushInvoke<'a>),

@@ -116,7 +116,7 @@ fn malformed(path: &Path, line: u64, words: String) -> HistoryError {
     HistoryError::Malformed { path: path.to_owned(), line, words }
 }
 
-/// Describes the fault in a line, with its column.
+/// Formats a JSON error with its column, but without a line number.
 fn words_of(error: &serde_json::Error) -> String {
     let words = error.to_string();
     // Each line is parsed alone, so serde_json always reports line 1.

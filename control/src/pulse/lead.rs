@@ -19,7 +19,8 @@ use crate::timing;
 
 /// The raft leader begins to send pulses only after its vote, log and cluster map have been unchanged for this long.
 const STABLE: Duration = Duration::from_secs(1);
-/// When pulses fail soon after their start, the pause before the next attempt doubles, up to this length.
+/// The longest pause before the raft leader tries quiet mode again. The pause doubles each time that an attempt fails
+/// early.
 const PAUSE_MAX: Duration = Duration::from_secs(16);
 
 /// The leader's connection for pulses to one node.
@@ -41,7 +42,8 @@ pub(crate) async fn keep_pulsing(shared: Arc<Shared>, group: Arc<Group>) {
         };
         let (begun, mut metrics) = (Instant::now(), group.raft.metrics());
         pause = tokio::select! {
-            // A pulse tells followers that `offer` still holds, so check for a change before the next pulse.
+            // A pulse tells followers that the raft state in `offer` is unchanged. So poll for a change first, before
+            // another pulse is sent.
             biased;
             _ = metrics.wait_for(|metrics| !offer.matches(metrics)) => STABLE,
             Err(error) = pulse(&shared, &group, offer) => {
@@ -54,8 +56,8 @@ pub(crate) async fn keep_pulsing(shared: Arc<Shared>, group: Arc<Group>) {
     }
 }
 
-/// The raft state that pulses would confirm. `None` unless this process is the raft leader, and every node is alive and
-/// has the whole raft log.
+/// The state that the raft leader announces before it sends pulses. `None` unless this process is the raft leader, all
+/// nodes are alive, and all have the whole raft log.
 fn offer(shared: &Shared, group: &Group) -> Option<Offer> {
     let (metrics, map) = (group.metrics(), shared.node.map());
     let offer = Offer { group: group.id, vote: metrics.vote, last: metrics.last_applied?, map: map.version() };
@@ -79,7 +81,8 @@ async fn pulse(shared: &Arc<Shared>, group: &Group, offer: Offer) -> io::Result<
     exchange(shared, &mut followers, &offer.encode()?, sent).await?;
     let quiet = shared.quiet.begin(&group.raft).ok_or(io::ErrorKind::ResourceBusy)?;
     while !shared.node.has_ended() {
-        // A pulse carries the duration of the previous exchange, in milliseconds and rounded up.
+        // The pulse's byte says how long the leader waited for all answers in the previous round, in milliseconds and
+        // rounded up.
         let millis = u8::try_from(sent.elapsed().as_millis() + 1).map_err(|_| io::ErrorKind::TimedOut)?;
         group.note_followed_by_all(sent);
         quiet.note_pulse(sent);
@@ -116,8 +119,8 @@ async fn exchange(shared: &Arc<Shared>, followers: &mut [Follower], bytes: &[u8]
             Ok(Ok(_)) => shared.evidence.note_heard(follower.member),
             Ok(Err(error)) => return Err(error),
             Err(late) => {
-                // The follower may still be reachable through a third node. In quiet mode, no other request would
-                // start the search for such a path.
+                // The follower may still be reachable through a third node, so search for such a path. A timed-out
+                // request normally starts this search, but quiet mode sends only pulses.
                 if shared.quiet.is_on() {
                     shared.note_silence(&follower.address, Use::Raft);
                 }

@@ -8,7 +8,8 @@ use smallvec::SmallVec;
 
 use super::text_map::Slot;
 
-/// A set of values, ascending. Most patterns have one or two values, which need no allocation.
+/// The sorted values that the index stores for one pattern, such as interest ids. Most patterns have one or two values,
+/// which need no allocation.
 #[derive(Debug)]
 pub(super) struct Values<V>(SmallVec<[V; 2]>);
 
@@ -49,13 +50,14 @@ impl<V: Copy + Ord> Slot for Values<V> {
     }
 }
 
-/// Collects the values that match one key, at the end of a vector. The vector may already hold other values.
+/// Collects the values of all patterns that match one message key. Appends them to a vector, which may already hold
+/// other values.
 pub(super) struct Hits<'a, V> {
     out: &'a mut Vec<V>,
-    /// The index in `out` at which the values of this key begin.
+    /// The length that `out` had before this lookup.
     start: usize,
-    /// Number of values from `start` on that are already sorted and distinct. `add` keeps a long list of values there,
-    /// so that `finish` has few values to sort.
+    /// The length of the sorted, duplicate-free list that begins at `out[start]`. `finish` sorts only the values after
+    /// this list.
     sorted: usize,
 }
 

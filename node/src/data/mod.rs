@@ -30,7 +30,7 @@ pub(crate) enum Method {
     Forward,
     /// Deliveries, read from the leader of a vbucket.
     Relay,
-    /// Messages from before a subscription opened, read for that subscription from the leader of a vbucket.
+    /// Older messages that a new subscription asks for, read from the leader of a vbucket.
     History,
     /// The `Consume` call of a consumer group's member, relayed to the group's coordinator.
     Consume,

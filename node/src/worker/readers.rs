@@ -39,8 +39,8 @@ struct Taken {
     messages: u64,
     /// The broker's timestamp of the newest message that the client's program has taken, in Unix nanoseconds.
     ts_broker: i64,
-    /// When sent messages began to wait for the client's program, in nanoseconds since the Unix epoch. `None` when the
-    /// program has taken all sent messages.
+    /// The time since which the client has had unread messages, in Unix nanoseconds. `None` when the client's program
+    /// has taken all sent messages.
     waiting_since: Option<i64>,
 }
 
@@ -63,8 +63,8 @@ pub(crate) struct ReaderReport {
     delivered_messages: u64,
     pub(crate) missed_messages: u64,
     connected_seconds: f64,
-    /// When the report lists the subscribers of one key: the reader's next offset in that key's vbucket. Otherwise
-    /// `None`.
+    /// Set only when the operator asks for the subscribers of one key. It is the reader's next offset in that key's
+    /// vbucket.
     #[serde(skip_serializing_if = "Option::is_none")]
     offset: Option<u64>,
 }
@@ -169,7 +169,8 @@ impl Readers {
         });
     }
 
-    /// Records that a frame was sent to a subscription. Its messages count as lag until the client reports progress.
+    /// Call this after sending a frame to a subscriber. If the client had taken all earlier messages, records that it
+    /// has unread messages from now on.
     pub(super) fn note_sent(&self, delivery: &Delivery, id: SubscriptionId) {
         let mut readers = self.table.borrow_mut();
         let taken = readers.get_mut(id.index()).and_then(|reader| reader.taken.as_mut());
@@ -187,7 +188,8 @@ impl Readers {
         lags.map(|(messages_max, seconds_max)| Lag { messages_max, seconds_max }).fold(Lag::default(), Lag::max)
     }
 
-    /// All subscribers, or those that get messages with this key and key_partition.
+    /// Describes this worker's subscribers. If `asked` has a key and a key_partition, includes only the subscribers
+    /// that would receive such a message.
     pub(super) fn report(&self, shard: &Shard, clients: &Clients, asked: Option<&(Bytes, Bytes)>) -> Vec<ReaderReport> {
         let now = now_unix_ns();
         let delivery = shard.delivery();
@@ -224,7 +226,8 @@ fn lag(reader: Option<&Reader>, progress: &ReaderProgress, now: i64) -> (u64, f6
     let taken = reader.and_then(|reader| reader.taken.as_ref());
     let waiting = taken.map_or(0, |taken| progress.sent_messages.saturating_sub(taken.messages));
     let waiting_since = taken.and_then(|taken| taken.waiting_since.map(|since| since.max(taken.ts_broker)));
-    // The oldest unread message determines the lag. Prefer sent messages, which are older than unsent ones.
+    // The lag in seconds is the age of the oldest unread message. Messages that wait at the client are older than
+    // unsent ones, so check them first.
     let since = waiting_since.filter(|_| waiting > 0).or(progress.unread_since);
     #[expect(clippy::cast_precision_loss, reason = "shown with three digits")]
     let seconds = since.map_or(0.0, |since| now.saturating_sub(since).max(0) as f64 / 1e9);

@@ -42,8 +42,9 @@ impl Draft<'_> {
         }
     }
 
-    /// Moves one leadership to the node `to`, from a node that leads more than `over` vbuckets. The move can run along
-    /// a chain of nodes, each of which takes one vbucket and gives up another. Returns false when no such chain exists.
+    /// Makes the node `to` lead one more vbucket, and an overloaded node one fewer. A node is overloaded if it leads
+    /// more than `over` vbuckets. If the two share no suitable vbucket, intermediate nodes each take one leadership and
+    /// give up another. Returns false when no such chain exists.
     fn pass_leadership(&mut self, to: Seat, over: u64) -> bool {
         let has_spare = |seat: Seat| self.lead_load(seat) > over;
         let givers = |next: Seat| {

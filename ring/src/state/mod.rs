@@ -1,4 +1,4 @@
-//! The replicated state of the cluster: the state machine behind the control log.
+//! The replicated state of the cluster: the state machine behind the control plane's raft log.
 //!
 //! Raft orders the commands, and this machine alone defines their effects. It is total: any command in any state has a
 //! typed outcome, and none panics. It is also pure, so all nodes that applied the same entries hold the same state. Its
@@ -6,15 +6,16 @@
 //! that could restart (KIP-903).
 //!
 //! Every change of a vbucket goes through `ClusterState::edit`. This function elects a leader if possible, updates the
-//! ISR and the eligible processes, and sets the version of the changed vbucket. So a single log entry that fences or
-//! registers a process updates all vbuckets at once.
+//! ISR and the other electable replicas (KIP-966), and sets the version of the changed vbucket. So a single log entry
+//! that fences or registers a process updates all vbuckets at once.
 //!
 //! The effect of a command is part of the cluster's protocol, because nodes of different versions apply the same log.
 //! To change the effect of a command, add a new command. The placement algorithm may change freely, because commands
 //! contain its result.
 //!
 //! One file per concern: `configure`, `register`, `liveness`, `membership`, `isr`, `lead`, `reassign`, `moves`.
-//! `election` elects leaders, `proposals` plans moves, `doubt` handles lost entries, and `invariants` checks the state.
+//! `election` elects leaders, `proposals` plans moves, `doubt` handles lost raft entries, and `invariants` checks the
+//! state.
 
 mod configure;
 mod doubt;
@@ -51,12 +52,12 @@ pub use register::{NAME_BYTES_MAX, NODES_MAX, RegisterRefusal, Registration};
 
 use election::Tally;
 
-/// The state of the cluster after all entries of the control log up to `applied`.
+/// The state of the cluster after all raft entries up to the index `applied`.
 #[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 pub struct ClusterState {
     map: ClusterMap,
     applied: LogIndex,
-    /// The number of nodes that must register before the first placement.
+    /// The number of nodes that must register before the cluster first assigns vbuckets to nodes.
     expect: u16,
     /// The highest node id that was ever assigned.
     last_node: NodeId,
@@ -73,7 +74,7 @@ pub struct BatchRefusal {
 }
 
 impl ClusterState {
-    /// The state of a cluster before the first entry of the control log.
+    /// The state of a cluster before the first raft entry.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
@@ -104,8 +105,8 @@ impl ClusterState {
         self.map.copies.capped(self.staying().count())
     }
 
-    /// Applies the entry at `index`. The index must be above those of all applied entries. A rejected command changes
-    /// nothing but [`applied`](Self::applied), except that a rejected ISR change can raise the ISR version.
+    /// Applies the raft entry at `index`. The index must be above those of all applied entries. A rejected command
+    /// normally changes only [`applied`](Self::applied). A rejected ISR change can also raise the ISR version.
     pub fn apply(&mut self, index: LogIndex, command: Command) -> Outcome {
         if index <= self.applied {
             return Outcome::StaleIndex { applied: self.applied };
@@ -144,7 +145,7 @@ impl ClusterState {
         }
     }
 
-    /// The map version for changes by the raft entry that is being applied: the index of that entry.
+    /// The new version of a changed map: the index of the raft entry that is being applied.
     fn version(&self) -> MapVersion {
         MapVersion(self.applied.0)
     }

@@ -1,4 +1,4 @@
-//! The messages of `submsg` on stderr: lost lines, and a lost connection.
+//! The warnings that the `submsg` tool prints on stderr when it misses lines or loses its connection.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,7 @@ const OUTAGE_MIN: Duration = Duration::from_secs(1);
 pub(crate) struct Notices {
     /// The nodes evicted at most this many lines before this reader got them.
     evicted_lines: u64,
-    /// Whether nodes died with lines that no other node had.
+    /// Whether lines were lost because all nodes that held them died.
     are_nodes_lost: bool,
     /// Whether a new cluster has replaced the old one.
     is_cluster_lost: bool,

@@ -2,9 +2,9 @@
 //! after a leader change.
 //!
 //! This module does no I/O. The cluster map says which node leads a vbucket: the *destination* of its messages. The
-//! *pin* of a vbucket records the lane that its latest messages took, and the [mark](super::Window::mark) that tells
-//! when they are settled. Until then the vbucket stays in that lane, because in another lane later messages could
-//! overtake earlier ones.
+//! *pin* of a vbucket records the lane that its latest messages took. It also records a [mark](super::Window::mark):
+//! the number of the first batch after these messages. The vbucket stays in that lane until all batches before the mark
+//! are settled. In another lane, later messages could overtake earlier ones.
 //!
 //! A pin has a mark and not a count of unsettled messages, so that settling a message costs nothing here. In return a
 //! pin lasts until all earlier messages of the lane are settled, also those of other vbuckets. Answers come in order,
@@ -27,15 +27,15 @@ use crate::topology::Topology;
 /// destination has its own lane.
 #[derive(Debug)]
 pub(super) struct Destination {
-    /// `host:port`. The address identifies the node, because lanes connect to addresses.
+    /// The node's `host:port`. The producer identifies nodes by their address.
     pub(super) address: Arc<str>,
     pub(super) group: u32,
     /// The lane (stream) to this node. `None` until the first message needs it.
     pub(super) lane: Option<Slot>,
 }
 
-/// The lane that carried a vbucket's latest messages. With `mark`, the lane's window can tell whether these messages
-/// are settled; see [`Window::mark`](super::Window::mark).
+/// The lane that carried a vbucket's latest messages. `mark` is a [batch number](super::Window::mark) of that lane.
+/// Once all batches before it are settled, these messages are settled too.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Pin {
     /// If this is `None`, all messages of the vbucket are settled.
@@ -97,7 +97,8 @@ impl Routes {
     /// Changes the number of vbuckets. The old and the new number are powers of two.
     fn resize(&mut self, count: VBucketCount) {
         self.pins = VBucketMap::new(count, |vbucket| match count.get() / self.count.get() {
-            // A new cluster has fewer vbuckets. `Router::handle_map` has already failed all unsettled messages.
+            // The cluster was replaced by one with fewer vbuckets. No pin is needed, because `Router::handle_map` has
+            // already failed all unsettled messages.
             0 => Pin { lane: None, mark: 0 },
             factor => *self.pins.at(VBucketId(vbucket.0 / factor)),
         });
@@ -114,16 +115,14 @@ impl Routes {
         self.nodes.len() <= 1
     }
 
-    /// The vbucket that a token (hash of a key) belongs to, and the pin (the lane that the vbucket's latest messages
-    /// took).
+    /// Returns the token's vbucket and its [`Pin`]. The pin names the lane that carried the vbucket's latest messages.
     #[inline]
     pub(super) fn pin(&self, token: Token) -> (VBucketId, Pin) {
         let vbucket = self.count.vbucket_of(token);
         (vbucket, *self.pins.at(vbucket))
     }
 
-    /// The index of the destination (leading node) for a token (hash of a key). `None` while the token's vbucket has no
-    /// leader.
+    /// The index in `destinations` for messages with this token. `None` while the token's vbucket has no leader.
     #[inline]
     pub(super) fn destination(&self, token: Token) -> Option<usize> {
         self.leaders.at(self.count.vbucket_of(token)).map(usize::from)

@@ -45,7 +45,7 @@ const CHECKED_MAX: usize = 256;
 #[derive(Default)]
 pub(in crate::sim) struct Coordinators {
     pub(super) all: BTreeMap<usize, Coordinator>,
-    /// The subscriptions with which the groups read.
+    /// For each subscription, the number of the consumer group that owns it.
     pub(super) sources: BTreeMap<SubscriptionId, usize>,
     /// The pushes of the groups, by the number of the request.
     pub(super) pushes: BTreeMap<usize, Push>,
@@ -56,10 +56,10 @@ pub(in crate::sim) struct Coordinators {
 pub(super) struct Coordinator {
     pub(super) epoch: Epoch,
     begun_at: Timestamp,
-    /// The log end offset that the vbucket with the group's records had when the coordinator started. The coordinator
-    /// loads the records only when all messages below this offset are visible to readers.
+    /// One vbucket stores the group's records. This is its log end offset at the coordinator's start. To avoid outdated
+    /// progress, the coordinator loads the records only once the log is readable up to this offset.
     pub(super) log_end: Offset,
-    /// Requests to join that wait until the group runs.
+    /// Join requests that wait until the group has started.
     joining: Vec<(StreamId, v1::Join)>,
     running: Option<Running>,
 }
@@ -85,7 +85,7 @@ pub(super) struct Running {
 }
 
 impl Coordinators {
-    /// The groups that read with these subscriptions.
+    /// The numbers of the consumer groups that own the subscriptions in `woken`.
     pub(in crate::sim) fn reading<'a>(&self, woken: impl Iterator<Item = &'a SubscriptionId>) -> Vec<usize> {
         woken.filter_map(|id| self.sources.get(id).copied()).collect()
     }

@@ -47,9 +47,9 @@ impl Push {
 }
 
 impl World {
-    /// Takes the group's records out of the outbox, and encodes them as a push request. One record has the positions in
-    /// all vbuckets. The roster (options and members) comes last, so a coordinator that finds a roster also finds
-    /// positions.
+    /// Takes the group's records out of the outbox, and encodes them as a push request. The first record has the
+    /// group's progress in all vbuckets. The record with the options and members comes last, so it is never stored
+    /// before the progress.
     pub(super) fn records_of(
         &mut self,
         group: usize,
@@ -90,8 +90,9 @@ impl World {
         PushRequest { messages, ..PushRequest::default() }.encode_to_vec().into()
     }
 
-    /// Pushes records or a dead letter of a group. The shard stores records only while the vbucket has the
-    /// coordinator's epoch. Dead letters pass through the router, like the messages of clients.
+    /// Pushes a consumer group's records, or one of its dead letters. Records go directly to the local shard, which
+    /// rejects them if the vbucket's leader epoch has changed. Dead letters pass through the router, like the messages
+    /// of clients.
     pub(super) fn push_for_group(&mut self, at: usize, push: Push) {
         let (request, content, epoch) = (push.request.clone(), push.content, push.epoch);
         let mut scanned = scan_push(&request, MESSAGE_BYTES_HARD_MAX).unwrap();
