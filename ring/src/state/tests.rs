@@ -445,14 +445,14 @@ fn planted_faults_are_found() {
         "an isr has a leader",
         "there are eligible ones only below min_isr",
         "learners are no replicas",
-        "min_isr is no more than can be had",
+        "min_isr does not exceed the cluster's goal",
         "epochs are applied entries",
-        "an empty vbucket is opened by who can",
+        "a vbucket has holders when a node can hold it",
     ];
     assert_eq!(found, expected);
     let mut newer = sound.clone();
     newer.map.vbuckets[0].lineage = Lineage(1);
-    assert_eq!(newer.check_successor(&sound).unwrap_err().rule, "a history ends only when nobody can hold it");
+    assert_eq!(newer.check_successor(&sound).unwrap_err().rule, "a lineage ends only when no replica can hold it");
     let mut cluster = Cluster::of(&["a"], 4, Copies::DEFAULT);
     let lost = cluster.state.clone();
     cluster.register("a");
