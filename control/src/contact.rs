@@ -184,8 +184,8 @@ impl Shared {
     }
 }
 
-/// Whether the process `me` stayed in contact with a raft leader until the other voters were too few for a majority.
-/// `lost` returns the time of a voter's death.
+/// Whether the process `me` stayed in contact with a raft leader for as long as the others could decide without it.
+/// That ends when too many of them have died. `lost` returns the time of a voter's death.
 fn was_in_contact_at_loss(
     membership: &Membership,
     me: RaftId,

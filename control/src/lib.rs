@@ -278,7 +278,7 @@ impl Control {
 }
 
 impl Shared {
-    /// Whether this process has applied its own registration.
+    /// Whether the local copy of the cluster state already contains this process.
     fn is_applied(&self, me: Member) -> bool {
         self.groups.joined().is_some_and(|group| group.replicated.with(|machine| machine.state().map().is_current(me)))
     }

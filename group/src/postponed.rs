@@ -15,7 +15,7 @@ use crate::group::{Group, MESSAGE_BYTES_HELD_MAX, MESSAGES_HELD_MAX};
 use crate::options::Mode;
 use crate::outbox::Outbox;
 
-/// The upper bound of `Policy::waiting_max` while the group uses at least half of its room for messages.
+/// While the group is at least half full, it keeps at most this many messages of each blocked key_partition.
 const WAITING_MAX_CROWDED: usize = 64;
 /// While the group has no room for more messages, it looks for messages to postpone at this interval.
 const SHED_PERIOD: Duration = Duration::from_millis(100);

@@ -73,7 +73,7 @@ impl MemoryLimit {
         usize::try_from(share).unwrap_or(usize::MAX)
     }
 
-    /// The default memory for messages: 512 MiB, or less if a busy node with 512 MiB would exceed this limit.
+    /// The default memory for messages: 512 MiB, or less if the memory limit of the process is too low for that.
     #[must_use]
     pub fn default_for_messages(self) -> usize {
         self.most_for_messages().min(NodeConfig::MEMORY_BYTES_DEFAULT)

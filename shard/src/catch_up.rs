@@ -117,7 +117,7 @@ impl Shard {
             let feed = self.feed();
             if pass.at >= self.delivery.feeds().tail(feed) {
                 // Seal the open blocks, because `finish` sends only sealed blocks. The flush can commit more blocks.
-                // Then the catch-up must send those blocks first, so check the tail again.
+                // Those blocks move into the feed, where `finish` does not look. So check the end of the feed again.
                 self.flush(out);
                 if pass.at >= self.delivery.feeds().tail(feed) {
                     if let Some(session) = self.leading.sessions.get_mut(&id) {

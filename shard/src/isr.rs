@@ -120,7 +120,7 @@ impl Shard {
     }
 
     /// Does the periodic work on links and ISRs: pings, time-outs, catching up, and proposals. In a cluster of several
-    /// nodes, call it after each [`Shard::tick_pause`]. `due` is the time for which the caller planned this call.
+    /// nodes, [`Shard::tick_pause`] returns the time between two calls. `due` is the planned time of this call.
     pub fn handle_tick(&mut self, now: Timestamp, due: Timestamp, out: &mut Outbox) {
         self.handle_time(now);
         if !self.is_calm() || self.has_traffic() {

@@ -248,8 +248,8 @@ impl Shard {
             match sealed.sent.iter().find(|(sent, _)| sent == id) {
                 Some((_, seq)) => {
                     session.notices.seqs.push(*seq);
-                    // The notice covers only frame `seq`. If a vbucket's replication restarted after that frame, the
-                    // follower may hold the messages from a later frame instead. For such a vbucket, also send the high
+                    // The notice covers only frame `seq`. If the follower had to catch up in a vbucket since then, it
+                    // may have got the same messages again in a later frame. For such a vbucket, also send the high
                     // watermark, which applies to all frames.
                     let runs = sealed.block.runs.iter().filter(|run| session.stage(run.vbucket).is_newer_than(*seq));
                     let highs: Vec<_> = runs.map(|run| (run.vbucket, run.end())).collect();
