@@ -56,6 +56,9 @@ pub(super) async fn keep_watch(shared: Arc<Shared>, group: Arc<Group>) {
         {
             let mut heard = shared.evidence.heard();
             heard.follow(&map, now);
+            // The raft leader sends no heartbeats, so each check counts as one. Otherwise a leader that was declared
+            // dead by mistake, or before its election, would never return.
+            heard.note(me, now);
             if was_paused || !was_leader {
                 heard.restart_all(now);
             }

@@ -41,7 +41,7 @@ impl Heard {
         let life = self.0.entry(member).or_insert(Life::new(now));
         life.heard = now;
         life.beat = Some(now);
-        life.beats += 1;
+        life.beats = life.beats.saturating_add(1);
     }
 
     /// Moves the start of a member's silence back to `since`, but not before the member's last heartbeat.

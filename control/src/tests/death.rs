@@ -213,3 +213,15 @@ fn drained_raft_leader_hands_over_the_lead_and_its_vote() {
         });
     }
 }
+
+#[test]
+fn fenced_raft_leader_declares_itself_alive() {
+    let (_, instances, leader) = three();
+    let (leader, member) = (&instances[leader], instances[leader].me());
+    let before = leader.map().node(member.node).unwrap().version;
+    leader.propose(Command::Fence { member }).unwrap();
+    until("it is alive again", || {
+        let map = leader.map();
+        (map.is_alive(member) && map.node(member.node)?.version > before).then_some(())
+    });
+}
