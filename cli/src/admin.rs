@@ -96,8 +96,9 @@ fn exchange(
 fn send_encrypted(tls: &ClientTls, address: &str, socket: TcpStream, request: &str) -> io::Result<String> {
     let mut stream = tls.connect_blocking(address, socket)?;
     send(&mut stream, request).map_err(|error| {
-        // With TLS 1.3, the node rejects a certificate while the client already writes. The node's alert is then still
-        // unread. `stream.read` would repeat the failed write, so read the alert with `read_tls`.
+        // With TLS 1.3, the node can reject the client's certificate while the client already writes its request. The
+        // write then fails, and an unread TLS alert holds the reason. Read the alert with `read_tls`, because
+        // `stream.read` would repeat the failed write.
         let is_closed = matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset);
         if is_closed
             && stream.conn.read_tls(&mut stream.sock).is_ok()

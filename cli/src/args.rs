@@ -37,8 +37,9 @@ pub(crate) struct Args {
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "TLS")]
 pub(crate) struct TlsArgs {
-    // A user may pass a private key or a token instead of its file name, and clap must not print it. So `--help` hides
-    // the variables' values. Without `allow_hyphen_values`, clap would print a PEM key as an unknown flag.
+    // A user may pass a secret by mistake, instead of the name of its file. Two settings keep clap from printing the
+    // secret. `hide_env_values` hides the values of environment variables in `--help`. `allow_hyphen_values` prevents
+    // an "unknown flag" error that would quote a PEM key, which begins with `-----`.
     /// Use TLS, and trust the CA in this PEM file.
     #[arg(long, env = "BROKY_TLS_CA", value_name = "FILE", global = true, hide_short_help = true, value_parser = path())]
     #[arg(hide_env_values = true, allow_hyphen_values = true)]
@@ -159,7 +160,7 @@ pub(crate) struct PushArgs {
     /// The key of every message. Subscribers select messages by key.
     #[arg(required_unless_present = "keyed")]
     pub(crate) key: Option<OsString>,
-    /// Each line begins with its key. The delimiter ends the key. Default: a tab.
+    /// Read each line as a key, DELIMITER, and a payload. Default delimiter: a tab.
     #[arg(long, value_name = "DELIMITER", num_args = 0..=1, require_equals = true, default_missing_value = "\t")]
     #[arg(conflicts_with_all = ["key", "chunk"])]
     pub(crate) keyed: Option<OsString>,
@@ -293,12 +294,11 @@ pub(crate) struct SubArgs {
     /// Nodes to connect to: host:port, separated by commas.
     #[arg(long, env = "BROKY_SERVER", value_name = "ADDR,..", value_delimiter = ',', default_value = "127.0.0.1:7400")]
     pub(crate) server: Vec<String>,
-    /// Where to begin: `live`, `earliest`, `latest` (the retained message of each key), a duration (`10m`) or a time
-    /// (`2026-12-18T10:30`). The name of a file means the same as --position FILE.
+    /// Where to begin: `live` (new messages), `earliest`, `latest` (the retained message of each key), an age (`10m`)
+    /// or a time (`2026-12-18T10:30`). --from FILE means the same as --position FILE.
     #[arg(long, value_name = "START", default_value = "live", value_parser = parse_begin)]
     pub(crate) from: Begin,
-    /// Store the position in this file each second, and continue there if the file exists. --from applies only to the
-    /// first run.
+    /// Save the read position in this file each second. A later run resumes at the saved position, and ignores --from.
     #[arg(long, value_name = "FILE")]
     pub(crate) position: Option<PathBuf>,
     /// Begin with the last N matching messages that the nodes have in memory.
@@ -333,14 +333,15 @@ pub(crate) struct SubArgs {
     /// All messages of a key_partition go to the same member of the group, in order.
     #[arg(long, requires = "group")]
     pub(crate) affinity: bool,
-    /// Be the only member of the group, or fail. With --count 0 and --then, the group is a lock for that command.
+    /// Be the only member of the group, or fail. To use the group as a lock while a command runs, add --count 0 --then
+    /// COMMAND.
     #[arg(long, requires = "group", conflicts_with_all = ["affinity", "weight"])]
     pub(crate) exclusive: bool,
     /// When to acknowledge a message of the group.
     #[arg(long, value_enum, requires = "group", default_value_t = Ack::Auto)]
     pub(crate) ack: Ack,
-    /// The group delivers a message again when its member does not settle it within this time, such as `500ms` or `5m`.
-    /// Default: 30s.
+    /// Time that a member has to acknowledge a message, such as `500ms` or `5m`. After that, the group delivers the
+    /// message again. Default: 30s.
     #[arg(long, value_name = "TIME", requires = "group", value_parser = parse_time)]
     pub(crate) ack_deadline: Option<Duration>,
     /// After this many deliveries, a message becomes a dead letter. Default: no limit.
@@ -349,11 +350,13 @@ pub(crate) struct SubArgs {
     /// The key to which the group pushes dead letters: messages that no member could process.
     #[arg(long, value_name = "KEY", requires = "group")]
     pub(crate) dead_letter: Option<String>,
-    /// The number of messages that this member can hold without settling them. Use 1 for long work. Default: 256.
+    /// Maximum number of unacknowledged messages that this member holds. Use 1 if each message takes long to process.
+    /// Default: 256.
     #[arg(long, value_name = "N", requires = "group", value_parser = clap::value_parser!(u64).range(1..=16_384))]
     pub(crate) credit: Option<u64>,
-    /// Run this shell command once the subscription is active, so that messages it pushes are delivered. When the
-    /// command fails, the subscription ends with an error. Otherwise `broky sub` runs at least until the command exits.
+    /// Run this shell command once the subscription is active, so that the subscription misses none of the command's
+    /// pushes. If the command fails, `broky sub` ends with an error. Otherwise `broky sub` runs at least until the
+    /// command exits.
     #[arg(long, value_name = "COMMAND")]
     pub(crate) then: Option<String>,
     /// How long to try to subscribe, in seconds. A later outage does not end the command.
@@ -449,7 +452,8 @@ pub(crate) struct DrainArgs {
     /// Drain even if fewer live nodes remain than a commit needs (--min-isr).
     #[arg(long)]
     pub(crate) force: bool,
-    /// How long to wait, in seconds. The drain continues afterwards. Default: until the node is empty.
+    /// How long to wait, in seconds. A timeout ends only this command: the cluster continues the drain. Default: wait
+    /// until the node is empty.
     #[arg(long, value_name = "S", value_parser = parse_seconds)]
     pub(crate) timeout: Option<Duration>,
     /// The admin address of any node: host:port.

@@ -40,8 +40,10 @@ struct Member {
     weight: u32,
     credit: u64,
     outstanding_messages: u64,
-    /// Whether the member has stalled: it missed an ack deadline. With `--affinity`, also true after it gave no credit
-    /// for the length of an ack deadline.
+    /// Whether the group suspects that the member hangs. There are two causes:
+    ///
+    /// - The member missed an ack deadline.
+    /// - With `--affinity`, the member had neither credit nor messages for the length of an ack deadline.
     is_silent: bool,
 }
 

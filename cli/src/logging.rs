@@ -39,8 +39,8 @@ pub(crate) fn start(filter: Option<&str>) {
     let wants_library = filter.is_some_and(|filter| filter.contains(LIBRARY));
     let lines = fmt::layer().with_writer(|| LogWriter).with_ansi(std::io::stderr().is_terminal());
     registry().with(lines.with_filter(chosen.and(Repeats::new(!wants_library)))).init();
-    // A wrong level such as `verbose` is a valid filter, because it can be the name of a module. Such a filter hides
-    // all lines of broky, so report it.
+    // A mistyped level such as `verbose` parses without an error, as the name of a module. The filter then hides all
+    // log lines of broky, so warn the user.
     let is_silent = !tracing::enabled!(target: "broky_node", Level::ERROR);
     if let Some(filter) = filter.filter(|_| is_silent && LevelFilter::current() != LevelFilter::OFF) {
         say!(

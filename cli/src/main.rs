@@ -67,8 +67,9 @@ fn run(args: Args) -> anyhow::Result<()> {
     }
 }
 
-/// Makes the kernel use pages of 4 KiB only. With huge pages of 2 MiB, an idle node takes twice the memory, and a busy
-/// node needs more CPU time per delivery. Until this call, mimalloc's feature `no_thp` avoids huge pages.
+/// Turns off transparent huge pages for this process. With these pages of 2 MiB, an idle node takes twice the memory,
+/// and a busy node needs more CPU time per delivery. For allocations before this call, mimalloc's Cargo feature
+/// `no_thp` avoids huge pages.
 fn disable_huge_pages() {
     // A kernel without huge pages refuses this call, and needs no change.
     let _ = rustix::thread::disable_transparent_huge_pages(true);

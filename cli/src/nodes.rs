@@ -104,7 +104,7 @@ struct Progress {
 struct Left {
     copies: u64,
     leads: u64,
-    /// Whether the node is a voter in the raft group. It must not stop before another voter has replaced it.
+    /// Whether the node is still a voter or the leader of the raft group. Such a node must not stop yet.
     votes: bool,
     is_alive: bool,
 }

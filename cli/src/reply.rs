@@ -46,8 +46,8 @@ pub(crate) struct ReplyArgs {
     /// Nodes to connect to: host:port, separated by commas.
     #[arg(long, env = "BROKY_SERVER", value_name = "ADDR,..", value_delimiter = ',', default_value = "127.0.0.1:7400")]
     pub(crate) server: Vec<String>,
-    /// Share the requests with the other members of this consumer group. Without it, every responder runs its command, and
-    /// the first reply counts.
+    /// Share the requests with the other members of this consumer group. Without a group, every `broky reply` answers
+    /// each matching request, and the requester takes the first reply.
     #[arg(long, value_name = "G")]
     pub(crate) group: Option<String>,
     /// The number of commands that run at the same time.
@@ -56,7 +56,8 @@ pub(crate) struct ReplyArgs {
     /// How long to try to subscribe, in seconds. A later outage does not end the command.
     #[arg(long, value_name = "S", default_value = "30", value_parser = parse_seconds)]
     pub(crate) timeout: Duration,
-    /// Report only errors and losses. Without this flag, stderr shows `broky: subscribed to ..` once requests are answered.
+    /// Report only errors and lost requests. Without this flag, stderr shows `broky: subscribed to ..` once the command
+    /// is ready for requests.
     #[arg(long, short)]
     pub(crate) quiet: bool,
 }

@@ -70,7 +70,8 @@ async fn request(args: &RequestArgs, payload: Vec<u8>) -> anyhow::Result<Receive
     })
 }
 
-/// Reads stdin, up to the protocol's size limit for a message. The client rejects a payload that reaches this limit.
+/// Reads at most `MESSAGE_BYTES_HARD_MAX` bytes from stdin. Truncated input is never sent, because the client library
+/// rejects a payload of that size.
 fn read_stdin() -> io::Result<Vec<u8>> {
     let mut payload = Vec::new();
     let mut stdin = io::stdin().lock().take(u64::try_from(MESSAGE_BYTES_HARD_MAX).unwrap_or(u64::MAX));

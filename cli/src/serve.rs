@@ -82,8 +82,8 @@ pub(crate) fn run(args: &ServeArgs, tls: &TlsArgs) -> anyhow::Result<()> {
     outcome
 }
 
-/// Adds the exit code to the error of a failed start. Supervisors restart a node by default, so an error that a restart
-/// cannot fix has a code of its own.
+/// Adds the exit code to the error of a failed start. Errors that a restart cannot fix get distinct codes, so that a
+/// supervisor can avoid a restart loop.
 fn not_started(error: StartError) -> anyhow::Error {
     let code = match &error {
         StartError::Ended(end) => code_of_end(end),
@@ -102,7 +102,7 @@ fn code_of_end(end: &End) -> u8 {
     match end {
         End::Replaced { .. } | End::Forgotten { .. } | End::Retired { .. } | End::Refused(_) => NOT_PERMITTED,
         End::Storage(_) => IO_ERROR,
-        // A restart helps, because the node then registers with the cluster again.
+        // The cluster has lost this node's registration. A restart fixes that, because the node registers again.
         End::Lost { .. } => FAILED,
     }
 }
@@ -258,11 +258,11 @@ fn warn_of_limits(memory: usize) {
     }
 }
 
-/// Stops the node when stdin ends, so that the node does not outlive its parent process. The parent's pipe closes when
-/// the parent ends, even after `kill -9`.
+/// Stops the node when stdin ends, so that the node does not outlive its parent process. The parent holds the other end
+/// of the stdin pipe, which closes even after `kill -9`.
 ///
-/// The kernel's parent-death signal does not fit: a parent needs unsafe code to request it for a child. If the node
-/// requested the signal itself, the parent could already be dead.
+/// Linux's `PR_SET_PDEATHSIG` is no alternative. The parent would need unsafe code to set it for the child. If the node
+/// set it after starting, the parent could already be dead.
 fn stop_with_stdin(ended: Arc<Notify>) -> io::Result<()> {
     let watch = move || {
         // Treat a read error like the end of stdin.

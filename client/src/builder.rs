@@ -130,7 +130,8 @@ impl ClientBuilder {
     /// Connects: tries the addresses in random order until a node answers.
     ///
     /// # Errors
-    /// When no address answers, or the user is at its limit of connections at each node; see [`ConnectError`].
+    /// When no node accepts the client; see [`ConnectError`]. For example, the nodes are down, or the client's user has
+    /// reached its connection limit on all of them.
     pub async fn connect(self) -> Result<Client, ConnectError> {
         let client = self.connect_lazily()?;
         client.probe().await?;

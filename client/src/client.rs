@@ -25,8 +25,8 @@ use crate::transport::{Attempt, CallError, ConnectError, Dialing, Pool, ask_topo
 #[derive(Clone)]
 pub struct Client {
     shared: Arc<Shared>,
-    /// The producer for requests and replies, and the subscription that receives replies. Both must end when the last
-    /// `Client` is dropped. So they are not in `Shared`, which subscriptions keep alive.
+    /// The producer and the subscription behind `request` and `reply`. Both must end when the last `Client` is dropped.
+    /// Inside `Shared` they would live on, because every subscription holds a reference to `Shared`.
     pub(crate) requests: Arc<Requests>,
 }
 

@@ -29,8 +29,8 @@ impl Ledger {
     /// Reads until `total` messages were received or reported as missing.
     ///
     /// # Panics
-    /// When a message arrives twice or out of order, when the subscription ends, or when messages are missing at the
-    /// deadline.
+    /// When a message arrives twice or out of order, or the count exceeds `total`. Also when the subscription ends, or
+    /// the wait for a batch times out.
     pub async fn read(&mut self, subscription: &mut Subscription, total: u64) {
         while self.messages + self.missed < total {
             let so_far = format!("{} messages and {} missed of {total}", self.messages, self.missed);

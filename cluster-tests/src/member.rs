@@ -72,7 +72,7 @@ impl Member {
     /// Receives exactly `count` messages.
     ///
     /// # Panics
-    /// When the last response has more messages than are still missing.
+    /// When the last response takes the total above `count`.
     pub async fn receive(&mut self, count: usize) -> Vec<Received> {
         let mut received = Vec::new();
         while received.len() < count {

@@ -117,8 +117,8 @@ impl TestNode {
 
 impl Drop for TestNode {
     fn drop(&mut self) {
-        // The node still runs only when a test has failed. Stop the node in another thread, because the stop waits for
-        // clients, which may need this thread.
+        // If the test did not call `stop`, for example after a failure, the node still runs. Stop it on another thread,
+        // because a stopping node waits for its clients, which may run on this thread.
         if let Some(node) = self.node.take() {
             std::thread::spawn(|| drop(node));
         }

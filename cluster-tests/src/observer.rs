@@ -39,8 +39,8 @@ const ANSWER_LIMIT: Duration = Duration::from_secs(2);
 const PERIOD_MIN: Duration = Duration::from_millis(20);
 /// Longest interval between two polls of the cluster map.
 const PERIOD_MAX: Duration = Duration::from_millis(500);
-/// The poll interval is the time waited so far, divided by this number. So a measured wait is at most about 5 % too
-/// long, and long waits need few polls.
+/// Scales the pause between two polls of the cluster map: the pause is 1/20 of the time waited so far. After 2 s, for
+/// example, the pause is 100 ms. So long waits need few polls, and overshoot by at most about 5 %.
 const LOOKS: u32 = 20;
 /// Maximum number of vbuckets that [`describe_except`] lists.
 const SHOWN_MAX: usize = 8;

@@ -26,11 +26,11 @@ const WAITING_BYTES_MAX: usize = 1 << 20;
 const FINISH_WITHIN: Duration = Duration::from_secs(2);
 
 static LINES: Lines = Lines::new();
-/// Receives the number of dropped lines ([`set_drop_counter`]).
+/// The callback that counts lines that did not reach stderr ([`set_drop_counter`]).
 static DROP_COUNTER: OnceLock<fn(u64)> = OnceLock::new();
 
-/// Sets the function that gets the number of dropped lines, each time that lines are dropped. Only the first call has
-/// an effect.
+/// Sets a callback that counts lines that did not reach stderr. Its argument is the number of newly dropped lines. Only
+/// the first call of this function has an effect.
 pub fn set_drop_counter(counter: fn(u64)) {
     // An error means that an earlier call has set the function.
     let _ = DROP_COUNTER.set(counter);
@@ -130,7 +130,7 @@ impl Lines {
         Self { queue: Mutex::new(queue), changed: Condvar::new() }
     }
 
-    /// Code that holds this lock must not panic. The panic message would wait for the same lock forever.
+    /// Locks the queue. Do not panic while holding the lock: the panic hook also locks the queue, and would deadlock.
     fn lock(&self) -> MutexGuard<'_, Queue> {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -178,7 +178,7 @@ impl Lines {
     }
 }
 
-/// Writes whole lines, and counts the dropped ones.
+/// Writes lines to `out`. After lines were lost, it writes a notice with their number before the next line.
 struct Writer<W> {
     out: W,
     /// Number of lines that were dropped since a line was last written.

@@ -38,7 +38,7 @@ pub struct Stdin {
 }
 
 impl Stdin {
-    /// Opens stdin. Dropping the returned pipe ends the input early.
+    /// Opens stdin. Also returns a stop handle: after it is dropped, reads return 0 as at the end of the input.
     ///
     /// # Errors
     /// When stdin cannot be read.

@@ -10,7 +10,8 @@ use std::os::fd::AsFd;
 
 use rustix::event::{PollFd, PollFlags, poll};
 
-/// Repeats a read or write until the file accepts it. When the file is not ready, waits until it is.
+/// Runs `operation`, a read or write on `file`. After each `WouldBlock` error, waits for the `readiness` events and
+/// retries.
 pub fn when_ready<T>(
     file: impl AsFd,
     readiness: PollFlags,

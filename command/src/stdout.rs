@@ -19,7 +19,7 @@ pub struct Writer<B> {
 }
 
 impl<B: AsRef<[u8]> + Send + 'static> Writer<B> {
-    /// Starts the thread.
+    /// Starts the thread that writes to stdout.
     ///
     /// # Errors
     /// When stdout is closed, or the thread cannot be started.
@@ -69,7 +69,7 @@ impl<B: AsRef<[u8]> + Send + 'static> Writer<B> {
 /// `broky sub | head -1` must end when `head` ends.
 pub fn closed() -> std::pin::Pin<Box<dyn Future<Output = ()>>> {
     let (closed, is_closed) = oneshot::channel();
-    // Without requested events, poll still waits for errors and reports them.
+    // `poll` always reports errors and hang-ups, so an empty set of flags waits for exactly these events.
     let watch = move || {
         let stdout = io::stdout();
         loop {

@@ -38,8 +38,9 @@ use super::shared::{Shared, lock};
 use super::timing;
 use super::types::{Membership, RaftId, Vote};
 
-/// How many answers of raft leaders this process remembers at most. An answer proves contact only once this process has
-/// the map version that the answer names. So the newest answer alone is not enough.
+/// How many answers of raft leaders this process remembers at most. Each answer carries the leader's map version, and
+/// counts as contact only after this process has received that version. Until then, an older answer must supply the
+/// time of the latest contact.
 const ANSWERS_MAX: usize = 16;
 
 /// [`Shared::look_around`] probes the other voters once after each of these pauses.
@@ -58,8 +59,9 @@ impl Contacts {
         self.0.push_back((asked, map));
     }
 
-    /// The time of the latest contact with a raft leader. `known` is this process's map version. An answer with a newer
-    /// map version is ignored, because this process still lacks some of that leader's decisions.
+    /// The time of the latest contact with a raft leader, counting only answers with a map version up to `known`.
+    /// `known` is the version that this process has. A higher version shows that the leader had made decisions that
+    /// this process still lacks.
     pub(super) fn latest(&self, known: MapVersion) -> Option<Instant> {
         self.0.iter().filter(|(_, map)| *map <= known).map(|(asked, _)| *asked).max()
     }
@@ -75,8 +77,8 @@ pub(super) struct Followed {
 }
 
 impl Followed {
-    /// Records that the member `by` has accepted `me` as the raft leader in the term of `vote`. `asked` is when `me`
-    /// sent the request that `by` has answered.
+    /// Records that the raft member `by` has accepted this process as its leader, in the term of `vote`. `asked` is the
+    /// send time of the request that the member answered. `me` is the raft id of this process.
     pub(super) fn note(&mut self, vote: Vote, by: RaftId, asked: Instant, me: RaftId, membership: &Membership) {
         if self.vote != vote {
             (self.vote, self.by) = (vote, BTreeMap::new());
@@ -90,8 +92,9 @@ impl Followed {
             asked.sort_unstable_by(|a, b| b.cmp(a));
             asked.get(voters.len() / 2).copied()
         };
-        // While raft replaces the voters, there is an old and a new set of voters. A quorum then needs a majority of
-        // each set, so take the earlier of the two times. The result is `None` until both majorities have answered.
+        // `followed` returns when a majority of one set of voters last accepted this leader. During a membership
+        // change, a quorum needs majorities of both the old and the new set, so take the earlier time. The result is
+        // `None` until both majorities have answered.
         let quorum = membership.get_joint_config().iter().map(followed).min().flatten();
         self.quorum = self.quorum.max(quorum);
     }
@@ -118,11 +121,11 @@ pub(super) struct Losses {
 }
 
 impl Losses {
-    /// Records that a probe has just found the voter `member` dead. The time of death is that of the first such probe.
+    /// Records the current time as the time of death of the voter `member`, which a probe has just found dead.
     ///
-    /// `contact` is this process's latest contact with a raft leader. A time of death before `contact` is replaced with
-    /// the current time, because the earlier probe may have been wrong. For example, a live process rejects probes
-    /// until it knows its own member id.
+    /// An existing record stays, unless it is older than `contact`, this process's latest contact with a raft leader.
+    /// Such an old record may be a false alarm. For example, a live process rejects probes until it knows its own
+    /// member id.
     fn note(&self, member: Member, contact: Option<Instant>, map: &ClusterMap) {
         let mut losses = lock(&self.seen);
         losses.retain(|member, _| map.is_current(*member));
@@ -184,8 +187,11 @@ impl Shared {
     }
 }
 
-/// Whether the process `me` stayed in contact with a raft leader for as long as the others could decide without it.
-/// That ends when too many of them have died. `lost` returns the time of a voter's death.
+/// Whether this process, `me`, stayed in contact with a raft leader until the other voters could no longer form a
+/// majority without it. For example, if `me` is one of five voters, that moment is the second death among the other
+/// four.
+///
+/// `contact` is the time of the latest contact. `lost` returns the time of a voter's death.
 fn was_in_contact_at_loss(
     membership: &Membership,
     me: RaftId,
@@ -193,8 +199,8 @@ fn was_in_contact_at_loss(
     lost: impl Fn(&RaftId) -> Option<Instant>,
 ) -> bool {
     let counts = |seen: &Instant| contact.is_none_or(|contact| *seen >= contact);
-    // During a membership change, raft has an old and a new set of voters. Either set may have made decisions without
-    // the other, so check both.
+    // During a membership change, raft has an old and a new set of voters. This process may have missed how the change
+    // ended, so either set may have continued alone. Check both.
     membership.get_joint_config().iter().all(|voters| {
         let others = voters.iter().filter(|id| **id != me);
         let majority = voters.len() / 2 + 1;
@@ -206,9 +212,10 @@ fn was_in_contact_at_loss(
     })
 }
 
-/// Whether this process has missed no decision of its raft group. `contact` is the time of its latest contact with a
-/// raft leader. `lost` is the time at which the raft group lost its majority. True when the interval was too short for
-/// the other nodes to fence this process.
+/// Whether the raft group lost its majority too soon for the other nodes to fence this process and continue without it.
+///
+/// `contact` is when this process last had contact with a raft leader. `lost` is when the group lost its majority.
+/// Returns false if either time is unknown.
 fn knew_every_decision(contact: Option<Instant>, lost: Option<Instant>) -> bool {
     contact.zip(lost).is_some_and(|(contact, lost)| lost.saturating_duration_since(contact) < timing::SILENCE)
 }
@@ -267,8 +274,8 @@ mod tests {
         assert!(!knew_every_decision(Some(contact), None), "nobody saw them go");
     }
 
-    /// Whether process 1 knew every decision. `sets` are the sets of voters. The voters in `dead` die at the moment
-    /// when process 1 last hears a raft leader.
+    /// Whether process 1 can be sure that it has missed no raft decision. `sets` holds one set of voters, or two during
+    /// a membership change. The voters in `dead` die at the moment when process 1 last hears a raft leader.
     fn knew(sets: &[&[u64]], dead: &[u64]) -> bool {
         let set = |ids: &[u64]| ids.iter().map(|id| RaftId(*id)).collect::<BTreeSet<_>>();
         let membership = Membership::new(sets.iter().map(|ids| set(ids)).collect(), set(&[]));

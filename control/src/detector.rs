@@ -56,8 +56,8 @@ pub(super) async fn keep_watch(shared: Arc<Shared>, group: Arc<Group>) {
         {
             let mut heard = shared.evidence.heard();
             heard.follow(&map, now);
-            // The raft leader sends no heartbeats, so each check counts as one. Otherwise a leader that was declared
-            // dead by mistake, or before its election, would never return.
+            // The raft leader sends no heartbeats to itself, so record one here. The leader may itself be fenced, by
+            // mistake or from before its election. Only heartbeats make a fenced member alive again.
             heard.note(me, now);
             if was_paused || !was_leader {
                 heard.restart_all(now);
@@ -156,9 +156,10 @@ pub(super) async fn keep_inquiring(shared: Arc<Shared>, mut suspicions: mpsc::Un
     }
 }
 
-/// Whether the process `member` is gone: its port refuses connections from this process, and a second node confirms
-/// that. The node `by`, which reported `member`, counts as the second node. When no other node lives, this process
-/// decides alone.
+/// Dials `member` to find out whether it is dead. Another process at its address proves that.
+///
+/// A refused connection proves it only when a second node is also refused. If the reporter `by` is another node, its
+/// report is that confirmation. If there is no live node to ask, no confirmation is needed.
 async fn is_gone(shared: &Arc<Shared>, member: Member, by: Option<Member>) -> bool {
     let map = shared.node.map();
     let Some(node) = map.node(member.node) else { return false };

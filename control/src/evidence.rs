@@ -15,7 +15,7 @@ use super::heard::Heard;
 use super::ids::pb_member;
 use super::shared::lock;
 
-/// How long heartbeats repeat the report that a peer cannot be reached.
+/// After this process fails to reach a peer, its heartbeats report that failure to the raft leader for this long.
 const REPORT: Duration = Duration::from_secs(1);
 /// How long the record of a silent former leader ([`LostLeader`]) is valid. It must outlast the elections that follow.
 const LOST: Duration = Duration::from_secs(2);
@@ -94,8 +94,8 @@ impl Evidence {
         let _ = self.suspicions.send(suspicion);
     }
 
-    /// The members that this process recently failed to reach. `how` selects the members that refuse connections, or
-    /// the silent ones. Each heartbeat reports them to the raft leader.
+    /// The members that this process recently failed to reach, filtered by the kind of failure, `how`. Each heartbeat
+    /// reports these members to the raft leader.
     pub(super) fn unreachable(&self, how: NoAnswer) -> Vec<pb::Member> {
         let unreachable = lock(&self.unreachable);
         let is_fresh = |report: &Unreachable| report.how == how && report.noted.elapsed() < REPORT;
@@ -122,10 +122,10 @@ impl Evidence {
     pub(super) fn suspect_refusers(&self) {
         for (member, Unreachable { how, .. }) in lock(&self.unreachable).clone() {
             match how {
-                // The detector dials each member again before it decides.
+                // An outdated report does no harm: the failure detector dials the member again before it declares the
+                // member dead.
                 NoAnswer::Refused => self.suspect(Suspicion { member, how, by: None }),
-                // A member that did not answer this process may still send heartbeats. If it sends none, the detector
-                // notices that.
+                // A silent member needs no extra check. If it is dead, its heartbeats time out.
                 NoAnswer::Silent => {}
             }
         }
@@ -137,8 +137,8 @@ impl Evidence {
         *lock(&self.lost_leader) = Some(LostLeader { member, since, agreed: Instant::now() });
     }
 
-    /// Forgets the [`LostLeader`]. Call this when a raft leader has answered a heartbeat. Detecting dead members is
-    /// then the task of that leader.
+    /// Deletes the record of a silent former raft leader ([`LostLeader`]). Call this when a raft leader has answered a
+    /// heartbeat. The answering leader detects dead members itself, so this process no longer needs the record.
     pub(super) fn forget_lost_leader(&self) {
         *lock(&self.lost_leader) = None;
     }

@@ -35,14 +35,14 @@ use super::shared::Shared;
 use super::timing;
 use super::types::{GroupId, LogId, Machine, Peer, RaftId};
 
-/// The plan of a new raft group.
+/// The input for creating a raft group: its cluster, its initial state (`seed`), and its participants.
 pub(super) struct Plan {
     pub(super) cluster: ClusterId,
     pub(super) seed: Machine,
     /// All participants of the founding except this process.
     pub(super) others: Vec<pb::Process>,
-    /// When the new raft group replaces one that has lost its majority: the old group's id, and its newest local log
-    /// entry. `None` for a new cluster.
+    /// The raft group that the new one replaces after a loss of the majority. Holds the old group's id, and the id of
+    /// the last entry in this process's log of that group. `None` for a new cluster.
     pub(super) previous: Option<(GroupId, Option<LogId>)>,
 }
 
@@ -201,7 +201,8 @@ impl Shared {
         Ok(raft_id)
     }
 
-    /// Releases this process from its promise to take part in a founding, if the founding makes no progress.
+    /// Waits until this process's promise to help create the raft group `id` expires. Then cancels the promise if the
+    /// group's log is empty, or all other participants have left. Repeats this check for as long as the promise exists.
     async fn keep_promise(self: Arc<Self>, id: GroupId) {
         loop {
             let Some(promised) = self.groups.promised().filter(|promised| promised.group.id == id) else {
@@ -214,8 +215,8 @@ impl Shared {
         }
     }
 
-    /// Releases this process from its promise to take part in a founding. Keeps the promise if the founding has begun
-    /// and other processes still take part.
+    /// Cancels this process's promise to help create the raft group `id`, and deletes the group's database. Once the
+    /// group's log has an entry, this happens only if all other participants have left.
     async fn release(self: &Arc<Self>, id: GroupId) {
         let _changing = self.groups.changing.lock().await;
         let Some(group) = self.groups.take_promised(|group| group.id == id) else { return };
@@ -232,9 +233,11 @@ impl Shared {
         }
     }
 
-    /// Whether the founding of `group` has failed for good: raft has not applied the initial state, and all other
-    /// participants answer that they have left. A silent participant makes the result false, because it may be paused
-    /// and continue the founding later.
+    /// Whether the creation of the raft group `group` has failed permanently. Both conditions must hold:
+    ///
+    /// - Raft has not applied the initial cluster state.
+    /// - Every other participant answers that it is no longer in `group`. Silence is not enough, because a paused
+    ///   participant may continue later.
     async fn is_abandoned(self: &Arc<Self>, group: &Arc<Group>) -> bool {
         if group.is_seeded() {
             return false;

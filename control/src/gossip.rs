@@ -23,9 +23,11 @@ use super::shared::Shared;
 /// the peer alive.
 const DEAD_EVERY: u32 = 4;
 
-/// The addresses of the peers with which this node may compare its map. Dead peers are included when `is_wide` is set
-/// or no peer lives. When all peers are dead, the addresses in the map may be outdated, for example after a long
-/// partition. The result then also includes the addresses of `--join`.
+/// The addresses of the peers with which this node may compare its cluster map: the live peers, and with `is_wide` also
+/// the dead ones.
+///
+/// If the map lists all peers as dead, returns all their addresses and those of `--join`. The addresses in such a map
+/// may be outdated, for example after a long partition.
 fn peers(map: &ClusterMap, me: Option<Member>, join: &[String], is_wide: bool) -> BTreeSet<String> {
     let others = map.nodes().filter(|(id, _)| me.is_none_or(|me| me.node != *id)).map(|(_, node)| node);
     let (alive, dead): (Vec<_>, Vec<_>) = others.partition(|node| node.liveness == Liveness::Alive);
@@ -38,8 +40,8 @@ fn peers(map: &ClusterMap, me: Option<Member>, join: &[String], is_wide: bool) -
 /// peer that has shown a newer map.
 pub(super) async fn keep_gossiping(shared: Arc<Shared>, mut ahead: watch::Receiver<Option<String>>) {
     let seed = random().map(u64::from_be_bytes).unwrap_or_default();
-    // `wide_rounds` also chooses among dead nodes. It is separate from `rounds`, so that a dead node never takes the
-    // turn of a living one.
+    // Two rotations choose the next peer. `rounds` goes through the live nodes, and `wide_rounds` through all nodes,
+    // including dead ones. They are separate, so that dead nodes do not disturb the rotation of the live ones.
     let (mut rounds, mut wide_rounds) = (Rounds::new(seed), Rounds::new(!seed));
     let mut comparisons = 0_u32;
     let mut map = shared.node.watch_map();

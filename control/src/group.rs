@@ -67,7 +67,7 @@ pub(crate) struct Group {
 }
 
 impl Group {
-    /// Takes part in a raft group for the first time, with a new database.
+    /// Creates an empty raft database, and starts raft on it as the member `raft_id` of the group `id`.
     pub(super) async fn create(
         shared: &Arc<Shared>,
         cluster: ClusterId,
@@ -160,10 +160,11 @@ impl Group {
         self.replicated.with(Machine::is_seeded)
     }
 
-    /// The cluster state after applying the whole log, including entries that are not known to be committed.
+    /// The cluster state after applying the whole local log, including entries that may be uncommitted.
     ///
-    /// When the raft group loses its majority, the survivors start a new group from this state. The uncertain entries
-    /// are included, because the dead members may have committed them. No survivor has applied conflicting entries.
+    /// When the raft group loses its majority, the survivors start a new group from this state. Every entry counts,
+    /// because the dead members may have committed it without notifying this process. An uncommitted entry does no
+    /// harm, because no survivor has applied a conflicting one.
     pub(super) fn newest_state(&self) -> Result<Machine, StoreError> {
         let (mut machine, applied) = self.replicated.snapshot();
         for entry in self.log.behind(applied)? {
@@ -186,8 +187,8 @@ impl Group {
         Some((leader, peer))
     }
 
-    /// The leader's raft id, if this process has heard the leader recently. If this process itself leads, it must have
-    /// reached a quorum recently.
+    /// The id of the raft leader, or `None` if no leader has recently shown that it works. A follower requires a recent
+    /// message from a leader with a quorum. The leader itself requires recent answers from a quorum.
     pub(super) fn living_leader(&self) -> Option<RaftId> {
         let metrics = self.metrics();
         let leader = metrics.current_leader?;
@@ -214,16 +215,19 @@ impl Group {
         lock(&self.led).map(|at| at.elapsed())
     }
 
-    /// Records an answer of the raft leader. `sent` is when this process sent the request. `quorum_age_ms` is the age
-    /// of the leader's latest contact with a quorum, and `map` is the version of the leader's map.
+    /// Records the raft leader's answer to a request that this process sent at `sent`. `map` is the version of the
+    /// leader's cluster map.
+    ///
+    /// The leader last reached a quorum `quorum_age_ms` before it answered, and may have been replaced since. So the
+    /// recorded time of contact is `sent` minus this age.
     pub(super) fn note_answer(&self, sent: Instant, quorum_age_ms: u64, map: MapVersion) {
         if let Some(at) = sent.checked_sub(Duration::from_millis(quorum_age_ms)) {
             lock(&self.contacts).note(at, map);
         }
     }
 
-    /// Records that the member `by` has accepted this process as the raft leader in the term of `vote`. `asked` is when
-    /// this process sent the request that `by` has answered.
+    /// Records that the raft member `by` has accepted this process as its leader, in the term of `vote`. `asked` is the
+    /// send time of the request that the member answered.
     pub(super) fn note_followed(&self, vote: Vote, by: RaftId, asked: Instant) {
         let membership = self.raft.metrics().borrow().membership_config.membership().clone();
         lock(&self.followed).note(vote, by, asked, self.raft_id, &membership);
@@ -262,9 +266,12 @@ async fn write(raft: &Raft, log: &LogStore, request: Request, limit: Duration) -
     let truncations = log.truncations();
     match tokio::time::timeout(limit, raft.client_write(request)).await {
         Ok(Ok(response)) => Ok(response.data),
-        // openraft returns `ForwardToLeader` when it did not append the entry. But it also returns this error when a
-        // new leader has replaced the appended entry. Another voter may still hold the replaced entry, and commit it
-        // later. So the outcome is certain only when the log was not truncated.
+        // `ForwardToLeader` from openraft has two meanings:
+        // - The entry was never appended, so the proposal has certainly failed.
+        // - The entry was appended, and a new leader then truncated the local log. Another voter may still hold the
+        //   entry and commit it later, so the outcome is unknown.
+        //
+        // An unchanged count of truncations proves the first case.
         Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) if log.truncations() == truncations => {
             Err(ProposeError::NoLeader)
         }

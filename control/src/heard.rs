@@ -16,8 +16,8 @@ pub(super) struct Heard(BTreeMap<Member, Life>);
 
 #[derive(Clone, Copy, Debug)]
 struct Life {
-    /// The start of the member's silence: usually its last heartbeat. It is also reset when this process resumes after
-    /// a pause, or becomes the raft leader.
+    /// The time from which the member's heartbeat timeout runs: usually its last heartbeat. The timeout also restarts
+    /// when this process resumes after a pause, or becomes the raft leader.
     heard: Instant,
     /// The time of the member's last heartbeat to this process.
     beat: Option<Instant>,
@@ -44,7 +44,8 @@ impl Heard {
         life.beats = life.beats.saturating_add(1);
     }
 
-    /// Moves the start of a member's silence back to `since`, but not before the member's last heartbeat.
+    /// Backdates the start of a member's heartbeat timeout to `since`, so that it expires sooner. If the member has
+    /// sent a heartbeat after `since`, the timeout runs from that heartbeat.
     pub(super) fn move_back(&mut self, member: Member, since: Instant) {
         if let Some(life) = self.0.get_mut(&member) {
             let since = life.beat.map_or(since, |beat| beat.max(since));
@@ -59,7 +60,8 @@ impl Heard {
         }
     }
 
-    /// Adds and removes members, so that the list matches the map.
+    /// Updates the tracked members from the cluster map: adds new members, removes former ones, and records which are
+    /// fenced.
     pub(super) fn follow(&mut self, map: &ClusterMap, now: Instant) {
         self.0.retain(|member, _| map.is_current(*member));
         for (id, node) in map.nodes() {
@@ -93,9 +95,9 @@ impl Heard {
         self.0.iter().filter(|(_, life)| is_back(life)).map(|(member, _)| *member).collect()
     }
 
-    /// The time of the next check for silent members, at most one [`timing::HEARTBEAT`] from now. While a member is
-    /// fenced, the check comes soon, because the member may return. Otherwise it comes when the longest silence would
-    /// reach [`timing::SILENCE`].
+    /// When to check the members' heartbeats next: as soon as a member could have been silent for [`timing::SILENCE`].
+    /// The wait is between `timing::WATCH` and [`timing::HEARTBEAT`]. While a member is fenced, the shortest wait
+    /// applies, to notice its return quickly.
     pub(super) fn next_look(&self, me: Member, now: Instant) -> Instant {
         let soon = now + timing::WATCH;
         if self.0.values().any(|life| life.fenced.is_some()) {

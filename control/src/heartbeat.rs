@@ -80,8 +80,8 @@ pub(super) async fn keep_beating(shared: Arc<Shared>) {
                 shared.evidence.forget_lost_leader();
             }
             Err(CallError::Dial(error)) if error.is_gone() => {
-                // The raft leader is dead, so probe whether other voters have died too. This loop also probes them when
-                // the leader's connection breaks, but a heartbeat can fail before the loop sees the break.
+                // The raft leader is dead, so check whether other voters have died too. The `is_broken` case above
+                // starts the same check, but misses a connection that breaks during a heartbeat.
                 tokio::spawn(shared.clone().look_around(group.clone()));
                 if !std::mem::replace(&mut leader.is_known_gone, true) {
                     tracing::warn!(node = peer.name, "the raft leader refuses connections");
@@ -102,9 +102,10 @@ pub(super) async fn keep_beating(shared: Arc<Shared>) {
     }
 }
 
-/// Sends one heartbeat to the raft leader and handles the answer. When the leader's process is dead, this returns an
-/// error for which `DialError::is_gone` is true. That also holds when a newer process already answers at the leader's
-/// address.
+/// Sends one heartbeat to the raft leader and handles the answer.
+///
+/// If the leader's port refuses connections, or a newer process answers there, the leader is dead. `DialError::is_gone`
+/// is then true for the returned error.
 pub(super) async fn beat(shared: &Arc<Shared>, group: &Group, me: Member, leader: &Peer) -> Result<(), CallError> {
     let sent = Instant::now();
     let MapVersion(map_version) = shared.node.map().version();
@@ -130,9 +131,11 @@ pub(super) async fn beat(shared: &Arc<Shared>, group: &Group, me: Member, leader
         pb::Standing::Ok | pb::Standing::NotLeader | pb::Standing::Unspecified => true,
         pb::Standing::Replaced | pb::Standing::Forgotten => false,
     };
-    // Raft usually delivers the cluster map. Fetching the map is faster when this process is new in the raft group, or
-    // when raft cannot reach it. A process that was removed from the raft group learns of its removal only from the
-    // fetched map.
+    // Pull the leader's cluster map in two cases:
+    // - The leader has a newer map. Raft usually delivers it, but is slower when this process is new or raft cannot
+    //   reach it.
+    // - The leader reports this process as replaced or removed. Raft sends nothing to a removed process, so only a
+    //   pulled map makes the process shut down.
     if (response.map_version > map_version || !may_stay)
         && let Err(error) = shared.pull_map(&leader.address).await
     {
@@ -176,9 +179,11 @@ async fn replace_leader(
     }
 }
 
-/// Whether a majority of the voters, including this one, cannot reach the raft leader. Without this check, a voter that
-/// is cut off would raise the term again and again. On its return, the voter would unseat a leader that all other
-/// voters follow.
+/// Whether a majority of the voters, including this process, cannot reach the raft leader. Only then may this process
+/// start an early election.
+///
+/// Without this check, an isolated voter would start election after election, and raise its term each time. When the
+/// network heals, that higher term would force a healthy leader to step down.
 async fn is_agreed(
     shared: &Arc<Shared>,
     group: &Arc<Group>,

@@ -131,7 +131,8 @@ pub enum ControlError {
     /// The disk under the data directory is full or fails.
     #[error(transparent)]
     Disk(Cause),
-    /// The data directory belongs to a process that must not return to the cluster.
+    /// The process that last used this data directory was replaced, or removed from the cluster. The directory cannot
+    /// be used again.
     #[error(transparent)]
     Ended(End),
     /// The operating system provides no random numbers, which a process needs for its ids.

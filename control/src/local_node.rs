@@ -193,7 +193,8 @@ impl LocalNode {
         }
     }
 
-    /// Sets this process's member id. If the cluster assigns a different id later, this process ends.
+    /// Stores the member id that the cluster has assigned to this process. A second call with a different id shows that
+    /// the cluster has lost the first registration. The process then shuts down.
     pub(super) fn registered(&self, member: Member) {
         match self.me() {
             None => {
@@ -238,8 +239,8 @@ impl LocalNode {
     }
 }
 
-/// Looks up in `map` whether `member` is still in the cluster, was replaced, or was forgotten. A map from before the
-/// member's registration cannot tell, so the result is then `Standing::Ok`.
+/// Looks up in `map` whether `member` is still in the cluster, was replaced by a newer process, or was removed by
+/// `broky forget`. Returns `Standing::Ok` if the map is older than the member's registration.
 pub(super) fn standing(map: &ClusterMap, member: Member) -> pb::Standing {
     match map.node(member.node) {
         Some(node) if node.incarnation > member.incarnation => pb::Standing::Replaced,

@@ -67,9 +67,11 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 }
 
 impl Route {
-    /// Sends a raft request and waits for the answer. When `deadline` expires, this process looks for a detour through
-    /// a third node. `deadline` must be shorter than raft's own timeout, which would cancel the call before that search
-    /// begins.
+    /// Sends a raft request, and waits at most `deadline` for the answer. A timeout starts a search for a connection
+    /// through a third node.
+    ///
+    /// `deadline` must be shorter than raft's own timeout. Otherwise raft cancels this call first, and the search never
+    /// starts.
     async fn send<Q: Serialize, A: DeserializeOwned>(
         &self,
         kind: pb::RaftKind,

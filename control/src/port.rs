@@ -29,8 +29,8 @@ const FILES_RESERVED_MAX: usize = 4096;
 const ADMIN_MAX: usize = 64;
 /// How many connections to the peer port may be waiting for their first message, the hello.
 const UNUSED_PEERS_MAX: usize = 64;
-/// When the port is full, the node closes a connection that has sent no request. The new connection waits at most this
-/// long until that connection is closed.
+/// How long a new connection waits for a free slot on a full port. The port frees a slot by closing the oldest
+/// connection that has sent no request.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(200);
 /// Pause before the next attempt to accept a connection, when the system has no descriptor or memory for one.
 const EXHAUSTED_PAUSE: Duration = Duration::from_millis(50);
@@ -64,8 +64,8 @@ impl Shares {
     /// Divides `files`, the process's limit of open files, among the ports.
     fn of(files: usize) -> Self {
         let reserved = (files / 4).clamp(FILES_RESERVED_MIN, FILES_RESERVED_MAX);
-        // The peer port may use all reserved descriptors. Programs that are not nodes cannot use them up: they send no
-        // valid hello, so UNUSED_PEERS_MAX limits their connections.
+        // The peer port may use all reserved descriptors. Stray clients cannot exhaust them, because `UNUSED_PEERS_MAX`
+        // limits the connections that have not identified themselves as a node.
         Self { clients: files.saturating_sub(reserved).max(1), peers: reserved, admin: ADMIN_MAX.min(reserved / 4) }
     }
 }
@@ -91,7 +91,7 @@ pub struct PortStats {
 #[derive(Debug)]
 pub struct Port {
     open_max: usize,
-    /// How many connections may be open without a first request.
+    /// The limit for open connections that have sent no request yet.
     unused_max: usize,
     state: Mutex<State>,
     /// Notified when a connection has closed.
@@ -131,7 +131,8 @@ impl Port {
         Self::new(max, max)
     }
 
-    /// A port that allows `open_max` connections. At most `unused_max` of them may be without a first request.
+    /// A port that allows `open_max` connections in total. `unused_max` limits the connections that have sent no
+    /// request yet.
     fn new(open_max: usize, unused_max: usize) -> Arc<Self> {
         Arc::new(Self {
             open_max,
@@ -283,8 +284,8 @@ impl Permit {
     }
 }
 
-/// Completes when a connection must close in favour of a new connection. When the sender is dropped without a message,
-/// the connection may stay open, and this never completes.
+/// Completes when the port asks a connection to close, to make room for a new one. After the first request on a
+/// connection, the port drops the sender of `revoked`, and this future stays pending.
 async fn revocation(revoked: Option<impl Future<Output = Result<(), oneshot::error::RecvError>>>) {
     if let Some(revoked) = revoked
         && revoked.await.is_ok()

@@ -17,7 +17,8 @@ use super::types::Raft;
 #[derive(Default)]
 pub(super) struct Quiet {
     is_on: watch::Sender<bool>,
-    /// When the next pulse is due. The value stays when quiet mode ends.
+    /// When the next pulse is due. `None` before the first pulse. The end of quiet mode does not reset this time,
+    /// because `elapsed` still needs it.
     pulse_due: Mutex<Option<Instant>>,
 }
 
@@ -54,8 +55,11 @@ impl Quiet {
         }
     }
 
-    /// Measures how long this process may have been paused. `last` is the previous run of a periodic task. Such tasks
-    /// sleep on purpose in quiet mode, so measure from `pulse_due` instead if that is later.
+    /// The time since `last`, the previous run of a periodic task. A large value tells the task that this process was
+    /// paused.
+    ///
+    /// Tasks sleep on purpose in quiet mode, and that sleep must not count. So if `pulse_due` is later than `last`, the
+    /// time counts from `pulse_due`.
     pub(super) fn elapsed(&self, last: Instant) -> Duration {
         lock(&self.pulse_due).map_or(last, |due| due.max(last)).elapsed()
     }

@@ -1,20 +1,21 @@
-//! Founding a raft group again after it has lost its majority for good.
+//! Replaces a raft group that has lost its majority for good.
 //!
 //! Without a disk, a process that restarts does not know how it voted before. So it returns under a new raft id, and
 //! the old id never votes again. When most voters die at once, the group can therefore never elect a leader again. But
-//! its decisions survive as long as one member lives. The member with the newest log founds a new group from its own
-//! copy of the cluster state. The indices of the new group begin above every log index that the old group can have
-//! used.
+//! each surviving member still has a copy of the cluster state. The survivor with the newest log founds a new group
+//! from its copy.
 //!
-//! This is safe only when the old group can never elect a leader again. So this process must account for *every* old
-//! voter, not only a majority. Either the voter answers, or a newer process answers under its node's name. The newer
-//! process proves that the voter is dead. Each process that answers takes part in the new group, and thereby leaves the
-//! old one. A learner that did not answer leaves the old group later, when it finds that the cluster continues in the
-//! new one.
+//! This is safe only when the old group can never elect a leader again. So the founder needs an answer for *every* old
+//! voter, not only for a majority. Either the voter itself answers, or a newer process with the same node name answers,
+//! which proves that the voter is dead. These processes and all other answering members join the new group, and thereby
+//! leave the old one. A learner that did not answer leaves the old group later, when it finds the new one.
 //!
-//! Decisions that only dead members had stored are lost. Epochs and incarnations derive from log indices, so they stay
-//! unique. If no survivor was in contact with a raft leader when the majority was lost ([`super::contact`]), every
-//! vbucket begins a new lineage. Then readers get a notice of the loss, and the new lineage uses only higher offsets.
+//! Log entries that only dead members had stored are lost. Epochs and incarnations derive from log indices. They stay
+//! unique, because the new group skips every index that the old group can have used.
+//!
+//! If no survivor was in contact with a raft leader when the majority was lost, the survivors may lack acknowledged
+//! messages ([`super::contact`]). In that case every vbucket begins a new lineage at higher offsets, and readers are
+//! notified of the loss.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -133,8 +134,8 @@ fn is_newest<'a>(mine: Option<LogId>, me: RaftId, mut others: impl Iterator<Item
     others.all(|other| (other.last, me) <= (mine, other.raft))
 }
 
-/// Finds the answer of the process that has replaced a dead voter. Both have the node name `name`. The new process may
-/// already be a learner of the raft group.
+/// Finds the answer of a process with the node name `name`. Callers pass the name of a missing voter, to find the
+/// process that has replaced that voter. The new process may already be a learner of the raft group.
 fn heir<'a>(name: &str, answers: &'a [Answer]) -> Option<&'a Answer> {
     answers.iter().find(|answer| answer.process.name == name)
 }
@@ -201,8 +202,8 @@ mod tests {
         let is_newest = |mine: Option<LogId>, me, other: Option<LogId>| {
             is_newest(mine, RaftId(me), [Answer { last: other, raft: RaftId(5), ..answer("b") }].iter())
         };
-        // openraft allows two leaders in one term. Here their ids are 9 and 3. Only entries of the leader with the
-        // higher id can be committed, so its log is newer although it is shorter.
+        // openraft allows two leaders in one term, and the leader with the higher id supersedes the other. So the log
+        // from leader 9 is newer than the longer log from leader 3.
         assert!(is_newest(last(2, 9, 10), 7, last(2, 3, 12)));
         assert!(!is_newest(last(2, 3, 12), 7, last(2, 9, 10)));
         assert!(is_newest(last(3, 1, 4), 7, last(2, 9, 10)));
@@ -216,8 +217,8 @@ mod tests {
         let [a, b, c] = ["a", "b", "c"].map(peer);
         let missing = [&a, &b, &c];
         assert_eq!(unaccounted(&missing, "d", &[answer("b")]), ["a", "c"]);
-        // This process belongs to node a, and a former process of node a is a voter. This process became a learner
-        // before that voter was known to be dead.
+        // Now this process is itself the restarted node a, and already a learner. That proves the old voter of node a
+        // dead, although no answer has that name.
         assert_eq!(unaccounted(&missing, "a", &[answer("b")]), ["c"]);
         assert!(unaccounted(&missing, "a", &[answer("b"), answer("c")]).is_empty());
     }

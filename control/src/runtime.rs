@@ -26,8 +26,8 @@ impl AsyncRuntime for RaftRuntime {
     type OneshotReceiver<T: OptionalSend> = tokio::sync::oneshot::Receiver<T>;
     type OneshotReceiverError = tokio::sync::oneshot::error::RecvError;
 
-    /// Rounds `deadline` down to the time of a pulse, so that one wake-up serves both the raft tick and the pulse. In
-    /// the pinned version of openraft, only the tick timer calls this function.
+    /// Sleeps until `deadline`, rounded down to the time of a pulse. So the thread wakes only once for both openraft's
+    /// periodic timer and the pulse. In the pinned version of openraft, only that timer calls this function.
     fn sleep_until(deadline: Instant) -> Sleep {
         timing::until_pulse(deadline)
     }

@@ -63,8 +63,8 @@ pub(super) async fn keep_seeking(shared: Arc<Shared>) {
 }
 
 impl Shared {
-    /// Whether the cluster state lists this process under its current raft id. Until raft has replicated the initial
-    /// cluster state to this process, having a member id is enough.
+    /// Whether this process has a node id, and the cluster state lists its current raft id for that node. A process
+    /// that has just joined may have no cluster state yet. Then the node id alone is enough.
     fn is_registered(&self, group: &Group) -> bool {
         let known =
             |me| group.replicated.with(|machine| !machine.is_seeded() || machine.raft_id(me) == Some(group.raft_id));
@@ -166,9 +166,14 @@ impl Shared {
         false
     }
 
-    /// Founds a cluster when all expected nodes have met and have equal settings, and this process has the smallest
-    /// boot id. `faults` describes the unusable addresses of `--join`. The node shows these texts while it waits for a
-    /// cluster.
+    /// Founds a cluster if all of these hold:
+    ///
+    /// - At least `--expect` nodes have met, all with different names.
+    /// - Their settings are equal.
+    /// - This process has the smallest boot id.
+    ///
+    /// `faults` has an error text for each unusable address of `--join`. The node shows these texts while it waits for
+    /// a cluster.
     async fn found_if_complete(self: &Arc<Self>, answers: &[(pb::MeetResponse, String)], mut faults: Vec<String>) {
         let wait_for = |reason: String, faults: Vec<String>| {
             self.node.waiting.set(std::iter::once(reason).chain(faults).collect::<Vec<_>>().join("; "));
@@ -297,7 +302,8 @@ impl Shared {
         Some(())
     }
 
-    /// Takes part in the raft group of the joined cluster. Returns whether that succeeded.
+    /// Starts this process's raft instance for the group `id`, or reuses a running one, and makes that group the
+    /// current one. After a storage error, ends the node and returns false.
     async fn take_part(self: &Arc<Self>, cluster: ClusterId, id: super::types::GroupId, raft: RaftId) -> bool {
         let _changing = self.groups.changing.lock().await;
         let group = match self.groups.take_promised(|_| true) {

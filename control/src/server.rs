@@ -27,7 +27,8 @@ use crate::peer::DialError;
 #[derive(Clone)]
 pub(crate) struct Server {
     pub(super) shared: Arc<Shared>,
-    /// Gets the address of each peer that has a newer map than this node.
+    /// When a peer's request shows that the peer has a newer map, the server sends the peer's address here. The gossip
+    /// task then pulls the map from that peer.
     pub(super) ahead: watch::Sender<Option<String>>,
 }
 
@@ -175,9 +176,8 @@ impl Control for Server {
             Ok(()) => pb::Reach::Ok,
             Err(error) if error.is_gone() => pb::Reach::Refused,
             Err(DialError::Silent(_)) => pb::Reach::Silent,
-            // After an I/O error (no route, or a name that does not resolve), normally report the probed process as
-            // silent. But the fault may be local: this node may be unable to open any connection. So report a raft
-            // leader as reachable if this node has just heard from it.
+            // An I/O error, such as a missing route or a failed name lookup, may be this node's own fault. So ignore
+            // the error if the probed process is the raft leader and has just contacted this node.
             Err(DialError::Io(_)) if self.shared.hears(about) => pb::Reach::Ok,
             Err(DialError::Io(_)) => pb::Reach::Silent,
             // All other errors mean that some process answers at the address. That may be the probed process, so report
@@ -207,8 +207,8 @@ impl Shared {
         let promised = self.groups.promised().map(|promised| promised.group);
         let cluster = group.as_ref().map(|group| group.cluster.0.to_vec()).unwrap_or_default();
         let last = group.as_ref().and_then(|group| group.log.last());
-        // `promised` is a raft group that is still being founded. Once this process has a log entry of that group, it
-        // cannot help to found another group. So from then on, the answer names `promised` as its group.
+        // `promised` is a raft group that this process has agreed to help found. Once this process has a log entry of
+        // that group, it must not help to found another one. From then on, report `promised` as this process's group.
         let bound = group.clone().or(promised.filter(|group| group.log.has_entries()));
         pb::MeetResponse {
             me: Some(self.process()),

@@ -186,8 +186,8 @@ impl Steward {
             tokio::time::sleep(timing::MOVE_PACE).await;
         }
         if self.version() == version {
-            // There was nothing to move, or every move was rejected. Skip the planning until the map changes, unless
-            // `unsettled` lists vbuckets. These vbuckets become movable when enough time has passed, without a map
+            // There was nothing to move, or every move was rejected. So skip the planning until the map changes. But
+            // keep planning while `unsettled` lists vbuckets with a new leader: their waiting time ends without a map
             // change.
             self.settled = unsettled.is_empty().then_some(version);
             return Ok(false);
@@ -195,8 +195,8 @@ impl Steward {
         Ok(true)
     }
 
-    /// Vbuckets that changed their leader less than [`timing::RETURN`] ago. The steward does not move their leadership
-    /// yet, unless the leader's node is draining or is not in the target placement.
+    /// Vbuckets that changed their leader less than [`timing::RETURN`] ago. The steward lets them keep the new leader
+    /// for now, unless that leader is draining or must give up its replica.
     fn unsettled(&mut self) -> BTreeSet<VBucketId> {
         let epochs: Vec<(VBucketId, Epoch)> = self
             .group

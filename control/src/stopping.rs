@@ -158,8 +158,8 @@ impl View<'_> {
     /// How many living nodes besides `node` hold all committed messages of a vbucket. `None` when `node` itself has no
     /// complete replica, so that stopping it does not affect the vbucket.
     fn copies_without(&self, vbucket: &VBucket, node: NodeId) -> Option<usize> {
-        // The map lists a former ISR member as `eligible` while that member still holds all committed messages. This
-        // happens when the ISR has become too small to commit new messages.
+        // Also count `eligible`: former ISR members that still hold all committed messages. They have missed no commit,
+        // because the ISR has been below `min_isr` since they left.
         let holders: BTreeSet<NodeId> =
             vbucket.isr.iter().chain(&vbucket.eligible).map(|Member { node, .. }| *node).collect();
         let is_left = |id: &&NodeId| **id != node && self.present.contains(*id);

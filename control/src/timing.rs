@@ -8,18 +8,20 @@ use std::time::Duration;
 
 use tokio::time::{Instant, Sleep, sleep_until};
 
-/// Periodic tasks wake at common moments, the beats. This is the first beat. The next beats follow at intervals of
-/// [`HEARTBEAT`].
+/// The origin of a time grid with steps of [`HEARTBEAT`]. Periodic tasks wake together at the points of this grid, the
+/// *beats*.
 ///
-/// Initialize this just before the runtime starts. tokio's timer wheel has slots of 64 ms, measured from the start of
-/// the runtime. tokio wakes the thread at the start of a timer's slot, and again when the timer expires. A beat at the
-/// start of a slot therefore costs one wake-up instead of two.
+/// Initialize this just before the runtime starts, to align the beats with tokio's timer wheel. The wheel has slots of
+/// 64 ms, measured from the start of the runtime. tokio wakes the thread at the start of a timer's slot, and again when
+/// the timer expires. A beat at the start of a slot therefore costs one wake-up instead of two.
 pub static FIRST_BEAT: LazyLock<Instant> = LazyLock::new(Instant::now);
 
-/// Sleeps for at most `pause`. Rounds the wake-up time down, so that periodic tasks wake together:
-/// - A pause below one [`HEARTBEAT`] is not rounded.
-/// - Any other pause below two seconds ends at a beat ([`FIRST_BEAT`]).
-/// - A longer pause ends at a pulse, because an idle node wakes for pulses anyway.
+/// Sleeps for at most `pause`. Rounds the wake-up time down, so that periodic tasks wake together. The rounding depends
+/// on `pause`:
+///
+/// - Below [`HEARTBEAT`]: no rounding.
+/// - From `HEARTBEAT` to below two seconds: to a multiple of `HEARTBEAT` after [`FIRST_BEAT`].
+/// - From two seconds on: to the time of a pulse, because an idle node wakes for pulses anyway.
 pub fn rest(pause: Duration) -> Sleep {
     let end = Instant::now() + pause;
     if pause >= Duration::from_secs(2) {
@@ -80,8 +82,8 @@ pub(crate) const RETRY: Duration = Duration::from_millis(50);
 pub(crate) const MEET: Duration = Duration::from_millis(100);
 /// During the search for a cluster, information about another process expires after this time.
 pub(crate) const MET: Duration = Duration::from_millis(1500);
-/// A promise to take part in founding a raft group expires after this time. Once the founding has begun, the promise
-/// does not expire ([`super::founding`]).
+/// The founder of a raft group asks each process for a promise to help found only that group ([`super::founding`]). The
+/// promise expires after this time, unless the process already has a log entry of the group.
 pub(crate) const PROMISE: Duration = Duration::from_secs(3);
 /// When the raft leader is silent for this long, this process treats the raft group as leaderless.
 pub(crate) const LEADERLESS: Duration = Duration::from_secs(2);
@@ -95,11 +97,11 @@ pub(crate) const RETURN: Duration = Duration::from_secs(3);
 /// When a node has been dead for this long, the cluster rebuilds its replicas on other nodes.
 pub const DEAD_AFTER: Duration = Duration::from_secs(300);
 
-/// openraft's `heartbeat_interval`, which is also the timeout of a heartbeat. openraft sends heartbeats only when its
-/// timer ticks, and [`until_pulse`] aligns the ticks with the pulses. So the actual interval is [`PULSE`].
+/// openraft's `heartbeat_interval`, which is also the timeout of a heartbeat. The actual interval is [`PULSE`]:
+/// openraft sends heartbeats only when its timer fires, and [`until_pulse`] makes that timer fire once per `PULSE`.
 pub(crate) const RAFT_HEARTBEAT: Duration = HEARTBEAT;
-// openraft schedules each tick 1.5 heartbeat intervals ahead, and [`until_pulse`] moves it up to one [`PULSE`] earlier.
-// The tick must still lie in the future.
+// openraft sets its timer 1.5 heartbeat intervals ahead. [`until_pulse`] rounds that deadline down by at most one
+// [`PULSE`]. The rounded deadline must still lie in the future, or the timer would fire at once.
 const _: () = assert!(RAFT_HEARTBEAT.as_millis() * 3 / 2 > PULSE.as_millis());
 /// Raft's election timeouts. A busy machine can delay a heartbeat by 500 ms, and such a delay must cause no election.
 pub(crate) const RAFT_ELECTION_MIN: Duration = Duration::from_millis(1000);

@@ -32,8 +32,8 @@ pub(crate) type StorageError = openraft::StorageError<RaftId>;
 pub(crate) type StorageIoError = openraft::StorageIOError<RaftId>;
 pub(crate) type Metrics = openraft::RaftMetrics<RaftId, Peer>;
 
-/// Identifies the participation of one process in one raft group. It is random and never used again. If a process kept
-/// its id after losing its disk, it could vote twice in one term.
+/// The id of one process in one raft group. The id is random and never reused. A process that has lost its disk needs a
+/// new id, because under the old id it could vote twice in one term.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug, Serialize, Deserialize)]
 pub(crate) struct RaftId(pub(crate) u64);
 
@@ -104,8 +104,9 @@ const REFOUNDING_GAP: u64 = 1 << 20;
 /// The replicated state: the cluster state, and the raft ids of the registered processes.
 #[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 pub(crate) struct Machine {
-    /// This number is added to each raft log index before the cluster state sees the index. Epochs and incarnations
-    /// derive from the sum, and must only grow. Raft's own indices restart when a new raft group replaces a lost one.
+    /// The cluster state sees each raft log index as `base + index`. Epochs and incarnations derive from this sum, and
+    /// must never decrease. When a new raft group replaces a lost one, raft's indices restart, so the new group gets a
+    /// higher `base`.
     base: u64,
     state: ClusterState,
     /// For each node, the incarnation and raft id of its registered process.

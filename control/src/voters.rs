@@ -104,7 +104,7 @@ impl View<'_> {
         (!gone.is_empty()).then_some(Change::Remove(gone))
     }
 
-    /// When this node, the raft leader, is being drained: the voters that can replace it as leader. Otherwise empty.
+    /// The voters that can replace this node as the raft leader. Empty unless this node is being drained.
     pub(super) fn successors(&self) -> BTreeSet<RaftId> {
         let is_successor = |id: &RaftId| *id != self.me && self.fitness(*id) == Fitness::Fit;
         self.membership.voter_ids().filter(|id| self.is_leaving() && is_successor(id)).collect()

@@ -1,12 +1,12 @@
-//! Finds the blocks of a feed that hold the offsets of one vbucket.
+//! An index from the offsets of one vbucket to the blocks of a feed.
 //!
 //! With many key_partitions, every block has messages of hundreds of vbuckets. One index entry for each block and
 //! vbucket would cost two cache misses per message. So an entry covers consecutive offsets in up to [`BLOCKS_MAX`]
 //! blocks. Most appends and evictions then change only the newest or the oldest entry. The index stores these two
 //! entries inline, which saves the cache misses.
 //!
-//! The price is that a search can return a block up to [`BLOCKS_MAX`] before the exact one. Readers skip messages below
-//! their offset anyway, because they read many vbuckets from one position in the feed.
+//! The price is an inexact search: the result can be up to [`BLOCKS_MAX`] blocks too early. That does no harm. A reader
+//! has one feed position for many vbuckets, so it must skip messages below its offsets anyway.
 
 use broky_proto::id::Offset;
 
@@ -27,10 +27,11 @@ struct Extent {
 /// Maps the offsets of one vbucket to blocks. The entries ascend in the order `oldest`, `middle`, `newest`.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct BlockIndex {
-    /// `None` when the index has fewer than two entries.
+    /// The entry with the lowest offsets. `None` when the index has fewer than two entries, because a single entry is
+    /// in `newest`.
     oldest: Option<Extent>,
     middle: Box<Chunked<Extent>>,
-    /// `None` when the index is empty.
+    /// The entry with the highest offsets. `None` when the index is empty.
     newest: Option<Extent>,
     /// The block that [`BlockIndex::append`] was last called with.
     latest: BlockSeq,
@@ -47,12 +48,12 @@ impl BlockIndex {
         self.oldest.as_ref().or(self.newest.as_ref()).map(|extent| (extent.first, extent.seq))
     }
 
-    /// Adds a run (a range of offsets) of block `seq`. Extends the newest entry if possible, but only if that entry
-    /// begins at block `complete_since` or later.
+    /// Records that block `seq` holds the offsets of `run`. Extends the newest entry if possible, and otherwise adds an
+    /// entry.
     ///
-    /// From block `complete_since` on, the caller must have added every block with messages of the vbucket. An omitted
-    /// block can hold the same offsets as an indexed block. If an entry spanned both blocks, evicting the omitted block
-    /// could remove these offsets too early.
+    /// The caller must have added every block of the vbucket from block `complete_since` on. An entry that begins
+    /// before that block is never extended, because it could then span a block that the caller left out. Such a block
+    /// can repeat indexed offsets, and its eviction would remove them from the index too early.
     #[inline]
     pub(crate) fn append(&mut self, run: &Run, seq: BlockSeq, complete_since: BlockSeq) {
         let is_new_block = std::mem::replace(&mut self.latest, seq) < seq;
@@ -74,8 +75,8 @@ impl BlockIndex {
         }
     }
 
-    /// Removes the offsets of `run` from the index. `run` belongs to block `seq`, which the feed evicts. Returns false
-    /// when the index does not start with this run.
+    /// Removes the offsets of `run` from the index, because the feed evicts their block `seq`. Returns false and
+    /// changes nothing unless `run` is the oldest range in the index.
     #[inline]
     pub(crate) fn evict(&mut self, run: &Run, seq: BlockSeq) -> bool {
         let front = if self.oldest.is_some() { &mut self.oldest } else { &mut self.newest };

@@ -12,8 +12,8 @@ const CHUNK: usize = 512;
 /// A queue of `T` with access by index.
 #[derive(Clone, Debug)]
 pub(crate) struct Chunked<T> {
-    /// Every chunk except the newest was filled with [`CHUNK`] entries. `pop_front` has removed the `skipped` oldest
-    /// entries from the first chunk.
+    /// The entries, oldest first, in chunks of [`CHUNK`]. The last chunk may be partly filled. The first chunk lacks
+    /// the `skipped` entries that `pop_front` has removed.
     chunks: VecDeque<VecDeque<T>>,
     skipped: usize,
     len: usize,

@@ -73,8 +73,8 @@ impl Delivery {
 
     /// Stores the version of a new cluster map. Heartbeats and confirmations report this version to clients.
     ///
-    /// `has_others` is true if other nodes serve the same vbuckets. A client may have read messages at another node
-    /// before this core received them. So [`Delivery::open`] accepts resume positions slightly ahead of this core's
+    /// `has_others` says whether the cluster has other nodes. If so, a client may have read messages there that this
+    /// shard has not received yet. [`Delivery::open`] then accepts resume positions slightly ahead of this shard's
     /// logs.
     pub fn handle_map(&mut self, version: MapVersion, has_others: bool) {
         self.info.set_map_version(version);
@@ -174,8 +174,9 @@ impl Delivery {
         evicted.map(|(kind, block)| on_evicted(kind, &block)).is_some()
     }
 
-    /// Frees memory: ends subscriptions whose transports still hold evicted blocks of a feed. It starts with the
-    /// holders of the oldest block, and continues up to block `through`. Returns the ended subscriptions.
+    /// Frees memory: ends subscriptions whose transports still hold evicted blocks of a feed. The aim is to release the
+    /// blocks up to and including `through`. Returns the ended subscriptions, starting with the holder of the oldest
+    /// block.
     pub fn end_holders_of_evicted(&mut self, feed: FeedId, through: BlockSeq) -> Vec<SubscriptionId> {
         let holders = holders_of_evicted(feed, through, &self.feeds, &self.readers);
         for id in &holders {
@@ -265,7 +266,8 @@ impl Delivery {
         }
     }
 
-    /// Removes and returns the requests for older messages (*history*), which the caller has to send to other nodes.
+    /// Takes the unsent requests for *history*: messages that other nodes stored before a subscription opened. The
+    /// caller must send the requests to those nodes.
     pub fn take_fills(&mut self) -> Vec<(SubscriptionId, Vec<(VBucketId, Range)>)> {
         std::mem::take(&mut self.fills)
     }

@@ -3,10 +3,11 @@
 //! When a feed evicts the block that a reader would read next, the reader is *overtaken*. The reader must later learn
 //! exactly which offsets it missed, although the evicted blocks no longer exist.
 //!
-//! So just before the eviction, [`overtake`] records the oldest offset of each vbucket that readers could still
-//! receive. This offset is in a message or in a *gap note*: a gap that is stored in the feed, between the blocks. All
-//! readers that are overtaken at the same block share this record. When such a reader polls again, its gap reaches from
-//! the recorded offset to the oldest offset at that time.
+//! So just before the eviction, [`overtake`] records where each vbucket starts: at its oldest readable message, or at
+//! an earlier gap note. Readers that are overtaken at the same block share this record.
+//!
+//! For example, the recorded start is offset 100. When the reader polls again, the vbucket starts at 250. The reader
+//! then receives a gap for the offsets 100 to 249.
 
 use std::sync::Arc;
 
@@ -39,8 +40,9 @@ pub(crate) fn overtake(feed: FeedId, feeds: &mut Feeds, readers: &mut Readers, i
         let resuming = subscription.resuming.as_deref();
         let history = resuming.and_then(|resuming| Some((resuming, resuming.history_at(feed, oldest)?)));
         let mut from = match history {
-            // This reader is still replaying older messages from this node's logs. So in each vbucket, the reader's gap
-            // begins at the log start offset. Ignore gap notes that end before the reader's first wanted offset.
+            // This reader is still replaying this node's logs, so its gaps begin at the log start offsets. In a vbucket
+            // whose log was replaced meanwhile, an earlier gap note can mark the start instead. Only gap notes that
+            // reach past the reader's first wanted offset count.
             Some((resuming, since)) => {
                 feeds.starts(Some(since), |gap| Offset(gap.to) > resuming.start_of(vbucket_of(gap)))
             }
@@ -82,14 +84,17 @@ fn skip_part(
     }
 }
 
-/// Chooses subscriptions to end, so that their transports release evicted blocks of a feed. A subscription qualifies
-/// if its transport holds block `through` or an older one. The subscription with the oldest block comes first.
+/// Chooses subscriptions to end, so that their transports release a feed's evicted blocks up to block `through`. The
+/// subscription with the oldest block comes first.
 ///
-/// A *waiting* transport is ready for more messages, and releases its blocks by itself. It is chosen only if no stalled
-/// transport holds evicted blocks. With several shards, it is never chosen, because stalled transports of other shards
-/// may hold the same blocks.
+/// Stalled transports are chosen first. A *waiting* transport is ready for more messages, and releases its blocks by
+/// itself. Waiting transports are chosen only if both of these hold:
 ///
-/// Chooses nothing while a subscription from an earlier call is still open, because closing it may free enough memory.
+/// - No stalled transport holds evicted blocks.
+/// - The node has a single shard. Otherwise stalled transports of other shards may hold the same blocks.
+///
+/// Chooses nothing while a subscription that an earlier call chose still holds evicted blocks. Closing that
+/// subscription may free enough memory.
 pub(crate) fn holders_of_evicted(
     feed: FeedId,
     through: BlockSeq,
@@ -111,8 +116,8 @@ pub(crate) fn holders_of_evicted(
         }
     }
     holders.sort_unstable();
-    // The node records only the newest block of each transport. Even if that block is after `through`, the transport
-    // may hold older blocks too. So raise `through` until it selects at least the first entry of `holders`.
+    // Choose the first holder even if its recorded block is after `through`. The node records only the newest block of
+    // each transport, so the transport may hold older blocks too.
     let Some((is_waiting, first, _)) = holders.first().copied() else { return Vec::new() };
     if is_waiting && feeds.count() > 1 {
         return Vec::new();

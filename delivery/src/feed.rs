@@ -146,12 +146,12 @@ pub(crate) struct Feed {
     /// Total size of the cached deliveries. Each is a copy of a block's messages that match one interest. The readers
     /// of that interest share the copy.
     gathered_bytes: usize,
-    /// Blocks below this one may belong to an earlier lineage, be hidden from readers, or repeat messages of another
-    /// block. So a subscription that starts in the past must filter these blocks message by message. All gap notes are
-    /// below this block, too.
+    /// The end of the feed's *stale* part. Only this part can contain hidden blocks, relayed blocks, blocks of a
+    /// replaced log, or gap notes. A subscription that starts in the past must filter the stale blocks message by
+    /// message.
     stale_until: BlockSeq,
-    /// A lower bound for the positions of all readers. The feed can evict earlier blocks without checking each reader.
-    /// The bound never exceeds [`Feed::tail`].
+    /// No reader still has to read a block before this one. So the feed can evict earlier blocks without checking each
+    /// reader. This bound never exceeds [`Feed::tail`].
     pub(crate) behind_floor: BlockSeq,
     /// Bytes of all blocks ever added.
     pub(crate) bytes_total: u64,

@@ -25,7 +25,8 @@ pub struct Feeds {
 }
 
 /// How many offsets a client's resume position may be ahead of this shard. The client may have read at a shard or node
-/// that got the newest messages a moment earlier. A shard stores far fewer messages than this in 100 ms.
+/// that got the newest messages a moment earlier. The limit is generous: even a delay of 100 ms amounts to far fewer
+/// messages.
 const LAG_MAX: u64 = 1 << 24;
 
 impl Feeds {
@@ -68,8 +69,8 @@ impl Feeds {
     /// after the offset.
     #[must_use]
     pub fn search_from(&self, vbucket: VBucketId, offset: Offset) -> Option<BlockSeq> {
-        // The vbucket's index can point to an evicted block, because evicting a block without messages of this vbucket
-        // does not update the index.
+        // The index may return a block slightly before the one with `offset`. That earlier block may be evicted
+        // already, so never return less than the feed's oldest block.
         Some(self.view(vbucket).log().search_from(offset)?.max(self.oldest(self.feed_of(vbucket))))
     }
 
@@ -168,8 +169,8 @@ impl Feeds {
         Some((kind, block))
     }
 
-    /// Records that a vbucket's feed holds messages that are no longer in the vbucket's log. To skip these messages, a
-    /// subscription that starts in the past must filter all blocks added so far.
+    /// Marks the vbucket's feed as *stale*: its current blocks may differ from this node's logs, because of a relay or
+    /// a replaced log. A subscription that starts at older messages must then filter these blocks.
     pub(crate) fn note_stale(&mut self, vbucket: VBucketId) {
         self.feeds.at_mut(self.feed_of(vbucket)).note_stale();
     }
@@ -202,9 +203,10 @@ impl Feeds {
         let seen = view.seen();
         let start = if view.is_relayed() { seen.end() } else { view.log().start() };
         if offset < seen.base {
-            // The client's position is in an earlier lineage, and the rest of that lineage is lost. Each lineage starts
-            // at its `base`, above all earlier offsets. So an offset at or above `base` is in the current lineage, even
-            // if the client names an earlier lineage.
+            // The client's position is in an earlier lineage, whose remaining messages are lost.
+            //
+            // The check uses the offset, because the lineage that the client names can be outdated. The offset is
+            // enough, because each lineage starts at a `base` above all earlier offsets.
             gaps.push(gap(vbucket, lineage, (offset, start), GapReason::Lost));
             offset = start;
         }
@@ -225,14 +227,14 @@ impl Feeds {
         Ok(offset)
     }
 
-    /// Returns the offset at which each vbucket starts for a reader at the oldest block.
+    /// For each vbucket, the first offset that a reader still gets when it continues at the feed's oldest block.
+    /// Callers use these offsets as the bounds of a slow reader's gap.
     ///
-    /// - If the reader wants the log's *history* (messages older than its subscription), the vbucket starts where its
-    ///   log starts.
-    /// - Otherwise, the vbucket starts at its oldest visible message, or at an earlier gap note. A gap note is ignored
-    ///   if `counts` returns false for it.
+    /// Normally this is the offset of the oldest visible message. If a gap note in the feed begins earlier, it is the
+    /// start of that gap. `counts` selects the gap notes to consider.
     ///
-    /// `history` has the first block of each log that the reader reads as history. `None` if it reads no history.
+    /// For a reader that still replays messages from before its subscription opened, pass `Resuming::since` as
+    /// `history`. Vbuckets that it replays from this node's current log then begin at the log start offset.
     pub(crate) fn starts(
         &self,
         history: Option<&VBucketMap<BlockSeq>>,
@@ -273,8 +275,8 @@ impl Feeds {
         let missed = |(vbucket, view): (VBucketId, &View)| {
             let (from, start, seen) = (begin(vbucket), *starts.at(vbucket), view.seen());
             let to = resuming.map_or(start, |resuming| resuming.end_of(vbucket).min(start));
-            // If the current lineage began after the offset `from`, the rest of the earlier lineage is lost. Otherwise
-            // the reader was too slow.
+            // An offset below `base` belongs to an earlier lineage, whose messages the cluster has lost. Other offsets
+            // were evicted because the reader was too slow.
             let reason = if from < seen.base { GapReason::Lost } else { GapReason::Slow };
             (from < to).then(|| gap(vbucket, seen.lineage(), (from, to), reason))
         };

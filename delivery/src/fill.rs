@@ -6,8 +6,9 @@
 //! node's feeds. The leader serves the stream as a subscription with end offsets ([`crate::Delivery::open_part`]).
 //!
 //! The confirmation of a subscription contains its start offsets. For a subscription to the earliest messages, only the
-//! leaders know these offsets. So the confirmation waits until each leader has reported its oldest offset. With a start
-//! offset that is too low, the client would expect evicted messages, and count them as skipped without a gap.
+//! leaders know these offsets. So the confirmation waits until each leader has reported its oldest offset. This node
+//! cannot guess. If it confirmed offset 0 and the leader began at 100, the client would see 100 messages missing
+//! without a gap.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -42,8 +43,8 @@ pub struct Range {
 pub struct Filling {
     lacking: BTreeMap<VBucketId, Range>,
     queue: VecDeque<Queued>,
-    /// The start cursors of the subscription, ascending by vbucket. A cursor keeps its lineage, even if a leader
-    /// reports a newer one. The reader learns of the newer lineage later, when it reads the feed.
+    /// The start cursors of the subscription, ascending by vbucket. Leaders can supply the offsets, but never change
+    /// the lineages. If a leader has a newer lineage, the client learns of it later, from this node's feed.
     starts: Vec<v1::Cursor>,
     /// Whether the subscription's confirmation waits for leaders to report their start offsets.
     is_unconfirmed: bool,
@@ -91,10 +92,11 @@ impl Filling {
         self.latest.as_ref().is_some_and(|latest| latest.needs(vbucket))
     }
 
-    /// Number of deliveries that wait to be sent to the subscription.
+    /// The number of queued deliveries from other nodes. While it is high, the caller pauses the stream from the leader
+    /// of `vbuckets`.
     ///
-    /// Zero until the leader of these vbuckets has reported their start offsets, so that the caller keeps reading the
-    /// leader's stream. Without these offsets, the node cannot confirm the subscription or send a message.
+    /// Returns 0 until that leader has reported its start offsets. The queue cannot drain without these offsets, so a
+    /// pause would never end.
     #[must_use]
     pub fn backlog(&self, vbuckets: &[VBucketId]) -> usize {
         if self.is_unheard(vbuckets) { 0 } else { self.queue.len() }
@@ -120,9 +122,11 @@ impl Filling {
         self.queue.push_back(Queued::Delivery(delivery));
     }
 
-    /// Handles the end of a leader's history stream. Returns the ranges that still lack a start offset. The caller must
-    /// request these ranges again at once, because the subscription's confirmation and all its messages wait for the
-    /// start offsets.
+    /// Handles the end of a stream in which a leader sent older messages of `vbuckets`. `is_whole` is false if the
+    /// stream broke.
+    ///
+    /// Returns the ranges for which the leader never reported a start offset. The caller must request them again at
+    /// once, because the subscription cannot begin without these offsets.
     pub(crate) fn end(&mut self, mut vbuckets: Vec<VBucketId>, is_whole: bool) -> Vec<(VBucketId, Range)> {
         let mut unheard = Vec::new();
         if self.is_unconfirmed() {
@@ -189,8 +193,8 @@ impl Reader<'_> {
                     filling.latest = None;
                 }
                 let messages = values.messages;
-                // A client needs a flag on the last frame of retained values. Another node needs no flag, because its
-                // stream ends after this frame.
+                // For a client, the flag `has_latest` marks the end of the retained values. When the reader is another
+                // node, the end of the stream marks it instead.
                 let Some(framed) = values.into_frame(self.subscription.is_local) else {
                     return if allowance == 0 { Filled::Waits } else { continue };
                 };
@@ -241,9 +245,9 @@ fn take(filling: &mut Filling, delivery: Bytes, allowance: u64) -> Option<Taken>
             note(&mut filling.lacking, gap.vbucket, Offset(gap.to));
         }
         for cursor in &mut told.cursors {
-            // Report the lineage in which the subscription started, not the leader's. The leader may be in a newer
-            // lineage than this node. With the leader's lineage, the client would see the lineage go back at this
-            // node's next cursor.
+            // Replace the leader's lineage with the one in which the subscription started. The leader may already be in
+            // lineage 2 while this node is in lineage 1. The client would then see 2 here, and 1 again in this node's
+            // next cursor.
             cursor.lineage = start_of(&mut filling.starts, cursor.vbucket).map_or(cursor.lineage, |it| it.lineage);
             note(&mut filling.lacking, cursor.vbucket, Offset(cursor.offset));
         }

@@ -52,8 +52,8 @@ pub struct PatternIndex<V> {
     /// For each (pattern, value) pair that was inserted several times: the number of insertions after the first.
     /// `exact` and `branches` hold each pair only once, so lookups never see the repeats.
     repeats: BTreeMap<Pattern, BTreeMap<V, usize>>,
-    /// Maps a length to the number of (pattern, value) pairs that examine this many leading bytes of a key.
-    /// [`Self::deciding_bytes`] returns the largest length.
+    /// Counts the (pattern, value) pairs by how many leading key bytes their pattern examines. For example, `orders.*`
+    /// examines 7 bytes. [`Self::deciding_bytes`] returns the largest key of this map.
     deciding: BTreeMap<usize, usize>,
     len: usize,
 }

@@ -27,7 +27,7 @@ pub(crate) struct InterestId(pub(crate) u32);
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct InterestKey {
     pub(crate) patterns: Vec<Pattern>,
-    /// Empty if the subscription wants every key_partition.
+    /// The key_partitions to which the subscription is limited. Empty means no limit.
     pub(crate) key_partitions: Vec<Bytes>,
 }
 
@@ -106,8 +106,8 @@ const OWN_INDEX_PATTERNS_MIN: usize = 16;
 #[derive(Debug)]
 pub(crate) struct Interest {
     pub(crate) key: InterestKey,
-    /// Part of the [`WantId`] in relay requests. It differs from that of earlier interests with the same `InterestId`,
-    /// and changes when the last local subscription ends. A late answer to an old request then has an outdated
+    /// Makes this interest's [`WantId`] unique, although an `InterestId` can be reused. The value also changes when the
+    /// last local subscription ends. So a leader's late confirmation of an old relay request matches no current
     /// `WantId`, and is ignored.
     generation: u32,
     tokens: Vec<Token>,
@@ -119,7 +119,8 @@ pub(crate) struct Interest {
     users: u32,
     /// Number of local subscriptions that have this interest. Unlike `users`, it excludes relays to other nodes.
     readers: u32,
-    /// By feed: whether all leaders that relay to the feed have confirmed this interest, and so relay its messages.
+    /// By feed: whether all leaders that relay vbuckets of the feed have confirmed this interest. Before that, relayed
+    /// blocks may omit matching messages.
     pub(crate) covered: FeedMap<bool>,
     /// By feed: the first block that arrived after this interest was created.
     since: FeedMap<BlockSeq>,

@@ -27,8 +27,8 @@ const HAS_LATEST: [u8; 2] = [7 << 3, 1];
 /// The progress of a subscription through the retained values.
 #[derive(Debug)]
 pub(crate) struct Latest {
-    /// For each vbucket, an offset. The subscription gets only the retained values that were stored below this offset.
-    /// Zero when another node sends the vbucket's retained values.
+    /// By vbucket: the subscription gets the retained values below this offset. Newer values arrive as ordinary
+    /// messages. Zero for a vbucket whose retained values come from another node.
     below: VBucketMap<Offset>,
     /// The search for retained values continues in this vbucket, at offset `next`.
     vbucket: VBucketId,

@@ -433,8 +433,9 @@ mod tests {
         #[test]
         fn distinct_patterns_match_distinct_keys(left in text(b"*?ab", 5), right in text(b"*?ab", 5)) {
             let (left, right) = (pattern(left), pattern(right));
-            // Try all keys of up to six letters from `a`, `b` and `z`. No pattern contains `z` or requires six letters.
-            // If the patterns differ, some key matches only one pattern.
+            // Compare the patterns on all keys of up to six letters from `a`, `b` and `z`. These keys suffice to tell
+            // different patterns apart. Six letters exceed the longest pattern, and `z` stands for any byte that only a
+            // wildcard matches.
             let mut keys = vec![vec![]];
             let mut is_same = true;
             for _ in 0..=6 {

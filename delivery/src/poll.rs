@@ -45,8 +45,8 @@ pub enum Poll {
 
 /// One poll of a reader searches about this many bytes of old blocks: 1 MiB. Then the poll yields to other readers.
 pub(crate) const SCAN_BYTES_MAX: usize = 1 << 20;
-/// For a reader that is behind, deliveries below this size are copied into one frame. This needs no more memory than
-/// separate frames, because each queued frame has about this many bytes of overhead.
+/// For a reader that is behind, deliveries below this size are copied into one frame. The copy costs no extra memory
+/// overall, because each separate frame would have about this many bytes of overhead.
 const SMALL_BYTES: usize = 256;
 /// Joined deliveries stay below this size: 16 KiB, the default limit of an HTTP/2 frame.
 const JOINED_BYTES_MAX: usize = 16 << 10;
@@ -137,8 +137,8 @@ impl Reader<'_> {
         let moved = bytes.saturating_sub(heartbeats.cursors_at_bytes);
         let is_due =
             moved >= self.info.config.cursor_interval_bytes || heartbeats.since_cursors >= CURSORS_EVERY_HEARTBEATS;
-        // The cursors are the end offsets of the vbuckets at this shard. So they are correct only for a reader that has
-        // caught up. They can be too low for a resuming reader, which may have read further at another node.
+        // A heartbeat's cursors are this shard's end offsets, so send them only to a reader that is exactly there. A
+        // slow reader is behind them. A resuming reader can be ahead of them, if it read further at another node.
         if moved == 0
             || !is_due
             || !self.subscription.is_live()
@@ -222,8 +222,11 @@ impl Reader<'_> {
         }
     }
 
-    /// Joins the small delivery `first` with the small ones that follow it in the feed. If none follows, returns
-    /// `first` unchanged. `held` is the value that `transport.holds` had before `first` was read.
+    /// Copies the small delivery `first` and the small deliveries after it into one frame. Returns the frame and its
+    /// number of messages. If no small delivery follows, the frame is that of `first`.
+    ///
+    /// A copy keeps no block in memory. So after copying, `transport.holds` returns to `held`, its value from before
+    /// `first` was read.
     fn join_small(
         &mut self,
         feed: FeedId,
@@ -291,8 +294,9 @@ impl Reader<'_> {
         let wants = resuming.map(|resuming| resuming.wants_at(feed, seq));
         let is_history = wants.is_some_and(|wants| wants.is_history);
         if let Some(gaps) = &slot.gaps {
-            // Skip gap notes from before the subscription opened. From that part of the feed, the reader takes only
-            // messages of this node's own replicas, and their logs have no holes.
+            // Gap notes from before the subscription opened do not concern this reader. It gets older messages from
+            // this node's logs, which have no holes, or directly from the leaders.
+            //
             // `SkipGap` is a deliberate bug that tests the simulator: readers skip all gap notes.
             if is_history || Bug::SkipGap.is_planted() {
                 return None;

@@ -380,9 +380,11 @@ impl Relay {
         (!pieces.is_empty()).then_some(Found::Some(pieces))
     }
 
-    /// Whether the relay needs all offsets of a block, some, or none (`None`). A *run* is a range of consecutive
-    /// offsets of one vbucket. The relay needs a run only if the run contains the relay's next offset. So the relay
-    /// skips runs that it has read, runs of replaced logs, and vbuckets that it did not request.
+    /// Whether the relay still needs the whole block, a part of it, or nothing (`None`).
+    ///
+    /// A block has a range of offsets for each of its vbuckets. The relay needs a range only if it contains the relay's
+    /// next offset in that vbucket. This excludes ranges that were already read, ranges of replaced logs, and vbuckets
+    /// that the relay did not request.
     fn wanted_runs(&self, block: &Block) -> Option<Wanted> {
         let goes_on = |vbucket, first: Offset, end: Offset| {
             self.watched.at(vbucket).map(|watched| (first <= watched.next && watched.next < end, first == watched.next))
@@ -404,8 +406,10 @@ impl Relay {
         run.is_some_and(|run| run.first <= watched.next) && fields.offset >= watched.next.0
     }
 
-    /// Moves the relay's positions past a block. `is_told` says whether the caller sends the relay a frame for this
-    /// block. If so, returns the offsets that the frame covers.
+    /// Moves the relay's positions past a block.
+    ///
+    /// Set `is_told` when the relay gets a frame for this block. The result then lists the offsets that the frame must
+    /// report, including earlier offsets that were skipped without a report. Otherwise the result is empty.
     fn come_to(&mut self, block: &Block, is_told: bool) -> Vec<Span> {
         let mut spans = Vec::new();
         for run in block.runs.iter() {

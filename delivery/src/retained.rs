@@ -98,8 +98,8 @@ impl Retained {
         let Some(values) = self.vbuckets.at(vbucket) else { return false };
         let known = values.by_identity.get(&Identity::of(message, fields, Bytes::copy_from_slice));
         let Some(old) = known.and_then(|offset| values.by_offset.get(offset)) else { return false };
-        // The stored length includes the broker-assigned fields, which the new message lacks so far. Of these, only
-        // epoch and vbucket vary in length. Assume the epoch of the old value.
+        // `old` includes the broker-assigned fields, so add their size to the new message before comparing. Only the
+        // epoch and the vbucket have a variable size. The new epoch is unknown here, so use the epoch of `old`.
         let epoch = Epoch(scan_stored(old).map_or(0, |(_, fields)| fields.epoch));
         stored_len(message.len(), &Stored { crc32: 0, ts_broker: 0, epoch, vbucket, offset: Offset::ZERO }) <= old.len()
     }

@@ -47,8 +47,8 @@ impl Begin {
     pub(crate) fn earliest(feeds: &Feeds) -> Self {
         let start = |view: &View| if view.is_relayed() { view.seen().base } else { view.log().start() };
         let from = feeds.per_vbucket(start);
-        // A *stale* feed may hold relayed blocks, or blocks of replaced logs. The reader must skip their messages, so
-        // it filters all blocks that the feed holds now.
+        // Normally the reader wants all blocks, and needs no filter (`until` is 0). A *stale* feed may also hold
+        // relayed blocks or blocks of replaced logs. To skip those, the reader filters up to the feed's current tail.
         let until = feeds.per_feed(|feed| if feed.is_stale() { feed.tail() } else { BlockSeq(0) });
         let relayed = feeds.views().filter(|(_, view)| view.is_relayed()).map(|(vbucket, view)| {
             let seen = view.seen();
@@ -115,8 +115,11 @@ impl Begin {
     }
 }
 
-/// For each feed: the block at which a reader can stop comparing offsets with `reach`. This is the feed's next block if
-/// the feed has received all offsets below `reach`, and [`AWAITED`] otherwise.
+/// Computes `Resuming::until`: for each feed, the block at which a reader stops filtering by offset. `reach` holds the
+/// subscription's start offsets or its end offsets.
+///
+/// When a feed already has all messages below `reach`, only its current blocks need the filter, and the result is its
+/// tail. Otherwise the block is not known yet, and the result is [`AWAITED`].
 fn until(feeds: &Feeds, reach: &VBucketMap<Offset>) -> FeedMap<BlockSeq> {
     feeds.ids().map(|feed| if feeds.has_reached(feed, reach) { feeds.tail(feed) } else { AWAITED }).collect()
 }

@@ -17,7 +17,8 @@ pub struct DeliveryStats {
     pub dropped_messages: u64,
     /// Gaps that were reported to readers and to other nodes.
     pub gaps: u64,
-    /// Gaps of unknown length, which `dropped_messages` omits.
+    /// Gaps with an unknown number of messages, which arise when a vbucket loses all replicas. They add nothing to
+    /// `dropped_messages`.
     pub uncounted_gaps: u64,
     /// Messages handed to other nodes, which relay them to their clients.
     pub relayed_messages: u64,
@@ -44,8 +45,10 @@ impl DeliveryStats {
     }
 }
 
-/// Returns the total of missed messages, and the number of gaps that this total omits. It omits gaps of
-/// [`COUNTED_GAP_MAX`] or more offsets, because most of their offsets never had a message.
+/// Returns the number of messages missed in these gaps, and the number of gaps that could not be counted.
+///
+/// A gap of [`COUNTED_GAP_MAX`] or more offsets cannot be counted. It arises when a vbucket loses all replicas and
+/// restarts at a far higher offset. Most offsets in such a gap never had a message.
 pub(crate) fn sum_gaps(gaps: &[v1::Gap]) -> (u64, u64) {
     let lengths = gaps.iter().map(|gap| gap.to.saturating_sub(gap.from));
     let (counted, uncounted): (Vec<_>, Vec<_>) = lengths.partition(|length| *length < COUNTED_GAP_MAX);

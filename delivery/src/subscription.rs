@@ -43,10 +43,10 @@ pub(crate) enum Position {
     Overtaken { from: Arc<VBucketMap<Offset>> },
 }
 
-/// The offset limits of a subscription that starts before the end of the feeds, or that stops at given offsets.
+/// The offset filter of a subscription that starts at older messages, resumes at given offsets, or has end offsets.
 ///
-/// Blocks that are older than the subscription are its *history*. In these blocks, the subscription reads only messages
-/// of this node's own logs. It ignores messages that other nodes relayed.
+/// The blocks that arrived before the subscription opened are its *history*. There, the subscription reads only this
+/// node's own logs. It skips relayed blocks, because they may omit messages that it wants.
 #[derive(Debug)]
 pub(crate) struct Resuming {
     /// By vbucket: the first wanted offset.
@@ -55,8 +55,11 @@ pub(crate) struct Resuming {
     pub(crate) to: Option<VBucketMap<Offset>>,
     /// By feed: the first block after the subscription was opened. All earlier blocks are its history.
     opened_at: FeedMap<BlockSeq>,
-    /// By vbucket: the block at which this node's current log began. Earlier blocks may belong to a replaced log. A
-    /// relayed vbucket has the value [`AWAITED`], because its history comes from the leader and not from local blocks.
+    /// By vbucket: the first block from which the subscription may read older messages. This node's current log began
+    /// there, and earlier blocks may belong to a replaced log.
+    ///
+    /// For a relayed vbucket, the leader sends the older messages. The value is then [`AWAITED`], which excludes all
+    /// older local blocks.
     pub(crate) since: VBucketMap<BlockSeq>,
     /// By feed: the block at which the reader stops checking offsets against `from` and `to`. [`AWAITED`] while that
     /// block is unknown. Zero after the reader has reached that block.
@@ -101,8 +104,8 @@ impl Resuming {
         self.to.as_ref().map_or(Offset(u64::MAX), |to| *to.at(vbucket))
     }
 
-    /// If block `seq` is older than the subscription, returns the first block of each vbucket's log. `None` for a newer
-    /// block, or when the reader no longer checks offsets in this feed.
+    /// Returns the field `since` if the reader treats block `seq` as history. That is the case when the block arrived
+    /// before the subscription opened, and this filter still applies to `feed`.
     pub(crate) fn history_at(&self, feed: FeedId, seq: BlockSeq) -> Option<&VBucketMap<BlockSeq>> {
         (self.applies(feed) && seq < *self.opened_at.at(feed)).then_some(&self.since)
     }
@@ -135,7 +138,8 @@ impl WantsAt<'_> {
     }
 }
 
-/// Placeholder for a block that has not arrived yet.
+/// A block number above all real ones. In `Resuming::until` it means "not known yet". In `Resuming::since` it means
+/// "read no older block of this vbucket".
 pub(crate) const AWAITED: BlockSeq = BlockSeq(u64::MAX);
 
 #[derive(Default, Debug)]
@@ -176,16 +180,17 @@ pub(crate) struct Heartbeats {
     pub(crate) since_cursors: u32,
 }
 
-/// The state of a subscription's transport, as far as its polls show it.
+/// The state of the stream that sends a subscription's frames. This crate does no I/O, so it infers the state from the
+/// stream's polls.
 #[derive(Default, Debug)]
 pub(crate) struct Transport {
-    /// The newest block that the transport may still keep in memory. A delivery that is a copy refers to no block, so
-    /// it leaves this field unchanged.
+    /// The block of the latest delivery that shared the block's bytes instead of copying them. Until the transport has
+    /// sent that delivery, it keeps the block in memory, even after eviction.
     pub(crate) holds: Option<(FeedId, BlockSeq)>,
     /// Whether the last poll found nothing to send. The transport then has room, so the client is not slow.
     pub(crate) is_waiting: bool,
-    /// Whether the subscription was ended because its transport holds evicted blocks. The transport keeps these blocks
-    /// until the subscription is closed.
+    /// Whether the shard has ended the subscription to free memory: its stalled transport still refers to evicted
+    /// blocks. The memory becomes free only when the subscription is closed.
     pub(crate) is_cut: bool,
     /// Whether the frame from the latest poll may hold messages whose TTL has expired.
     pub(crate) may_expire: bool,

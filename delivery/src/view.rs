@@ -124,7 +124,8 @@ pub struct View {
     epoch: Epoch,
     is_ready: bool,
     log: Line,
-    /// The first block of the feed that can belong to the log.
+    /// The feed's tail at the time when the current `log` began. In earlier blocks, this vbucket's messages come from a
+    /// previous log or from a relay.
     pub(crate) since: BlockSeq,
     /// The offsets and blocks that readers see, if these differ from `log`. They differ during and after a relay from
     /// another node, and after the log was replaced. Becomes `None` when the differing blocks are evicted.
@@ -174,13 +175,14 @@ impl View {
         v1::Cursor { vbucket, lineage, epoch: self.epoch.0, offset: offset.0 }
     }
 
-    /// Whether this node's log has caught up with the offsets that readers see. Just after a relay ends, the log can
-    /// still be behind the relayed messages. Always true during a relay.
+    /// Returns false when readers have switched from a relay back to the log, but the log still lacks messages that the
+    /// relay delivered. Otherwise returns true.
     pub(crate) fn is_whole(&self) -> bool {
         self.is_relayed || self.log.end >= self.seen().end
     }
 
-    /// Below this offset, readers do not see the log, because another node relays or has relayed these messages.
+    /// The offset below which new blocks of this node's log are hidden from readers, because a relay supplies these
+    /// messages. During a relay it is `u64::MAX`, which hides all new blocks.
     #[inline]
     #[must_use]
     pub fn hidden_below(&self) -> Offset {
@@ -196,9 +198,9 @@ impl View {
         if kind != Kind::Log {
             self.differs_until = seq.next();
         }
-        // `evict` compares the first block of `relayed` with that of `log`, to decide when to drop `relayed`. An index
-        // entry that covers several blocks makes this comparison inexact. So while `relayed` exists, each block gets
-        // its own entry.
+        // The indexes may merge consecutive blocks into one entry, but only from block `complete_since` on. Prevent all
+        // merging while `relayed` exists. `evict` drops `relayed` once both indexes start at the same block, and merged
+        // entries would make that test inexact.
         let complete_since = if self.relayed.is_some() { seq.next() } else { self.differs_until };
         if kind != Kind::Relayed {
             self.log.append(run, seq, complete_since);
@@ -239,7 +241,8 @@ impl View {
             if self.seen().index.is_empty() {
                 self.relayed = None;
             } else {
-                // Slow readers still need the blocks of the previous log, so keep its index in `relayed`.
+                // Slow readers still need the blocks of the previous log. Keep their index in `relayed`, which defines
+                // the blocks that readers see, also without a relay.
                 let seen = self.relayed.get_or_insert_with(|| Box::new(self.log.clone()));
                 seen.continue_in(log.lineage, log.base, log.start);
             }
@@ -249,7 +252,9 @@ impl View {
     }
 
     /// Hides the log's new blocks from readers. Call this when this node's replica is not in sync. The vbucket is then
-    /// unreadable until another node relays it. Returns true if readers saw the log until now.
+    /// unreadable until another node relays it.
+    ///
+    /// Returns true if readers must now switch to a relay: the log was readable until now, and `has_readers` is true.
     pub(crate) fn leave_log(&mut self, has_readers: bool) -> bool {
         if self.is_relayed {
             return false;

@@ -78,9 +78,9 @@ impl Group {
     /// Handles all deadlines and delays that have expired:
     ///
     /// - When a message is past its ack deadline, the group takes the message back from its member.
-    /// - When a member has neither credit nor messages for the length of the ack deadline, its key_partitions move to
-    ///   other members.
-    /// - When the delay of a returned message is over, the group can deliver the message again.
+    /// - With key affinity, a member that has no credit and holds no message must grant credit within `ack_deadline`.
+    ///   Otherwise its key_partitions move to other members.
+    /// - When the delay of a nack is over, the group can deliver the message again.
     /// - When a new coordinator has waited [`REJOIN_MAX`](crate::REJOIN_MAX) for members to rejoin, it stops waiting.
     pub fn handle_timeout(&mut self, now: Timestamp) {
         self.policy.now = now;

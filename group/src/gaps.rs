@@ -27,7 +27,8 @@ pub(crate) struct Gaps {
     unsent: BTreeMap<VBucketId, Gap>,
     /// Notices that wait for their confirmation.
     sent: BTreeMap<VBucketId, Notice>,
-    /// Whether gaps or members have changed since the last flush. If not, no gap notice is due before `deadline`.
+    /// Whether gaps or members have changed since `report_gaps` last ran. While this is false, `report_gaps` has
+    /// nothing to do until `deadline`.
     has_changed: bool,
     /// The earliest time at which the group resends a notice. `None` when there is no notice or no member.
     pub(crate) deadline: Option<Timestamp>,

@@ -140,9 +140,11 @@ impl Group {
         }
     }
 
-    /// Continues a group after a change of the coordinator, from the last committed records. The group waits at most
-    /// [`REJOIN_MAX`](crate::REJOIN_MAX) for its previous members (`roster`) to rejoin. Then the coordinator must
-    /// subscribe at the offsets that [`Group::positions`] returns.
+    /// Restores a group at a new coordinator, from the group's last committed records. The caller must resume the
+    /// group's subscription at [`Group::positions`].
+    ///
+    /// The group delivers nothing until the members in `roster` have rejoined, or [`REJOIN_MAX`](crate::REJOIN_MAX) has
+    /// passed.
     #[must_use]
     pub fn take_over(
         now: Timestamp,
@@ -295,8 +297,11 @@ impl Group {
         self.release(key, until);
     }
 
-    /// Chooses the next state of a message that the coordinator has just read, or has taken back from a member. If the
-    /// message is to be delivered, `until` delays the delivery to that time.
+    /// Queues a message for delivery, after the coordinator has read it or has taken it back from a member. With
+    /// `until`, the delivery waits until that time.
+    ///
+    /// A message that a member has dead-lettered, or that has used up `max_attempts`, is queued as a dead letter
+    /// instead.
     pub(crate) fn release(&mut self, key: Key<Message>, until: Option<Timestamp>) {
         let message = &mut self.messages[key];
         let has_attempts = self.options.max_attempts == 0 || message.attempts < self.options.max_attempts;
@@ -312,8 +317,11 @@ impl Group {
         self.transition(key, to);
     }
 
-    /// Releases a message when the coordinator has only its offset, and not its bytes. If the coordinator has already
-    /// read past that offset, the group reports a gap. Otherwise the coordinator reads the message later.
+    /// The part of `release` for a message whose bytes the coordinator lacks. For example, after a failover the
+    /// coordinator knows only the offset that a rejoining member reported.
+    ///
+    /// If the coordinator has already read past that offset, the message is lost, and the group reports a gap.
+    /// Otherwise the coordinator reads the message later.
     fn release_unread(&mut self, key: Key<Message>) {
         let (id, offset) = (self.messages[key].vbucket, self.messages[key].offset);
         let vbucket = self.vbuckets.at(id);

@@ -131,8 +131,8 @@ impl Group {
         self.records.is_roster_dirty = true;
     }
 
-    /// Removes a member that has not begun to process its messages. Lowers the attempt count of each of these messages
-    /// by one, even if the message is still on its way to the member.
+    /// Removes a member that leaves on purpose, and has settled all messages that it began to process. Its remaining
+    /// messages were only queued or in transit, so their latest delivery does not count towards `max_attempts`.
     pub fn leave_unstarted(&mut self, id: MemberId) {
         for key in self.members.find(id).map(|member| self.held_by(member)).unwrap_or_default() {
             self.messages[key].attempts -= 1;

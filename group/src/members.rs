@@ -1,21 +1,23 @@
-//! The members of a group: their credit, their turns, and the member for a key_partition.
+//! The members of a group, their credit, and the choice of the member that gets a message.
 //!
-//! **Turns.** This is stride scheduling (Waldspurger and Weihl, 1995). Each delivery moves a member's *pass* forward by
-//! an amount that is inversely proportional to its weight. The member with the lowest pass is next. So shares are exact
-//! to one message. A member that returns after a pause continues at the current pass, and does not catch up.
+//! **Turns.** This is stride scheduling (Waldspurger and Weihl, 1995). Each member has a counter, its *pass*. A
+//! delivery raises the pass by an amount that is inversely proportional to the member's weight. The member with the
+//! lowest pass is next, so shares are exact to one message. A member that returns after a pause does not make up for
+//! its missed turns.
 //!
-//! Under load, the member with the highest weight can run out of credit. If the others took its share, a canary with 5
-//! % of the total weight would get far more than 5 % of the messages. So members with lower weights wait for the busy
-//! member. They wait up to twice as long as it was busy the last time, in case it hangs.
+//! Under load, the member with the highest weight can run out of credit. If the others took its turns, a canary with 5%
+//! of the total weight would get far more than 5% of the messages. So members with lower weights wait for it. That
+//! member may hang, so the wait is limited to twice the length of its previous stall.
 //!
-//! **Owners.** This is weighted rendezvous hashing. Each member has a score for each token, and the member with the
-//! highest score owns the key_partition. The score depends only on token, member id and weight. So the next coordinator
-//! chooses the same member, and a key_partition moves only when its owner leaves or a member with a higher score joins.
+//! **Owners.** This is weighted rendezvous hashing. Each member has a score for each key_partition, and the member with
+//! the highest score owns it. The score depends only on the key_partition's token, the member's id and its weight. So
+//! the next coordinator chooses the same owner. A key_partition moves only when its owner leaves or falls silent, or
+//! another member outranks the owner.
 //!
-//! **Silent members.** A member that lets a deadline pass is *silent* until it settles or extends a message. While
-//! other members are active, a silent member receives nothing. So a member that hangs cannot collect all messages.
-//! With key affinity, a member without credit and messages would stall its key_partitions. After one deadline it is
-//! silent too, until it grants credit.
+//! **Silent members.** A member that misses an ack deadline is *silent* until it settles a message or extends a
+//! deadline. While other members are active, a silent member receives nothing. So a member that hangs cannot collect
+//! all messages. With key affinity, a member can also stall its key_partitions by granting no credit. If it holds no
+//! message and has no credit for `ack_deadline`, it is silent too, until it grants credit.
 //!
 //! Each choice of a member scans all members. Up to about a hundred members, that is faster than a heap.
 
@@ -67,7 +69,8 @@ pub struct MemberStatus {
 pub(crate) enum Presence {
     Active,
     Silent,
-    /// The member granted no credit in time, so the group prefers other members. Its next grant makes it active again.
+    /// With key affinity: the member granted no credit by its `credit_deadline`, so its key_partitions move to other
+    /// members. Its next grant makes it active again.
     OutOfCredit,
     /// The member is being removed. It gets no messages and no key_partitions.
     Leaving,
@@ -95,10 +98,11 @@ pub(crate) struct Member {
     /// When the member became *busy*: it ran out of credit, or holds as many messages as it may. `None` when the member
     /// is not busy.
     busy_since: Option<Timestamp>,
-    /// While this member is busy (see `busy_since`), the group delays deliveries to members with lower weights for at
-    /// most this long. Applies only if no active member has a higher weight than this one.
+    /// How long members with lower weights wait for this member while it is busy (see `busy_since`). The wait keeps
+    /// them from taking this member's share. Used only for the active members with the highest weight.
     patience: Duration,
-    /// Unless the member grants credit by this time, it becomes [`Presence::OutOfCredit`]. Set only with key affinity.
+    /// The time by which the member must grant credit, or else become [`Presence::OutOfCredit`]. Set only with key
+    /// affinity, while the member has no credit and holds no message.
     credit_deadline: Option<Timestamp>,
 }
 
@@ -173,8 +177,11 @@ impl Members {
         is_heard && member.credit > 0 && member.outstanding < MEMBER_OUTSTANDING_MAX
     }
 
-    /// The member that gets the next message, by weighted round robin. `None` when no member can take a message, or
-    /// when the group waits for a member with a higher weight. In the second case, sets `waits_until`.
+    /// The member that gets the next message, by weighted round robin. `None` when no member can take a message.
+    ///
+    /// Also `None` when a member with the highest weight has its turn, but cannot take a message yet. Members with
+    /// lower weights must then wait, so that they do not take its share. This call sets `waits_until` to the end of
+    /// that wait.
     pub(crate) fn next_in_turn(&mut self, now: Timestamp) -> Option<Key<Member>> {
         let active = || self.all.iter().map(|(_, member)| member).filter(|member| member.presence == Presence::Active);
         let heaviest = active().map(|member| member.weight).max().unwrap_or_default();
@@ -217,7 +224,8 @@ impl Members {
         ready.find(|(_, member, _)| self.may_receive(member)).map(|(key, _, partition)| (key, partition))
     }
 
-    /// Records a delivery to a member: takes one credit, and advances the member's `pass`.
+    /// Records a delivery to a member: takes one credit, and schedules the member's next turn. The higher the weight,
+    /// the sooner that turn comes.
     pub(crate) fn handle_delivered(&mut self, now: Timestamp, key: Key<Member>) {
         let member = &mut self.all[key];
         self.pass = self.pass.max(member.pass);
@@ -229,8 +237,9 @@ impl Members {
         member.busy_since = is_busy.then_some(now);
     }
 
-    /// Clears `busy_since` of each member that can take messages again. Sets its `patience` to twice the time that it
-    /// was busy, within [`PATIENCE_MIN`] and [`PATIENCE_MAX`].
+    /// Finds the members that were busy, for example out of credit, and can take messages again. For each, sets how
+    /// long members with lower weights may wait for it next time. That is twice the busy period that just ended,
+    /// clamped between [`PATIENCE_MIN`] and [`PATIENCE_MAX`].
     pub(crate) fn note_ready(&mut self, now: Timestamp) {
         for (_, member) in self.all.iter_mut() {
             if member.credit > 0
@@ -249,15 +258,17 @@ impl Members {
         messages > 0 && member.presence == Presence::OutOfCredit && self.set_presence(key, Presence::Active)
     }
 
-    /// Requires each active member that has neither credit nor messages to grant credit by `deadline`. A member that
-    /// already has such a deadline keeps it.
+    /// Starts a timeout for each active member that holds no message and has no credit. Unless the member sends new
+    /// credit by `deadline`, its key_partitions can move to other members. A running timeout keeps its earlier
+    /// deadline.
     pub(crate) fn await_credit(&mut self, deadline: Timestamp) {
         for (_, member) in self.all.iter_mut() {
             member.credit_deadline = member.must_grant().then(|| member.credit_deadline.unwrap_or(deadline));
         }
     }
 
-    /// The earliest deadline for a grant of credit, and its member.
+    /// Among the members that must send new credit, finds the one with the earliest deadline. Returns that deadline and
+    /// the member.
     pub(crate) fn first_credit_deadline(&self) -> Option<(Timestamp, Key<Member>)> {
         let awaited = self.all.iter().filter(|(_, member)| member.must_grant());
         awaited.filter_map(|(key, member)| Some((member.credit_deadline?, key))).min_by_key(|(deadline, _)| *deadline)
@@ -287,14 +298,15 @@ impl Members {
 }
 
 impl Member {
-    /// How many messages the member holds when it has used all its credit.
+    /// How many messages the member can hold in total: its current messages plus its remaining credit, at most
+    /// `MEMBER_OUTSTANDING_MAX`.
     pub(crate) fn capacity(&self) -> usize {
         let credit = usize::try_from(self.credit).unwrap_or(usize::MAX);
         credit.saturating_add(self.outstanding).min(MEMBER_OUTSTANDING_MAX)
     }
 
-    /// Whether the member is active, but has neither credit nor messages. Without messages it cannot miss an ack
-    /// deadline, so only a deadline for credit can detect that it hangs.
+    /// Whether the member must send new credit to show that it does not hang. True for an active member that holds no
+    /// message and has no credit. Such a member has nothing to acknowledge, so ack deadlines cannot reveal a hang.
     fn must_grant(&self) -> bool {
         self.presence == Presence::Active && self.credit == 0 && self.outstanding == 0
     }
@@ -303,8 +315,8 @@ impl Member {
     /// the key_partition.
     fn rank(&self, token: Token) -> (bool, bool, u64, MemberId) {
         let hash = mix(mix(self.id.0) ^ u64::from(token.0));
-        // The top 53 bits of the hash (the precision of `f64`), as a number between 0 and 1. Adding 0.5 keeps it above
-        // 0: the division below needs a finite logarithm other than 0.
+        // Scale the top 53 bits of the hash to a number between 0 and 1; an `f64` has 53 bits of precision. Adding 0.5
+        // avoids 0, whose logarithm is infinite.
         let uniform = ((hash >> 11) as f64 + 0.5) / (1_u64 << 53) as f64;
         let score = f64::from(self.weight) / -uniform.ln();
         // Use the bits of `score`, because `f64` is not `Ord`. The bits of positive floats sort like the floats.

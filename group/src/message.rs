@@ -48,14 +48,14 @@ pub(crate) struct Message {
     /// Whether a member received the message before and did not settle it, perhaps under an earlier coordinator. Such a
     /// message waits in [`Queue::again`].
     pub(crate) is_retry: bool,
-    /// The member from which the group last took the message back. If this member still acknowledges the message, the
-    /// `late_acks` counter increases.
+    /// The member that held the message in its latest failed delivery. An ack from this member after that failure
+    /// counts towards the statistic `late_acks`.
     pub(crate) last_holder: Option<MemberId>,
     /// Why the message becomes a dead letter. `None` if it does not. The coordinator may still have to read the message
     /// from the log before it can push the dead letter.
     pub(crate) dead: Option<DeadReason>,
-    /// The `key_partition` of the message. `None` in all modes except `key_affinity`, and until the coordinator knows
-    /// the message's token (hash of the `key_partition`).
+    /// The entry of the message's `key_partition` in `Partitions`. Used only in the mode `key_affinity`. `None` until
+    /// the coordinator knows which key_partition the message has.
     pub(crate) partition: Option<Key<Partition>>,
     /// The encoded message. `None` until the coordinator has read it from the log.
     pub(crate) body: Option<Bytes>,

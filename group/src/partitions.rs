@@ -42,8 +42,9 @@ pub(crate) struct Partition {
     unsettled: usize,
     /// The number of messages with this key_partition that the member `owner` has received and still holds.
     outstanding: usize,
-    /// While the owner holds this many messages of the key_partition, new messages wait. Each delivery computes the
-    /// limit from the owner's credit. The limit does not fall while the owner holds messages.
+    /// The maximum for `outstanding`: at this limit, new messages of the key_partition wait. Each delivery sets the
+    /// limit to an eighth of the messages that the owner can hold. The limit can fall only when the owner holds no
+    /// other message of this key_partition.
     outstanding_max: usize,
     /// The number of unsettled messages that a member gave back for redelivery, or did not settle in time. Until these
     /// messages are settled, new messages of the key_partition wait.
@@ -64,8 +65,8 @@ impl Partition {
     }
 
     fn next(&self) -> Option<Key<Message>> {
-        // Redeliveries may exceed `outstanding_max`: a member that processes messages in order needs the failed one
-        // before it can settle the later ones.
+        // Redeliveries get twice the limit. The member may be at the normal limit with messages that follow the failed
+        // one. If it processes in order, it cannot settle any of them until it gets the failed message again.
         let (next, outstanding_max) = match self.retries {
             0 => (self.queue.first(), self.outstanding_max),
             _ => (self.queue.first_again(), 2 * self.outstanding_max),
@@ -189,8 +190,8 @@ impl Partitions {
         });
     }
 
-    /// Chooses the owners of this member's key_partitions again. The member keeps a key_partition while it holds a
-    /// message of it.
+    /// Reassigns the key_partitions of a member that leaves, seems to hang, or rejoins, perhaps with another weight. A
+    /// key_partition cannot move while the member still holds one of its messages.
     pub(crate) fn handle_left(&mut self, member: Key<Member>, members: &mut Members) {
         self.move_free(members, |partition, _| partition.owner == Some(member));
     }
@@ -212,8 +213,10 @@ impl Partitions {
         moving.into_iter().for_each(|key| self.place(key, members, true));
     }
 
-    /// If a key_partition has a message to deliver, adds the key_partition to its owner's `ready` list. With `is_free`,
-    /// first chooses the owner again.
+    /// Updates the owner's `ready` list: the key_partition belongs in that list only while it has a message to deliver.
+    ///
+    /// When a key_partition enters a list while no member holds its messages, the group chooses its owner again. With
+    /// `is_free`, a key_partition that is already listed leaves the list first, so that it can also get a new owner.
     fn place(&mut self, key: Key<Partition>, members: &mut Members, is_free: bool) {
         let has_next = self.all[key].next().is_some();
         if is_free || !has_next {

@@ -92,8 +92,9 @@ impl Postponed {
         let free: Vec<_> = self.blocked.extract_if(.., |token, _| is_free(*token)).collect();
         let messages = free.iter().map(|(_, blocked)| blocked.messages).sum();
         let first = free.iter().map(|(_, blocked)| blocked.from).min();
-        // The coordinator will rewind its read position from `next`. It has already reread the key_partitions in
-        // `returning` up to `next`. Raise their start offsets to `next`, so that the group takes no message twice.
+        // Other key_partitions may be in the middle of their own reread, which has reached `next`. The read position is
+        // about to move back. Let these key_partitions continue at `next` at the earliest, so that the group takes no
+        // message twice.
         self.returning.values_mut().for_each(|from| *from = next.max(*from));
         self.returning.extend(free.into_iter().map(|(token, blocked)| (token, blocked.from)));
         first.map(|first| (first, messages))
@@ -133,14 +134,17 @@ impl Group {
         self.policy.is_memory_short = is_short;
     }
 
-    /// Postpones a newly read message if a failed message blocks its `key_partition`. The key_partition must already be
-    /// postponed, or have reached the limits in [`Policy`]. Returns true if the caller must skip the message.
+    /// Decides whether to postpone a message that the coordinator has just read. If the result is true, the caller must
+    /// skip the message; the coordinator rereads it later.
+    ///
+    /// Postponing begins when a failed message blocks the `key_partition`, and both the time limit and the message
+    /// limit in [`Policy`] are reached. From then on, all later messages of the key_partition are postponed too.
     pub(crate) fn postpones(&mut self, id: VBucketId, token: Token, offset: Offset) -> bool {
         if self.options.mode != Mode::KeyAffinity {
             return false;
         }
         let vbucket = self.vbuckets.at(id);
-        // A reread message must not increase the counters of postponed messages again.
+        // The amount to add to the counters of postponed messages: 1 on the first read of this message, 0 on a reread.
         let messages = u64::from(offset >= vbucket.recorded);
         if let Some(blocked) = vbucket.postponed.blocked.get_mut(&token).filter(|blocked| blocked.from <= offset) {
             blocked.messages += messages;

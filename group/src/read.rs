@@ -9,8 +9,9 @@ use crate::options::Mode;
 use crate::outbox::Gap;
 use crate::vbucket::Known;
 
-/// While no message matches, the group stores its read position only once per this many offsets. Storing a position
-/// appends a message, which advances the group's read position again. Storing every advance would thus loop forever.
+/// When the read position advances only over messages that do not match, the group stores it once per this many
+/// offsets. The group stores its position as a message in the log, and that message advances the read position again.
+/// So storing every advance would loop forever.
 const CURSOR_STEP: u64 = 4_096;
 /// A message that matches the group's patterns.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -49,9 +50,9 @@ impl Group {
         let vbucket = self.vbuckets.at(id);
         vbucket.forget(offset);
         vbucket.push(offset, key);
-        // If a member has received this offset or a later one, treat the message as a redelivery. Do not do so for a
-        // postponed message (`is_returning`), which this coordinator never delivered. But below `claimed`, even a
-        // postponed message is a redelivery, because an earlier coordinator may have delivered it.
+        // Decide whether the message counts as a redelivery. Normally it does if a member has received this offset or a
+        // later one. Postponed messages are the exception, because the group skipped them on purpose. They count only
+        // below `claimed`, where an earlier coordinator may have delivered them.
         let was_passed = vbucket.was_passed(offset) && (!is_returning || offset < vbucket.claimed);
         self.stats.message_bytes_held += body.len();
         let message = &mut self.messages[key];
@@ -97,9 +98,9 @@ impl Group {
     fn skip_to(&mut self, id: VBucketId, end: Offset) {
         while let Some((offset, message)) = self.vbuckets.at(id).pop_expected(end) {
             let Some(key) = message else {
-                // A member settled the message before this coordinator read it. The stored progress lacks that
-                // settlement, because it covers only offsets below the read position. The position now passes the
-                // message, so store the progress again.
+                // A member settled this message before this coordinator read it. Progress records cover only offsets
+                // that the group has read, so the stored record may lack this settlement. Store a new record, now that
+                // the read position passes the message.
                 self.mark_dirty(id);
                 continue;
             };

@@ -31,8 +31,8 @@ pub struct Progress {
     /// The postponed `key_partition`s, each as its token (hash) and an offset. All messages of the key_partition from
     /// the offset on are unsettled, except those in `settled`.
     pub postponed: Vec<(Token, Offset)>,
-    /// Exceptions to `postponed`: offsets of settled messages that could belong to a postponed key_partition, in
-    /// ascending order.
+    /// Offsets of messages that are settled, even if an entry of `postponed` covers them. In ascending order. The list
+    /// may also contain offsets of other key_partitions.
     pub settled: Vec<Offset>,
     /// Offsets that the group can no longer deliver. The record keeps this gap until a member confirms the gap notice.
     pub gap: Option<Gap>,
@@ -100,7 +100,8 @@ struct ProgressRecord {
     /// The pairs of [`Progress::postponed`]: token, offset, token, offset, and so on.
     #[prost(uint64, repeated, tag = "7")]
     postponed: Vec<u64>,
-    /// The distance of each settled offset from the previous one.
+    /// `Progress::settled`, with each offset stored as the distance from the previous one. For example, the offsets 10,
+    /// 12 and 15 become 10, 2 and 3.
     #[prost(uint64, repeated, tag = "8")]
     settled: Vec<u64>,
     /// The vbucket of this record. Only set when the record is a part of [`ProgressRecords`].

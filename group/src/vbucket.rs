@@ -51,8 +51,9 @@ pub(crate) struct VBucket {
     pub(crate) recorded: Offset,
     /// The offset after the last message that a member has received, as far as this coordinator knows.
     pub(crate) delivered: Offset,
-    /// The offset after the last message that a member received from an earlier coordinator. The group never postpones
-    /// a message below this offset. A member may already have a later message, so postponing would break the order.
+    /// The offset after the last message that an earlier coordinator is known to have delivered. The group never
+    /// postpones a message below this offset. Members may already hold later messages, so a postponed message would
+    /// arrive out of order.
     pub(crate) claimed: Offset,
     /// Whether the group's progress in this vbucket has changed since the last progress record.
     pub(crate) is_dirty: bool,
@@ -64,9 +65,10 @@ pub(crate) struct VBucket {
     /// memory, and rereads these messages from the log when the failed message is settled.
     pub(crate) postponed: Postponed,
     read: Ring,
-    /// Messages at or after `next` with a state that is already known, by offset. The group knows the state from the
-    /// stored progress, from a member that holds the message, or from an earlier read. The value is `None` for a
-    /// settled message.
+    /// Messages that the coordinator must still read or reread, but whose state it already knows. The key is the
+    /// offset, at or after `next`. The value is the unsettled message, or `None` if the message is settled.
+    ///
+    /// The state comes from the stored progress, from a member that holds the message, or from an earlier read.
     expected: BTreeMap<Offset, Option<Key<Message>>>,
 }
 
@@ -159,8 +161,11 @@ impl VBucket {
         Some(messages)
     }
 
-    /// Whether the group postponed this message, and must deliver it now. The group keeps no entry for a postponed
-    /// message. Without this check, the coordinator would skip the message as settled when it rereads the log.
+    /// Whether this message was postponed, and the group must now take it because its key_partition is no longer
+    /// blocked.
+    ///
+    /// On a reread, the coordinator normally skips messages that the group does not have in memory, because they count
+    /// as settled. Postponed messages are not in memory either, so this check tells the two apart.
     pub(crate) fn is_returning(&self, token: Token, offset: Offset) -> bool {
         self.postponed.is_returning(token, offset) && !self.expected.contains_key(&offset)
     }
@@ -185,8 +190,9 @@ impl VBucket {
         self.expected.insert(offset, Some(key));
     }
 
-    /// Removes an offset from `expected`. Call this when the group has just read the message. Also call it when the
-    /// group drops a message that it will read from the log later.
+    /// Discards the state that the group recorded for an offset before reading it (`expected`). Call this once the
+    /// group has read the message. Also call this after dropping a message for a later read, so that the message does
+    /// not count as settled.
     pub(crate) fn forget(&mut self, offset: Offset) {
         self.expected.remove(&offset);
     }
@@ -197,7 +203,8 @@ impl VBucket {
         Some(first.remove_entry())
     }
 
-    /// The number of entries of `expected` in `from..end`.
+    /// The number of messages in `from..end` that the coordinator must still read, but already knows as settled or
+    /// unsettled.
     pub(crate) fn expected_in(&self, from: Offset, end: Offset) -> u64 {
         if from < end { self.expected.range(from..end).count() as u64 } else { 0 }
     }
@@ -207,8 +214,8 @@ impl VBucket {
         self.delivered = self.delivered.max(Offset(offset.0.saturating_add(1)));
     }
 
-    /// Whether a member has received this message or a later one. In both cases, this message may have been delivered
-    /// before.
+    /// Whether the group has delivered the message at `offset`, or any later message of this vbucket. The group tracks
+    /// only the highest delivered offset, so true means only that this message may have been delivered.
     pub(crate) fn was_passed(&self, offset: Offset) -> bool {
         offset < self.delivered
     }
@@ -235,8 +242,10 @@ impl VBucket {
         self.read.entries.len() - self.read.settled + self.expected.values().flatten().count()
     }
 
-    /// Creates the progress record to store for this vbucket. The record ends before the first message that still waits
-    /// for its first delivery. If no message waits, the record covers all offsets that the group has read.
+    /// Creates the progress record to store for this vbucket.
+    ///
+    /// The record covers the offsets that the group has read, except for the undelivered tail. That tail begins with
+    /// the first waiting message after the last delivered one. The next coordinator reads the tail as new messages.
     pub(crate) fn progress(&self, messages: &Pool<Message>, gap: Option<Gap>) -> Progress {
         let mut end = self.next.max(self.recorded);
         let mut unsettled = Vec::<UnsettledRun>::new();

@@ -5,9 +5,11 @@ use std::net::{Ipv6Addr, SocketAddr};
 
 use crate::process::host_name;
 
-/// Returns the `host:port` that this node publishes for a listener. `advertise` is the value of `--advertise`. Without
-/// this flag, the host comes from `bound`, the address of the listener. If `bound` is the wildcard address, the host is
-/// this machine's name. A port in `--advertise` applies only to the listener for clients.
+/// Returns the `host:port` that this node publishes for the listener with the address `bound`. `advertise` is the value
+/// of `--advertise`.
+///
+/// The host comes from `advertise` if given, otherwise from `bound`. This machine's name replaces a wildcard address in
+/// `bound`. The port comes from `bound`. Only for the client listener, a port in `advertise` overrides it.
 pub(crate) fn advertised(advertise: Option<&str>, bound: SocketAddr, is_for_clients: bool) -> String {
     match advertise.map(split) {
         Some((host, Some(port))) if is_for_clients => format!("{host}:{port}"),

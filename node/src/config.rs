@@ -33,8 +33,9 @@ pub struct NodeConfig {
     /// The address of the admin HTTP server, which serves the status page, `/metrics` and the health checks. Default:
     /// 127.0.0.1:7402.
     pub admin_listen: SocketAddr,
-    /// The `host` or `host:port` at which other machines reach this node. The port applies only to clients. Default:
-    /// the listen address. If the node listens on the wildcard address, the default is this machine's name.
+    /// The `host` or `host:port` at which other machines reach this node. A port in this value replaces only the
+    /// published client port; the other listeners publish their own ports. Default: the listen address. If the node
+    /// listens on the wildcard address, the default is this machine's name.
     pub advertise: Option<String>,
     /// Memory for messages and their index, in bytes. All shards of the node share it. Default: 512 MiB. With more
     /// memory, slow and resuming subscribers miss fewer messages.
@@ -51,8 +52,8 @@ pub struct NodeConfig {
     /// How many nodes must be in contact before one of them founds a cluster. Default: `None`. With `None` and a
     /// non-empty `join`, the node only joins an existing cluster.
     pub expect: Option<u16>,
-    /// The number of replicas of each vbucket, and how many of them must hold a message before it commits. Applies only
-    /// when this node founds the cluster. Default: 3 and 2.
+    /// The replication factor of each vbucket (default 3), and the minimum number of in-sync replicas for a commit
+    /// (default 2). Applies only when this node founds the cluster.
     pub copies: Copies,
     /// The node's zone: a failure domain, such as a rack. The cluster spreads the replicas of a vbucket over as many
     /// zones as possible. Default: an empty name.

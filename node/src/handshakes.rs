@@ -36,8 +36,8 @@ impl Handshakes {
         // This fails only for a closed semaphore, and no code closes it.
         let _permit = self.permits.acquire().await.ok()?;
         tokio::select! {
-            // Poll the handshake before the timeout. When the node itself was slow, both are ready, and the client is
-            // not at fault.
+            // If both the handshake and the timeout are ready, prefer the handshake. That happens when the node itself
+            // was slow, which must not cost the client its connection.
             biased;
             // Without the box, this future would reserve memory for the handshake even while it waits for a permit.
             done = Box::pin(begin()) => Some(done),

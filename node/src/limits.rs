@@ -24,7 +24,7 @@ pub struct MemoryLimit {
 pub enum LimitSource {
     /// The memory of the machine.
     Machine,
-    /// A control group: that of a container or a systemd unit, or a group above it.
+    /// The limit of the process's cgroup or one of its ancestors. Containers and systemd units set such limits.
     ControlGroup,
     /// `ulimit -v` or `ulimit -d`.
     Process,
@@ -65,8 +65,9 @@ const BUSY_BYTES: u64 = 150 << 20;
 const FULL_BYTES: u64 = 16 << 20;
 
 impl MemoryLimit {
-    /// The largest `--memory` with which a busy node stays below this limit: the limit minus the node's overhead. A
-    /// small node has less overhead, so the result is never below a third of the limit.
+    /// Estimates the largest `--memory` with which a busy node stays below this limit. Subtracts 150 MiB for the node's
+    /// overhead. For a small limit that is too much, because a small node has less overhead. So the result is at least
+    /// a third of the limit.
     #[must_use]
     pub fn most_for_messages(self) -> usize {
         let share = self.bytes.saturating_sub(BUSY_BYTES).max(self.bytes / 3);
@@ -79,7 +80,8 @@ impl MemoryLimit {
         self.most_for_messages().min(NodeConfig::MEMORY_BYTES_DEFAULT)
     }
 
-    /// Whether a node can hold this many bytes of messages. If not, the system kills the node before its log is full.
+    /// Whether this limit has room for a `--memory` of `memory_bytes`, plus the node's minimum overhead. If not, the
+    /// operating system kills the node before its log is full.
     #[must_use]
     pub fn has_room_for(self, memory_bytes: usize) -> bool {
         let memory = memory_bytes as u64;
@@ -106,8 +108,8 @@ fn control_group_bytes(cgroup: &str, mountinfo: &str, read: impl Fn(&Path) -> Op
             _ => continue,
         };
         let Some((root, mount_point)) = mount else { continue };
-        // A container may mount only its own cgroup, while `path` is the cgroup's path on the host. Then the mount
-        // point itself is the cgroup's directory.
+        // Find the cgroup's directory. `path` may be the cgroup's path on the host, but a container may mount only the
+        // subtree `root`. So remove `root` from `path`. If `path` is outside `root`, use the mount point itself.
         let group = mount_point.join(Path::new(path).strip_prefix(root).unwrap_or(Path::new("")));
         let groups = group.ancestors().take_while(|group| group.starts_with(&mount_point));
         // Without a limit, cgroup v2 reports "max", which does not parse and is skipped. Cgroup v1 reports a number

@@ -43,7 +43,7 @@ pub(crate) enum Sniffed {
     Other,
     /// The client closed the connection before it sent a whole preface.
     Silent,
-    /// The client did not complete its TLS handshake in time, while the node was at its limit of handshakes.
+    /// The worker was at its limit of concurrent TLS handshakes, and aborted this handshake because it took too long.
     Late,
     /// Only one side uses TLS, or the client's certificate is wrong.
     Refused(io::Error),
@@ -81,7 +81,8 @@ async fn begin(socket: TcpStream, tls: Option<&NodeTls>, has_begun_tls: bool) ->
         }
         Ok(true) => Sniffed::Http2(Replayed { stream, unread: PREFACE }),
         Ok(false) => {
-            // A TLS client gets the HTTP/1 answer too: plain text shows the client that the port does not use TLS.
+            // Also send the HTTP/1 answer to a client that began with TLS. If this port has no TLS, the unencrypted
+            // answer lets the client detect that.
             if looks_like_http1(&read) || has_begun_tls {
                 let words = if tls.is_some() { "gRPC (HTTP/2 with TLS)" } else { "gRPC (HTTP/2 without TLS)" };
                 dismiss(&mut stream, http1_answer(words).as_bytes()).await;

@@ -9,7 +9,7 @@ use broky_ring::map::{ClusterMap, VBucket};
 /// Converts the cluster map into the response that clients get.
 pub(crate) fn topology(map: &ClusterMap, message_bytes_max: usize) -> TopologyResponse {
     let MapVersion(map_version) = map.version();
-    // Clients count the nodes from 1, and 0 means no leader.
+    // The response encodes a leader as its index in `nodes` plus one. 0 means that the vbucket has no leader.
     let number = |index: Option<usize>| index.and_then(|index| u32::try_from(index + 1).ok()).unwrap_or(0);
     TopologyResponse {
         cluster_id: map.cluster().0.to_vec().into(),
@@ -41,11 +41,13 @@ pub(crate) fn leaders(map: &ClusterMap) -> Vec<Option<usize>> {
 /// The maximum number of vbucket groups per leader. Vbuckets with the same leader and the same replicas form a group. A
 /// client pushes to each group on a separate stream.
 const GROUPS_MAX: usize = 8;
-/// The group number of all vbuckets that will soon get another leader; see [`groups`].
+/// The number that [`groups`] gives to each vbucket that is about to return to its preferred leader.
 const MOVING: u32 = 0;
 
-/// Returns a group number for each vbucket. Vbuckets with the same leader and with replicas on the same nodes have the
-/// same number. If a leader has too many such groups, some of them share a number.
+/// Returns a group number for each vbucket. A client pushes to each group of a leader on a separate stream.
+///
+/// Vbuckets with the same leader and the same replica set have the same number. If a leader has more than `GROUPS_MAX`
+/// replica sets, some sets share a number.
 fn groups(map: &ClusterMap) -> Vec<u32> {
     let mut sets: BTreeMap<Option<NodeId>, BTreeSet<Vec<NodeId>>> = BTreeMap::new();
     let all: Vec<_> = map.vbuckets().map(|(_, vbucket)| (leader_of(vbucket), copies(vbucket))).collect();
@@ -55,8 +57,8 @@ fn groups(map: &ClusterMap) -> Vec<u32> {
     let group = |(leader, copies): &(Option<NodeId>, Option<Vec<NodeId>>)| {
         let Some(copies) = copies else { return MOVING };
         let bytes: Vec<u8> = copies.iter().flat_map(|node| node.0.to_be_bytes()).collect();
-        // The group number comes from a hash of the nodes that hold the replicas. The hash stays the same in every map
-        // version while the replicas stay on these nodes.
+        // Derive the group number from a hash of the replicas' node ids, because this hash does not depend on the map
+        // version.
         let number = crc32fast::hash(&bytes);
         let is_few = sets.get(leader).is_none_or(|sets| sets.len() <= GROUPS_MAX);
         if is_few { number.max(1) } else { 1 + number % u32::try_from(GROUPS_MAX).unwrap_or(1) }
@@ -68,8 +70,8 @@ fn leader_of(vbucket: &VBucket) -> Option<NodeId> {
     vbucket.leader.map(|leader| leader.node)
 }
 
-/// The nodes that have a replica, in ascending order. `None` when the vbucket is about to return to its preferred
-/// leader.
+/// The nodes that have a replica of the vbucket, in ascending order. `None` when a leader change is imminent: the
+/// preferred leader is in the ISR, but does not lead yet.
 fn copies(vbucket: &VBucket) -> Option<Vec<NodeId>> {
     let mut copies = vbucket.replicas.to_vec();
     copies.sort_unstable();

@@ -26,7 +26,9 @@ pub enum ForwardError {
     /// The request in the frame is rejected as a whole.
     #[error(transparent)]
     Refused(#[from] Refusal),
-    /// The number of indices or epochs differs from the number of messages, or the indices do not ascend.
+    /// The frame's messages do not fit its lists of indices and epochs, or one of the messages is invalid. Each message
+    /// needs its index in the client's request, and the indices must ascend. The list of epochs must be empty or have
+    /// one entry per message.
     #[error("numbers that do not fit the messages")]
     Indices,
 }
@@ -60,8 +62,11 @@ pub fn encode(part: u64, request: &[u8], push: &Push) -> Bytes {
     crate::frame::encode(&Forward { part, push: encoded.freeze(), indices, epochs })
 }
 
-/// Decodes forwarded messages. Returns the part number (see [`encode`]), the encoded request, and the scan of that
-/// request. In the scan, each message has its index from the client's original request.
+/// Decodes a frame from [`encode`]. Returns three values:
+///
+/// - the id `part`, which the leader must repeat in its answer
+/// - an encoded `PushRequest` with the forwarded messages
+/// - the scan of that request, in which each message has its index from the client's original request
 ///
 /// # Errors
 /// See [`ForwardError`].

@@ -55,12 +55,11 @@ pub fn encode(message: &impl prost::Message) -> Bytes {
     out.freeze()
 }
 
-/// Encodes a message without the content of its last field, which has `len` bytes. The caller sends this content
-/// directly after the result, so the content is never copied.
+/// Encodes the part of a gRPC message that precedes a payload of `len` bytes. The caller sends the payload directly
+/// after the result, so the payload is never copied. The result begins with the gRPC prefix.
 ///
-/// The layout is `outer { fields of meta, inner { content } }`, where `outer` and `inner` are protobuf tags. So
-/// decoders read the content as a field of `meta`. Both tags must have one byte, and both fields must be
-/// length-delimited. The result begins with the gRPC prefix.
+/// The complete message is `outer { fields of meta, inner: payload }`, so a decoder sees the payload as one more field
+/// of `meta`. `outer` and `inner` must be one-byte protobuf tags of length-delimited fields.
 #[must_use]
 pub fn encode_head(outer: u8, meta: &impl prost::Message, inner: u8, len: usize) -> Bytes {
     let meta_len = meta.encoded_len();

@@ -35,7 +35,8 @@ pub enum Purpose {
     /// The dialing node cannot reach the process [`Hello::to`] directly. After the greeting, the listener relays all
     /// bytes between the dialing node and that process.
     Detour,
-    /// The raft leader's one-byte heartbeats, while the raft group has nothing to decide. No HTTP/2 follows the hello.
+    /// The connection carries the raft leader's one-byte heartbeats. They replace the gRPC heartbeats while the cluster
+    /// is stable. The connection does not use HTTP/2.
     Pulse,
 }
 

@@ -30,7 +30,7 @@ pub enum Bug {
     ElectUnclean,
     /// Readers get no notice of a gap.
     SkipGap,
-    /// A subscription uses pattern matches that were computed before it was opened.
+    /// A new subscription misses messages: it uses cached match results from before its patterns were registered.
     StaleMatches,
     /// Followers deliver messages that are not committed.
     ServePastHw,

@@ -83,10 +83,10 @@ impl Spans {
         self.ends.push(span.end.0);
     }
 
-    /// The ranges of offsets that the frame covers.
+    /// Decodes the parallel lists `vbuckets`, `firsts` and `ends` into offset ranges.
     ///
     /// # Errors
-    /// When the lists have different lengths, a vbucket does not exist, or a span ends before it starts.
+    /// When the lists have different lengths, a vbucket does not exist, or a range ends before it starts.
     pub fn all(&self, vbuckets: VBucketCount) -> Result<Vec<Span>, PeerError> {
         if [self.firsts.len(), self.ends.len()] != [self.vbuckets.len(); 2] {
             return Err(PeerError::Lengths);

@@ -116,7 +116,8 @@ pub fn vbucket(number: u32, vbuckets: VBucketCount) -> Result<VBucketId, PeerErr
 }
 
 impl Replicated {
-    /// Adds `run` to the block's header. [`Self::runs`] reads it back.
+    /// Records in the block's header which vbucket, epoch and offsets a range of its messages has. [`Self::runs`]
+    /// returns these ranges.
     pub fn push_run(&mut self, run: ReplicatedRun) {
         self.vbuckets.push(u32::from(run.vbucket.0));
         self.leader_epochs.push(run.leader_epoch.0);
@@ -125,7 +126,8 @@ impl Replicated {
         self.counts.push(run.count);
     }
 
-    /// Adds `origin` to the block's header. [`Self::origins`] reads it back.
+    /// Records in the block's header which producer and sequence numbers a range of its messages has. [`Self::origins`]
+    /// returns these ranges.
     pub fn push_origin(&mut self, origin: ReplicatedOrigin) {
         self.origin_firsts.push(origin.first);
         self.origin_counts.push(origin.count);

@@ -2,20 +2,20 @@
 //!
 //! A producer numbers its messages and sends those of a vbucket in ascending order, over one stream at a time. When the
 //! stream breaks, the producer raises its producer epoch and resends all unanswered messages in order. So a message
-//! with a sequence above the last stored one is new. Any other message was stored before, or it arrives too late: its
-//! producer no longer retries it.
+//! with a sequence above the last stored one is new. Any other message is a duplicate, or a delayed message that its
+//! producer has given up.
 //!
 //! After a message is rejected, later messages of its producer are rejected too, until the producer retries it
 //! ([`Row`]). Rejections are not replicated. A new leader does not need them, because the client or node that resends
 //! the messages knows which were rejected.
 //!
-//! The latest sequences of each producer are kept exactly, as runs of consecutive sequence numbers ([`SequenceRun`]).
-//! Usually a run ends because the producer wrote its next message to another vbucket. A run gives the offset of a
-//! duplicate.
+//! A replica keeps the latest stored sequences of each producer as ranges, called *runs* ([`SequenceRun`]). For
+//! example, it keeps 1-3 and 6-9 if messages 4 and 5 went to other vbuckets. Each run has its first offset, so the
+//! replica can report the offset of a duplicate.
 //!
-//! Runs also protect messages when two processes use the same producer id by mistake. A message of one process can then
-//! have a lower sequence than a stored message of the other. When this sequence is between the runs, it was never
-//! stored, and the message is rejected. Without runs it would count as a duplicate, and would be lost silently.
+//! Runs also protect messages when two processes use the same producer id by mistake. If the second process sends
+//! sequence 4 in the example, the replica knows that it never stored 4, and rejects the message. With only the last
+//! sequence, 9, the message would count as a duplicate, and would be lost silently.
 //!
 //! Limits:
 //! - At most [`PRODUCERS_MAX`] producers. The least recently used one is evicted first, also when the caller needs
@@ -23,11 +23,11 @@
 //! - At most [`RUNS_MAX`] runs per producer, plus the uncommitted ones. The number of uncommitted runs is limited by
 //!   the number of blocks that wait for a commit.
 //!
-//! For a sequence below all known runs, the verdict depends on what was evicted:
-//! - If runs of this producer were evicted, the message counts as a duplicate.
-//! - If only whole producers were evicted, the verdict is [`Verdict::Forgotten`], because this producer may have been
-//!   one of them.
-//! - If nothing was evicted, the verdict is [`Verdict::TooLow`].
+//! For a sequence below all known runs, the first matching rule gives the verdict:
+//! - If the replica has dropped older runs of this producer, the message counts as a duplicate.
+//! - If the replica has ever dropped any producer, the verdict is [`Verdict::Forgotten`]. It may have dropped this
+//!   producer, and added it again later.
+//! - Otherwise the verdict is [`Verdict::TooLow`].
 
 use std::collections::VecDeque;
 
@@ -94,7 +94,10 @@ pub struct ProducerState {
     pub runs: Vec<SequenceRun>,
     /// Whether the replica has dropped the oldest entries of `runs` to save memory.
     pub has_dropped: bool,
-    /// Offset of the latest stored message. If none is stored, the log end when the producer first appeared.
+    /// When the producer was last active, as a log offset. The producer with the lowest value is evicted first.
+    ///
+    /// This is the offset of its latest stored message. For a producer with only rejected messages, it is the log end
+    /// at the first rejection.
     pub used: Offset,
 }
 
@@ -114,8 +117,8 @@ struct Producer {
 #[derive(Clone, PartialEq, Default, Debug)]
 pub struct Dedup {
     producers: ProducerMap<Producer>,
-    /// Whether this replica has ever dropped a producer ([`Dedup::has_forgotten`]). [`Dedup::restore`] takes over the
-    /// leader's flag.
+    /// Whether the state of any producer was ever dropped ([`Dedup::has_forgotten`]). When a follower copies the
+    /// leader's producers, [`Dedup::restore`] also copies this flag.
     has_forgotten: bool,
 }
 
@@ -167,17 +170,20 @@ impl Dedup {
         }
     }
 
-    /// Records a retry that is not appended, such as a duplicate. If an earlier attempt was rejected, the replica now
-    /// accepts the producer's later messages again.
+    /// Records that a retry arrived, although it is not appended, for example because it is a duplicate.
+    ///
+    /// A rejected message blocks its producer's later messages until its retry arrives. After this call, `message` no
+    /// longer blocks them.
     pub fn came_again(&mut self, message: Numbered) {
         if let Some(known) = self.producers.get_mut(message.producer) {
             known.row.pass(message.epoch, message.sequence);
         }
     }
 
-    /// Records a message that was rejected before this replica became the leader. Until the producer retries the
-    /// message, this replica rejects the producer's later messages. That holds even if the log already has the rejected
-    /// message.
+    /// Records a message that this node rejected before it became the leader. Until the producer retries the message,
+    /// this replica rejects the producer's later messages.
+    ///
+    /// Unlike `refused`, this method also waits for the retry of a message that is already in the log.
     pub fn refused_before(&mut self, message: Numbered, log_end: Offset) {
         self.update(message.producer, log_end, |known| known.row.refuse(message.epoch, message.sequence));
     }
@@ -256,7 +262,8 @@ impl Dedup {
         is_known
     }
 
-    /// Changes the state of a producer. If the producer is unknown, first adds it, with `used` set to `log_end`.
+    /// Applies `change` to the state of a producer. An unknown producer is added first, and `log_end` sets its place in
+    /// the eviction order.
     #[inline]
     fn update(&mut self, producer: ProducerId, log_end: Offset, change: impl FnOnce(&mut Producer)) {
         match self.producers.get_mut(producer) {
@@ -277,8 +284,9 @@ impl Dedup {
 impl Producer {
     #[inline(always)]
     fn note_run(&mut self, run: SequenceRun, committed: Offset) {
-        // Reading `runs` usually causes a CPU cache miss. The next two flags are computed without `runs`, and often
-        // avoid that read.
+        // Reading an element of `runs` usually misses the CPU cache. Two cheap tests often avoid that read:
+        // - If `may_continue` is false, sequences were skipped, so `run` cannot extend the newest element.
+        // - If `is_all_committed` is true, `drop_oldest` need not check the offsets of the elements.
         let may_continue = run.first <= self.last.plus(1);
         let is_all_committed = self.used < committed;
         self.used = Offset(run.offset_end().0.saturating_sub(1));
@@ -292,9 +300,10 @@ impl Producer {
         }
     }
 
-    /// Drops the oldest runs (messages with consecutive sequence numbers) to make room for a new one. Keeps uncommitted
-    /// runs and the newest committed run. If a truncation removes the uncommitted runs, the replica needs that
-    /// committed run to recognise retries.
+    /// Drops the oldest sequence ranges from `runs`, to make room for a new one.
+    ///
+    /// A range is dropped only if the next range is committed. So even if a log truncation removes all uncommitted
+    /// messages, the replica still knows the last stored sequence, and recognises retries.
     #[inline]
     fn drop_oldest(&mut self, is_committed: impl Fn(&SequenceRun) -> bool) {
         while self.runs.len() >= RUNS_MAX && self.runs.get(1).is_some_and(&is_committed) {
@@ -303,8 +312,8 @@ impl Producer {
         }
     }
 
-    /// Forgets the producer's messages from offset `log_end` on. Returns false if this removed the last known message.
-    /// The caller then forgets the producer.
+    /// Forgets the producer's messages from offset `log_end` on. Returns whether to keep the producer: false if this
+    /// call removed all of its remembered messages.
     fn truncate(&mut self, log_end: Offset) -> bool {
         let is_cut = self.runs.back().is_some_and(|run| run.offset_end() > log_end);
         while let Some(run) = self.runs.back_mut() {

@@ -36,7 +36,10 @@ impl EpochHistory {
         self.starts.push((epoch, start));
     }
 
-    /// The largest epoch not above `asked`, with the offset after its last message. The log ends at `log_end`.
+    /// Returns the epoch `asked` and the offset after its last message. The log's latest epoch ends at `log_end`.
+    ///
+    /// If the log lacks `asked`, returns the nearest earlier epoch and its end instead. `None` if there is no earlier
+    /// epoch either.
     #[must_use]
     pub fn end_of(&self, asked: Epoch, log_end: Offset) -> Option<(Epoch, Offset)> {
         let behind = self.starts.partition_point(|(epoch, _)| *epoch <= asked);
@@ -59,12 +62,11 @@ impl EpochHistory {
         &self.starts
     }
 
-    /// The offset up to which this log and the `other` log agree. The logs end at `log_end` and `other_end`.
+    /// The offset below which this log and the `other` log hold the same messages. The logs end at `log_end` and
+    /// `other_end`. `None` when the logs have no epoch in common.
     ///
-    /// The result is the end of the latest common epoch, in the log where that epoch ends first. `None` when the logs
-    /// have no epoch in common.
-    ///
-    /// Only one leader writes in an epoch. So both logs have the same messages below the result.
+    /// The latest common epoch decides. If it ends at offset 10 in one log and at 7 in the other, the result is 7. Only
+    /// one leader writes in an epoch, so both logs match that leader's log up to there.
     #[must_use]
     pub fn common_end(&self, log_end: Offset, other: &Self, other_end: Offset) -> Option<Offset> {
         let common = other.starts.iter().rev().find_map(|(epoch, _)| {

@@ -104,7 +104,8 @@ pub enum AttachError {
 /// Why a follower did not accept messages. Nothing changed; the leader must compare both logs again.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub enum AcceptError {
-    /// This replica does not follow the sender's epoch, or the sender has not compared both logs yet.
+    /// This replica does not follow the leader of the sender's epoch. Or that leader has not yet told it where its log
+    /// continues (`Replica::attach`).
     #[error("epoch {asked} is not attached")]
     NotAttached {
         /// The sender's epoch.
@@ -118,7 +119,8 @@ pub enum AcceptError {
         /// The end of the log.
         end: Offset,
     },
-    /// The message's epoch is older than that of the message before it, or newer than the sender's.
+    /// The message's leader epoch is out of order. It must be at least the epoch of the log's last message, and at most
+    /// the sending leader's epoch.
     #[error("a message of epoch {epoch} behind one of {last}, from a leader of {leader}")]
     EpochOrder {
         /// The message's epoch.

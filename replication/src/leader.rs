@@ -1,18 +1,19 @@
 //! A leader's view of its vbucket's in-sync replicas.
 //!
 //! The high watermark is the smallest log end over the *maximal* ISR. That is the committed ISR, plus the members that
-//! a pending proposal adds. The high watermark also waits for a member that a pending proposal removes. Otherwise a
-//! leader that is cut off could commit alone. While the committed ISR has fewer than `min_isr` members, the high
-//! watermark does not move. So at least `min_isr` members hold every committed message. On a single node, the ISR is
-//! the leader alone.
+//! a pending proposal adds. A member still counts while its removal is only proposed. Otherwise an isolated leader
+//! could propose to remove all followers, and then commit alone.
 //!
-//! A follower joins the ISR when it holds all committed messages. Under constant load, a follower that acknowledges
-//! later than the ISR members always lacks the latest commits. So the high watermark waits for this follower while the
-//! follower is still outside the ISR ([`Leader::wait_for`]).
+//! While the committed ISR has fewer than `min_isr` members, the high watermark does not move. So at least `min_isr`
+//! members hold every committed message. On a single node, the ISR is the leader alone.
 //!
-//! Members are (node, incarnation) pairs. An acknowledgement from another incarnation of the same node does not move
-//! the member's log end, because a restarted process has an empty log. A new leader knows nothing about a follower's
-//! log until the follower reports its log end in this epoch.
+//! A follower joins the ISR when it holds all committed messages. Under constant load, a follower with a higher latency
+//! than the ISR members would always lack the latest commits, and could never join. So the leader holds back commits
+//! for a follower that is about to join ([`Leader::wait_for`]).
+//!
+//! Members are (node, incarnation) pairs. An acknowledgement counts only for the incarnation that sent it, because a
+//! restarted process has an empty log. A new leader knows nothing about a follower's log until the follower reports its
+//! log end in this epoch.
 //!
 //! Sources: Kafka's replica manager and partition state; KIP-841; KIP-903; KIP-966.
 
@@ -59,8 +60,8 @@ pub struct Leader {
     isr: Isr,
     /// The ISR that the leader has proposed, until the control plane decides.
     proposed: Option<Vec<Member>>,
-    /// Followers that are about to join the ISR. The high watermark waits for them, so that they can catch up under
-    /// load.
+    /// Followers that are about to join the ISR. Commits already wait for their acknowledgements. Otherwise, under
+    /// constant load, they might never reach the high watermark, which they must do to join.
     awaited: Vec<Member>,
     peers: Vec<Peer>,
     /// The leader may assign only offsets below this one. The control plane has reserved them for the current lineage.
@@ -180,8 +181,10 @@ impl Leader {
         self.least_log_end(log_end)
     }
 
-    /// The lowest log end among [`Self::maximal`] and the `awaited` followers. `None` until all followers in
-    /// [`Self::maximal`] have reported their log ends.
+    /// The lowest log end among the replicas that a commit waits for: the maximal ISR ([`Self::maximal`]) and the
+    /// followers in `awaited`. `log_end` is the end of the leader's own log.
+    ///
+    /// `None` if a follower in the maximal ISR has not reported its log end yet.
     fn least_log_end(&self, log_end: Offset) -> Option<Offset> {
         let mut least = log_end;
         for member in self.maximal() {
@@ -207,19 +210,21 @@ impl Leader {
         !self.isr.members.contains(&member) && self.log_end_of(member).is_some_and(|log_end| log_end >= enough)
     }
 
-    /// Makes the high watermark also wait for `members`, which are followers outside the ISR. Each call replaces the
-    /// previous list.
+    /// Makes commits also wait for the acknowledgements of `members`, so that these followers can reach the high
+    /// watermark and join the ISR. Each call replaces the previous list.
     ///
-    /// Returns whether the list has changed. After a change, the high watermark may be able to advance.
+    /// Returns whether the list has changed. If so, try to advance the high watermark: a removed follower may have held
+    /// it back.
     pub fn wait_for(&mut self, members: Vec<Member>) -> bool {
         std::mem::replace(&mut self.awaited, members) != self.awaited
     }
 
-    /// Proposes to add `joins` to the ISR and to remove `leaves`. The high watermark waits for both the added and the
-    /// removed members until [`Leader::handle_isr`] gets a newer version. A rejection alone does not end this wait,
-    /// because the control plane may still accept a duplicate of the proposal.
+    /// Proposes to add `joins` to the ISR and to remove `leaves`. `None` when the ISR would not change, or while
+    /// another proposal is pending.
     ///
-    /// `None` when the ISR would not change, or while another proposal is undecided.
+    /// While the proposal is pending, commits wait for all members of the old and the new ISR. It stays pending until
+    /// [`Leader::handle_isr`] gets a newer ISR version. That holds even if the control plane rejects it, because a
+    /// resent copy may still be accepted.
     pub fn propose(&mut self, joins: &[Member], leaves: &[Member]) -> Option<Proposal> {
         if self.proposed.is_some() {
             return None;

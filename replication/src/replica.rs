@@ -103,8 +103,8 @@ impl Replica {
         if follower.lineage != self.log.lineage() {
             return Attachment::Restart { start };
         }
-        // Even without a common epoch, both logs agree below `follower.start`. The follower evicts only committed
-        // messages, and these are the same at every leader of the lineage.
+        // If the logs have no epoch in common, continue at `follower.start`. The follower has evicted all earlier
+        // messages, so they were committed, and cannot differ from this leader's messages.
         let common = self.epochs.common_end(self.log.end(), &follower.epochs, follower.end).or(Some(follower.start));
         match common {
             Some(to) if to >= start && to >= follower.start && to <= self.log.end() => Attachment::Keep { to },
@@ -141,12 +141,13 @@ impl Replica {
         following.is_attached = true;
         match attachment {
             Attachment::Keep { to } => {
-                // A deliberate bug that tests the simulator: truncates to the high watermark, although the leader also
-                // has later messages (KIP-101).
+                // `TruncateByHw` is a deliberate bug that tests the simulator. The follower's high watermark may be
+                // stale, so truncating to it can remove committed messages (KIP-101).
                 self.log.truncate(if Bug::TruncateByHw.is_planted() { high_watermark } else { to });
                 self.epochs.truncate(self.log.end());
             }
-            // The leader's log starts at this follower's high watermark, so the follower skips no offsets.
+            // The leader's log starts right after this follower's committed messages. The follower can keep them,
+            // because no offsets are missing in between.
             Attachment::Restart { start } if start == high_watermark => {
                 self.log.truncate(high_watermark);
                 self.epochs.truncate(high_watermark);
@@ -161,7 +162,10 @@ impl Replica {
         Ok(())
     }
 
-    /// Appends `count` messages from the leader of `leader_epoch`. They start at `first` and were stored in `epoch`.
+    /// Follower only: appends `count` replicated messages, starting at the offset `first`.
+    ///
+    /// `leader_epoch` is the epoch of the sending leader. `epoch` is the epoch in which the messages were first
+    /// written, which can be older.
     ///
     /// # Errors
     /// See [`AcceptError`]; nothing changed.
@@ -187,8 +191,8 @@ impl Replica {
         Ok(())
     }
 
-    /// Removes the messages from `to` on. Call this when the shard could not store messages that this replica just
-    /// accepted.
+    /// Undoes `accept`: removes the messages from offset `to` on. A follower calls this when it has accepted a part of
+    /// a block, and must then reject the whole block.
     pub fn retract(&mut self, to: Offset) {
         self.log.truncate(to);
         self.epochs.truncate(to);
@@ -209,8 +213,8 @@ impl Replica {
         self.dedup.replicated(producer, run, self.log.high_watermark());
     }
 
-    /// Replaces this replica's deduplication state with the leader's. `has_forgotten` says whether the leader's state
-    /// lacks evicted producers.
+    /// Replaces this replica's deduplication state with the leader's. `has_forgotten` is true if the leader has ever
+    /// dropped the state of a producer, so that `states` may be incomplete.
     pub fn restore_producers(&mut self, states: Vec<ProducerState>, has_forgotten: bool) {
         self.dedup.restore(states, has_forgotten);
     }
@@ -271,8 +275,11 @@ impl Replica {
         Append::Stored(offset)
     }
 
-    /// Assigns offsets to pushed messages with contiguous sequences. Returns the offset of the first one if all are
-    /// stored. Otherwise nothing changed; call [`Replica::append`] for each message.
+    /// The fast path for a batch: assigns offsets to `count` pushed messages with consecutive sequence numbers, and
+    /// returns the first offset. `first` identifies the first message, or is `None` to skip deduplication.
+    ///
+    /// Returns `None` and changes nothing if any message may be a duplicate or may have to be rejected. Then call
+    /// [`Replica::append`] for each message.
     #[inline(always)]
     pub fn append_run(&mut self, first: Option<Numbered>, count: u64) -> Option<Offset> {
         let Role::Leader(leader) = &self.role else { return None };
@@ -336,7 +343,8 @@ impl Replica {
     #[inline]
     #[must_use]
     pub fn epoch(&self) -> Epoch {
-        // A leader reads its epoch from `Leader`, because reading `epochs` would miss the processor's cache.
+        // At a leader, both sources give the same epoch. Prefer `Leader`, because reading `epochs` would miss the CPU
+        // cache.
         self.leader().map(Leader::epoch).or_else(|| self.epochs.latest()).unwrap_or_default()
     }
 

@@ -1,21 +1,23 @@
-//! Checks whether a producer's messages for a vbucket arrive in order and without gaps.
+//! Keeps a producer's messages for a vbucket in order, despite rejections and resends.
 //!
-//! A producer raises its *epoch* whenever it starts to resend. The resend starts with the first message that has no
-//! outcome. So the messages of one epoch form a *row* without gaps. Two rules keep the stored messages in order:
-//! - After a rejected message of a row, no later message of this row is stored until the rejected one is retried.
-//! - When a message of a newer row has arrived, no message of an older row is stored.
+//! When a producer resends, it raises its epoch, and starts with its oldest unanswered message. So within one epoch, it
+//! sends its messages in order and omits none. The messages of one epoch are called a *row*. Two rules keep the stored
+//! messages in order:
+//! - After a message is rejected, no later message of the same epoch is stored until the rejected one is retried.
+//! - Once a message of a newer epoch has arrived, no message of an older epoch is stored.
 //!
-//! A producer can also resend without a new epoch. A forwarding node does so after a rejection or a broken link, and a
-//! client without epochs does so on the same stream. The resend starts with the first rejected message. Once this
-//! message has arrived, all messages up to the last rejected one are accepted in the order in which they arrive.
+//! Two senders resend without a new epoch. A forwarding node does so after a rejection or a broken link. A client that
+//! does not use epochs does so on the same stream.
 //!
-//! A resend without a new epoch is safe only if one sender resends at a time. A client stops its old streams with a new
-//! epoch. When a forwarding node opens a new link, the receiver stops reading the old link.
+//! For example, messages 5, 7 and 9 were rejected. The resend must start with 5. Only the bounds 5 and 9 are
+//! remembered, so after 5, any message up to 9 is accepted. Messages above 9 are rejected until 9 is accepted.
+//!
+//! This is safe only if one sender resends at a time. A client fences its old streams with a new epoch. When a
+//! forwarding node opens a new link, the receiver stops reading the old link.
 //!
 //! Two simpler designs fail:
-//! - Remember the first and the last rejected message, but use no epochs. When several streams send to the vbucket,
-//!   this does not tell which message comes next.
-//! - Remember all rejected requests. This does not help when the producer groups its messages into other requests.
+//! - Remember the two bounds, but use no epochs. A delayed 9 from an old stream could then overtake the resent 7.
+//! - Remember all rejected requests. This fails when the producer batches the messages differently in its resend.
 //!
 //! Source: the producer epochs of Kafka (KIP-98, KIP-360).
 
@@ -23,18 +25,18 @@ use std::cmp::Ordering;
 
 use broky_proto::id::{ProducerEpoch, Sequence};
 
-/// The state of a producer's messages in one vbucket, for the producer's latest epoch. A `Row` decides whether the next
-/// message may be stored. The sequences in a row ascend, but they need not be contiguous: the producer also writes to
-/// other vbuckets.
+/// Decides whether a producer's next message may be stored in a vbucket. A `Row` holds the producer's latest epoch, and
+/// the range of rejected sequences that await a retry. Sequences ascend, but can skip numbers, because the producer
+/// also writes to other vbuckets.
 ///
 /// **The ordering rule:** after a rejected message, all later messages of its producer in the vbucket are rejected too.
 /// This ends when the producer retries the message or raises its epoch. Without this rule, a later message could be
 /// stored first, and the retry would look like a duplicate. The rule applies in three places:
 ///
-/// - A leader remembers its own rejections ([`Dedup`](crate::Dedup)).
-/// - At the node that received the push, the router remembers the messages that no leader committed. A new leader does
-///   not know these messages.
-/// - A new leader remembers the messages that it rejected before it learned of its election.
+/// - A leader applies it to the messages that it rejects ([`Dedup`](crate::Dedup)).
+/// - The router of the node that received the push applies it to messages that failed to commit. After a failover, the
+///   new leader does not know of these failures.
+/// - A new leader applies it to the messages that it rejected before it learned of its election.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Row {
     /// The highest producer epoch of all messages that arrived.
@@ -42,11 +44,14 @@ pub struct Row {
     broken: Option<Break>,
 }
 
-/// The range of a producer's rejected sequences, from `first` to `last`. `has_begun` is true once the producer has
-/// begun to retry them.
+/// The rejected sequences of a producer that await a retry, from `first` to `last` inclusive.
+///
+/// While `has_begun` is false, sequences above `first` are rejected. An accepted retry sets `has_begun`, which allows
+/// all sequences up to `last`. A rejected retry clears it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Break {
-    /// The sequence of the first rejected message. Each accepted retry moves `first` past the retried message.
+    /// The lower bound of the sequences that still await a retry. For example, an accepted retry of sequence 5 sets it
+    /// to 6.
     first: Sequence,
     has_begun: bool,
     last: Sequence,
@@ -60,7 +65,10 @@ impl Row {
         self.epoch == epoch && self.broken.is_none()
     }
 
-    /// Whether a message may be stored now. Call this only for a sequence above the last stored one.
+    /// Whether storing this message now keeps the producer's order. False if its producer epoch is outdated, or if an
+    /// earlier, rejected message must be retried first.
+    ///
+    /// Call this only for a sequence above the last stored one.
     #[inline]
     #[must_use]
     pub fn admits(&self, epoch: ProducerEpoch, sequence: Sequence) -> bool {
@@ -82,8 +90,8 @@ impl Row {
         }
     }
 
-    /// Records that a message is stored, or on its way to the leader. Rejected messages up to `sequence` then no longer
-    /// block the producer's later messages.
+    /// Records that a message was accepted: the leader stored it, or the router sent it to the leader. Later messages
+    /// then no longer wait for retries of sequences up to `sequence`.
     #[inline]
     pub fn pass(&mut self, epoch: ProducerEpoch, sequence: Sequence) {
         match epoch.cmp(&self.epoch) {
@@ -93,8 +101,8 @@ impl Row {
         }
     }
 
-    /// Like [`Row::pass`], for a message that another node accepted. The message's producer epoch is unknown here, and
-    /// is not checked.
+    /// Records that the message `sequence` was accepted, like [`Row::pass`], but without checking the producer epoch.
+    /// Followers call this, because replicated blocks do not carry producer epochs.
     #[inline]
     pub fn pass_unseen(&mut self, sequence: Sequence) {
         if let Some(broken) = self.broken {
@@ -109,8 +117,8 @@ impl Break {
     }
 
     fn and(self, sequence: Sequence) -> Self {
-        // True if the rejected message is itself a retry. Retries arrive in order, so all earlier retries were
-        // accepted. The producer's next retry must start at this message.
+        // True if a resend fails midway. For example, 5 to 9 were rejected, the retries of 5 and 6 succeeded, and 7 is
+        // rejected again. The next resend must then start at 7.
         let is_next = self.has_begun && sequence <= self.last;
         match sequence <= self.first || is_next {
             true => Self { first: sequence, has_begun: false, last: self.last.max(sequence) },

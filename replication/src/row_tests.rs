@@ -146,7 +146,8 @@ proptest! {
                 }
             }
         }
-        // The leader must now accept all unsettled messages. It would reject a message that a later one has overtaken.
+        // A final resend without faults must succeed. It fails if the leader has skipped an unsettled message and
+        // stored a later one.
         for (epoch, request) in world.go_back(1) {
             prop_assert!(world.take(epoch, &request, || false), "{:?}", world.row);
         }

@@ -16,7 +16,8 @@ use crate::state::{
     RegisterRefusal, Registration, ResignRefusal,
 };
 
-/// The most vbuckets that one control-log entry may name. The state rejects a longer list as a whole; split it.
+/// The maximum number of vbuckets in one command. A command with more is rejected as a whole, so split longer lists
+/// into several commands.
 pub const BATCH_MAX: usize = 4096;
 
 /// One entry of the *control log*: the raft log of the cluster state.
@@ -34,7 +35,8 @@ pub enum Command {
         shards: NonZeroU16,
         /// The number of copies of each vbucket.
         copies: Copies,
-        /// The number of nodes that must register before the vbuckets are placed, so that they are placed only once.
+        /// The number of nodes that must register before any vbucket is assigned to nodes. Waiting for them avoids
+        /// moving the vbuckets again as each of these nodes joins.
         expect: u16,
     },
     /// Registers a process. All older processes of the same node lose their leaderships, leave every ISR, and can no
@@ -87,7 +89,8 @@ pub enum Command {
         /// The node.
         node: NodeId,
     },
-    /// A leader changes ISRs. A learner that enters an ISR becomes a replica.
+    /// A leader changes the ISRs of its vbuckets. When a learner, a node that builds a new copy, enters the ISR, it
+    /// becomes a regular replica.
     AlterIsr {
         /// The leader that proposes the changes.
         leader: Member,
@@ -110,12 +113,14 @@ pub enum Command {
         vbucket: VBucketId,
         /// The epoch in which the proposer leads the vbucket.
         epoch: Epoch,
-        /// The exclusive end of the reservation, as a lineage number. The leader may assign offsets below
-        /// `lineage_base(end)`. See [`crate::lineage`].
+        /// The new limit of the reserved offsets, in units of 2^40. The leader may assign offsets below `end << 40`,
+        /// where the lineage `end` would start. See [`crate::lineage`].
         end: Lineage,
     },
-    /// Sets the *target* of vbuckets: the nodes that should hold their copies. Later `Move` commands copy the data.
-    /// Only a vbucket without any data takes its new replicas at once.
+    /// Sets the *target* of vbuckets: the nodes that should hold their copies. Later `Move` commands move the copies
+    /// there, step by step.
+    ///
+    /// A vbucket that is new, or has lost all copies, has no data to move. It can switch to the target nodes at once.
     Reassign {
         /// The vbuckets' new targets.
         targets: Vec<(VBucketId, Placement)>,
@@ -192,8 +197,8 @@ pub enum Effect {
     Unchanged,
 }
 
-/// The answer to the proposer of a command. Any command can get the answer `StaleIndex`, and any but [`Command::Found`]
-/// can get `NotFounded`. All other variants answer only the commands that their descriptions name.
+/// The result of applying a command. `StaleIndex` can answer any command, and `NotFounded` any command except
+/// [`Command::Found`]. Each other variant belongs to specific commands.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Outcome {
     /// The entry is not newer than the last applied one: a bug of the caller. Nothing changed.

@@ -4,29 +4,29 @@
 //! would point to unrelated messages (KIP-320). So each history starts above all offsets that clients can have seen in
 //! the previous history.
 //!
-//! No surviving node knows the last offset of a lost history, and the control log cannot carry an entry per message. So
-//! leaders reserve ranges of offsets (*stretches*) in advance, as a sequence generator reserves ids.
+//! No surviving node knows the last offset of a lost history, and the raft log cannot carry an entry per message. So
+//! leaders reserve offsets in advance, in ranges of 2^40 (*stretches*). When half of the last stretch is left, the
+//! leader reserves one more (`Command::ExtendLineage`). That is early enough: at a million messages a second into one
+//! vbucket, a stretch lasts twelve days.
 //!
-//! The number of a lineage sets its start: lineage `n` starts at offset `n << 40`. So a stretch is 2^40 offsets, and
-//! each reserved stretch uses up one lineage number. A new vbucket has lineage 0 and one stretch. When half of the last
-//! stretch is left, the leader reserves one more (`Command::ExtendLineage`). That is early enough: at a million
-//! messages a second into one vbucket, a stretch lasts twelve days. The next lineage gets the first number that is not
-//! reserved.
+//! A lineage has the number of its first stretch: lineage `n` starts at offset `n << 40`. A new vbucket has lineage 0,
+//! with stretch 0 reserved. If it also reserves stretch 1 and then loses all copies, its next lineage is 2. The
+//! vbucket's `lineage_end` is the number of its first unreserved stretch.
 //!
 //! **Invariant:** a leader assigns offsets below `lineage_base(lineage_end)` only. Hence a new lineage starts above
 //! every offset of its predecessors.
 //!
-//! A rejected alternative is to start each lineage at `index << 40`, where `index` is that of the control-log entry
-//! that begins it. This overflows after 16 million entries. Without a reservation, it also guarantees nothing for logs
-//! longer than a stretch.
+//! A rejected alternative is to start each lineage at `index << 40`, with the index of the raft entry that creates the
+//! lineage. This overflows after 16 million entries. Also, a log of more than 2^40 messages could overlap the next
+//! lineage.
 
 use broky_proto::id::{Lineage, Offset};
 
 /// A leader reserves offsets in ranges (*stretches*) of 2^40.
 pub const STRETCH_BITS: u32 = 40;
 
-/// The first lineage number that does not exist: its offsets would need more than 64 bits. A vbucket reaches it after
-/// all its copies were lost 16 million times. From then on it has no leader.
+/// The exclusive upper bound of lineage numbers: the offsets of this lineage would not fit into 64 bits. A vbucket runs
+/// out of lineages after losing all its copies about 16 million times. It then stays without a leader.
 pub const LINEAGE_END: Lineage = Lineage(1 << (u64::BITS - STRETCH_BITS));
 
 /// The first offset of a lineage. The log of the previous lineage ends below it.
@@ -37,10 +37,10 @@ pub const fn lineage_base(lineage: Lineage) -> Offset {
     if lineage.0 < LINEAGE_END.0 { Offset(lineage.0 << STRETCH_BITS) } else { Offset(u64::MAX) }
 }
 
-/// Decides whether a leader must reserve more offsets. If so, returns the `end` for `Command::ExtendLineage`. The
-/// current reservation covers the offsets below `lineage_base(reserved)`.
+/// Decides whether a leader must reserve more offsets. So far, it may assign offsets below `lineage_base(reserved)`.
 ///
-/// Returns `None` while more than 2^39 reserved offsets are unused. Also returns `None` when no lineage number is left.
+/// When `log_end` is within 2^39 offsets of this limit, returns `reserved + 1`, to propose as `end` in
+/// `Command::ExtendLineage`. Returns `None` before that, or when all 64-bit offsets are already reserved.
 #[must_use]
 pub fn extension_due(reserved: Lineage, log_end: Offset) -> Option<Lineage> {
     let left = lineage_base(reserved).since(log_end);

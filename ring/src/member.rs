@@ -44,7 +44,7 @@ pub struct Addresses {
     pub admin: String,
 }
 
-/// The number of copies, and the number that must hold a message before it is committed.
+/// The replication settings: the number of copies of each vbucket, and the minimum size of the ISR for a commit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Copies {
     /// Copies of each vbucket, the leader's included. From 1 to [`REPLICAS_MAX`], default 3. A higher value costs more
@@ -56,7 +56,7 @@ pub struct Copies {
 }
 
 impl Copies {
-    /// Three copies; two must hold a message before it is committed.
+    /// Three copies. A commit needs at least two of them in sync.
     pub const DEFAULT: Self = Self { replicas: 3, min_isr: 2 };
 
     /// Whether `replicas` and `min_isr` are within their documented ranges.

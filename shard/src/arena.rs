@@ -65,7 +65,8 @@ impl Arenas {
         self.pinned_bytes
     }
 
-    /// The feed position of the newest block in the oldest pinned buffer. [`Arenas::pinned_bytes`] defines *pinned*.
+    /// Finds the oldest buffer that is fully evicted, but that a transport may still reference. Returns the feed
+    /// position of that buffer's newest block.
     pub(crate) fn oldest_pinned(&self) -> Option<BlockSeq> {
         self.pinned.front().and_then(|arena| arena.last)
     }

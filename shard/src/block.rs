@@ -93,9 +93,9 @@ pub(crate) fn stored_of(encoded: &[u8]) -> impl Iterator<Item = StoredMessage<'_
     })
 }
 
-/// Returns the [`Origin`]s (producer and request) of messages that were copied from one block into a smaller one.
-/// `numbers` has their indices in the old block, ascending. In the result, `Origin::first` is an index into the new
-/// block.
+/// Computes the [`Origin`]s for a new block that holds only some messages of an old block. `origins` belongs to the old
+/// block. `numbers` has the old indices of the selected messages, ascending. For example, with `numbers` = `[2, 5]`,
+/// these messages get the indices 0 and 1.
 pub(crate) fn origins_of(origins: &[Origin], numbers: &[u32]) -> Vec<Origin> {
     let mut kept = Vec::new();
     let mut at = 0;

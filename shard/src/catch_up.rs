@@ -38,8 +38,8 @@ const CHUNK_BYTES: usize = 256 << 10;
 /// Maximum size of unacknowledged catch-up data per follower: 1 MiB.
 const IN_FLIGHT_BYTES_MAX: usize = 1 << 20;
 
-/// Cost of reading, sending and storing a message, in addition to its bytes. The unit is the number of bytes that could
-/// be copied in the same time.
+/// The bytes that the catch-up rate limit charges for each message, in addition to its length. Reading, sending and
+/// storing a message takes about as long as copying this many bytes.
 const MESSAGE_WORK: usize = 512;
 /// Cost of skipping a block that the follower does not need, in the unit of [`MESSAGE_WORK`]. The cost is low, because
 /// the leader checks only the block's offset ranges.
@@ -74,8 +74,8 @@ impl SyncedChunk {
         self.vbuckets.push(vbucket);
     }
 
-    /// Sends the collected deduplication state, if there is any. This must be the link's next frame, because the caller
-    /// has already stored that frame's sequence number in [`Stage::Live`].
+    /// Sends the collected deduplication state, if there is any. Send no other frame on the link between `add` and this
+    /// call. The caller has recorded in [`Stage::Live`] that the link's next frame carries this state.
     fn send(&mut self, session: &mut Session, id: SessionId, now: Timestamp, out: &mut Outbox) {
         let Self { vbuckets, bytes } = std::mem::take(self);
         if !vbuckets.is_empty() {
@@ -116,8 +116,9 @@ impl Shard {
             };
             let feed = self.feed();
             if pass.at >= self.delivery.feeds().tail(feed) {
-                // Seal the open blocks, because `finish` sends only sealed blocks. The flush can commit more blocks.
-                // Those blocks move into the feed, where `finish` does not look. So check the end of the feed again.
+                // The follower was sent all committed blocks. `finish` sends the uncommitted ones, but only if they are
+                // sealed, so flush first. The flush can also commit blocks, and `finish` would miss those. So check the
+                // end of the feed again.
                 self.flush(out);
                 if pass.at >= self.delivery.feeds().tail(feed) {
                     if let Some(session) = self.leading.sessions.get_mut(&id) {
@@ -231,8 +232,11 @@ impl Shard {
         send(session, id, self.now, chunk, out);
     }
 
-    /// Ends the catch-up of the vbuckets that are [`Stage::Behind`] with this `turn`. Sends their uncommitted messages
-    /// and their deduplication state. From then on, the follower gets each new block of these vbuckets.
+    /// Ends a follower's catch-up: sends the uncommitted messages and the deduplication state. From then on, the
+    /// follower gets each new block.
+    ///
+    /// `turn` selects among the vbuckets that are [`Stage::Behind`]. `InPass` selects those whose committed messages
+    /// the leader has just sent. `Now` selects those that lacked no committed message.
     fn finish(&mut self, id: SessionId, turn: Turn, out: &mut Outbox) {
         let now = self.now;
         let Some(session) = self.leading.sessions.get_mut(&id) else { return };
@@ -276,12 +280,12 @@ fn work_of(block: &Block) -> usize {
     block.framed.len() + block.messages as usize * MESSAGE_WORK
 }
 
-/// Copies the follower's missing messages from `block` into `chunk`. Considers only vbuckets that are [`Stage::Behind`]
-/// with this `turn`. Returns whether the block had to be scanned.
+/// Copies the follower's missing messages from `block` into `chunk`. Considers only vbuckets that are
+/// [`Stage::Behind`], and whose `turn` field equals `turn`. Returns whether the block had to be scanned.
 ///
-/// `origins` names the producer of each message, so that the follower recognises retries if it becomes the leader.
-/// Committed blocks need no `origins`. A follower that lacks committed blocks is outside the ISR, and gets the whole
-/// deduplication state before it joins.
+/// `origins` names the producer of each message, so that the follower recognises retries if it becomes the leader. For
+/// a committed block, `origins` may be empty: a follower that lacks this block is outside the ISR, and cannot be
+/// elected. It gets the whole deduplication state before it joins the ISR.
 fn collect(
     session: &mut Session,
     turn: Turn,

@@ -83,7 +83,7 @@ impl ClusterView {
         }
     }
 
-    /// Takes the version, the processes and the vbucket leaders of a newer map.
+    /// Updates this view from a newer map: the version, the process of each node, and the leader of each vbucket.
     pub(crate) fn handle_map(&mut self, map: &ClusterMap) {
         self.version = map.version();
         self.members = map.nodes().map(|(node, entry)| Member { node, incarnation: entry.incarnation }).collect();

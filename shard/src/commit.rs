@@ -190,8 +190,8 @@ impl Shard {
         self.settle_subscriptions(out);
     }
 
-    /// Tells the node's other shards which interests (patterns and key_partitions of subscriptions) began or ended.
-    /// Also asks other nodes for history (messages from before a subscription opened).
+    /// Acts on opened and closed subscriptions. Notifies all shards of this node of the added and removed interests.
+    /// For subscriptions that start in the past, requests the older messages from other nodes.
     pub(crate) fn settle_subscriptions(&mut self, out: &mut Outbox) {
         let wants = self.delivery.take_wants();
         if !wants.is_empty() {

@@ -11,14 +11,17 @@ use std::collections::BTreeMap;
 
 use broky_proto::id::{Epoch, Numbered, ProducerId, VBucketId};
 
-/// Maximum number of [`Refused`] entries. There is one per vbucket, leader epoch and producer. Without an entry, a
-/// resend could reorder the producer's messages. So when an entry does not fit, the forwarding node reports the
-/// rejection to the producer instead of resending.
+/// Maximum number of [`Refused`] entries. There is one per vbucket, leader epoch and producer.
+///
+/// When the table is full, the leader cannot remember a rejected message, so later messages could overtake its resend.
+/// The forwarding node then reports the rejection to the producer instead of resending.
 const ROWS_MAX: usize = 1 << 18;
 
-/// The first and last message that the shard rejected from one producer before learning of its own leadership. Messages
-/// of older producer epochs are ignored. As leader, the shard rejects later messages until `first` is resent, even if a
-/// former leader has stored `first`.
+/// The first and last message of one producer that the shard rejected before it knew that it leads the vbucket. Only
+/// the producer's newest epoch counts.
+///
+/// To keep the order, the new leader rejects the producer's later messages until `first` is resent. It does so even if
+/// a former leader has stored `first`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Refused {
     first: Numbered,

@@ -21,8 +21,8 @@ const JOIN_PACE: Duration = Duration::from_millis(250);
 /// be unread, so the followers must not time out.
 const STALLED: Duration = Duration::from_millis(500);
 
-/// A follower that has no link, or has not caught up on its link. It is out of sync after [`LAG_MAX`], or at once if
-/// `is_refused` is set.
+/// A follower that is disconnected or still catching up. It counts as out of sync when [`LAG_MAX`] has passed after
+/// `since`. `is_refused` skips this wait: the follower refuses connections, or the leader closed its link for lagging.
 #[derive(Clone, Copy, Debug)]
 struct Absent {
     since: Timestamp,
@@ -63,8 +63,8 @@ impl Followers {
     /// itself was stalled. In that case, restarts the timeouts of absent followers, because their frames may still be
     /// unread.
     pub(crate) fn handle_tick(&mut self, now: Timestamp, due: Timestamp) -> bool {
-        // An idle worker ticks rarely or never, and `due` does not show that pause. So also check the time since the
-        // previous tick.
+        // After a long idle pause, a tick can be on time although the timeouts are outdated. So also treat a long time
+        // since the previous tick as a stall.
         let stood_still = now.since(due) >= STALLED || now.since(self.ticked_at) >= PING_PERIOD + STALLED;
         self.ticked_at = now;
         if stood_still {

@@ -335,8 +335,10 @@ impl Shard {
         Ok(())
     }
 
-    /// Removes committed blocks from the front of a link's `blocks`. Usually a commit notice with a frame number
-    /// removes them. But no such notice follows when the leader has reported the commit by high watermarks.
+    /// Removes committed blocks from the front of the link's `blocks`.
+    ///
+    /// A leader reports a commit either by the block's frame number, or by high watermarks. In the first case,
+    /// `handle_committed` removes the block itself. This function handles the second case.
     fn forget_committed(&mut self, id: InboundId) {
         let Some(link) = self.from_leaders.links.get_mut(&id) else { return };
         let replicas = &self.replicas;
@@ -381,8 +383,8 @@ fn origin(origin: &ReplicatedOrigin) -> Origin {
     Origin { first, index: first, count, producer, sequence, reply: None }
 }
 
-/// Merges runs (ranges of consecutive offsets) of the same vbucket. Each run is compared only with the last 16 runs of
-/// the result. So the result may still have several runs of one vbucket.
+/// Merges the offset ranges of the same vbucket: for example, `0..3` and `3..5` become `0..5`. The search for a range
+/// to extend looks back only 16 entries. So the result may still have several ranges of one vbucket.
 fn merged(runs: &[ReplicatedRun]) -> Arc<[Run]> {
     let mut merged: Vec<Run> = Vec::with_capacity(runs.len());
     for run in runs {

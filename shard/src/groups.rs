@@ -5,8 +5,8 @@ use broky_proto::wire::Entry;
 
 use crate::router::Target;
 
-/// The messages of a batch, grouped by target. In most batches, all messages have the same target. `One` covers this
-/// case without a copy: its messages are `entries[..seen]`.
+/// The messages of a batch, grouped by the shard or node that stores them. Most batches have only one such target. The
+/// variant `One` handles them without a copy: it borrows the batch's `entries`, and `seen` counts those added so far.
 pub(crate) enum Groups<'a> {
     One { entries: &'a [Entry], seen: usize, to: Option<Target>, epochs: Vec<Epoch> },
     Many(Vec<(Option<Target>, Vec<Entry>, Vec<Epoch>)>),

@@ -91,19 +91,20 @@ impl Shard {
         }
     }
 
-    /// Whether the history request `name` still waits for the leader to report the offsets at which the history starts.
-    /// This node needs these offsets to confirm the subscription.
+    /// Whether the request `name` for older messages still waits for the leader to report their start offsets. This
+    /// node cannot confirm the subscription without these offsets.
     #[must_use]
     pub fn is_history_unheard(&self, name: HistoryId) -> bool {
         let open = self.upstreams.histories.open.get(&name);
         open.is_some_and(|(id, vbuckets)| self.delivery.filling(*id).is_some_and(|it| it.is_unheard(vbuckets)))
     }
 
-    /// The number of deliveries that are queued for the subscriber of the history request `name`. `None` when the
-    /// subscription no longer needs the history.
+    /// The number of deliveries that are queued for the subscriber that requested older messages as `name`. `None` when
+    /// the subscription no longer needs these messages.
     ///
-    /// The caller stops reading from the leader while this number is high. The subscription cannot begin without the
-    /// leader's start offsets, so the number is 0 until they arrive.
+    /// The caller stops reading from the leader while this number is high. But the caller must not stop before the
+    /// leader's start offsets arrive, because the subscription cannot begin without them. So the result is 0 until
+    /// then.
     #[must_use]
     pub fn history_backlog(&self, name: HistoryId) -> Option<usize> {
         let (id, vbuckets) = self.upstreams.histories.open.get(&name)?;

@@ -4,25 +4,23 @@
 //!
 //! - It has not acknowledged a frame for a second. A link without messages carries pings instead.
 //! - Nothing listens at its address any more. This case has no grace period.
-//! - The bytes that it has not acknowledged exceed half of the memory budget, or 8 MiB if that is more. This case
-//!   has no grace period either.
-//! - It is in an ISR, but for a second it had no link on which it got every block. So a link that breaks repeatedly
-//!   counts as no link.
+//! - The bytes that it has not acknowledged exceed half of the memory budget, or 8 MiB if that is more. This case has
+//!   no grace period either.
+//! - It is in an ISR, but has been disconnected or catching up for a second. A reconnect does not restart this timeout.
 //!
 //! A follower is in sync or out of sync for all vbuckets on its link. To join an ISR, it must hold all committed
-//! messages, and all messages that the leader had at the start of its epoch. It must also hold the state of the
-//! producers, so that it can recognise retries if it becomes the leader. When a follower lacks only the blocks that are
-//! on their way to it, commits wait for it until the next round of proposals. Otherwise constant load could keep it
-//! outside the ISR for ever.
+//! messages, and all messages that the leader had at the start of its epoch. It must also hold the deduplication state,
+//! so that it can recognise retries if it becomes the leader.
 //!
-//! A leader never proposes an ISR below `min_isr`. Otherwise it could end up alone and unable to commit, although the
-//! other replicas may reach one another. It offers to resign instead. The control plane removes dead processes from the
-//! ISR.
+//! Under constant load, a follower outside the ISR could trail the high watermark for ever. So when the follower lacks
+//! only blocks in flight, commits wait for it until the leader next reviews the ISR.
 //!
-//! When the control plane loses contact with the other replicas for a while, it removes them from the ISR, and only the
-//! leader remains. Later the control plane may reach them again, but the leader may not. Then the leader offers to
-//! resign in favour of one of them. Nothing was committed in the meantime, so a replica that left the ISR still holds
-//! all committed messages.
+//! A leader never proposes an ISR below `min_isr`, but offers to resign instead. Otherwise it could end up alone and
+//! unable to commit, although the other replicas may reach one another.
+//!
+//! The leader can still end up alone in the ISR, because the control plane removes followers that it declares dead. If
+//! these followers return, but the leader cannot reach them, it offers to resign in favour of one of them. Nothing was
+//! committed while the ISR was below `min_isr`, so such a follower still holds all committed messages.
 
 use std::time::Duration;
 
@@ -46,7 +44,8 @@ pub const IDLE_PERIOD: Duration = Duration::from_secs(8);
 /// The shortest pause between two calls of [`Shard::handle_tick`]. It applies, for example, while a follower is slow or
 /// out of sync.
 pub const TICK: Duration = Duration::from_millis(50);
-/// How often this shard reports its current offsets on a relay that has no matching message to send.
+/// How often this shard tells each relay which offsets were skipped because no subscription matched. So the positions
+/// at the other node advance even without messages.
 const PASS_PERIOD: Duration = Duration::from_secs(1);
 /// How many bytes a link may copy per [`TICK`] to a follower that catches up. Applies while vbuckets have too few
 /// in-sync replicas. Each message is charged its length plus 512 bytes (`MESSAGE_WORK`).
@@ -55,29 +54,31 @@ const PASS_PERIOD: Duration = Duration::from_secs(1);
 /// a third of a core, at both the leader and the follower. With half this limit, a restarted follower would need more
 /// than ten seconds for 512 MiB of small messages.
 const CATCH_UP_PER_TICK: usize = 32 << 20;
-/// Replaces [`CATCH_UP_PER_TICK`] while a link's vbuckets have enough in-sync replicas. The follower then catches up
-/// only because replicas move to its node. A move is not urgent, and faster copying would delay pushes.
+/// How many bytes a link may copy per tick when replicas only move to the follower's node. This limit replaces
+/// [`CATCH_UP_PER_TICK`] while all existing replicas of the copied vbuckets are in sync. A move is not urgent, and
+/// faster copying would delay pushes.
 const MOVE_PER_TICK: usize = 1 << 20;
 
 /// A leader without a link to any other replica waits at least this long before it offers to resign. The wait gives new
 /// links time to open. It restarts when the vbucket's assignment changes, or when a dead or drained node returns.
 const ALONE_MIN: Duration = Duration::from_millis(1_500);
 
-/// The results of one round of proposals, besides the proposals themselves.
+/// Follow-up work that the shard collects while it proposes ISR changes for its vbuckets.
 #[derive(Default)]
 struct Findings {
     /// The links whose followers are still outside an ISR.
     joining: Vec<SessionId>,
-    /// The vbuckets in which commits now wait for a different set of joining followers. The high watermarks of these
-    /// vbuckets must be recomputed.
+    /// The vbuckets whose high watermark may now be able to advance. A high watermark also waits for followers that are
+    /// about to join the ISR. In these vbuckets, the list of such followers has changed.
     released: Vec<VBucketId>,
 }
 
 impl Shard {
     /// The pause before the next [`Shard::handle_tick`]. The pause is longer while all followers are in sync.
     ///
-    /// Call this again when a link opens or closes, when a follower is reported absent, and when the cluster map
-    /// changes. During a pause of [`IDLE_PERIOD`], call it after every change of the shard.
+    /// The result can shrink while the caller sleeps. So call this again when a link opens or closes, a follower
+    /// becomes unreachable, or the cluster map changes. During a pause of [`IDLE_PERIOD`], call it after every method
+    /// that changes the shard.
     #[must_use]
     pub fn tick_pause(&self) -> Duration {
         if !self.is_calm() {
@@ -89,14 +90,17 @@ impl Shard {
         }
     }
 
-    /// Advances the shard's clock. An idle shard ticks only once per [`IDLE_PERIOD`], so its clock falls behind. Call
-    /// this before each change of an idle shard, except before a push.
+    /// Advances the shard's clock. An idle shard ticks only once per [`IDLE_PERIOD`], so its clock falls behind.
+    ///
+    /// While the shard is idle, call this before any method that changes the shard. A push does not need this call,
+    /// because the next tick restarts the timeouts of the sent blocks.
     pub fn handle_time(&mut self, now: Timestamp) {
         self.now = self.now.max(now);
     }
 
-    /// Whether the shard can tick less often. For that, every follower must be in sync and answer quickly. Also, this
-    /// shard must not read a relay or a history from another node.
+    /// Whether the shard can tick less often. All conditions must hold:
+    /// - Every follower is in sync and answers quickly, and no ISR proposal is due.
+    /// - This shard fetches no messages from other nodes for subscribers.
     fn is_calm(&self) -> bool {
         // A frame that is unacknowledged after one `TICK` may time out soon, so the shard must tick often.
         let is_calm = |session: &Session| {
@@ -127,8 +131,9 @@ impl Shard {
             self.periodic.busy_at = self.now;
         }
         let is_idle = self.now.since(self.periodic.busy_at) >= IDLE_AFTER;
-        // Restart the timeouts if this worker was stalled or idle. An idle shard's clock is behind, and a push does not
-        // advance it. So the first block after the idle time has an outdated send time, and would time out too early.
+        // Restart the followers' timeouts if this worker was stalled or idle. After a stall, acknowledgements may be
+        // unread. An idle shard's clock is behind, and a push does not advance it. So the first block gets an old send
+        // time, and would time out too early.
         if self.leading.followers.handle_tick(self.now, due) || self.periodic.is_idle {
             self.leading.sessions.values_mut().for_each(|session| session.restart_timeouts(self.now));
         }
@@ -228,8 +233,8 @@ impl Shard {
         for vbucket in led {
             self.propose_one(vbucket, &round, &sessions, &mut findings, out);
         }
-        // Advance the high watermarks only after the proposals. Once a follower is proposed for the ISR, the high
-        // watermark cannot pass that follower's log end.
+        // Advance the high watermarks only after the ISR proposals. Otherwise a high watermark could pass a follower
+        // that is about to be proposed. After the proposal, the high watermark waits for that follower.
         for vbucket in findings.released {
             if let Some(replica) = self.replica_mut(vbucket) {
                 replica.advance_high_watermark();
@@ -294,9 +299,10 @@ impl Shard {
         out.proposals.isr_changes.extend(leader.propose(&joins, &leaves).map(|proposal| change(vbucket, proposal)));
     }
 
-    /// Whether this leader is cut off from the other replicas of the vbucket. Both conditions must hold:
-    /// - No link replicates the vbucket.
-    /// - At least one live replica is eligible to lead, but is unreachable for this leader.
+    /// Whether this leader is cut off from the other replicas of the vbucket. All conditions must hold:
+    /// - The leader has no link to any follower of the vbucket.
+    /// - One of the out-of-sync followers in `leaving` is alive, and could be elected instead.
+    /// - New links have had `ALONE_MIN` to open.
     fn is_cut_off(&self, vbucket: VBucketId, leaving: &[Member]) -> bool {
         let assignment = self.cluster.assignment(vbucket);
         if self.now.since(assignment.since.max(self.leading.followers.returned_at())) < ALONE_MIN {

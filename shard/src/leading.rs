@@ -48,8 +48,8 @@ impl Shard {
         self.now = self.now.max(now);
         let Some(session) = self.leading.sessions.remove(&id) else { return };
         if session.has_joiners {
-            // The follower was about to join an ISR, so commits may already wait for it. Review the ISRs at the next
-            // tick, to end that wait.
+            // The high watermark also waits for followers that are about to join the ISR. This follower can no longer
+            // acknowledge, so review the ISRs at the next tick to end the wait.
             self.leading.followers.request_round();
         }
         self.note_absent(session.member, is_refused);
@@ -248,9 +248,9 @@ impl Shard {
             match sealed.sent.iter().find(|(sent, _)| sent == id) {
                 Some((_, seq)) => {
                     session.notices.seqs.push(*seq);
-                    // The notice covers only frame `seq`. If the follower had to catch up in a vbucket since then, it
-                    // may have got the same messages again in a later frame. For such a vbucket, also send the high
-                    // watermark, which applies to all frames.
+                    // This notice commits only the messages in frame `seq`. If a vbucket's replication restarted after
+                    // that frame, the follower may have received the same messages again in a later frame. To commit
+                    // those too, also send the vbucket's high watermark.
                     let runs = sealed.block.runs.iter().filter(|run| session.stage(run.vbucket).is_newer_than(*seq));
                     let highs: Vec<_> = runs.map(|run| (run.vbucket, run.end())).collect();
                     session.notices.highs.extend(highs);

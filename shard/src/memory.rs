@@ -143,11 +143,11 @@ impl Shard {
     /// Frees spare arenas, then evicts blocks, until the memory in use fits the budget. If `need` is given, an arena
     /// for `need` more bytes has to fit as well.
     ///
-    /// An eviction frees memory only after the node's other shards have dropped the block too. So with several shards,
-    /// this call treats the arenas that it evicts as already free. Otherwise it would see no progress, and evict all
-    /// blocks. If such an arena is still in use at the next call, it is charged to the budget again.
+    /// With several shards, an evicted arena stays allocated until the other shards have dropped its blocks too. This
+    /// call counts the arenas that it evicts as free anyway. Otherwise the memory in use would not fall, and the call
+    /// would evict all blocks. The next call counts these arenas again if they are still allocated.
     ///
-    /// Returns whether the memory in use fits the budget. If it does not, no further eviction can free an arena.
+    /// Returns false when the budget is still exceeded, and no further eviction can free an arena.
     fn free(&mut self, need: Option<usize>, out: &mut Outbox) -> bool {
         self.memory.arenas.reclaim();
         let pinned = self.memory.arenas.pinned_bytes();
@@ -187,8 +187,8 @@ impl Shard {
         if !evicted {
             return false;
         }
-        // The evicted block may belong to a log that this node has since replaced. The new log can hold the same
-        // offsets in another block. So take the log start from `self.delivery`, not from the block.
+        // Take each log's new start from `self.delivery`, not from the evicted block. This node may have discarded the
+        // log and copied it again. Then a newer block can still hold the evicted offsets.
         for run in runs.iter().flat_map(|runs| runs.iter()) {
             let start = self.delivery.feeds().view(run.vbucket).log().start();
             if let Some(replica) = self.replica_mut(run.vbucket) {

@@ -50,9 +50,10 @@ pub(crate) struct StoredAt {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Waiter {
     pub(crate) reply: ReplyKey,
-    /// Set when the request contains a duplicate of a message in this block. The value is the duplicate's index in the
-    /// request. The duplicate gets the same outcome as the original. `None` when the reply waits for the request's own
-    /// messages, which [`Origin::index`] identifies.
+    /// The reason why the reply waits for this block:
+    /// - `None`: the block holds messages of the request. [`Origin::index`] identifies them.
+    /// - `Some(index)`: the request's message at `index` is a duplicate. Its original is in this block or an earlier
+    ///   one, so this block's commit proves that the original is committed.
     pub(crate) duplicate: Option<u32>,
 }
 
@@ -85,8 +86,8 @@ pub(crate) struct OpenBlock {
     /// Whether a message in the block has a time to live.
     pub(crate) has_ttl: bool,
     arena: ArenaId,
-    /// The producer and the request of each message. `None` when no other node holds copies: then the block commits at
-    /// once.
+    /// The producer and the request of each message. Followers need the producers to recognise retries. `None` when the
+    /// block's vbuckets have no followers, so that the block commits at once.
     origins: Option<Vec<Origin>>,
     pub(crate) waiting: Vec<Waiter>,
 }

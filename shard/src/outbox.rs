@@ -86,7 +86,7 @@ pub enum Mirror {
     },
     /// The oldest entry of the feed was evicted: a block, or a notice of a gap.
     Evicted,
-    /// This node holds a copy of a vbucket from now on. Readers are not notified.
+    /// This node has a new, empty replica of a vbucket. Readers see its log only once the replica is in sync.
     View {
         /// The vbucket.
         vbucket: VBucketId,
@@ -130,7 +130,7 @@ pub enum Mirror {
         /// Whether the copy is in sync.
         is_in_sync: bool,
     },
-    /// Readers continue at a higher offset of a vbucket. They are notified of the gap.
+    /// A vbucket's messages below `next` are lost or evicted. Readers get a gap, and continue at `next`.
     LoseUntil {
         /// The vbucket.
         vbucket: VBucketId,
@@ -238,7 +238,7 @@ pub struct Outbox {
     pub proposals: Proposals,
     /// Frames for the leaders that relay messages to this shard.
     pub to_owners: Vec<(UpstreamId, Frame)>,
-    /// Links to other nodes for which this shard has messages to relay.
+    /// Relays that may have new messages to send to other nodes. The caller has to poll them.
     pub wake_relays: Vec<RelayId>,
     /// Requests to other nodes for history (messages from before a subscription opened). Each has the id, the process
     /// to ask, and the framed request.
@@ -281,11 +281,12 @@ impl Outbox {
 pub struct Proposals {
     /// ISR changes that this process proposes to the control plane.
     pub isr_changes: Vec<IsrChange>,
-    /// Vbuckets that this process offers to stop leading, each with its leader epoch.
+    /// Vbuckets whose leadership this process offers to give up, because too few followers keep up to reach `min_isr`.
+    /// Each comes with its leader epoch.
     pub resign: Vec<(VBucketId, Epoch)>,
-    /// Requests to reserve more offsets, because a leader assigns only reserved offsets ([`broky_ring::lineage`]). Each
-    /// request has the vbucket, its leader epoch, and the new end of the reservation. The `Lineage` gives that end in
-    /// units of 2^40 offsets.
+    /// Requests to reserve more offsets in the cluster state. A leader may assign only reserved offsets
+    /// ([`broky_ring::lineage`]). A request `(vbucket, leader_epoch, Lineage(n))` extends the reservation up to the
+    /// offset `n << 40`.
     pub extend: Vec<(VBucketId, Epoch, Lineage)>,
 }
 

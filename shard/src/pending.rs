@@ -1,11 +1,11 @@
 //! Blocks that wait to be committed, in the order in which the shard sealed or received them.
 //!
 //! The shard delivers a block when all its messages are committed. The vbuckets of a block have the same replicas, and
-//! usually commit together. So the shard checks the other vbuckets of a block only once the first has committed.
+//! usually commit together. To save work, the shard skips a block while the block's first vbucket has not committed.
 //!
-//! When these vbuckets have different ISRs, they can commit at different times. The list is then *uneven*, and the
-//! shard checks every vbucket of each block. It splits a partly committed block, and delivers the committed part. So a
-//! vbucket with slow followers does not delay the others.
+//! Vbuckets with different ISRs can commit at different times. The shard then sets `is_uneven`, and checks every
+//! vbucket of each block. It splits a partly committed block, and delivers the committed part. So a vbucket with slow
+//! followers does not delay the others.
 
 use std::collections::VecDeque;
 
@@ -28,8 +28,8 @@ enum Status {
 pub(crate) struct Pending {
     blocks: VecDeque<Sealed>,
     is_uneven: bool,
-    /// The arena of each block that was split. The parts are copies, so the shard must release the original block
-    /// (`note_gone`).
+    /// The arena of each block that was split. Splitting copies the messages and drops the original block. The shard
+    /// must report each dropped block with `note_gone`, so that the arena can be reused.
     gone: Vec<ArenaId>,
 }
 
@@ -51,8 +51,8 @@ impl Pending {
         self.blocks.is_empty()
     }
 
-    /// Returns the arena of each block that was split since the previous call. The parts are copies, so the caller must
-    /// release the original blocks in these arenas.
+    /// Returns the arena of each block that was split since the previous call. Splitting drops the original block. The
+    /// caller must call `note_gone` for each entry, so that the arena can be reused.
     pub(crate) fn take_gone(&mut self) -> Vec<ArenaId> {
         std::mem::take(&mut self.gone)
     }
@@ -144,8 +144,8 @@ impl Pending {
     }
 }
 
-/// Splits a block into the messages for which `takes` returns true and the rest. Replies that wait for the block now
-/// wait for the rest, if there is one.
+/// Splits a block into `(taken, rest)`. `taken` has the messages for which `takes` returns true. An empty part is
+/// `None`. Replies that waited for the block now wait for `rest`, or for `taken` if there is no rest.
 fn split(sealed: Sealed, takes: impl Fn(VBucketId, Offset) -> bool) -> (Option<Sealed>, Option<Sealed>) {
     let Sealed { block, entries: _, origins, waiting, sent } = sealed;
     let taken = part_of(&block, &takes);
@@ -155,8 +155,9 @@ fn split(sealed: Sealed, takes: impl Fn(VBucketId, Offset) -> bool) -> (Option<S
         origins: origins_of(&origins, &part.numbers),
         block: part.block,
         waiting,
-        // The leader normally reports a commit to followers by the frame numbers in `sent`. But both parts were in one
-        // frame, so its number would commit both. An empty `sent` makes the leader report high watermarks instead.
+        // `sent` lists the frames that carried the block to the followers. The leader normally announces a commit by
+        // frame number. After a split, followers would then treat both parts as committed. An empty `sent` makes the
+        // leader announce high watermarks instead.
         sent: Vec::new(),
     };
     match rest {

@@ -6,8 +6,8 @@ use broky_proto::vbucket_map::VBucketMap;
 
 /// Approximate size of one producer's deduplication state in one vbucket, in bytes.
 const PRODUCER_BYTES: usize = 256;
-/// To free memory, the shard compares this many vbuckets. The one with the most producers drops the deduplication state
-/// of one producer.
+/// Number of vbuckets that the shard compares when the deduplication state exceeds its memory limit. Of these, the
+/// vbucket with the most producers forgets one producer.
 const FORGET_AMONG: usize = 8;
 
 /// The number of producers in the deduplication state of each vbucket, and the limit for their sum.
@@ -40,10 +40,11 @@ impl ProducerCounts {
         self.sum * PRODUCER_BYTES
     }
 
-    /// The vbucket that has to drop a producer's deduplication state. `None` while the memory limit is not exceeded.
+    /// Chooses a vbucket that must drop the deduplication state of one producer. `None` while the state of all vbuckets
+    /// fits the memory limit.
     ///
-    /// Among the next [`FORGET_AMONG`] vbuckets with such state, picks the vbucket with the most producers. This
-    /// protects vbuckets with a single producer, because that producer may still be active.
+    /// Each call compares [`FORGET_AMONG`] vbuckets that have producers, in round-robin order, and picks the one with
+    /// the most producers. This tends to spare a vbucket's only producer, which may still be active.
     pub(crate) fn next_to_forget(&mut self) -> Option<VBucketId> {
         if self.sum <= self.sum_max {
             return None;

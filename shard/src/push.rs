@@ -49,7 +49,8 @@ struct Storing<'a> {
 pub enum ValueLimit {
     /// The shard rejects retained values that would exceed the memory limit.
     Enforced,
-    /// The shard stores retained values even beyond the limit. For the node's own records, which must not be rejected.
+    /// The shard stores retained values even beyond the limit. The node uses this for the state of existing consumer
+    /// groups, which must not be rejected.
     Ignored,
 }
 
@@ -145,9 +146,11 @@ impl Shard {
         }
     }
 
-    /// Remembers a rejected message if it was sent for a leader epoch that this shard does not know yet. If the shard
-    /// becomes leader in that epoch, it rejects the producer's later messages until this one is resent. Returns false
-    /// when `self.early` has no room for the message.
+    /// Remembers a rejected message if its `epoch` is newer than the leader epoch in this shard's cluster map. This
+    /// shard may be the new leader without knowing it yet. As leader, it must reject the producer's later messages
+    /// until the rejected message is resent.
+    ///
+    /// Returns false only when `self.early` has no room for the message.
     fn note_early(&mut self, push: &Push, entry: &wire::Entry, epoch: Epoch, vbucket: VBucketId) -> bool {
         let is_ahead = self.cluster.assignment(vbucket).epoch < epoch;
         let message = push.message_of(entry.index).filter(|_| is_ahead);
@@ -183,10 +186,13 @@ impl Shard {
         Ok(())
     }
 
-    /// Stores consecutive messages at once, if they fit the open block, and none is a duplicate or has to be rejected.
-    /// Returns whether it stored them; otherwise nothing changed.
+    /// The fast path: stores consecutive messages of one vbucket together. Returns false, and changes nothing, in these
+    /// cases:
+    /// - The messages do not fit into the open block.
+    /// - One of them is a duplicate, or has to be rejected.
     ///
-    /// With many key_partitions, this runs once per message. So it looks up the replica and the block only once.
+    /// With many key_partitions, `run` often has only one message, so each call must be cheap. Hence the function looks
+    /// up the replica and the block only once.
     #[inline(always)]
     fn store_run(&mut self, storing: &mut Storing<'_>, run: &[wire::Entry], vbucket: VBucketId) -> bool {
         let open = self.writers.open(self.writers.set_of(vbucket));
@@ -306,9 +312,12 @@ impl Storing<'_> {
     }
 }
 
-/// The rejection for a message that does not fit into the table of [`crate::early`]. The usual code `NotLeader` would
-/// make the forwarding node resend the message, and later messages could overtake it. So the code is `Overloaded`,
-/// which that node reports to the producer.
+/// Rejects a message that arrived before this shard learned of its leadership, when [`crate::early`] has no room to
+/// remember the message.
+///
+/// With the usual code `NotLeader`, the forwarding node would resend the message. But this shard could not stop later
+/// messages from overtaking that resend. So the code is `Overloaded`, which the forwarding node reports to the
+/// producer.
 fn forgotten(entry: &wire::Entry) -> Exception {
     let reason = "the node does not lead yet, and has rejected too many messages to remember them".to_owned();
     Exception { index: entry.index, kind: ExceptionKind::Rejected { code: ErrorCode::Overloaded, reason } }
@@ -340,9 +349,11 @@ fn fits(run: &[wire::Entry], open: &OpenBlock) -> bool {
     open.len() + bytes <= DELIVERY_BYTES_MAX
 }
 
-/// Adds the positions of `count` consecutive messages to `outcome`. The messages start at the index `first` of the
-/// request, and at `offset` in the log. A very old duplicate gets no position, because the replica no longer knows the
-/// original's leader epoch.
+/// Records in `outcome` where `count` consecutive messages are stored. The first of them has the index `first` in the
+/// request, and `offset` in the log.
+///
+/// Records nothing if the replica no longer knows the leader epoch at `offset`. This happens for a duplicate of a very
+/// old message.
 fn note_positions(
     outcome: &mut PartOutcome,
     (first, count): (u32, u32),

@@ -37,8 +37,8 @@ impl Replies {
         }
     }
 
-    /// Adds the outcomes that are known when the shard has stored the request. From now on, the reply waits only for
-    /// the commit of its blocks.
+    /// Adds the duplicates, rejections and positions in `outcome` to a reply. Call this once, after the shard has
+    /// handled all messages of the request. From then on, the reply waits only for the commit of its blocks.
     pub(crate) fn settle(&mut self, key: ReplyKey, outcome: PartOutcome, replies: &mut Vec<Reply>) {
         if let Some(held) = self.table.get_mut(key.0) {
             held.reply.outcome.exceptions.extend(outcome.exceptions);

@@ -58,7 +58,8 @@ impl Shard {
         self.delivery.retained().bytes() + pending + open + bytes <= self.retained_bytes_max()
     }
 
-    /// Rejects a message that would exceed the memory limit for retained values. Returns `None` for all other messages.
+    /// Checks a message against the memory limit for retained values. Returns the rejection if the message has a
+    /// retained value that does not fit, and otherwise `None`.
     pub(crate) fn refuse_value(&mut self, request: &[u8], push: &wire::Push, entry: &wire::Entry) -> Option<Exception> {
         let (message, vbucket) = (entry.message.of(request), self.config.vbuckets.vbucket_of(entry.token));
         let fields = Fields::scan(message).ok().filter(|fields| fields.retain && fields.payload.len > 0)?;

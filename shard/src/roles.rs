@@ -185,8 +185,8 @@ impl Shard {
 
     /// Starts or stops the replication of a vbucket on the links to its followers.
     ///
-    /// After an ISR change, also asks the learners again how far their logs go. A learner may have dropped its log
-    /// because of a cluster map that this shard never saw.
+    /// After an ISR change, the leader also asks each learner (a replica that is being added) again where its log ends.
+    /// This shard can miss versions of the cluster map, and a missed version may have made the learner drop its log.
     fn restage(&mut self, id: VBucketId, former: &Assignment, assignment: &Assignment) {
         let leads = assignment.leader == Some(self.config.me) && assignment.is_held;
         let (epoch_changed, isr_changed) =

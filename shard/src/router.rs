@@ -100,7 +100,7 @@ pub struct RequestOutcome {
 /// Actions that a router requests, because it does no I/O itself. Its caller carries them out after each call.
 #[derive(Debug, Default)]
 pub struct Routed {
-    /// A request to hand to the shards of this node.
+    /// A request that the caller has to pass undivided to this node's shards. Only the router of a lone node sets this.
     pub whole: Option<Whole>,
     /// Parts to hand to their targets, in this order.
     pub parts: Vec<Part>,
@@ -114,7 +114,7 @@ struct Traffic {
     /// so that they stay in order.
     pinned: Option<(Target, Epoch)>,
     unanswered: u32,
-    /// Messages that wait to be sent or resent.
+    /// Number of this vbucket's messages that wait to be sent or resent.
     waiting: u32,
 }
 
@@ -127,7 +127,8 @@ struct Batch {
     bytes: Bytes,
     push: Arc<Push>,
     deadline: Timestamp,
-    /// An earlier attempt may have stored the messages, but its answer never arrived.
+    /// Whether a leader may already have stored these messages. True if the router sent them, and the link broke before
+    /// the answer.
     is_in_doubt: bool,
 }
 
@@ -185,9 +186,11 @@ impl Router {
         self.handle_timeout(now, out);
     }
 
-    /// Routes a scanned request. `request` is the caller's number for the request; its outcomes carry the same number.
-    /// The router calls `now` only to set a deadline. A [`Whole`] request has none, so a lone node saves the clock
-    /// read.
+    /// Routes a scanned request. The caller chooses the number `request`, and the router labels the request's outcomes
+    /// with it.
+    ///
+    /// `now` is a closure so that a lone node need not read the clock. The router needs the time only for the resend
+    /// deadline, and never resends a [`Whole`] request.
     pub fn push(
         &mut self,
         now: impl FnOnce() -> Timestamp,
@@ -286,8 +289,9 @@ impl Router {
             return;
         }
         let may_send = now >= self.resend_at;
-        // To keep each vbucket's order: when a message has to wait (`held`), all later ones wait too. When this call
-        // has sent a message (`begun`), later ones may follow without waiting for its answer.
+        // Two flags per vbucket keep its messages in order:
+        // - `held`: a message has to keep waiting, so all later messages wait too.
+        // - `begun`: this call has sent a message, so later messages may follow without waiting for its answer.
         let mut held = VBucketMap::new(self.vbuckets, |_| false);
         let mut begun = VBucketMap::new(self.vbuckets, |_| false);
         for batch in std::mem::take(&mut self.waiting) {
@@ -327,9 +331,10 @@ impl Router {
         (!self.waiting.is_empty()).then_some(self.resend_at)
     }
 
-    /// Whether a request of this producer can go directly to the shards without overtaking an earlier message. Even a
-    /// lone node may have earlier messages: resends from the time before the cluster shrank, or rejected messages that
-    /// the producer will retry.
+    /// Whether a request of this producer can go directly to the shards without overtaking an earlier message. Even on
+    /// a lone node, two kinds of earlier messages can exist:
+    /// - Messages that the router still tracks, for example from before the cluster shrank to one node.
+    /// - Rejected messages that the producer will retry.
     fn is_clear(&mut self, producer: ProducerId) -> bool {
         self.waiting.is_empty() && self.unanswered.is_empty() && self.rows.of(producer).is_none()
     }
@@ -437,7 +442,7 @@ impl Router {
         }
     }
 
-    /// For each message of a batch, changes the counters of the message's vbucket.
+    /// Calls `change` once for each message of a batch, with the `Traffic` counters of the message's vbucket.
     fn update_traffic(&mut self, batch: &Batch, change: impl Fn(&mut Traffic)) {
         for entry in &batch.push.entries {
             change(self.traffic.at_mut(self.vbuckets.vbucket_of(entry.token)));

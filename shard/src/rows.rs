@@ -1,12 +1,14 @@
-//! Keeps the order of a producer's messages after one of them was not committed.
+//! Keeps the order of a producer's messages after one of them has failed (rejected or `unknown`).
 //!
-//! The messages that one producer pushes into one vbucket are a *row*. A failed message (rejected or `unknown`) breaks
-//! its row. Then the router rejects later messages of the row until the producer retries the failed one ([`Row`]).
+//! The messages that one producer pushes into one vbucket are a *row*. After a failure, the router rejects later
+//! messages of the row until the producer retries the failed one ([`Row`]).
 //!
-//! Some later messages may have arrived before the retry and still wait in the router. If the router sent them now,
-//! they could overtake messages that it has already rejected. So a *fence* rejects them, and the producer retries all
-//! of them in order. The router remembers a row even after the retry, because old messages, also of a lower producer
-//! epoch, may turn up at any time.
+//! That alone is not enough. Suppose that messages 5 and 6 were rejected, and 7 still waits in the router. After the
+//! retry of 5, sending 7 would overtake 6. So the router also rejects higher sequences that arrived before the retry
+//! (the *fence*). The producer then retries all of them in order.
+//!
+//! The router remembers a row even after the retry, because delayed messages can arrive at any time, even from an older
+//! producer epoch.
 
 use broky_proto::id::{Numbered, ProducerEpoch, ProducerId, Sequence, VBucketId};
 use broky_replication::Row;
@@ -37,15 +39,17 @@ pub(crate) struct Producer {
 #[derive(Clone, Default, Debug)]
 struct Held {
     row: Row,
-    /// The producer epoch, sequence and request number of the producer's retry. The router rejects a message of this
-    /// epoch that has a higher sequence, but arrived before the retry. Such a message could overtake messages that the
-    /// router has already rejected.
+    /// Marks the producer's retry after a failure: its producer epoch, its first sequence, and the arrival number of
+    /// its request. `None` before the first retry.
+    ///
+    /// The router rejects higher sequences of this epoch that arrived before the retry. Example: sequences 5 and 6 were
+    /// rejected, and 7 still waits in the router. After the retry of 5, sending 7 would overtake 6.
     fence: Option<(ProducerEpoch, Sequence, u64)>,
 }
 
 impl Held {
-    /// Records a message that is committed or about to be sent. If it retries a failed message or starts a new producer
-    /// epoch, this also updates `fence`.
+    /// Records a message that is committed or about to be sent. If the message is the awaited retry or starts a new
+    /// producer epoch, also updates `fence`. The router then rejects higher sequences that arrived before this message.
     fn pass(&mut self, message: Numbered, arrival: u64) {
         let Numbered { epoch, sequence, .. } = message;
         let before = self.row;

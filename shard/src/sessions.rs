@@ -52,7 +52,8 @@ pub(crate) enum Turn {
     Waits,
     /// The leader sends the missing messages in its current scan of the committed blocks.
     InPass,
-    /// The leader sends the missing messages at once, because none of them is committed yet.
+    /// The follower lacks no committed message. So the leader need not scan the committed blocks, and sends the
+    /// uncommitted messages at once.
     Now,
 }
 
@@ -64,8 +65,8 @@ impl Stage {
         }
     }
 
-    /// Whether the stage is [`Stage::Live`], and the leader started or restarted the vbucket's replication after frame
-    /// `seq`.
+    /// Whether the vbucket is [`Stage::Live`], and its latest catch-up began after frame `seq`. If so, the follower may
+    /// have got the messages of that frame again in a later frame.
     pub(crate) fn is_newer_than(self, seq: u64) -> bool {
         matches!(self, Self::Live { begun, .. } if begun > seq)
     }
@@ -194,7 +195,7 @@ pub(crate) struct Session {
     synced: u64,
     in_flight: InFlight,
     pub(crate) last_sent: Timestamp,
-    /// Whether a frame has changed the follower's logs since the last tick.
+    /// Whether, since the last tick, the leader has sent a frame that changes the follower's logs.
     pub(crate) has_sent_messages: bool,
     pub(crate) notices: Notices,
     /// Whether the follower's node has subscribers, which wait for commits.

@@ -26,8 +26,8 @@ pub struct ShardStats {
     pub pushed_messages: u64,
     /// Messages that this shard copied from leaders, as a follower.
     pub replicated_messages: u64,
-    /// Messages that other nodes relayed for subscriptions at this node. When readers switch from a relay to the local
-    /// replica, they may lack some messages. The shard copies these from its log. This number includes those copies.
+    /// Messages that other nodes relayed for subscriptions at this node. Also counts messages that the shard copies
+    /// from its own log, so that readers can switch from a relay to that log.
     pub relayed_messages: u64,
     /// Pushed messages that were not stored again, because an earlier attempt had stored them.
     pub duplicate_messages: u64,
@@ -233,8 +233,9 @@ impl Shard {
             replica.check_invariants();
             let (log, readable) = (replica.log(), self.delivery.feeds().view(vbucket).log());
             let (start, end) = (readable.start(), readable.end());
-            // A follower restarts its log at a higher offset when the leader has evicted messages that the follower
-            // lacks. Readers can still read the follower's older blocks, so `start` may be below the log start.
+            // The first readable offset, `start`, may be below `log.start()`. This happens when a follower lacks
+            // messages that its leader has evicted. The follower then restarts its log at a higher offset, but its
+            // older blocks stay readable.
             assert!(
                 start <= log.start(),
                 "readers of vbucket {vbucket} can read all of its log, from {}, not only from {start} to {end}",

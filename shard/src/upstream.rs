@@ -393,8 +393,8 @@ impl Shard {
         Ok(())
     }
 
-    /// Returns the offset ranges in `spans`, without the vbuckets that link `id` no longer relays. The flag is true if
-    /// no range was removed.
+    /// Decodes the offset ranges in `spans`, and keeps those of vbuckets that link `id` currently relays. The returned
+    /// `bool` is true if all ranges were kept. Fails if a kept range does not begin at its vbucket's next offset.
     fn attached_spans(&self, id: UpstreamId, spans: &Spans) -> Result<(Vec<Span>, bool), PeerError> {
         let mut spans = spans.all(self.config.vbuckets)?;
         let all = spans.len();
@@ -430,8 +430,8 @@ impl Shard {
         }
         let mut runs = Vec::with_capacity(spans.len());
         for Span { vbucket, first, end } in &spans {
-            // The range also covers messages that the leader filtered out, so its length may not fit into a `u32`. The
-            // run gets the last `u32::MAX` offsets at most, and readers skip the earlier ones.
+            // `Run::count` is a `u32`. But `first..end` can be longer, because it includes the offsets that the leader
+            // filtered out. In that case, keep the last `u32::MAX` offsets, and let readers skip the earlier ones.
             let first = Offset(first.0.max(end.0.saturating_sub(u64::from(u32::MAX))));
             #[expect(clippy::cast_possible_truncation, reason = "just made to fit")]
             let count = (end.0 - first.0) as u32;

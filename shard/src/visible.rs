@@ -59,8 +59,8 @@ impl Shard {
         self.mirror(Mirror::LoseUntil { vbucket, next, reason }, out);
     }
 
-    /// Copies committed messages of a vbucket into a block, from the offset `from` on. Also returns the offset after
-    /// the last copied one.
+    /// Copies a vbucket's committed messages in `from..end` into a new block, up to about `RETURN_BYTES`. Returns the
+    /// block, and the offset after its last message. `None` if the log lacks the message at `from`.
     fn copy_of(&self, vbucket: VBucketId, from: Offset, end: Offset) -> Option<(Block, Offset)> {
         let (feed, feeds) = (self.feed(), self.delivery.feeds());
         let mut seq = feeds.search_from(vbucket, from)?;

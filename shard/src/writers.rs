@@ -77,7 +77,7 @@ impl Writers {
                 None => self.writers.push(writer),
             }
         }
-        // No more sets are in use than there are vbuckets, so the index fits.
+        // The index fits into a `u16`: each replica set in use has at least one vbucket, and unused indexes are reused.
         SetId(u16::try_from(at).unwrap_or(u16::MAX))
     }
 

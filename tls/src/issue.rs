@@ -1,8 +1,8 @@
 //! Makes a certificate authority (CA), and certificates for nodes and clients.
 //!
-//! Signing a certificate needs only the CA's key and the CA's name, which is a constant. So a later call can add nodes
-//! and clients to an existing CA. A CA from another tool has another name, and would yield invalid certificates. To
-//! detect this, each certificate is verified before it is written.
+//! `issue` can also add nodes and clients to an existing CA. It signs with the key in `ca.key`, and always names
+//! `CA_NAME` as the issuer. A CA from another tool has another name, so the new certificates would be invalid. To
+//! detect this, `issue` verifies each certificate before writing it.
 
 use std::fs::File;
 use std::io::Write as _;

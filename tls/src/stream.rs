@@ -22,8 +22,8 @@ pub enum Stream {
     Tls(Box<TlsStream<Socket>>),
 }
 
-/// The transport below a TLS connection: plain TCP, or a TLS connection to a third node that relays the bytes. `None`
-/// while the connection moves to another thread.
+/// The transport below a TLS connection. Usually this is plain TCP. When two nodes connect through a third node, it is
+/// the TLS connection to that third node. The field is `None` between `Stream::detach` and `Detached::attach`.
 #[derive(Debug)]
 pub struct Socket(pub(crate) Option<Stream>);
 
@@ -116,7 +116,8 @@ macro_rules! delegate {
 
 impl AsyncRead for Stream {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        // With TLS 1.3, only the first read shows that the other side has rejected the certificate.
+        // With TLS 1.3, a client finishes its handshake before the server has checked the client's certificate. So a
+        // rejected certificate appears as an error of the first read.
         delegate!(self, inner => Pin::new(inner).poll_read(cx, out)).map_err(explain_certificate)
     }
 }

@@ -33,7 +33,7 @@ pub enum Tool {
     Fanout(fanout::FanoutArgs),
     /// Copy the records of a Kafka topic into broky.
     Kafka(kafka::KafkaArgs),
-    /// Make links, so that the tools run under the names of their originals.
+    /// Create symbolic links, so that broky runs under the names of the tools that it replaces.
     Tools(links::ToolsArgs),
 }
 

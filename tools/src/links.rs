@@ -60,7 +60,8 @@ fn make(program: &Path, link: &Path) -> std::io::Result<()> {
     }
 }
 
-/// The command that a program with this path runs, if the path ends with the name of a tool.
+/// The `broky` subcommand to run when the binary is started under the path `program`. `None` if the file name is not
+/// the name of a tool.
 ///
 /// ```
 /// use std::ffi::OsString;

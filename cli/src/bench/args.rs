@@ -21,7 +21,8 @@ pub(crate) struct BenchArgs {
     #[arg(long, value_name = "ADDR", conflicts_with = "server")]
     pub(crate) nats: Option<String>,
 
-    /// Measure JetStream on these nats-servers instead: a stream in memory, with a replica on each.
+    /// Measure JetStream on these nats-servers, instead of broky. The stream is in memory, with a replica on each
+    /// server.
     #[arg(long, value_name = "ADDR,..", conflicts_with_all = ["server", "nats"], value_delimiter = ',')]
     pub(crate) jetstream: Option<Vec<String>>,
 
@@ -54,7 +55,8 @@ pub(crate) struct BenchArgs {
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     pub(crate) subscribers_per_connection: u32,
 
-    /// Payload bytes. Below 16, messages have no room for a number and a time, and are only counted.
+    /// Payload size in bytes. Below 16, a payload has no room for a sequence number and a send time. The benchmark then
+    /// only counts messages, and cannot check their order or measure latency.
     #[arg(long, value_name = "BYTES", default_value = "128", value_parser = parse_bytes)]
     pub(crate) size: usize,
 
@@ -91,7 +93,8 @@ pub(crate) struct BenchArgs {
     #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
     pub(crate) window: Option<usize>,
 
-    /// JetStream: publish this many messages, wait for all their answers, and repeat. Unset: never wait for all.
+    /// With --jetstream: publish this many messages, wait until JetStream has acknowledged them all, and repeat. Unset:
+    /// publish continuously.
     #[arg(long, value_name = "N", requires = "jetstream", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) burst: Option<u64>,
 
@@ -115,7 +118,7 @@ pub(crate) enum Mode {
     Throughput,
     /// Latency with one message in flight per publisher.
     OneInFlight,
-    /// Latency at a fixed rate, from the intended send time.
+    /// Latency at a fixed rate, measured from the time at which each message was due to be sent.
     OpenLoop,
 }
 
@@ -140,11 +143,11 @@ pub(crate) enum Pacing {
 /// The node of a cluster that subscribers read from.
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ReadFrom {
-    /// Any node that the client or the broker picks, as for most programs.
+    /// Let the client or the broker pick the node, as most programs do.
     Any,
-    /// The leader of the key, which publishers write to. With several keys: the leader of the first one.
+    /// The leader that the publishers write to. With several keys: the leader for the first key.
     Leader,
-    /// A node that gets the messages from their leader.
+    /// Any node except the leader.
     Follower,
 }
 

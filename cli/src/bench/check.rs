@@ -70,8 +70,9 @@ struct Hole {
     count: u32,
 }
 
-/// A message this far ahead of the first missing one is from another run: the flow control never allows so many
-/// messages in flight.
+/// Limit on how far a new message's sequence number can be ahead of the first missing one. The flow control never
+/// allows so many messages in flight. So a message beyond the limit is from another run, or is a duplicate whose
+/// distance has wrapped around.
 const AHEAD_MAX: u32 = 1 << 26;
 
 /// Tracks which sequence numbers a consumer group has received, for one pair of publisher and key.
@@ -117,7 +118,8 @@ pub(crate) struct Checker {
     /// For a consumer group: which sequence numbers have arrived, for each pair of publisher and key.
     any_order: Box<[AnyOrder]>,
     holes: Vec<Hole>,
-    /// Number of messages that arrived, or were skipped because a later message arrived first.
+    /// The subscriber's progress, in messages. A missing message also counts, once a later one has arrived. For a
+    /// consumer group, only the messages before the first missing one count, per publisher and key.
     passed: u64,
 }
 
@@ -133,7 +135,8 @@ impl Checker {
         Self { keys, expected: Box::default(), any_order, holes: Vec::new(), passed: 0 }
     }
 
-    /// Number of messages that arrived, or were skipped because a later message arrived first.
+    /// The subscriber's progress, in messages. A missing message also counts, once a later one has arrived. For a
+    /// consumer group, only the messages before the first missing one count, per publisher and key.
     #[inline]
     pub(crate) fn passed(&self) -> u64 {
         self.passed

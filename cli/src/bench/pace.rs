@@ -71,7 +71,8 @@ pub(crate) struct Pace {
 }
 
 impl Pace {
-    /// In open-loop mode, the publisher follows a [`Schedule`] that starts at `now_ns`.
+    /// Creates the pace of one publisher. With `--mode open-loop`, the publisher follows a [`Schedule`] that starts at
+    /// `now_ns`.
     pub(crate) fn new(plan: &Plan, publisher: u16, now_ns: u64) -> Self {
         let schedule = (plan.mode == Mode::OpenLoop).then(|| Schedule {
             start_ns: now_ns,

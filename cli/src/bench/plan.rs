@@ -9,18 +9,18 @@ use super::args::{BenchArgs, Consumer, Mode, Pacing, ReadFrom};
 use super::check::STAMP_BYTES;
 use super::units::{narrow, wide};
 
-/// Budget for the undelivered bytes of all subscribers together. By default, `--window` is one subscriber's share of
-/// this budget, within the bounds below.
+/// Budget for the undelivered bytes of all subscribers together. It limits the memory of a broker that copies each
+/// message for each subscriber.
 ///
-/// The budget limits the memory of a broker that copies each message for each subscriber. The resulting window is far
-/// below 64 MiB, the backlog at which nats-server disconnects a subscriber.
+/// The default of `--window` is this budget divided by the number of subscribers, clamped between `WINDOW_BYTES_MIN`
+/// and `WINDOW_BYTES_MAX`. That is far below 64 MiB, the backlog at which nats-server disconnects a subscriber.
 const UNDELIVERED_BYTES: usize = 128 << 20;
 /// Upper bound of the default window. The window is the number of payload bytes that publishers may be ahead of the
 /// slowest subscriber. At this size, publishers and subscribers do not wait for each other. A larger window would not
 /// stay in the CPU cache.
 const WINDOW_BYTES_MAX: usize = 1 << 20;
-/// Lower bound of the default window, reached with very many subscribers. A smaller window would make each write to a
-/// subscriber too small to be worth a system call.
+/// Lower bound for the default of `--window`, reached with very many subscribers. With a smaller window, the broker's
+/// writes to each subscriber would be too small to be worth a system call.
 const WINDOW_BYTES_MIN: usize = 64 << 10;
 /// Limit on publishers x keys x subscribers. To check the order of messages, the benchmark stores a 4-byte sequence
 /// number for each such combination.
@@ -80,7 +80,8 @@ pub(crate) struct Plan {
     pub(crate) batch_bytes: usize,
     /// The value of `--batch`. `None` without the flag: then the broky client decides how much it sends at once.
     pub(crate) asked_batch_bytes: Option<usize>,
-    /// Maximum number of messages that a publisher sends before it checks again how many messages it may send.
+    /// Maximum number of messages that a publisher sends at once. After them, the publisher asks the flow control for
+    /// room again.
     pub(crate) run_messages: u64,
     /// Number of messages that the publishers may be ahead of the slowest subscriber.
     pub(crate) window_messages: u64,

@@ -159,12 +159,12 @@ pub(crate) fn new_latencies() -> anyhow::Result<Histogram<u64>> {
 struct Reader {
     checker: Checker,
     segments: u64,
-    /// When the subscriber has received or skipped this many messages, it reports its progress to the flow control
-    /// ([`Window::pass`]). Storing this number saves a costly division for each message.
+    /// The value of `checker.passed()` at which the subscriber next reports its progress to the flow control
+    /// ([`Window::pass`]). Storing this threshold saves a costly division for each message.
     segment_end: u64,
 }
 
-/// Takes the messages that the subscribers of one connection receive.
+/// Checks and counts the messages that the subscribers of one connection receive, and records their latencies.
 pub(crate) struct Sink {
     shared: Arc<Shared>,
     worker: usize,

@@ -11,7 +11,8 @@ use tokio::sync::Notify;
 
 use super::units::{narrow, wide};
 
-/// The capacity of a [`Window`] is divided into this many segments. The publishers' limit rises one segment at a time.
+/// The capacity of a [`Window`] is divided into this many segments. Each time the slowest subscriber finishes a segment
+/// of messages, the publishers may send one more segment.
 const SEGMENTS: u64 = 8;
 
 /// Limits how far the publishers of a run may be ahead of the slowest subscriber.
@@ -21,7 +22,7 @@ pub(crate) struct Window {
     readers: u64,
     /// Number of messages that the publishers were allowed to send so far.
     reserved: AtomicU64,
-    /// Number of messages that every subscriber has received or skipped. A multiple of `segment`.
+    /// Progress of the slowest subscriber, in messages, rounded down to a multiple of `segment`.
     settled: AtomicU64,
     /// For each segment in progress, the number of subscribers that have passed its end. A segment is a fixed number of
     /// consecutive messages.
@@ -85,7 +86,7 @@ impl Window {
         self.reserved.load(Ordering::Acquire)
     }
 
-    /// Number of messages that every subscriber has received or skipped, rounded down to a multiple of `segment`.
+    /// Progress of the slowest subscriber, in messages, rounded down to a multiple of `segment`.
     pub(crate) fn settled(&self) -> u64 {
         self.settled.load(Ordering::Acquire)
     }
@@ -96,8 +97,8 @@ impl Window {
         self.segment
     }
 
-    /// Records that a subscriber has passed the end of this segment. Call this once for each subscriber and segment,
-    /// with the segments in order.
+    /// Records that a subscriber has finished the segment of messages with this index. When all subscribers have
+    /// finished it, the publishers may send more. Each subscriber must call this once per segment, in order.
     pub(crate) fn pass(&self, segment: u64) {
         let slot = narrow(segment % wide(self.passed.len()));
         let Some(passed) = self.passed.get(slot) else { return };

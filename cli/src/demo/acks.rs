@@ -4,7 +4,7 @@
 
 use std::time::{Duration, Instant};
 
-/// The longest times without an ack.
+/// How long the producer got no acks for the watched key_partitions: those that the killed node led.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(super) struct Interruption {
     /// The longest time in which none of the watched key_partitions got an ack.
@@ -13,8 +13,7 @@ pub(super) struct Interruption {
     pub(super) slowest: Duration,
 }
 
-/// Records the time of the latest ack for each key_partition, and the longest times without an ack for the watched
-/// key_partitions.
+/// Measures the longest pauses between the producer's acks, for the key_partitions that `watch` selects.
 pub(super) struct AckClock {
     last: Vec<Instant>,
     is_watched: Vec<bool>,
@@ -73,7 +72,7 @@ mod tests {
         clock.handle_ack(0, start + 10 * MS);
         clock.handle_ack(1, start + 15 * MS);
         clock.watch(vec![true, true, false]);
-        // An ack for a key_partition that is not watched does not end the measured time without an ack.
+        // Key_partition 2 is not watched, so its ack does not end the pause.
         clock.handle_ack(2, start + 50 * MS);
         clock.handle_ack(1, start + 315 * MS);
         clock.handle_ack(0, start + 330 * MS);

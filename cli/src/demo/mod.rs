@@ -145,8 +145,8 @@ impl Demo {
         let victim = choosing.await??;
         self.kill(&victim, nodes);
         self.pusher.push(at(percent)..at(RETURN_PERCENT), &mut self.readers).await?;
-        // Wait for all acks first, and then measure how long the kill interrupted them. With a short input, a new
-        // leader may not have acked any push yet.
+        // Wait for all outcomes before reading how long the kill interrupted the acks. With a short input, the pushes
+        // can end before a new leader has acked any of them.
         self.pusher.settle(..at(RETURN_PERCENT)).await;
         let interruption = self.pusher.watch(victim.leads.clone());
         teller.say(format_args!(

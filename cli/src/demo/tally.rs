@@ -1,7 +1,7 @@
 //! Checks the messages that one subscriber receives: lost, duplicated, reordered, or different from the pushed ones.
 //!
-//! Each message carries its number in its uid, and the number leads to the pushed line in the input. So the check does
-//! not rely on any data that the broker adds, such as offsets.
+//! The uid of each message contains the message's number, which identifies the input line to compare with. So the check
+//! needs no data that the broker adds, such as offsets.
 
 use super::input::Input;
 use super::numbers::Numbers;
@@ -46,7 +46,7 @@ pub(super) struct Tally {
     seen: Numbers,
     /// For each key_partition, the highest message number so far. A lower number is out of order.
     next: Vec<u64>,
-    /// The counts so far, without `expected` and `lost`.
+    /// The counts so far. `expected` and `lost` stay zero here, because `judge` computes them at the end.
     counts: Verdict,
 }
 

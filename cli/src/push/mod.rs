@@ -104,7 +104,8 @@ async fn push(args: &PushArgs) -> anyhow::Result<()> {
             producer.close().await;
         }
         Settled::Interrupted => return Err(fail(INTERRUPTED, "interrupted")),
-        // Do not close the producer, because closing waits for the messages that `push` has just given up.
+        // Do not close the producer. `close` would wait for the unanswered messages, which the command has already
+        // reported as unknown.
         Settled::Unreachable => {}
     }
     let failed = rejected + unknown;
@@ -249,7 +250,8 @@ impl<'a> Pusher<'a> {
                 return Ok(());
             }
         };
-        // A signal can cancel this future. [`Self::leave`] then counts the message in `offered` as not pushed.
+        // A signal can cancel this function at an `await` below. Keep the message in `offered`, so that [`Self::leave`]
+        // can then count it as not pushed.
         self.offered = Some(bytes.clone());
         self.pace.wait().await;
         let (key, payload) = match self.delimiter {

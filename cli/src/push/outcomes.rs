@@ -1,8 +1,9 @@
 //! Collects the outcomes of pushed messages, reports failures, and detects when no node answers any more.
 //!
-//! The client retries a message until its delivery timeout. One failed message does not end `broky push`, because other
+//! The client retries each message for `--timeout`. One failed message does not end `broky push`, because other
 //! messages may still be committed. But the command ends when no node answers for the whole timeout, because all
-//! further messages would time out too. A permanent rejection is an answer, because it comes from a running node.
+//! further messages would time out too. A node that permanently rejects a message is reachable, so such a rejection
+//! counts as an answer.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -16,8 +17,8 @@ use tokio::time::Instant;
 use super::failed::FailedFile;
 use crate::say::say;
 
-/// Each time that this many bytes were queued, `broky push` sweeps all committed messages out of its queue. Between
-/// sweeps, messages leave only at the front, so one retried message holds back all later ones.
+/// Bytes added to the queue `Inner::waiting` between two cleanups. A cleanup removes all committed messages. Without
+/// cleanups, messages would leave only at the front, so one retried message would keep all later ones in memory.
 const QUEUED_BYTES_MAX: usize = 32 << 20;
 /// Number of failure lines to show. Consecutive messages that failed for the same reason share a line.
 const SHOWN_MAX: u64 = 10;
@@ -39,7 +40,8 @@ pub(super) struct Outcomes<'a> {
 struct Inner {
     /// Messages in the order of stdin, beginning with the oldest one without an outcome.
     waiting: VecDeque<Waiting>,
-    /// Bytes added to `waiting` since the last sweep for committed messages (see [`QUEUED_BYTES_MAX`]).
+    /// Bytes added to `waiting` since its last cleanup. Above [`QUEUED_BYTES_MAX`], `add` removes all committed
+    /// messages from `waiting`, and resets this count.
     queued_bytes: usize,
     /// Number of messages that `push` rejected before the producer sent them.
     refused: u64,
@@ -54,12 +56,13 @@ struct Inner {
     committed: u64,
     /// When `push` last checked the outcomes of its messages.
     looked: Instant,
-    /// The start of the timeout for unreachable nodes. Initially, this is the start of the command. Each answer from a
-    /// node sets this field to the value of `looked`.
+    /// Approximately when a node last answered with a commit or a permanent rejection. Initially the start of the
+    /// command. When this time is older than the delivery timeout, `push` considers the cluster unreachable.
     answered: Instant,
-    /// Whether the user has been told why no message is committed.
+    /// Whether `push` has printed the warning "no message is committed" since a node last answered.
     is_wait_told: bool,
-    /// The error of the last message that no node answered.
+    /// The error of the latest message that the producer stopped retrying. A commit or a permanent rejection clears
+    /// this field.
     unanswered: Option<PushError>,
     file: Option<FailedFile>,
 }
@@ -162,9 +165,11 @@ impl<'a> Outcomes<'a> {
         inner.unanswered.clone().filter(|_| is_silent)
     }
 
-    /// Returns the number of messages with each outcome, and prints how many failures were not shown. If the command
-    /// has stopped waiting for outcomes, pass the total number of messages as `pushed`. Messages without an outcome are
-    /// then reported as unknown.
+    /// Returns the final counts of committed, rejected and unknown messages. Also prints the remaining failures, or
+    /// only their number when there are too many.
+    ///
+    /// `settled` holds the producer's counts. `pushed` is `None` when every message has an outcome. Otherwise it is the
+    /// total number of messages, and those without an outcome count as unknown.
     pub(super) fn report(&self, settled: &FlushSummary, pushed: Option<u64>) -> FlushSummary {
         let mut inner = self.inner.borrow_mut();
         while let Some(waiting) = inner.waiting.pop_front() {
@@ -241,9 +246,10 @@ impl Inner {
         None
     }
 
-    /// Restarts the timeout for unreachable nodes, because a node has answered since the last check. The exact time of
-    /// the answer is unknown, so the timeout starts at that check. With a later start, a message could time out while
-    /// [`Outcomes::unreachable`] still returns `None`.
+    /// Records that a node has answered since the previous check of the outcomes.
+    ///
+    /// The exact time of the answer is unknown, so this method assumes the earliest one: `looked`. With a later time, a
+    /// message could time out before [`Outcomes::unreachable`] reports that no node answers.
     fn handle_answer(&mut self) {
         self.answered = self.looked;
         self.unanswered = None;
@@ -252,8 +258,8 @@ impl Inner {
 
     fn note_error(&mut self, error: &PushError) {
         match error {
-            // These errors do not reset the timeout for unreachable nodes. Even a retriable rejection does not, because
-            // it may come from a node that is shutting down.
+            // These errors do not prove that the cluster is reachable, so `answered` stays unchanged. Even a retryable
+            // rejection may come from a node that is shutting down.
             PushError::Rejected { retry: true, .. } | PushError::NotSent { .. } | PushError::Unknown { .. } => {
                 self.unanswered = Some(error.clone());
             }

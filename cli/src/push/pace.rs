@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// If a message is at most this late, the later messages keep their planned times. Without this tolerance, inexact
-/// timers would lower a high rate.
+/// The largest delay that `push` makes up for by sending the next messages sooner. Timers fire slightly late, so
+/// without this catch-up `push` would not reach a high `--rate`.
 const SLACK: Duration = Duration::from_millis(20);
 
 /// Spaces the pushes evenly in time.

@@ -27,17 +27,18 @@ pub(crate) struct ServeArgs {
     /// Where /metrics, /healthz, /readyz and /status are served over HTTP.
     #[arg(long, env = "BROKY_ADMIN_LISTEN", value_name = "ADDR", default_value = "127.0.0.1:7402", value_parser = ADDR)]
     pub(crate) admin_listen: SocketAddr,
-    /// The host, or host:port for clients, at which other machines reach this node. Default: the address that it
-    /// listens on.
+    /// The host at which clients and other nodes reach this node. A port, if given, applies only to clients. Default:
+    /// the listen address, or the host's name when listening on all interfaces.
     #[arg(long, env = "BROKY_ADVERTISE", value_name = "HOST[:PORT]", value_parser = TEXT)]
     pub(crate) advertise: Option<String>,
     /// Peer addresses of nodes to form a cluster with, or to join: host:port, separated by commas.
     #[arg(long, env = "BROKY_JOIN", value_name = "ADDR,..", value_delimiter = ',')]
     pub(crate) join: Vec<String>,
-    /// Found a cluster when this many nodes have connected to each other. Default: only join an existing one.
+    /// Create a new cluster once this many nodes have connected to each other. Without this flag, a node with --join
+    /// only joins an existing cluster.
     #[arg(long, env = "BROKY_EXPECT", value_name = "N", value_parser = number::<u16>())]
     pub(crate) expect: Option<u16>,
-    /// Copies of every message, in a cluster founded by this node.
+    /// Copies of every message (the replication factor). Applies only when this node creates the cluster.
     #[arg(long, env = "BROKY_REPLICAS", value_name = "N", default_value_t = 3, value_parser = number::<u8>())]
     pub(crate) replicas: u8,
     /// Copies that must hold a message before it is committed. Default: 2, or 1 with --replicas 1.
@@ -54,7 +55,8 @@ pub(crate) struct ServeArgs {
     /// Failure domain of this node, such as a rack. Copies are kept in distinct zones.
     #[arg(long, env = "BROKY_ZONE", value_name = "Z", default_value = "", value_parser = TEXT)]
     pub(crate) zone: String,
-    /// Where the control log is kept (never messages). Default: in memory.
+    /// Folder for the raft log with the cluster's metadata. Messages are never written to disk. Default: the log is in
+    /// memory.
     #[arg(long, env = "BROKY_DATA_DIR", value_name = "DIR", value_parser = path())]
     pub(crate) data_dir: Option<PathBuf>,
     /// Rebuild a dead node's copies elsewhere after this many seconds.
@@ -91,7 +93,7 @@ pub(crate) struct ServeArgs {
     /// Write each entry of the control log to this file when this node applies it.
     #[arg(long, env = "BROKY_AUDIT", value_name = "FILE", hide = true, value_parser = path())]
     pub(crate) audit: Option<PathBuf>,
-    /// Stop when stdin ends. If stdin is a pipe, that is when the process at its other end ends, even after `kill -9`.
+    /// Stop when stdin ends. With a pipe from the parent process, the node stops when the parent exits or is killed.
     #[arg(long, hide = true)]
     pub(crate) stop_with_stdin: bool,
 }

@@ -31,7 +31,8 @@ pub(super) struct Facts {
     pub(super) memory_used_bytes: Option<u64>,
     pub(super) memory_max_bytes: Option<u64>,
     pub(super) access_hash: Option<String>,
-    /// True when this node reports an `--access` file that at most half of the reporting nodes have.
+    /// Whether this node's `--access` file differs from the file of the majority of nodes. Also true when no file has a
+    /// majority. Nodes without an `access_hash` are ignored.
     pub(super) access_differs: bool,
 }
 
@@ -96,8 +97,8 @@ impl Facts {
     }
 }
 
-/// Sets `access_differs` for each node, unless more than half of the nodes have the same access file as that node.
-/// Ignores nodes that report no hash of their file.
+/// Sets `access_differs` on the nodes whose `--access` file differs from the majority's file. Without a majority, sets
+/// it on all nodes. Ignores nodes that report no `access_hash`.
 fn mark_access(facts: &mut [Facts]) {
     let hashes: Vec<_> = facts.iter().filter_map(|facts| facts.access_hash.clone()).collect();
     for node in facts {

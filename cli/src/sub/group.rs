@@ -160,9 +160,9 @@ impl Session<'_> {
             if self.is_over && self.output.is_drained() && (self.failure.is_some() || !is_busy) {
                 break 0;
             }
-            // With `--exclusive`, the `--then` command must stop when the membership ends. This loop stops the command
-            // when `member.next()` returns an error. So once the membership has ended, call `next()` even if `--count`
-            // is reached.
+            // With `--exclusive`, the membership is a lock that the `--then` command needs. When the membership fails,
+            // leave the loop, so that the caller stops the command. Only `member.next()` returns that failure. So
+            // `is_lock_lost` enables this call even after `--count` is reached, or while the output is full.
             let needs_lock = self.args.exclusive && then.is_running();
             if needs_lock && self.failure.is_some() {
                 // Leave the loop without waiting for stdout. A blocked stdout must not keep the `--then` command

@@ -70,7 +70,7 @@ async fn subscribe(args: &SubArgs) -> anyhow::Result<()> {
             (Some(recent), options.start(start))
         }
     };
-    // With both `--last` and `--until-end`, the command prints only the messages that `recent` already holds.
+    // `--last N` has already read up to the end of the log. With `--until-end`, print those messages and read no more.
     let is_over = args.until_end && recent.is_some();
     let opened = open(args, async |client| {
         let opener = opener(args, client, &options);

@@ -51,8 +51,8 @@ impl Connected for GroupMember {
 pub(crate) struct Notices {
     is_quiet: bool,
     names: Names,
-    /// The start of the current outage. `None` until the command has reported the outage. If this is set, the command
-    /// also reports the reconnect.
+    /// When the connection was lost. Set only for an outage that needs a "reconnected" line: the outage was reported,
+    /// or a new cluster replaced the old one.
     lost_since: Option<Instant>,
     /// Whether a report of the current outage has named a certificate as the cause.
     has_named_certificate: bool,
@@ -149,8 +149,8 @@ impl Names {
         Ok(Self { watch, latest })
     }
 
-    /// Returns the name of the node at `address`. Returns `address` itself if the cluster map lists the node under
-    /// another address.
+    /// Returns the name of the node at `address`, from the cluster map. In a cluster of one node, any address matches.
+    /// Without a match, returns `address` itself.
     fn at(&mut self, address: &str) -> String {
         while let Some(Some(newer)) = self.watch.next().now_or_never() {
             self.latest = Some(newer);

@@ -16,8 +16,8 @@ const CHUNK_BYTES: usize = 256 << 10;
 /// the buffer is written. The receipt is a position to store, or messages to acknowledge.
 pub(super) struct Output<R> {
     gathered: Vec<u8>,
-    /// Whether a message was added since the last write. An empty payload may leave `gathered` empty, but
-    /// [`Output::written`] must still report that message as written.
+    /// Whether messages wait for the next write. The length of `gathered` does not tell, because a message can produce
+    /// zero bytes of output. [`Output::written`] must report such a message too.
     has_messages: bool,
     writer: Writer<Chunk<R>>,
     /// An empty buffer for reuse.

@@ -148,7 +148,8 @@ impl<'a> Session<'a> {
             self.send();
         };
         if code != PIPE_CLOSED && !self.output.is_drained() {
-            // A timeout loses no message: the stored position is before the unwritten messages.
+            // If stdout is too slow, give up. The position file covers only written messages, so a run that resumes
+            // from it gets the rest.
             tokio::time::timeout(DRAIN_WAIT, self.drain()).await.unwrap_or(Ok(()))?;
         }
         self.keep()?;

@@ -25,7 +25,7 @@ const CHECK_EVERY: Duration = Duration::from_millis(50);
 /// The command of `--then`, if there is one.
 #[derive(Default)]
 pub(super) struct Then {
-    /// The result of the command, once it has ended. `None` when there is no running command.
+    /// Receives the exit status of the command. `None` without a command, and after the status was taken.
     ended: Option<oneshot::Receiver<io::Result<ExitStatus>>>,
     /// The command's processes, for [`Then::stop`]. They are tracked only with `--exclusive`, and only until the
     /// command has succeeded.
@@ -72,7 +72,8 @@ impl Then {
             Ending::Interrupt => Signal::INT,
             Ending::Terminate => Signal::TERM,
         };
-        // Programs such as `timeout` send their signal twice. So `sub` escalates to SIGKILL only at the third signal.
+        // Programs such as `timeout` send one stop request as two signals. The command must still get time to exit
+        // cleanly, so only a third signal causes SIGKILL.
         for (signal, next) in [(first, "SIGTERM"), (Signal::TERM, "SIGKILL")] {
             if self.is_gone(&mut processes) {
                 return;

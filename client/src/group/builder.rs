@@ -1,4 +1,4 @@
-//! [`GroupBuilder`] prepares the membership in a group.
+//! [`GroupBuilder`]: the settings with which a client joins a consumer group.
 
 use std::future::IntoFuture;
 use std::pin::Pin;

@@ -102,8 +102,9 @@ impl Driver {
             stream = opened.stream;
             if let Err(error) = session.handle_response(&opened.first) {
                 if error.is_retryable() {
-                    // The group has lost its stored position, so the member has sent a request to leave. Wait until the
-                    // node has removed the member. Otherwise an exclusive group refuses the application's next join.
+                    // Here, a retryable error means that the group has lost its progress. `handle_response` has then
+                    // queued a request to leave. Wait until the node has removed this member, or an exclusive group
+                    // would reject the application's next join.
                     let _ = tokio::time::timeout(LEAVE_WAIT, self.receive(&mut stream)).await;
                 }
                 return Err(error);

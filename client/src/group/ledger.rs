@@ -1,16 +1,16 @@
 //! The messages that a member holds, its settlements, and its credit. A *settlement* is the application's decision
-//! about a message: ack, nack or dead letter.
+//! about a message: ack, nack or dead letter. This module does no I/O.
 //!
-//! This module does no I/O. The group's coordinator does not confirm settlements. After a failover, the new coordinator
-//! may not know the latest settlements, and would deliver these messages again. So the ledger remembers settled
-//! messages ([`Recent`]). When the member joins again, it reports them as held, and then repeats their settlements. If
-//! such a message still arrives again, the ledger settles it, and the application does not get it.
+//! The ledger hides two kinds of redelivery from the application:
 //!
-//! When the stream of a member breaks, the coordinator can take the member's messages back, and then deliver them to
-//! the same member again. If the application still has such a message, it does not get the message a second time.
+//! - Settled messages. The coordinator does not confirm settlements, and a failover can lose the latest ones. So the
+//!   ledger remembers them ([`Recent`]). At a rejoin, the member claims to still hold these messages, and then settles
+//!   them again. If the coordinator redelivers one anyway, the ledger repeats its settlement.
+//! - Messages that the application is still processing. After the stream breaks, the coordinator can take them back,
+//!   and then deliver them to the same member again.
 //!
-//! **Invariant:** the messages that the member holds, plus those that the node may still send, are at most the credit.
-//! The exception is a member that joins again when it has no credit left: a join must allow at least one message.
+//! **Invariant:** the held messages, plus those that the node may still send, do not exceed `credit_max`. The exception
+//! is a rejoin, which must grant credit for at least one message even when the member is full.
 
 use std::time::{Duration, Instant};
 
@@ -49,8 +49,8 @@ struct Held {
     delivery: u64,
     token: Token,
     attempt: u32,
-    /// Whether the member listed this message as held in its latest rejoin. If the coordinator then resends the
-    /// message, the application does not get it twice.
+    /// Whether to hide the next redelivery of this message from the application. A rejoin sets this flag, because the
+    /// coordinator may then resend messages that the member still holds.
     is_reported: bool,
 }
 
@@ -100,8 +100,10 @@ impl Ledger {
         self.held.get(&delivery.id).is_some_and(|held| held.delivery == delivery.number)
     }
 
-    /// Settles a message. If the message was redelivered after `delivery`, only an ack takes effect, because it proves
-    /// that the message is processed.
+    /// Queues the application's decision about a message for the next request.
+    ///
+    /// When the member has received the message again since `delivery`, a nack or dead letter is outdated and has no
+    /// effect. An ack still counts, because the application has processed the message.
     pub(super) fn settle(&mut self, delivery: Delivery, decision: Decision, now: Instant) {
         let id = delivery.id;
         if decision != Decision::Ack && !self.is_current(delivery) {
@@ -151,8 +153,10 @@ impl Ledger {
         settlements
     }
 
-    /// Returns the credit for the next request. Returns 0 while the node has more unused credit than the member could
-    /// add, so that few requests carry credit.
+    /// Returns how much additional credit the next request grants to the node, and counts it as granted.
+    ///
+    /// To save requests, the member grants credit in large steps. The result is 0 until the grant would at least double
+    /// the node's remaining credit.
     pub(super) fn take_credit(&mut self) -> u64 {
         let free = self.credit_free();
         if free < self.credit_left {
@@ -162,11 +166,11 @@ impl Ledger {
         free
     }
 
-    /// Prepares the member for a new stream. Returns the messages to report as held, and the credit to join with.
+    /// Prepares the member for a new stream. Returns the `held` list and the credit for the join request.
     ///
-    /// The report also includes messages that the application settled at the time `since` or later. After the join, the
-    /// member repeats these settlements, because the coordinator may not know them. The report omits nacked messages,
-    /// so the group redelivers them at once.
+    /// The list contains the unsettled messages, and those that the application acknowledged or dead-lettered at
+    /// `since` or later. After the join, the member repeats these settlements, because the coordinator may not know
+    /// them. The list omits nacked messages, so the group redelivers them at once.
     pub(super) fn rejoin(&mut self, since: Option<Instant>) -> (Vec<HeldMessage>, u64) {
         self.credit_left = 0;
         self.credit_left = self.credit_free().max(1);

@@ -53,8 +53,9 @@ pub struct GroupMember {
 pub enum GroupEvent {
     /// A message to process and settle.
     Message(GroupMessage),
-    /// Unsettled messages that the group can no longer deliver. Members may have processed some of them. The group
-    /// resends the notice until an application has taken this event, so a gap can be reported twice.
+    /// A range of messages that were lost before the group had settled them. Members may have processed some of them.
+    /// The coordinator repeats a gap until a member confirms that its application has received it. So the same gap can
+    /// arrive twice.
     Gap(Gap),
 }
 

@@ -13,12 +13,13 @@ use super::ledger::MessageId;
 /// How many settled messages a member remembers. The full list takes about 4 MiB. When the group redelivers a message
 /// that has left the list, the application gets the message a second time.
 const RECENT_MAX: usize = 65_536;
-/// The member assumes that a coordinator stores each settlement within this time. The time starts at the settlement or
-/// at the member's join, whichever is later. It is long, because a new coordinator stores nothing while it waits for
-/// the other members to rejoin.
+/// The member assumes that a coordinator stores a settlement within this time after receiving it. For a resent
+/// settlement, the time counts from the member's rejoin. The value is high, because a new coordinator stores nothing
+/// while it waits for the other members to rejoin.
 const STORED_WITHIN: Duration = Duration::from_secs(5);
 
-/// A settled message. A rejoining member reports the message to the coordinator as a `HeldMessage`.
+/// A message that the application has acknowledged or dead-lettered. To repeat the settlement after a rejoin, the
+/// member first lists the message as a `HeldMessage` in its join request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Settled {
     pub(super) id: MessageId,
@@ -36,7 +37,8 @@ pub(super) struct Recent {
     /// The highest settled offset of each vbucket. A message above that offset cannot be in `all`, so most messages
     /// need no lookup.
     highest: FxHashMap<VBucketId, Offset>,
-    /// An index of `all` by message id. It is built only when a message arrives at or below the offset in `highest`.
+    /// An index of `all` by message id. `None` until the first lookup, which only happens for a message that may be a
+    /// redelivery (see `highest`).
     kinds: Option<FxHashMap<MessageId, SettleKind>>,
 }
 
@@ -69,7 +71,8 @@ impl Recent {
         self.kinds = None;
     }
 
-    /// The messages that were settled at this time or later, the newest first. Without a time, all remembered messages.
+    /// The messages that were settled at `since` or later, the newest first. When `since` is `None`, all remembered
+    /// messages.
     pub(super) fn since(&self, since: Option<Instant>) -> impl Iterator<Item = &Settled> {
         self.all.iter().rev().take_while(move |settled| since.is_none_or(|since| settled.at >= since))
     }
@@ -77,8 +80,8 @@ impl Recent {
 
 /// Decides which settlements a member must resend when it joins again.
 ///
-/// Several coordinators in a row can die before they store a settlement. So the member resends the settlement at each
-/// join, until one coordinator has lived for [`STORED_WITHIN`].
+/// One resend is not enough, because the next coordinator can also die before it stores the settlement. So the member
+/// resends a settlement at each join, until a coordinator still responds [`STORED_WITHIN`] after receiving it.
 #[derive(Default)]
 pub(super) struct Unstored {
     /// Settlements from before this time are stored. `None` while no settlement is certainly stored.
@@ -90,7 +93,8 @@ pub(super) struct Unstored {
 }
 
 impl Unstored {
-    /// Notes a response of the coordinator. The first response of a stream confirms that the member has joined.
+    /// Records the time of a response from the coordinator. `is_joined` is true for the first response of a stream,
+    /// which confirms the join.
     pub(super) fn handle_response(&mut self, now: Instant, is_joined: bool) {
         self.heard_at = Some(now);
         if is_joined {

@@ -17,8 +17,8 @@ pub(super) struct Response {
     /// Confirms that the member has joined, with the coordinator's epoch and the cluster id. Set only in the first
     /// response of a stream.
     pub(super) joined: Option<(Epoch, ClusterId)>,
-    /// The lineage of the vbucket that stores the group's records. Set together with `joined`, except by older broky
-    /// versions.
+    /// The lineage of the vbucket that stores the group's progress. Only the first response of a stream has it. Nodes
+    /// of older broky versions never send it.
     pub(super) lineage: Option<Lineage>,
 }
 
@@ -39,10 +39,11 @@ impl Response {
         let fresh = crc32fast::Hasher::new();
         let mut messages = Vec::new();
         let mut damaged = None;
-        // A response has its messages in the same field as a `Delivery`, so the scan for deliveries works here too.
+        // `ConsumeResponse` and `Delivery` use the same protobuf field number for their messages, so `scan_delivery`
+        // can read both.
         let rest = scan_delivery(bytes, |span, content, fields, _| {
-            // A vbucket number that does not fit becomes `u16::MAX`. The check below rejects such vbuckets, and the
-            // membership ends.
+            // A number that is too large for `u16` becomes `u16::MAX`. No such vbucket exists, so the range check after
+            // the scan rejects the response.
             let vbucket = VBucketId(u16::try_from(fields.vbucket).unwrap_or(u16::MAX));
             let id = MessageId { vbucket, offset: Offset(fields.offset) };
             if checksum(&fresh, content, &fields) != fields.crc32 {

@@ -25,15 +25,15 @@ use crate::subscription::{Gap, Received};
 use crate::sync::{lock, store_waker, wake};
 use crate::transport::Outgoing;
 
-/// The maximum number of messages that a member holds. Only a node that ignores the member's credit can deliver more.
-/// The client then ends the membership.
+/// A safety limit against a node that ignores the member's credit. When a member holds more unsettled messages than
+/// this, the client ends the membership with an error.
 const HELD_MAX: usize = 65_536;
 
 /// The state of one membership in a consumer group.
 pub(crate) struct Session {
     state: Mutex<State>,
     phase: watch::Sender<Phase>,
-    /// Whether the group has a key to which it pushes dead letters.
+    /// Whether the group has a `dead_letter_key`.
     pub(super) has_dead_letters: bool,
 }
 
@@ -58,21 +58,22 @@ enum LastRequest {
 #[derive(Default)]
 struct State {
     ledger: Ledger,
-    /// The number of the current stream. It rises with each reconnect. A request body ([`Requests`]) with an older
-    /// number ends.
+    /// The serial number of the current stream. Each reconnect increments it. The request body ([`Requests`]) of an
+    /// earlier stream sees the change, and stops sending.
     stream: u64,
     join: Option<Bytes>,
     /// The coordinator's epoch. `None` until the coordinator has confirmed the current stream.
     epoch: Option<Epoch>,
     cluster: Option<ClusterId>,
-    /// The lineage of the vbucket that stores the group's records. `None` until a coordinator has reported it.
+    /// The lineage of the vbucket that stores the group's progress. A different lineage at a rejoin means that the
+    /// progress is lost. `None` until a coordinator has reported a lineage.
     lineage: Option<Lineage>,
     unstored: Unstored,
     messages: VecDeque<Delivered>,
     /// Gaps that wait until the application takes them: at most one for each vbucket.
     gaps: BTreeMap<VBucketId, Gap>,
-    /// For each vbucket, the latest gap that the application has taken. The next request confirms these gaps. When that
-    /// request is lost, the coordinator reports the gaps again.
+    /// Gaps that the application has received and that the next request confirms to the coordinator: the latest one of
+    /// each vbucket. If that request is lost, the coordinator reports the gaps again.
     taken_gaps: BTreeMap<VBucketId, Gap>,
     failure: Option<GroupError>,
     /// Whether the member has left the group or has failed. The application then gets no more messages.
@@ -145,8 +146,8 @@ impl Session {
             return Poll::Ready(Some(Ok(GroupEvent::Gap(gap))));
         }
         while let Some(waiting) = state.messages.pop_front() {
-            // A message that waits in this queue beyond its deadline can arrive a second time. Then skip the older
-            // delivery.
+            // When the ack deadline of a queued message passes, the group can redeliver it. The queue then holds the
+            // message twice. Skip the older entry.
             if state.ledger.is_current(waiting.delivery) {
                 return Poll::Ready(Some(Ok(GroupEvent::Message(GroupMessage::new(self, waiting)))));
             }
@@ -322,8 +323,8 @@ impl Outgoing for Requests {
             return Poll::Ready(Some(join));
         }
         if std::mem::take(&mut state.is_woken_to_settle) {
-            // Yield before sending the settlements. This lets the application's next push go first, and lets more
-            // settlements share a request.
+            // Let the application run before the settlements are sent. It may settle more messages, which then share
+            // this request. And if it pushes a message next, that push does not wait behind this request.
             ready!(pin!(tokio::task::yield_now()).poll(cx));
         }
         if let Some(request) = state.next_request() {

@@ -49,12 +49,12 @@ pub(super) fn check_coverage(response: &PushResponse, messages: u32) -> Result<(
     if covered == messages { Ok(()) } else { Err(Violation("outcomes do not cover the request")) }
 }
 
-/// Applies a node's answer to a batch. Records the outcomes of the committed messages. Records the other outcomes only
-/// if the producer does not resend the batch, because a resend may still store these messages.
+/// Applies a node's answer to a batch. Committed messages get their outcome at once. If the batch needs a resend, its
+/// other messages get no outcome yet, because the resend may still store them.
 ///
-/// When a node has rejected a message, it also rejects all later messages of the vbucket, as `OUT_OF_SEQUENCE`. `cause`
-/// keeps the reason of the original rejection. If the producer stops retrying, the later messages fail with that
-/// reason.
+/// After a node rejects one message, it rejects the producer's later messages for that vbucket as `OUT_OF_SEQUENCE`.
+/// That code hides the real problem, so `cause` carries the original error from batch to batch. If the producer stops
+/// retrying, the later messages fail with the original error.
 pub(super) fn apply(
     batch: &mut Batch,
     response: PushResponse,

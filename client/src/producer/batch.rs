@@ -17,8 +17,8 @@ use crate::encode::{Encoder, OPTIONS_BYTES_MAX, Options, finish_request, set_epo
 /// Maximum number of buffers that the producer keeps for later batches.
 const SPARE_MAX: usize = 8;
 
-/// Free buffers from settled batches, for reuse by new batches. Reuse saves an allocation, and the memory is usually
-/// still in the CPU cache.
+/// A pool of empty buffers. A settled batch returns its buffer, and a new batch reuses it. Reuse saves an allocation,
+/// and the memory is usually still in the CPU cache.
 #[derive(Default, Debug)]
 pub(crate) struct Spare(Vec<Vec<u8>>);
 
@@ -66,8 +66,11 @@ pub(crate) struct Batch {
     /// Whether the broker may already have stored messages of the batch. True after an attempt ended without an answer,
     /// or with an unknown outcome.
     pub(super) is_in_doubt: bool,
-    /// The latest rejection of the batch. The producer reports this error if it stops retrying. For a retryable
-    /// `OUT_OF_SEQUENCE`, this field holds the earlier rejection that caused it.
+    /// The error of the batch's latest rejection. If the producer stops retrying and the messages are certainly not
+    /// stored, they fail with this error.
+    ///
+    /// A retryable `OUT_OF_SEQUENCE` only means that the node rejected an earlier message. In that case, this field
+    /// holds the error of the earlier message.
     pub(super) refusal: Option<PushError>,
 }
 

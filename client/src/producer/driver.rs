@@ -63,7 +63,8 @@ pub(super) struct Driver {
     /// Number of streams that broke or that the driver abandoned. When the unsettled messages have several leaders, the
     /// driver uses this number to try these leaders in turn.
     lost: usize,
-    /// The time since which every answer has asked for a retry. `None` when the latest answer asked for none.
+    /// When the current series of retryable rejections began. `None` outside such a series. If the series lasts longer
+    /// than `silence_timeout`, the driver tries another node.
     refused_since: Option<Instant>,
     /// Whether the latest answer asked for a retry.
     was_refused: bool,
@@ -249,8 +250,8 @@ impl Driver {
                 }
                 self.pause().await?;
                 if !self.lane.handle_retry() {
-                    // Nothing is left to resend, so no successful answer will end this series of rejections. End it
-                    // now. Otherwise a single rejection, much later, would make the driver leave the node.
+                    // Normally a successful answer resets these fields. But nothing is left to resend, so no answer
+                    // will come. Without a reset, a single rejection much later would make the driver leave the node.
                     self.refused_since = None;
                     self.was_refused = false;
                 }

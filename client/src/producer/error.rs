@@ -26,11 +26,14 @@ pub enum PushError {
     /// settled, or use `push`, which waits.
     #[error("the in-flight window is full")]
     WouldBlock,
-    /// The producer or its client was closed before the message was taken. Nothing was sent. Use a new producer.
+    /// The producer or its client is closed, and accepts no more messages. Nothing was sent. Use a new producer.
     #[error("the producer is closed")]
     Closed,
-    /// The broker rejected the message and did not store it. If `retry` is set, every attempt until the delivery
-    /// timeout was rejected, and a later push can succeed. Otherwise the broker rejects the same message again.
+    /// The broker rejected the message and did not store it.
+    ///
+    /// If `retry` is true, the cause is temporary, and a later push can succeed. A `Producer` reports such a rejection
+    /// only after it has retried until the delivery timeout. If `retry` is false, the same message would be rejected
+    /// again.
     #[error("rejected ({}): {reason}", code.name())]
     Rejected {
         /// The broker's error code. Its meaning is the same in every version.

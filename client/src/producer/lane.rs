@@ -190,8 +190,9 @@ impl LaneHandle {
 }
 
 impl super::lanes::Port {
-    /// Records that every message is settled, so that the driver can stop checking timeouts. Returns when the producer
-    /// may remove the lane: [`IDLE_TIMEOUT`] after a check first found it idle.
+    /// Records that every message is settled, so that the driver can stop checking timeouts. Returns the earliest time
+    /// at which the producer may remove the lane. That time is [`IDLE_TIMEOUT`] after the driver first found the lane
+    /// idle.
     fn handle_idle(&mut self, now: Instant) -> Instant {
         if std::mem::take(&mut self.is_ticking) || self.idle_since.is_none() {
             self.idle_since = Some(now);

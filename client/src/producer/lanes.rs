@@ -30,9 +30,11 @@ pub(crate) struct Lanes {
     pub(super) silence_timeout: Duration,
     /// Wakes the tasks that wait for progress: messages are settled, there is room for a push, or a lane has ended.
     progress: Notify,
-    /// Notifies the keeper (the task that starts drivers) when a lane needs a driver, a driver ends, or on close.
+    /// Wakes the task that starts a driver task for each lane. Notified when a lane is added, when a driver ends, and
+    /// when the producer closes.
     pub(super) keeper: Notify,
-    /// Ends the wait before a retry when a new cluster map arrives, because the map may name a new leader.
+    /// Notified when a new cluster map arrives. Tasks that wait before a retry then retry at once, because the map may
+    /// name a new leader.
     pub(super) map_changed: Notify,
 }
 
@@ -40,8 +42,8 @@ pub(super) struct State {
     pub(super) router: Router,
     /// The task state of each lane, indexed by [`Slot`].
     ports: Vec<Port>,
-    /// The counter that numbers the producer's streams. A request body with an outdated stream number gets no more
-    /// requests.
+    /// Number of streams that the producer has opened. Each new stream gets the next number as its id. A request body
+    /// compares its id with `Port::stream` to detect that its stream has ended.
     pub(super) streams: u64,
     /// Number of running driver tasks. Each lane (stream to a node) has one driver.
     drivers: usize,
@@ -53,8 +55,8 @@ pub(super) struct Port {
     /// Waker of the task that sends the request body. Only set while the body waits for a request.
     pub(super) parked: Option<Waker>,
     pub(super) stream: u64,
-    /// The time from which `silence_timeout` is measured. Each answer and each new stream resets it. So does sending a
-    /// request while no other request is unanswered.
+    /// The start of the node's current silence, for `silence_timeout`. Set to the current time when a stream opens or
+    /// an answer arrives. Also set when the lane sends a request while all earlier requests are answered.
     pub(super) heard: Instant,
     /// The latest error on this stream. Messages that reach the delivery timeout fail with this reason.
     pub(super) last_error: String,
@@ -82,10 +84,11 @@ impl Lanes {
         }
     }
 
-    /// Appends a message to the open batch of its lane. Fails when the producer is closed or has no room.
+    /// Appends a message to the open batch of its lane. Fails when the producer is closed, or when unsettled messages
+    /// fill `in_flight_bytes_max`.
     ///
-    /// Calls `handle` with the batch's outcomes and the message's index, for example to create a ticket. Returns the
-    /// result of `handle`, and whether a full batch was closed.
+    /// Calls `handle` with the table that will hold the batch's outcomes, and the message's index in that table. From
+    /// these, `handle` can create a ticket. Returns the result of `handle`, and whether a full batch was closed.
     #[inline]
     pub(super) fn append<T>(
         &self,
@@ -103,8 +106,9 @@ impl Lanes {
         let port = state.port(slot);
         let is_driver_asleep = !std::mem::replace(&mut port.is_ticking, true);
         let is_parked = port.parked.is_some();
-        // Under load, a push wakes no task: the open batch is sent when it is full or the previous request is answered.
-        // A new lane has no driver yet. It is treated as asleep, so `wake_for` asks the keeper to start one.
+        // Under load, most pushes wake no task: the open batch waits until it is full or the previous request is
+        // answered. `is_driver_asleep` is also true for a new lane, which has no driver yet. `wake_for` then wakes the
+        // task that starts drivers.
         if is_driver_asleep || is_parked && state.router.window(slot).has_request() {
             self.wake_for(slot, state, is_driver_asleep);
         }
@@ -264,8 +268,8 @@ impl State {
         self.ports.resize_with(slot.at() + 1, Port::new);
     }
 
-    /// Takes the waker of a lane's request body, if the body has a request to send or must end. Returns `None` when the
-    /// body is not waiting for a request.
+    /// Takes the waker of the task that sends a lane's requests. The caller must wake that task. Returns `Some` only if
+    /// the task is waiting and now has work: a request to send, or a stream to end.
     pub(super) fn unpark(&mut self, slot: Slot) -> Option<Waker> {
         let is_wanted = self.router.window(slot).has_request() || self.router.is_over(slot);
         if is_wanted { self.port(slot).parked.take() } else { None }

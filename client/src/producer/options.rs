@@ -10,8 +10,9 @@ use crate::timeout::TIMEOUT_MAX;
 /// Options of a producer. The defaults suit most applications.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ProducerOptions {
-    /// When a node confirms a push. Default [`Acks::Committed`]: once every in-sync replica holds the message. With
-    /// `Leader`, a failover can lose a confirmed message. With `None`, failures are not reported.
+    /// Selects when a node confirms a push. With the default, [`Acks::Committed`], the node waits until every in-sync
+    /// replica holds the message. With `Leader`, a failover can lose a confirmed message. With `None`, the node does
+    /// not report failures after it has accepted the message.
     pub acks: Acks,
     /// Size at which a batch is closed, in bytes. Default 128 KiB, from 1 KiB to 4 MiB less 1 KiB. An idle stream sends
     /// smaller batches at once. A higher value raises the throughput of large messages, but adds latency under load.
@@ -29,8 +30,8 @@ pub struct ProducerOptions {
     /// When requests are unanswered and the node sends nothing for this long, the producer moves the stream to another
     /// node. Default 3 s, at least 1 ms. A value below the failover time causes needless resends.
     pub silence_timeout: Duration,
-    /// Largest encoded message that the producer takes, in bytes. Set it to the nodes' `--message-max`. Default 1 MiB,
-    /// up to 4 MiB less 1 KiB.
+    /// Maximum size of an encoded message, in bytes. The push of a larger message fails at once. Use the same value as
+    /// the nodes' `--message-max`. Default 1 MiB, at most 4,095 KiB.
     pub message_bytes_max: usize,
     /// Whether receipts contain the message's position. Default false, because positions make answers longer.
     pub want_positions: bool,

@@ -50,9 +50,11 @@ pub(crate) struct Outcomes(Mutex<Inner>);
 
 #[derive(Default, Debug)]
 struct Inner {
-    /// The common outcome of all messages without an outcome in `each`.
+    /// The fallback outcome: it applies to every message that has no outcome of its own in `each`. Usually this one
+    /// value settles the whole batch.
     all: Option<Settled>,
-    /// Outcomes by the message's index in the batch. Empty until an outcome covers only a part of the batch.
+    /// Individual outcomes, by the message's index in the batch. Stays empty when one outcome settles the whole batch;
+    /// `all` holds that outcome.
     each: Vec<Option<Settled>>,
     /// Where the broker stored the messages. Each push response adds one list, sorted by message index.
     positions: Vec<Vec<v1::Position>>,
@@ -142,8 +144,8 @@ impl Inner {
 pub struct Ticket {
     outcomes: Arc<Outcomes>,
     index: u32,
-    /// Index of this ticket's waker in `Inner::wakers`. `waiting_since` is the value of `Inner::wakes` when the ticket
-    /// added the waker.
+    /// Index of this ticket's waker in `Inner::wakers`. Each wake-up empties that list and increments `Inner::wakes`.
+    /// So the index is valid only while `waiting_since` equals `Inner::wakes`.
     waiting_at: u32,
     waiting_since: u32,
 }

@@ -33,8 +33,8 @@ pub struct PushNumbers {
 /// The outcome of each message of a batch.
 pub(crate) type Results = Vec<Result<Receipt, PushError>>;
 
-/// Pushes a batch, and never retries. When `numbers` is `None`, the broker does not deduplicate, so a retry could store
-/// the batch twice.
+/// Pushes a batch in one call, without retries. The broker deduplicates only if `numbers` is given. Without `numbers`,
+/// a retry by the caller could store the batch twice.
 pub(crate) async fn push(
     shared: &Shared,
     numbers: Option<PushNumbers>,

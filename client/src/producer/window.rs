@@ -104,8 +104,9 @@ pub(crate) struct Window {
     awaiting: VecDeque<u64>,
     /// Whether the node rejected messages with `SHUTTING_DOWN`. The retry then goes to another node.
     is_leave_wanted: bool,
-    /// The latest rejection other than a retryable `OUT_OF_SEQUENCE`, which only says that an earlier message was
-    /// rejected. When a message fails with that code, the application gets `cause` instead.
+    /// The latest rejection that states an actual cause, such as `NOT_ENOUGH_REPLICAS`. After such a rejection, the
+    /// node rejects later messages of the vbucket with a retryable `OUT_OF_SEQUENCE`. If these later messages finally
+    /// fail, the application gets `cause` as their error.
     cause: Option<PushError>,
     /// Bytes of messages that were settled since the last call of [`Window::take_released`].
     released: usize,
@@ -292,9 +293,11 @@ impl Window {
         }
     }
 
-    /// Stops sending, so that the lane can move to another node. Returns true when the lane can move now: no request is
-    /// unanswered, and no retry is under way. Otherwise [`Window::handle_response`] returns [`Next::Drained`] after the
-    /// last answer, unless an answer asks for a retry.
+    /// Stops sending, so that the lane can move to another node. Returns true if all requests are answered, so that the
+    /// lane can move now. Otherwise [`Window::handle_response`] returns [`Next::Drained`] after the last answer.
+    ///
+    /// Retries take priority. During a retry, this call does nothing and returns false. An answer that asks for a retry
+    /// cancels the drain.
     pub(crate) fn handle_drain(&mut self) -> bool {
         if self.phase == Phase::Sending {
             self.phase = Phase::Draining;

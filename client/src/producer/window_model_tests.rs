@@ -45,8 +45,7 @@ impl Window {
     }
 }
 
-/// A batch of this size holds about ninety messages. So one rejected batch exceeds the number of rejections that a
-/// broker remembers individually.
+/// A batch of this size holds about ninety messages. So the test also covers long runs of rejected messages.
 const BATCH_BYTES_MAX: usize = 1_200;
 const IN_FLIGHT_BYTES_MAX: usize = 8_000;
 

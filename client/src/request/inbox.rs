@@ -86,7 +86,8 @@ pub(super) struct Expected {
 impl Expected {
     /// Waits for the reply. Cancel safe: dropping the future does not lose the reply.
     pub(super) async fn reply(&mut self) -> Result<Received, RequestError> {
-        // When the subscription fails, the inbox drops the senders of all waiting requests.
+        // The channel closes without a reply when the inbox's subscription has failed. Report that subscription's
+        // error.
         let failure = || lock(&self.waiting.0).failure.clone().unwrap_or(SubscribeError::Connect(ConnectError::Closed));
         (&mut self.reply).await.map_err(|_| RequestError::Inbox(failure()))?
     }

@@ -30,8 +30,8 @@ pub(crate) trait Call: Send + Sync + 'static {
 pub(crate) struct Opened {
     pub(crate) stream: OpenStream,
     pub(crate) first: Bytes,
-    /// The wait before the next reconnect. It grows with each failure, and only a response after `first` resets it. So
-    /// the client reconnects ever more slowly when streams break right after opening.
+    /// Computes the wait before the next reconnect. The wait grows with each failure. The caller must reset it at the
+    /// stream's second response, not at the first. The wait then keeps growing when streams break right after opening.
     pub(crate) backoff: Backoff,
 }
 
@@ -143,7 +143,8 @@ impl<C: Call> Opening<C> {
             }
             Err(error) => {
                 self.shared.pool.handle_call_error(&connection, &error);
-                // Even after a rejection, try another node first, because it may accept the stream.
+                // Whatever the error, the next attempt prefers another node. That node may accept a stream that this
+                // node rejected.
                 *avoid = Some(Arc::clone(connection.address()));
                 Err(if error.is_retryable() { OpenError::Unconfirmed(error) } else { OpenError::Refused(error) })
             }

@@ -236,7 +236,7 @@ impl Cursors {
     /// Decides whether a received message is new. If so, advances the position past the message.
     #[inline]
     pub(super) fn admit(&mut self, vbucket: u32, epoch: u64, offset: u64) -> Admission {
-        // `check` has excluded vbuckets that do not exist.
+        // The lookup cannot fail: `Cursors::check` has already rejected deliveries with an unknown vbucket.
         let Some(slot) = self.slots.get_mut(vbucket as usize) else { return Admission::Duplicate };
         if slot.is_known {
             if offset < slot.next {
@@ -259,7 +259,8 @@ impl Cursors {
         let slot = self.slots.get_mut(gap.vbucket as usize)?;
         let before = *slot;
         let is_same_lineage = gap.lineage == 0 || gap.lineage == slot.lineage;
-        // A `Lost` gap means that all replicas were lost. Report it even when the position is already past its range.
+        // Drop a gap that the subscription has already passed, except for a `Lost` gap. The application must always
+        // learn that the vbucket lost all its replicas.
         let is_lost = gap.reason() == GapReason::Lost;
         if slot.is_known && is_same_lineage && !is_lost && gap.to <= slot.next {
             return None;
@@ -299,8 +300,8 @@ impl Cursors {
     }
 }
 
-/// Builds a `Resume` with a cursor for each known position. `unknown` selects which of the other vbuckets get a cursor
-/// at offset 0. The rest get no cursor.
+/// Builds a `Resume` with a cursor for each vbucket whose position is known. A vbucket without a position is omitted,
+/// unless `unknown[vbucket]` is true. In that case, the vbucket gets a cursor at offset 0.
 fn resume(cluster: ClusterId, slots: &[Slot], unknown: &[bool]) -> v1::Resume {
     let slots = slots.iter().zip(unknown).zip(0_u32..).filter(|((slot, unknown), _)| slot.is_known || **unknown);
     let cursors = slots.map(|((slot, _), vbucket)| v1::Cursor {

@@ -52,7 +52,7 @@ pub struct Batch {
     pub(super) entries: Vec<Entry>,
     /// The gaps, each with the subscription's position before the gap.
     pub(super) gaps: Vec<(Gap, Slot)>,
-    /// Whether the subscription has all retained values after this batch.
+    /// Whether this batch completes the retained values that the subscription starts with (`Opener::latest`).
     pub(super) has_latest: bool,
     pub(super) spare: Arc<Spare>,
 }

@@ -27,14 +27,16 @@ pub enum SubscribeError {
     #[error("bad pattern: {0}")]
     BadPattern(String),
     /// The resume position belongs to another cluster. Either the resume token comes from another cluster, or a new
-    /// cluster has replaced the old one. In that case, the old messages are lost. Nothing was skipped silently.
+    /// cluster has replaced the old one. After a replacement, the old cluster's messages are lost. The subscription
+    /// ends with this error, so that the loss does not go unnoticed.
     ///
-    /// To continue, call `Subscription::restart` with a new `Start`, or subscribe with `Start::Earliest`. After
-    /// `Subscription::follow_new_clusters`, a subscription continues by itself.
+    /// To continue, call `Subscription::restart` with a new `Start`, or subscribe with `Start::Earliest`. To continue
+    /// automatically after a replacement, call `Subscription::follow_new_clusters` in advance.
     #[error("the position belongs to another cluster: {0}")]
     ForeignCluster(String),
-    /// The resume position is beyond the end of the log that the node knows. If the node may lag behind, retry later.
-    /// Otherwise proceed as for `ForeignCluster`.
+    /// The resume position is beyond the end of the node's log. The node may only lag behind the cluster, so a later
+    /// retry can succeed. If the error persists, call `Subscription::restart` with a new `Start`, or subscribe with
+    /// `Start::Earliest`.
     #[error("the position lies ahead of the cluster: {0}")]
     PositionAhead(String),
     /// The subscription was too slow, and its options ask for `OnSlow::Disconnect`. Subscribe again with the resume

@@ -93,9 +93,11 @@ pub struct SubscriptionStats {
     pub reconnects: u64,
     /// Messages dropped because the application already had them. After a reconnect, a node may repeat messages.
     pub duplicates: u64,
-    /// Number of offsets for which the subscription got neither a message nor a gap. Always 0 unless the subscription
-    /// has the pattern `*` and reads all key_partitions. `*` does not match keys that begin with `!system`, so messages
-    /// with such keys raise this number. Any other skipped offset is a bug.
+    /// Number of offsets for which the subscription got neither a message nor a gap. Counted only if the subscription
+    /// has the pattern `*` and reads all key_partitions; otherwise 0.
+    ///
+    /// Expired messages raise this number. So do messages whose keys begin with `!system`, because `*` does not match
+    /// these keys. Any other skipped offset is a bug.
     pub skipped: u64,
 }
 
@@ -213,8 +215,8 @@ impl Subscription {
         }
     }
 
-    /// Starts again from `start`, and forgets the position. After [`SubscribeError::ForeignCluster`], first decide how
-    /// to handle the lost messages, then call this to continue.
+    /// Discards the current position, and reopens the subscription at `start`. Use this method to continue after
+    /// [`SubscribeError::ForeignCluster`], once the application has handled the loss of the old cluster's messages.
     ///
     /// # Errors
     /// The same errors as `Client::subscribe`. After an error the subscription has ended.
@@ -284,8 +286,8 @@ impl Subscription {
     }
 }
 
-/// The subscription regularly reports to the node how many messages the application has taken. The `Stream` checks only
-/// once per this many messages whether a report is due, because reading the clock is expensive.
+/// Number of messages after which `poll_next` checks whether a progress report to the node is due. The check reads the
+/// clock, which is too expensive to do for each message.
 const REPORT_EVERY_MESSAGES: u64 = 256;
 
 impl Stream for Subscription {

@@ -41,9 +41,11 @@ impl ResumeToken {
         &self.bytes
     }
 
-    /// Whether the token's patterns and key_partitions include every message that `options` selects. If not, resuming
-    /// with `options` can skip wanted messages, because the earlier subscription did not read them. Always true for
-    /// tokens from older broky versions, which store no patterns.
+    /// Whether the subscription that created this token matched every message that `options` matches. Compares patterns
+    /// and key_partitions. For example, a token from `orders.*` covers `orders.eu.*`, but not `*`.
+    ///
+    /// If the result is false, resuming with `options` can skip messages that the earlier subscription never received.
+    /// Always true for tokens from older broky versions, which store no patterns.
     #[must_use]
     pub fn covers(&self, options: &SubscribeOptions) -> bool {
         let v1::Resume { patterns, key_partitions, .. } = &self.resume;
@@ -95,7 +97,8 @@ fn parts(pattern: &[u8]) -> Vec<Part> {
     parts
 }
 
-/// Whether `pattern` matches every key that `other` matches. Rare false negatives are possible, as for `*?` and `?*`.
+/// Whether `pattern` matches every key that `other` matches. In rare cases the result is wrongly false. For example, it
+/// is false for `*?` and `?*`, although both match the same keys.
 fn covers(pattern: &[u8], other: &[u8]) -> bool {
     // Only a pattern that begins with the literal text `!system` matches system keys.
     if other.starts_with(SYSTEM_PREFIX) && !pattern.starts_with(SYSTEM_PREFIX) {
@@ -155,8 +158,9 @@ pub struct SubscribeOptions {
     /// Reaction when the node evicts messages that the subscription has not read. Default: skip these messages, and
     /// report a gap.
     pub on_slow: OnSlow,
-    /// Number of messages that the node may send before the application takes them. Taken messages renew the credit.
-    /// Default 0: only HTTP/2 flow control limits the node, by bytes.
+    /// Maximum number of messages that the node may send ahead of the application, like a prefetch limit. As the
+    /// application reads messages, the client allows the node to send more. Default 0: no such limit, so only HTTP/2
+    /// flow control limits the bytes in flight.
     pub credit: u64,
     /// When neither a delivery nor a heartbeat arrives for this long, the client opens another stream. Default 3 s.
     /// Nodes send a heartbeat each second.
@@ -197,7 +201,7 @@ impl SubscribeOptions {
         self
     }
 
-    /// Limits the messages that the node may send before the application takes them.
+    /// Sets how many messages the node may send ahead of the application. 0 means no limit.
     #[must_use]
     pub fn credit(mut self, credit: u64) -> Self {
         self.credit = credit;

@@ -45,8 +45,8 @@ impl Subscription {
 
     fn opening(&self) -> Opening<Subscribe> {
         let start = match self.intake.awaits_latest {
-            // While retained values are missing, there is no position to resume at. So the subscription requests all
-            // retained values again.
+            // The subscription starts with the retained values, and has not received all of them. Until it has, there
+            // is no position to resume at. So the new stream requests all retained values.
             true => v1::Start { start: Some(v1::start::Start::Latest(v1::Latest {})) },
             false => self.intake.cursors.start(self.options.start.to_proto()),
         };
@@ -85,8 +85,8 @@ impl Subscription {
         Ok(())
     }
 
-    /// Called when the old cluster no longer exists and a new one answers. Reports the loss, and starts to read from
-    /// the new cluster.
+    /// Restarts the subscription at the oldest message, after a new cluster has replaced the old one. Returns a batch
+    /// that reports the loss of the old cluster's messages.
     fn begin_anew(&mut self) -> Batch {
         self.options.start = Start::Earliest;
         self.intake.awaits_latest = false;

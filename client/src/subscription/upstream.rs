@@ -20,8 +20,8 @@ pub(crate) struct Upstream(Mutex<State>);
 
 #[derive(Default)]
 struct State {
-    /// Number of streams so far. Each request body has the number of its stream. When a newer stream begins, the older
-    /// body ends.
+    /// The number of the current stream, counted from 1. The request body of an older stream ends when it sees that
+    /// this number has changed.
     stream: u64,
     open: Option<Open>,
     credit: u64,

@@ -25,14 +25,15 @@ use crate::transport::{Connection, Pool, Responses, within};
 
 type Latest = Option<Arc<Topology>>;
 
-/// The newest cluster map. The client receives new maps from the first use of the `Feed` until the `Feed` is dropped.
+/// Provides the newest cluster map. A background task receives new maps. The task starts when the `Feed` is first used,
+/// and stops when the `Feed` is dropped.
 pub(crate) struct Feed {
     latest: watch::Receiver<Latest>,
     state: Mutex<State>,
 }
 
 enum State {
-    /// No part of the client has used the cluster map, so there is no stream of maps.
+    /// The task that receives maps has not started, because the client has not needed the cluster map yet.
     Waiting(Follower),
     Running(JoinHandle<()>),
     Stopped,
@@ -107,8 +108,10 @@ impl Follower {
         search(&self.pool, addresses, self.latest.borrow().clone())
     }
 
-    /// Receives cluster maps until the stream must be replaced. Returns the next stream, or the reason why there is no
-    /// next stream.
+    /// Receives cluster maps from `stream`. When the node is late to answer a push, opens a stream to another node and
+    /// returns that stream.
+    ///
+    /// Returns an error when `stream` fails or brings an outdated map, or when another stream to the same node fails.
     async fn follow(&mut self, stream: MapStream) -> Result<MapStream, String> {
         let MapStream { connection, mut responses, map } = stream;
         let address = connection.address();
@@ -133,14 +136,14 @@ impl Follower {
                 message = responses.next() => decode(message),
                 // Another stream to the same node broke or went silent, so the map stream may be dead too.
                 () = self.pool.distrusted(address) => return Err(format!("{address} cannot be relied on")),
-                // A push to this node is unanswered, so the node may be dead. Then only another node can send the next
-                // map.
+                // This node is late to answer a push, so it may be dead and unable to send the next map. Ask the other
+                // nodes too.
                 found = async { silences.next().await; self.search_beside(address).await } => return Ok(found),
             };
         }
     }
 
-    /// Opens a map stream to a node at another address. Retries until a node answers.
+    /// Opens a stream of cluster maps to any node except the one at `address`. Retries until a node answers.
     async fn search_beside(&self, address: &Arc<str>) -> MapStream {
         let mut backoff = self.backoff;
         loop {
@@ -154,7 +157,7 @@ impl Follower {
         }
     }
 
-    /// Stores a map if it is newer than the latest one. Returns whether the map is at least as new as the latest one.
+    /// Stores `map` if it supersedes the client's current map. Returns `false` if `map` is older than the current map.
     fn take(&self, map: Topology) -> bool {
         let latest = self.latest.borrow().clone();
         if latest.as_ref().is_none_or(|latest| map.supersedes(latest)) {
@@ -169,7 +172,7 @@ impl Follower {
 /// The cluster map as a `Stream`: first the newest known map, then each newer one. When maps follow one another
 /// quickly, the stream may skip all but the newest. The `Stream` ends when the client is closed.
 pub struct TopologyWatch {
-    /// No code reads this field. While a `Feed` exists, the client receives new maps.
+    /// Keeps the `Feed` alive, because dropping it stops the task that receives new maps.
     _feed: Arc<Feed>,
     next: Pin<Box<dyn Future<Output = Waited> + Send>>,
 }

@@ -51,7 +51,7 @@ pub struct Topology {
     vbuckets: VBucketCount,
     /// For each vbucket: the index of its leader in `nodes`, and the leader epoch.
     leaders: VBucketMap<(Option<usize>, Epoch)>,
-    /// The number of each vbucket's replica set. Vbuckets with the same leader and the same number have the same
+    /// For each vbucket: the id of its replica set. Vbuckets with the same leader and the same id have the same
     /// followers.
     groups: VBucketMap<u32>,
     message_bytes_max: Option<usize>,
@@ -122,8 +122,8 @@ impl Topology {
         self.vbuckets.vbucket_of(Token::of(key_partition, key))
     }
 
-    /// The number of a vbucket's replica set. Vbuckets with the same leader and the same number have the same
-    /// followers. The producer uses one stream per replica set, so that a slow follower does not delay other sets.
+    /// The id of a vbucket's replica set. Vbuckets with the same leader and the same id have the same followers. The
+    /// producer uses one stream per replica set, so that a slow follower does not delay other sets.
     pub(crate) fn group(&self, vbucket: VBucketId) -> u32 {
         *self.groups.at(vbucket)
     }

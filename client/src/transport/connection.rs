@@ -21,18 +21,22 @@ use super::status::{CallError, with_causes};
 /// Largest DATA frame that the client accepts. A whole delivery fits into one frame, so the client need not copy its
 /// parts together.
 const FRAME_BYTES_MAX: u32 = 1 << 20;
-/// Largest message that the client accepts from a node. Deliveries and topologies are far smaller.
+/// Largest gRPC message that the client accepts from a node. Deliveries and cluster maps are far smaller.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
 /// The largest flow-control window that HTTP/2 allows.
 const WINDOW_BYTES_MAX: u32 = (1 << 31) - 1;
-/// Minimum flow-control window of a connection. The h2 crate allows a number of unread tiny frames that depends on this
-/// window. Above that number, h2 assumes an attack and closes the connection. With 64 MiB, a stream full of tiny frames
-/// stays below that number. The windows of the streams still limit the unread data.
+/// Minimum flow-control window of a connection.
+///
+/// When too many tiny frames are unread, the h2 crate assumes an attack and closes the connection. A larger connection
+/// window raises this limit. With 64 MiB, even a stream full of tiny frames stays below the limit. The stream windows
+/// still bound the unread data.
 const CONNECTION_WINDOW_BYTES_MIN: u32 = 64 << 20;
 
-/// A connection error that contains one of these texts is caused by wrong TLS settings, so a retry cannot help. "this
-/// port" means that only one side uses TLS. "invalid peer certificate" means that the client does not trust the node's
-/// CA. "fatal alert" means that the node rejects the client's certificate.
+/// Error texts that indicate wrong TLS settings. When a connection error contains one of them, a retry cannot help.
+///
+/// - "this port ...": only one side uses TLS.
+/// - "invalid peer certificate": the client does not trust the node's CA.
+/// - "received fatal alert": the node rejects the client's certificate.
 const WRONG_SETTINGS: [&str; 7] = [
     "this port requires TLS",
     "this port does not use TLS",
@@ -64,9 +68,10 @@ pub enum ConnectError {
 }
 
 impl ConnectError {
-    /// Whether a later attempt can succeed with the same settings. False when every address failed because of wrong TLS
-    /// settings. In that case only one side uses TLS, one side does not trust the CA of the other, or the client's
-    /// certificate has expired.
+    /// Whether a later attempt can succeed with the same settings.
+    ///
+    /// Only `Unreachable` is retryable, and not when every address failed because of wrong TLS settings. Examples are
+    /// TLS on one side only, an untrusted CA, and an expired client certificate.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         match self {
@@ -125,7 +130,7 @@ impl Token {
 /// Settings of new connections.
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
-    /// With `None`, the client does not use TLS.
+    /// The TLS settings. With `None`, the client does not use TLS.
     pub(crate) tls: Option<ClientTls>,
     pub(crate) token: Option<Token>,
     pub(crate) connect_timeout: Duration,
@@ -198,7 +203,8 @@ impl Connection {
         };
         let is_encrypted = stream.is_encrypted();
         let streams = u32::try_from(settings.streams_per_connection).unwrap_or(u32::MAX);
-        // The windows of all streams must fit into the connection's window, or an unread stream blocks the others.
+        // The connection's flow-control window must be at least the sum of its streams' windows. Otherwise unread
+        // streams could fill it and block the other streams.
         let stream_window = settings.stream_window_bytes.min(WINDOW_BYTES_MAX / streams.max(1));
         let window = stream_window.saturating_mul(streams);
         let window = window.clamp(CONNECTION_WINDOW_BYTES_MIN, WINDOW_BYTES_MAX);

@@ -54,8 +54,8 @@ struct Kept {
 const DIALING_WAIT: Duration = Duration::from_millis(100);
 /// How long an attempt to connect runs before the client also tries the next address.
 const STAGGER: Duration = Duration::from_millis(250);
-/// Number of unread announcements that `Pool::silent` keeps. A receiver that misses announcements assumes that one of
-/// them was about its own address.
+/// Capacity of the channel `Pool::silent`, which announces nodes that are late to answer a push. A receiver that falls
+/// further behind loses announcements. It then assumes that the node that it watches was late.
 const SILENCES_MAX: usize = 64;
 
 /// Notifies a task each time the node at one address is late with its answer to a push.

@@ -29,8 +29,8 @@ impl Pool {
             let connection = self.dial(address).await?;
             match ask_topology(&connection, connection.map_lease()).await {
                 Ok(responses) => Ok((connection, Some(responses))),
-                // The user has too many connections, so the node would also reject the next calls. Another node may
-                // have room.
+                // This user has too many connections to the node, so the node would also reject later calls. Fail the
+                // probe, because another node may accept the user.
                 Err(error) if error.code() == ErrorCode::Overloaded => Err(error.to_string()),
                 // A node that rejects the call with another error status is alive too.
                 Err(CallError::Refused { .. }) => Ok((connection, None)),

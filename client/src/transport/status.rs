@@ -22,7 +22,7 @@ pub enum CallError {
     Refused {
         /// The gRPC status number.
         status: u16,
-        /// The broker's error code, the same in every version. `Unspecified` when the node sent none.
+        /// The broker's error code. Codes are stable across broky versions. `Unspecified` when the node sent no code.
         code: ErrorCode,
         /// The node's explanation, for people to read.
         message: String,
@@ -52,7 +52,7 @@ impl CallError {
         }
     }
 
-    /// The broker's error code, the same in every version. `Unspecified` when the node sent none.
+    /// The broker's error code. Codes are stable across broky versions. `Unspecified` when the node sent no code.
     #[must_use]
     pub fn code(&self) -> ErrorCode {
         match self {

@@ -15,8 +15,8 @@ use broky_cluster_tests::secure::use_tls;
 use broky_cluster_tests::supervisor::{Engine, Host, leash};
 use clap::Parser;
 
-/// After a run, some of its tasks can continue, for example clients that retry messages. The program waits at most this
-/// long for these tasks before it starts the next run.
+/// Time limit for the shutdown of a run's tokio runtime. The shutdown stops leftover tasks, such as clients that still
+/// retry messages, before the next run starts.
 const LEFTOVERS_LIMIT: Duration = Duration::from_secs(10);
 
 /// Runs fault scenarios on clusters of real processes or containers, and checks the recorded history of each run.

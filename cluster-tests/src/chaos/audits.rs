@@ -31,7 +31,8 @@ pub(super) fn add(lifetimes: &[Lifetime], ended: Nanos, folder: &Folder) -> Resu
     Ok(count)
 }
 
-/// Reads the member id of a node process from its audit file. `None` until the cluster has registered the process.
+/// Reads the node id and the incarnation of a process from its audit file. `None` until the cluster has registered the
+/// process.
 pub(super) fn registered(path: &Path) -> Option<Member> {
     let lines = BufReader::new(File::open(path).ok()?).lines();
     let records = lines.filter_map(|line| serde_json::from_str::<AuditRecord>(&line.ok()?).ok());

@@ -206,8 +206,8 @@ impl Seat {
                 LeaveReason::Refused
             }
         };
-        // Do not `await` between the `select!` and this line. An `await` would let the client's tasks run on this
-        // thread. They could then send data before the member's death is recorded.
+        // Do not `await` between the `select!` and this line. An `await` would let the client's tasks run, so a member
+        // that has just "died" could still send data.
         self.journal.note(Event::GroupLeave(GroupLeave { member: name.to_owned(), reason }));
         match reason {
             LeaveReason::Done | LeaveReason::Left => {

@@ -10,13 +10,13 @@ use crate::supervisor::{ClusterOptions, Host};
 /// The options of a run. Each scenario changes some of the defaults.
 #[derive(Clone, Debug)]
 pub struct Setup {
-    /// Number of nodes that form the cluster. Default 3. Each vbucket has three copies, and two must hold a message
-    /// before it is acknowledged.
+    /// Number of nodes that form the cluster. Default 3. Each vbucket has three copies, and needs at least two of them
+    /// in sync to accept pushes.
     pub nodes: usize,
     /// Whether nodes keep the control log on disk. Default: no.
     pub is_durable: bool,
-    /// Whether nodes and clients connect directly, without the proxy. Default: no. Choose a direct connection when a
-    /// scenario measures interruptions and breaks no link.
+    /// Whether nodes and clients connect directly, without the proxy that injects network faults. Default: no. Set this
+    /// in a scenario that measures interruptions of pushes and needs no network faults.
     pub is_direct: bool,
     /// Number of vbuckets. Default 64.
     pub vbuckets: u32,
@@ -135,10 +135,10 @@ impl Setup {
     }
 }
 
-/// The value of `--memory` with which a node evicts no message at the default load. The memory suffices for the fault
-/// phase and for 30 s of recovery.
+/// Returns a value for `--memory` that is large enough to avoid evictions at the default load. It covers the fault
+/// phase and 30 s of recovery.
 ///
-/// A node also stores messages that it relays from other nodes to its own subscribers. They use this memory too.
+/// This memory must also hold the messages that other nodes relay to the node for its subscribers.
 fn roomy(faults_for: Duration) -> String {
     let mib_per_second = 6;
     format!("{}MiB", 512 + mib_per_second * faults_for.as_secs().saturating_add(30))

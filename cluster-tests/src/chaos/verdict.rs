@@ -58,7 +58,8 @@ impl Verdict {
         self.rules.push(Rule { what: what.into(), measured: measured.to_string(), is_kept });
     }
 
-    /// Records in this verdict whether the rule "no `what`" held. The rule fails unless `violations.count` is 0.
+    /// Adds the rule that an event must never happen. `what` names the event in the report. The rule fails if
+    /// `violations` counts at least one such event.
     pub fn never(&mut self, what: &str, violations: &Violations) {
         self.rule(format!("no {what}"), violations.count, violations.count == 0);
         self.notes.extend(violations.examples.iter().map(|words| format!("{what}: {words}")));

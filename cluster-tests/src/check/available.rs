@@ -145,7 +145,7 @@ pub(super) fn judge_log(log: &Log<'_>, facts: &Facts, coverage: &mut Coverage, f
 /// `pushed` has the time of the outcome, the time of the push, and the message. `pushed` is sorted by the time of the
 /// outcome.
 fn spans(pushed: &[(Nanos, Nanos, &Entry)]) -> Vec<Span> {
-    // For each push: the earliest start time of this push and of all later pushes in `pushed`.
+    // `waiting_since[i]` is the time at which the oldest push in `pushed[i..]` began.
     let mut waiting_since = vec![Nanos(u64::MAX); pushed.len() + 1];
     let mut earliest = Nanos(u64::MAX);
     for ((_, invoked, _), since) in pushed.iter().zip(&mut waiting_since).rev() {

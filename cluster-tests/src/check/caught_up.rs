@@ -21,11 +21,11 @@ use super::offsets::offset_of;
 use super::sessions::Session;
 use crate::history::{CloseReason, Nanos, ReaderRole, SessionNumber};
 
-/// The progress of one reader in one vbucket, over consecutive sessions (subscriptions). The first session starts
-/// without a position, and each later session resumes at the position of the previous session.
+/// The progress of one reader in one vbucket, over a chain of sessions. A session is one subscription. Each session
+/// after the first resumes where the previous session stopped.
 pub(super) struct Stretch<'a> {
     reader: ReaderNo,
-    /// The session (subscription) with which this stretch begins.
+    /// The first session in the reader's chain of sessions.
     pub(super) session: &'a Session,
     number: SessionNumber,
     pub(super) start: Offset,
@@ -44,7 +44,8 @@ impl<'a> Stretch<'a> {
 
     pub(super) fn reach(&mut self, next: Offset, step: &Step) {
         self.origin = step.origin;
-        // Only `judge_lag` needs these times, and it judges only `Plain` readers, which read at full speed.
+        // Record progress only for `Plain` readers, which read at full speed. `judge_lag` is the only user of
+        // `progress`, and it ignores other readers.
         let is_lag = self.session.role == ReaderRole::Plain;
         if is_lag && self.progress.last().is_none_or(|(known, _)| *known < next) {
             self.progress.push((next, step.at));
@@ -56,14 +57,14 @@ impl<'a> Stretch<'a> {
         self.closed(facts).is_some_and(|(_, reason)| reason == CloseReason::Done)
     }
 
-    /// When and why the last of these consecutive sessions ended. `None` while that session is open.
+    /// When and why the reader's last session in this `Stretch` ended. `None` if that session is still open.
     fn closed(&self, facts: &Facts) -> Option<(Nanos, CloseReason)> {
         facts.sessions.end_of_stretch(self.reader, self.number)
     }
 }
 
-/// Reports a reader that did not catch up in time. `next` is the reader's final position: the offset after the last
-/// offset that the reader passed.
+/// Reports a reader that did not catch up in time. `next` is the reader's final position: the offset that it would read
+/// next.
 pub(super) fn judge(
     stretch: &Stretch<'_>,
     next: Offset,

@@ -65,8 +65,11 @@ pub(super) fn judge_isr(entries: &[Entry], acts: &[Act], facts: &Facts, findings
     }
 }
 
-/// The log end of each replica over time. `u64::MAX` means that the log end is unknown. If a replica's first record is
-/// an append, the log end before that record is the first appended offset.
+/// For each replica: its log end offset over time, as pairs of a time and the offset from then on. `u64::MAX` means
+/// that the offset is unknown.
+///
+/// Before a replica's first record, the offset is known only if that record is an append: it is the first appended
+/// offset.
 type Ends = BTreeMap<(ClusterNo, Member), Vec<(Nanos, Offset)>>;
 
 fn log_ends(acts: &[Act]) -> Ends {

@@ -97,7 +97,7 @@ pub(crate) struct Sighting {
     pub(crate) since: Nanos,
 }
 
-/// One record of a reader's session about one vbucket.
+/// One event of a reader's subscription in one vbucket, such as a delivery or a gap.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Step {
     pub(crate) vbucket: VBucketId,
@@ -135,7 +135,7 @@ pub(crate) struct GroupStep {
     pub(crate) vbucket: VBucketId,
     pub(crate) group: GroupNo,
     pub(crate) member: MemberNo,
-    /// The offset of the message, or the first offset of the gap.
+    /// For a delivery or a settlement, the offset of the message. For a gap, the first missing offset.
     pub(crate) offset: Offset,
     pub(crate) at: Nanos,
     pub(crate) origin: Origin,
@@ -154,7 +154,7 @@ pub(crate) enum GroupStepKind {
     },
 }
 
-/// One record of a node about one of its replicas.
+/// One event that a node recorded for one of its replicas, such as an append, a truncation or a new high watermark.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Act {
     pub(crate) cluster: ClusterNo,
@@ -194,8 +194,9 @@ pub(crate) struct Entry {
     pub(crate) vbucket: VBucketId,
     /// The time of the first push. `None` when no push of the message was recorded.
     pub(crate) invoked: Option<Nanos>,
-    /// The time of the first acknowledgement. If there is none, the time of the last answer. `None` if a push of an
-    /// unacknowledged message has no answer.
+    /// When the producer learned the message's outcome. For an acknowledged message, this is the time of the first
+    /// acknowledgement. For any other message, it is the time of the last error, or `None` while a push is still
+    /// unanswered.
     pub(crate) settled: Option<Nanos>,
     pub(crate) outcome: Outcome,
     pub(crate) key: Option<KeyNo>,
@@ -215,7 +216,8 @@ pub(crate) struct Entry {
     pub(crate) origin: Origin,
 }
 
-/// A position in the log of the message's vbucket, and the records that show the message there.
+/// One log position of a message, with the evidence that the message was there: acknowledgements, deliveries, and dumps
+/// of a node's log.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Place {
     pub(crate) cluster: ClusterNo,
@@ -224,22 +226,22 @@ pub(crate) struct Place {
     /// The leader epoch in the acknowledgement for this position. `None` if no acknowledgement names this position.
     pub(crate) acked: Option<Epoch>,
     pub(crate) leader: Option<Member>,
-    /// Summary of the message's deliveries from this position. `None` if no reader got the message from this position.
+    /// Summary of the deliveries that showed the message at this position. `None` if there was no such delivery.
     pub(crate) seen: Option<Seen>,
     /// Summary of the dumps that show the message at this position. A dump lists the messages in one node's copy of the
     /// log. `None` if no dump shows the message here.
     pub(crate) dumped: Option<Seen>,
 }
 
-/// A summary of all deliveries of a message from one place in the log, or of all dumps that show the message there. A
-/// dump lists the messages in one node's copy of the log.
+/// Summarizes the records that show one message at one log position. These records are either all deliveries or all
+/// dumps. A dump lists the messages in one node's copy of the log.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Seen {
     pub(crate) first: Nanos,
     pub(crate) last: Nanos,
     pub(crate) epoch_min: Epoch,
     pub(crate) epoch_max: Epoch,
-    /// The start time of the newest session that got the message.
+    /// The latest start time among the subscriptions that got the message.
     pub(crate) since: Nanos,
     pub(crate) origin: Origin,
 }

@@ -1,9 +1,9 @@
 //! The entries of the control log for each vbucket. From these entries, the checker finds the moments at which no
 //! living process had all committed messages.
 //!
-//! A lost message is no violation if all its *holders* were dead at one moment after the push. The holders of a vbucket
-//! are the members that have every committed message: the ISR, and the eligible members. An eligible member has left
-//! the ISR, but lacks no committed message. Since it left, the ISR has been below `min_isr`, so nothing was committed.
+//! The *holders* of a vbucket are the processes that have every committed message: the ISR, and the eligible members.
+//! An eligible member has left the ISR, but nothing was committed afterwards, because the ISR stayed below `min_isr`.
+//! The checker excuses a lost message if, at some moment after its push, all holders of its vbucket were dead.
 //!
 //! If an entry names no holders, the holders of the previous entry still count, because they still have the messages.
 //! So an empty ISR in the control log alone does not excuse a loss.
@@ -26,7 +26,7 @@ const TOLD_BEFORE: usize = 3;
 /// A finding lists at most this many control log entries that follow the violation.
 const TOLD_AFTER: usize = 5;
 
-/// An entry of the control log for one vbucket. It describes the vbucket until the next entry.
+/// The state of one vbucket, such as its leader and ISR, after an entry of the control plane's raft log.
 #[derive(Clone, Debug)]
 pub(crate) struct Version {
     /// When the first node applied the entry.
@@ -36,7 +36,8 @@ pub(crate) struct Version {
 }
 
 impl Version {
-    /// The holders of the vbucket: the members that have every committed message.
+    /// The node processes that have every committed message of the vbucket: the ISR and the eligible leader replicas
+    /// (KIP-966).
     pub(crate) fn holders(&self) -> impl Iterator<Item = Member> {
         self.meta.isr.iter().chain(&self.meta.eligible).copied()
     }
@@ -55,7 +56,7 @@ impl Version {
     }
 }
 
-/// The control log of every cluster, by vbucket.
+/// The recorded entries of the control plane's raft log, by cluster and vbucket.
 #[derive(Default, Debug)]
 pub(crate) struct ControlLog {
     by_vbucket: BTreeMap<(ClusterNo, VBucketId), Vec<Version>>,
@@ -137,18 +138,18 @@ impl ControlLog {
         of_vbucket.map(|(key, (index, _))| (key.2.as_str(), *index))
     }
 
-    /// The entry that described a vbucket at the time `at`. `None` before the first entry.
+    /// The state of a vbucket at the time `at`, such as its leader and ISR. `None` if no state was recorded by then.
     pub(crate) fn version_at(&self, cluster: ClusterNo, vbucket: VBucketId, at: Nanos) -> Option<&Version> {
         let versions = self.versions(cluster, vbucket);
         let now = versions.partition_point(|version| version.at <= at);
         now.checked_sub(1).and_then(|now| versions.get(now))
     }
 
-    /// The start of each period in which all holders of a lineage were dead. A holder is a member that has every
-    /// committed message.
+    /// The times at which a lineage lost its last complete replica: every process that had all committed messages was
+    /// dead.
     ///
-    /// Normally, there is at most one such period. For a second one, the lineage must get a new holder after all its
-    /// holders have died. A correct control log never allows this.
+    /// Normally, this happens at most once. It happens again only if the control plane wrongly lists another replica as
+    /// complete after the loss.
     pub(crate) fn voids(&self, cluster: ClusterNo, vbucket: VBucketId, lineage: Lineage, lives: &Lives) -> Vec<Nanos> {
         let versions = self.versions(cluster, vbucket);
         let mut holders: Vec<Member> = Vec::new();
@@ -173,7 +174,8 @@ impl ControlLog {
         voids
     }
 
-    /// Whether the control log ever lists a member that has every committed message of this lineage.
+    /// Whether this lineage ever had an in-sync replica or an eligible leader replica (KIP-966), according to the
+    /// control log.
     pub(crate) fn was_held(&self, cluster: ClusterNo, vbucket: VBucketId, lineage: Lineage) -> bool {
         let mut versions = self.versions(cluster, vbucket).iter();
         versions.any(|version| version.meta.lineage == lineage && version.holders().next().is_some())
@@ -198,7 +200,7 @@ impl ControlLog {
     }
 }
 
-/// When the last of these holders died. `None` if a holder lives, or if `holders` is empty.
+/// When the last of the processes in `holders` died. `None` if one of them is still alive, or if the list is empty.
 fn last_death(holders: &[Member], cluster: ClusterNo, lives: &Lives) -> Option<Nanos> {
     let deaths: Option<Vec<Nanos>> = holders.iter().map(|member| lives.death(cluster, *member)).collect();
     deaths?.into_iter().max()

@@ -28,8 +28,8 @@ pub(crate) const MESSAGE_PARTITIONS: usize = 64;
 /// Number of partitions into which the checker divides the records about vbuckets. Several vbuckets can share a
 /// partition.
 pub(crate) const VBUCKET_PARTITIONS: usize = 32;
-/// For the records of readers, the checker splits each vbucket partition into this many parts. The reader's number
-/// selects the part.
+/// Number of subsets into which the checker divides the readers, by reader number. To limit memory, it loads the
+/// records of one subset at a time.
 pub(crate) const READER_PARTITIONS: usize = 4;
 
 #[derive(Debug)]
@@ -84,7 +84,7 @@ impl Facts {
         self.clusters_since.get(usize::from(cluster.0)).map_or(Nanos(u64::MAX), |(since, _)| *since)
     }
 
-    /// Whether a newer cluster replaced this cluster during the run.
+    /// Whether a newer cluster replaced `cluster`: another cluster id first appears in the records later than this one.
     pub(crate) fn is_replaced(&self, cluster: ClusterNo) -> bool {
         let since = self.since(cluster);
         self.clusters_since.iter().any(|(other, _)| *other > since)

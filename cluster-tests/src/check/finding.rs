@@ -93,7 +93,10 @@ impl Findings {
         Self { kept_max, by_kind: BTreeMap::new() }
     }
 
-    /// Counts a finding. Calls `words` for the details only if the finding is among the earliest of its kind so far.
+    /// Counts a violation that occurred at the time `at`. `words` builds its description.
+    ///
+    /// The report describes only the earliest `kept_max` violations of each kind. If that many earlier ones are known,
+    /// `words` is not called.
     pub(crate) fn add(&mut self, kind: Kind, at: Nanos, words: impl FnOnce() -> Finding) {
         let found = self.by_kind.entry(kind).or_default();
         found.count += 1;

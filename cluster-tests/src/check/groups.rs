@@ -2,14 +2,17 @@
 //!
 //! The rules for each committed message that matches the group's patterns, from the start of the group on:
 //! - A member gets the message, or a gap notice for it.
-//! - A member acknowledges or rejects the message.
+//! - A member settles the message: it acknowledges or rejects it.
 //!
 //! The checker judges these rules only for a *drained* group. A group is drained when its members have waited until no
 //! more messages arrived.
 //!
 //! A group may deliver a message again. For each repetition, the checker looks for the reason ([`Repeat`]). Without a
-//! reason, the repetition is a violation. The death of a coordinator counts as a reason only if some member also died
-//! or left. Living members keep their messages, and resend their latest settlements to the new coordinator.
+//! reason, the repetition is a violation.
+//!
+//! The death of a coordinator alone must cause no repetition: the members keep their messages, and resend their latest
+//! settlements to the new coordinator. So this death counts as a reason only if some member also died or left during
+//! the run.
 //!
 //! The hard case is a lost settlement: the member or the coordinator died before the coordinator stored the settlement.
 //! A death explains a repetition only within [`STORED_WITHIN`] after the settlement. After this time, the coordinator
@@ -38,16 +41,18 @@ const STORED_WITHIN: Duration = Duration::from_secs(20);
 pub enum Repeat {
     /// The member returned the message to the group with a nack.
     Returned,
-    /// The member died before the coordinator stored its settlement.
+    /// The member died, or the broker ended its call with an error. The coordinator may not have stored the message as
+    /// settled by then.
     MemberDied,
-    /// The member left the group before it settled the message.
+    /// The member left the group. The coordinator may not have stored the message as settled by then.
     MemberLeft,
     /// The member did not settle the message before the deadline.
     Deadline,
-    /// The group got another coordinator. The previous one had not stored the settlement, or the member joined the new
-    /// coordinator too late.
+    /// The group's coordinator changed between the two deliveries. The old coordinator had not stored the message as
+    /// settled, or the member rejoined too late to keep the message.
     NewCoordinator,
-    /// A node died, and the member may have been connected through this node.
+    /// A node died. Its death may have broken the member's connection before the coordinator stored the message as
+    /// settled.
     NodeDied,
     /// No record explains the repetition.
     Unexplained,
@@ -182,14 +187,15 @@ impl Judge<'_> {
         }
     }
 
-    /// Finds the reason for a repeated delivery. `settled` is the settlement of the previous delivery, if the member
-    /// had settled the message by then.
+    /// Finds the reason why a message was delivered twice: first in `before`, then in `again`. `settled` is the first
+    /// receiver's ack, nack or rejection between the two deliveries, if any.
     fn reason(&self, before: &GroupStep, settled: Option<&GroupStep>, again: &GroupStep) -> Repeat {
         if settled.is_some_and(|settled| matches!(settled.what, GroupStepKind::Settle(Decision::Nack))) {
             return Repeat::Returned;
         }
         let settled = settled.map(|settled| settled.at);
-        // Whether the coordinator may have had no stored settlement of the message at the time `at`.
+        // Whether the stored progress of the group may still show the message as unsettled at the time `at`. The
+        // coordinator needs up to `STORED_WITHIN` to store a settlement.
         let is_unstored = |at: Nanos| settled.is_none_or(|settled| at <= settled.plus(STORED_WITHIN));
         let ended = self.facts.groups.membership(before.member).and_then(|membership| membership.ended);
         match ended.filter(|(at, _)| *at <= again.at && is_unstored(*at)) {
@@ -210,8 +216,8 @@ impl Judge<'_> {
         {
             return Repeat::NewCoordinator;
         }
-        // A node's death can explain the repetition even if it came shortly before the previous delivery. The client
-        // may have received the message through that node, and passed it to the application only later.
+        // Also count nodes that died shortly before `before.at`, the time at which the application got the message. The
+        // client library may have received the message earlier, through such a node.
         let is_near = |exit: Nanos| before.at <= exit.plus(STORED_WITHIN) && exit <= again.at;
         let has_exit = self.facts.lives.exits().any(|exit| is_near(exit) && is_unstored(exit));
         if has_exit { Repeat::NodeDied } else { Repeat::Unexplained }

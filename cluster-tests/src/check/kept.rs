@@ -100,8 +100,8 @@ struct Judge<'a> {
     facts: &'a Facts,
     /// The newest lineage that any client has recorded.
     newest: Lineage,
-    /// For each lineage judged so far: the moments when all its holders were dead. A holder has every committed
-    /// message.
+    /// Caches `ControlLog::voids` for each lineage: the times at which the last process with all committed messages
+    /// died.
     voids: BTreeMap<Lineage, Vec<Nanos>>,
 }
 
@@ -143,8 +143,8 @@ impl<'a> Judge<'a> {
     }
 
     fn fate(&mut self, entry: &Entry, place: &Place) -> Fate {
-        // A dump lists the messages in one node's copy of the log. If the dump was made after the faults, the copy
-        // still holds the message, even if no reader got it.
+        // A dump lists the messages in one node's log. If a dump from after the faults lists the message, the message
+        // survived, even if no reader got it.
         let is_dumped = place.dumped.is_some_and(|dumped| dumped.since >= self.facts.healed());
         if entry.is_final || is_dumped {
             return Fate::Kept;
@@ -166,8 +166,8 @@ impl<'a> Judge<'a> {
     /// The proof that a message is gone. `None` if there is no proof.
     fn sign(&self, entry: &Entry, place: &Place) -> Option<Sign> {
         if entry.is_present {
-            // One reader got the message, so it does not matter that others skipped it. The message may still have been
-            // lost later. Only a reader of the whole log after the faults can prove that.
+            // A reader got the message, so skips and gap notices of other readers do not prove a loss. The message
+            // counts as gone only if it is missing when the whole log is read after the faults.
             return self.sign_of_finals(entry, place);
         }
         if self.told.passed.contains(place.offset) {
@@ -261,8 +261,8 @@ impl<'a> Judge<'a> {
     }
 }
 
-/// For each lineage and producer: the lowest and highest sequence number with [`Fate::Kept`]. They show whether a lost
-/// message was before, between or after the producer's surviving messages.
+/// For each lineage and producer: the lowest and highest sequence number of the surviving messages ([`Fate::Kept`]).
+/// The report says whether a lost message lies before, inside or after this range.
 type Spans = BTreeMap<(Lineage, ProducerId), (Sequence, Sequence)>;
 
 fn sign_of_final(span: &FinalSpan, entry: &Entry, place: &Place) -> Option<Sign> {
@@ -292,8 +292,8 @@ fn judge_unplaced(log: &Log<'_>, facts: &Facts, coverage: &mut Coverage, finding
     if unplaced.is_empty() || is_announced || facts.run.expect.evictions {
         return;
     }
-    // The acknowledgement as a duplicate proves that the broker stored the message. Its loss is excused only if all
-    // complete replicas of the vbucket were dead at one moment after the push.
+    // The broker acknowledged these messages as duplicates, so it had stored them. Losing one is allowed only if, at
+    // some moment after its push, every replica with all committed messages was dead.
     let lineages = facts.control.lineages(log.vbucket);
     let voids =
         lineages.into_iter().flat_map(|(cluster, it)| facts.control.voids(cluster, log.vbucket, it, &facts.lives));
@@ -355,8 +355,10 @@ fn given_up(at: Nanos, what: String, before: Origin, after: Option<Origin>) -> F
     Finding::new(Kind::UnsignalledLineageChange, at, what).with("before", before).maybe_with("after", after)
 }
 
-/// Reports a violation for each cluster that replaced an earlier one, unless the run may lose all replicas. Does
-/// nothing if the control log was recorded, because [`judge_changes`] then checks the clusters.
+/// Reports each change of the cluster id as a violation, unless the test expects the loss of all replicas.
+///
+/// This is a fallback for histories without the control log. With that log, [`judge_changes`] makes a more precise
+/// check.
 fn judge_clusters_of_clients(facts: &Facts, findings: &mut Findings) {
     if !facts.control.is_empty() || facts.run.expect.total_loss {
         return;
@@ -371,8 +373,10 @@ fn judge_clusters_of_clients(facts: &Facts, findings: &mut Findings) {
     }
 }
 
-/// Reports a violation for each vbucket that started a new lineage, unless the run may lose all replicas. Does nothing
-/// if the control log was recorded, because [`judge_changes`] then checks the lineages.
+/// Reports a change of this vbucket's lineage as a violation, unless the test expects the loss of all replicas.
+///
+/// This is a fallback for histories without the control log. With that log, [`judge_changes`] makes a more precise
+/// check.
 fn judge_changes_of_clients(log: &Log<'_>, told: &Told, facts: &Facts, findings: &mut Findings) {
     if !facts.control.is_empty() || facts.run.expect.total_loss {
         return;

@@ -27,8 +27,8 @@ pub(super) fn judge_log(log: &Log<'_>, facts: &Facts, findings: &mut Findings) {
         let mut newest: Option<(Epoch, &Entry)> = None;
         for entry in entries {
             let Some(place) = entry.place else { continue };
-            // A message's delivery can name a later epoch than its acknowledgement. Take the later epoch, because the
-            // delivery proves that this epoch had begun at this offset.
+            // Find the highest epoch that any client saw at this offset, in an acknowledgement or in a delivery. An
+            // acknowledgement with a lower epoch, at this offset or above, came from a replaced leader.
             let here = place.acked.into_iter().chain(place.seen.map(|seen| seen.epoch_max)).max();
             if here > newest.map(|(epoch, _)| epoch) {
                 newest = here.map(|epoch| (epoch, entry));

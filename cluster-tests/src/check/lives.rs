@@ -145,8 +145,8 @@ impl Lives {
     }
 }
 
-/// A change of a node's state. If a node has several changes at one moment, the variant that is declared last takes
-/// effect.
+/// A change of a node's state. A node's changes with equal timestamps apply in the order of these variants, so `Runs`
+/// wins.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Change {
     /// The process ended by itself, so the node leaves the cluster.

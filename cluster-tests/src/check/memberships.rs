@@ -28,15 +28,16 @@ pub(crate) struct Group {
     pub(crate) ack_deadline: Duration,
     /// When the first member joined.
     pub(crate) since: Nanos,
-    /// The token of the records in which the group stores its progress. The token is the hash of their key_partition.
-    /// The group's coordinator is the leader of this token's vbucket.
+    /// The hash of the key_partition under which the group stores its progress. It selects a vbucket, whose leader is
+    /// the group's coordinator.
     pub(crate) records: Token,
     /// The time of each coordinator's first delivery to a member. The key is the coordinator's epoch.
     coordinators: BTreeMap<Epoch, Nanos>,
     /// When the group was drained: the first time that a member left because no more messages arrived. `None` if no
     /// member left for this reason.
     pub(crate) drained: Option<Nanos>,
-    /// Whether a membership ended before the group ran out of messages.
+    /// Whether any member stopped early: it died, got an error from the broker, or left before the group ran out of
+    /// messages.
     pub(crate) has_lost_members: bool,
 }
 

@@ -165,8 +165,10 @@ impl Message<'_> {
     }
 }
 
-/// Writes one [`Entry`] for each log position at which the message is known. If there is none, writes one entry for the
-/// vbucket of the message's key_partition.
+/// Passes the message on to the checks of its vbucket: writes one [`Entry`] to `spools` for each offset recorded for
+/// the message.
+///
+/// A message without a recorded offset gets one entry, in the vbucket of its key_partition.
 fn hand_on(message: &Message<'_>, facts: &Facts, spools: &mut Spools) -> Result<(), CheckError> {
     let invocation = message.invoked.map(|(_, _, invocation)| invocation);
     let partition = invocation.map(|invocation| invocation.partition).unwrap_or_default();
@@ -191,8 +193,8 @@ fn hand_on(message: &Message<'_>, facts: &Facts, spools: &mut Spools) -> Result<
     if message.places.is_empty() {
         return spools.push_entry(&entry);
     }
-    // Write the acknowledged position first, so that its entry gets `is_first`. Some checks ignore all other entries,
-    // to avoid counting a message twice.
+    // A message can have several offsets. Checks that count each message once use only the entry with `is_first`. Sort
+    // the acknowledged offset to the front, so that it gets this flag.
     let mut places: Vec<&(Spot, Place)> = message.places.iter().collect();
     places.sort_by_key(|(_, place)| place.acked.is_none());
     for (spot, place) in places {

@@ -1,17 +1,17 @@
 //! Invariant I4: offsets have no holes, and no offset is used twice.
 //!
-//! Acknowledgements and deliveries state the offset of a message. Each of these is a violation:
+//! Acknowledgements and deliveries state the offset of a message. The violations are:
 //! - Two messages have one offset.
 //! - One message has two offsets.
-//! - A message is outside the offset range of its lineage (see `broky_ring::lineage`).
+//! - A message's offset is below the first offset of its lineage (see `broky_ring::lineage`).
 //! - A message of a later lineage has a lower offset than a message of an earlier one.
 //!
-//! The hard case is a hole: an offset that holds no message. The records do not show every stored message: the outcome
-//! can be unknown, and no reader may have got the message. But every stored message comes from a push.
+//! The hard case is a hole: an offset that holds no message. An offset can look empty although it holds a message. For
+//! example, the acknowledgement was lost, and no reader read that offset.
 //!
-//! So the checker counts the offsets without a known message, and the pushed messages without a known offset. If the
-//! first count is higher, some offsets must be holes. The second count can include a message several times: after a
-//! lineage is lost, the broker can store a retry again.
+//! But every stored message comes from a push. So the checker counts the offsets that look empty, and the pushed
+//! messages that could be stored there. If there are more offsets than messages, some offsets must be holes. A message
+//! can count several times: after a lineage is lost, the broker can store a retry again.
 
 use std::collections::BTreeMap;
 
@@ -50,8 +50,10 @@ pub(super) fn judge_duplicate(message: &Message<'_>, findings: &mut Findings) {
     }
 }
 
-/// Reports each offset that appears with two different messages or epochs. Also reports offsets outside the range of
-/// their lineage.
+/// Reports each offset that appears with two different messages or epochs.
+///
+/// Each lineage has its own range of offsets, above those of earlier lineages. So this also reports a message below the
+/// first offset of its lineage, or above a message of a later lineage.
 pub(super) fn judge_log(log: &Log<'_>, findings: &mut Findings) {
     for (_, entries) in log.clusters() {
         for at_offset in entries.chunk_by(|one, other| offset_of(one) == offset_of(other)) {
@@ -99,8 +101,10 @@ fn judge_offset(entries: &[Entry], findings: &mut Findings) {
     });
 }
 
-/// Whether the message was never acknowledged, and was last delivered before `by`. `by` is the time at which another
-/// message first appeared at the same offset.
+/// Whether readers seem to have got an uncommitted message that the broker later overwrote.
+///
+/// At the time `by`, another message first appeared at the offset of `entry`. The result is true if `entry` was never
+/// acknowledged, and its last delivery was before that time.
 fn was_replaced(entry: &Entry, by: Nanos) -> bool {
     entry.outcome != Outcome::Acked && entry.place.and_then(|place| place.seen).is_some_and(|seen| seen.last < by)
 }
@@ -126,8 +130,11 @@ fn judge_lineages(entries: &[Entry], findings: &mut Findings) {
     }
 }
 
-/// Reports *holes*: offsets that hold no message. An offset that looks empty may still hold a pushed message for which
-/// no offset is known. So this check reports holes only if more offsets look empty than these messages could fill.
+/// Reports *holes*: offsets that hold no message.
+///
+/// An offset that looks empty may hold a message whose acknowledgement was lost. So holes are proven only if there are
+/// too few such messages. For example, 5 empty-looking offsets and 3 such messages prove a hole, and all 5 offsets are
+/// reported.
 ///
 /// Returns whether it reported any offset. If so, [`super::signalled`] does not report these offsets again as skipped.
 pub(super) fn judge_holes(log: &Log<'_>, told: &Told, findings: &mut Findings) -> bool {
@@ -166,9 +173,11 @@ pub(super) fn judge_holes(log: &Log<'_>, told: &Told, findings: &mut Findings) -
     true
 }
 
-/// An upper bound for the extra offsets that retries occupy. After a lineage is lost, the broker stores a retried
-/// message again in the new lineage. So a message that was first pushed before its lineage began may also occupy one
-/// offset in each earlier lineage.
+/// An upper bound for the extra offsets that retried messages occupy.
+///
+/// Deduplication does not work across lineages. For example, a message in the third lineage may be a retry that the two
+/// lost lineages also stored. It counts as two extra offsets if its first push came before any message appeared in the
+/// third lineage.
 fn retried(log: &Log<'_>) -> u64 {
     let lineage = |entry: &Entry| entry.place.map(|place| (place.cluster, place.lineage));
     let lineages = log.entries.chunk_by(|one, other| lineage(one) == lineage(other));
@@ -183,7 +192,8 @@ fn retried(log: &Log<'_>) -> u64 {
     later.sum()
 }
 
-/// The offset ranges that `entries` skips within a lineage. No message is known at these offsets.
+/// The offsets that are missing between consecutive `entries` of the same lineage. For entries at 3 and 7, these are 4,
+/// 5 and 6.
 fn between(entries: &[Entry]) -> Ranges {
     let mut ranges = Ranges::default();
     let places = || entries.iter().filter_map(|entry| entry.place);

@@ -1,12 +1,17 @@
 //! Invariant I2: the messages of one key_partition keep their order.
 //!
-//! In the log, the sequences and offsets of one producer and key_partition rise together. All messages of a
-//! key_partition are in the same vbucket, because the key_partition's token selects the vbucket. [`super::walk`] checks
-//! another rule: within one session (one subscription stream), a reader gets the offsets of a vbucket in rising order.
+//! This file checks two rules:
+//! - For one producer and key_partition, a message with a higher sequence number has a higher offset.
+//! - Each message is in the vbucket that the hash of its key_partition selects.
 //!
-//! The checker judges each lineage by itself. After a lineage was lost, clients can retry its messages, and the next
-//! lineage then stores them at higher offsets than newer messages. The checker does not judge messages that were pushed
-//! without deduplication, because the broker can store a retry late.
+//! [`super::walk`] checks a third rule: within one subscription stream, a reader gets the offsets of a vbucket in
+//! rising order.
+//!
+//! The checker compares offsets only within a lineage. For example, a lineage stores messages 1 and 2, and is then
+//! lost. A retry of message 1 goes into the next lineage, at a higher offset than message 2.
+//!
+//! The first rule does not apply to messages that were pushed without deduplication, because the broker can store a
+//! retry late.
 
 use super::compact::{Entry, Spot};
 use super::facts::Facts;

@@ -94,8 +94,8 @@ impl Sessions {
         self.by_reader.iter().map(|((reader, number), session)| (*reader, *number, session))
     }
 
-    /// When and why a reader stopped reading. Follows the session `number` through all sessions that resume it, and
-    /// returns the end of the last one. `None` while that session is open.
+    /// When and why a reader stopped reading, ignoring reconnects. For example, if sessions 2 and 3 resumed session 1,
+    /// `number` 1 gives the end of session 3. `None` if the last of these sessions is still open.
     pub(crate) fn end_of_stretch(&self, reader: ReaderNo, number: SessionNumber) -> Option<(Nanos, CloseReason)> {
         let mut sessions = self.by_reader.range((reader, number)..=(reader, SessionNumber(u32::MAX)));
         let (_, first) = sessions.next()?;

@@ -1,10 +1,13 @@
 //! Invariant I6: a reader gets a gap notice for all messages that it misses.
 //!
-//! [`super::walk`] finds the offsets that readers skipped without a gap notice. This is a violation in three cases:
+//! [`super::walk`] finds the offsets that readers skipped without a gap notice. Such a skip is a violation in three
+//! cases:
 //! - A known message at these offsets matches the reader's filter.
-//! - The skipped offsets lead into another lineage.
-//! - The reader has no filter, and there are enough pushed messages with an unknown offset to fill the skipped
-//!   offsets. Otherwise the offsets are empty, which is a hole ([`super::offsets`]) and not a skip.
+//! - The reader skipped from one lineage into a later one.
+//! - No message is known at these offsets, but the reader subscribed to all messages.
+//!
+//! The last case does not apply to a vbucket in which [`super::offsets`] found empty offsets, or in which a consumer
+//! group stores its progress.
 //!
 //! A gap notice can also report too much. The notice is false if it reports messages as *lost*, and a later session
 //! still got one of these messages. A false notice is only a warning, because no reader misses a message without
@@ -29,8 +32,8 @@ const BLOCK: usize = 256;
 
 /// Checks one vbucket for false gap notices, and for offsets that readers skipped without a notice.
 ///
-/// `has_unknown` means that the vbucket has holes in its offsets, or holds a consumer group's records. Readers may
-/// rightly skip such offsets. So with `has_unknown`, the check ignores skipped offsets at which it knows no message.
+/// With `has_unknown`, readers may skip offsets for which the history shows no message. Set it if the vbucket has empty
+/// offsets, or if a consumer group stores its progress there.
 pub(super) fn judge_log(log: &Log<'_>, told: &Told, has_unknown: bool, facts: &Facts, findings: &mut Findings) {
     for (cluster, told) in &told.by_cluster {
         for pass in &told.passes {
@@ -103,8 +106,10 @@ fn judge_lost(cluster: ClusterNo, log: &Log<'_>, told: &ToldOf, facts: &Facts, f
     }
 }
 
-/// Finds the first entry in `range` that was delivered to a session opened after the time `at`. For each chunk of
-/// [`BLOCK`] entries, `latest` holds the start time of the newest session that read from the chunk.
+/// Finds the first message in `entries[range]` that a reader got through a subscription opened after the time `at`.
+///
+/// `latest` speeds up the search. It has one value per chunk of [`BLOCK`] entries: the opening time of the newest
+/// subscription that read from the chunk.
 fn served_after<'a>(
     entries: &'a [Entry],
     latest: &[Option<Nanos>],

@@ -29,8 +29,8 @@ pub(super) struct ToldOf {
     /// Offset ranges that a subscriber to all keys skipped without a gap notice. The recorded history shows no message
     /// at these offsets.
     pub(super) unknown: Vec<Pass>,
-    /// All offsets in `passes`, including the ranges that did not fit there ([`PASSES_MAX`]). Offsets that are missing
-    /// only from a *dump* (a listing of one node's log) are not included.
+    /// The offsets that readers wrongly skipped, as one set. Unlike `passes`, this set has no size limit
+    /// ([`PASSES_MAX`]). It covers real subscriptions only, whereas `passes` also covers dumps of a node's log.
     pub(super) passed: Ranges,
     /// Offset ranges that gap notices report as lost, each with the time and the record of its first notice.
     lost: BTreeMap<(Offset, Offset), (Nanos, Origin)>,

@@ -47,8 +47,8 @@ impl<'a> Log<'a> {
         })
     }
 
-    /// The number of messages that may be stored at an unknown offset of this vbucket. Excludes rejected messages, and
-    /// messages that were acknowledged with an offset.
+    /// The number of messages that may be stored in this vbucket at an offset that no acknowledgement names. Their push
+    /// has an unknown outcome, or was acknowledged without an offset.
     pub(super) fn unplaced(&self) -> u64 {
         let is_elsewhere = |entry: &&Entry| {
             let is_known = entry.place.is_some_and(|place| place.acked.is_some());

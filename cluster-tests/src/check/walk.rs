@@ -57,19 +57,21 @@ struct Walk<'a> {
     findings: &'a mut Findings,
     /// The reader's position. `None` while the position is unknown.
     stand: Option<Stand<'a>>,
-    /// A start position that the broker confirmed, if it is ahead of the reader's position. The confirmed position
-    /// takes effect at the next record that is not a gap notice.
+    /// The offset at which the broker confirmed a resumed session, if it is ahead of the reader's position. The gap
+    /// notices for the difference may still follow. So the checker moves the position there only after these notices.
     claim: Option<(Step, Offset)>,
     views: Views,
 }
 
 struct Stand<'a> {
     next: Offset,
-    /// The data for judging whether the reader catches up in time. A session that does not resume starts with new data.
+    /// The reader's progress over time, which shows whether it caught up fast enough. It continues across resumed
+    /// sessions.
     stretch: Stretch<'a>,
 }
 
-/// The last epoch and high watermark that a session got, each with its lineage.
+/// The epoch and the high watermark that a session's deliveries last reported. Each is stored with its lineage, because
+/// the checker compares values only within a lineage.
 #[derive(Default)]
 struct Views {
     epoch: Option<(Lineage, Epoch)>,

@@ -16,7 +16,7 @@ use super::unit::Hash64;
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct GroupJoin {
-    /// The name of the membership, unique within the run.
+    /// The member's name, unique within the run. A client that leaves and joins again gets a new name.
     pub member: String,
     /// The name of the group.
     pub group: String,
@@ -44,7 +44,7 @@ pub enum GroupStart {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct GroupDeliver<'a> {
-    /// The name of the membership.
+    /// The member's name, as in its `GroupJoin` record.
     #[serde(borrow)]
     pub member: Cow<'a, str>,
     /// The vbucket that the message is in.
@@ -77,7 +77,7 @@ pub struct GroupDeliver<'a> {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct GroupSettle<'a> {
-    /// The name of the membership.
+    /// The member's name, as in its `GroupJoin` record.
     #[serde(borrow)]
     pub member: Cow<'a, str>,
     /// The vbucket that the message is in.
@@ -104,7 +104,7 @@ pub enum Decision {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct GroupGap<'a> {
-    /// The name of the membership.
+    /// The member's name, as in its `GroupJoin` record.
     #[serde(borrow)]
     pub member: Cow<'a, str>,
     /// The vbucket that the offsets belong to.
@@ -121,7 +121,7 @@ pub struct GroupGap<'a> {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct GroupLeave {
-    /// The name of the membership.
+    /// The member's name, as in its `GroupJoin` record.
     pub member: String,
     /// The reason for the end of the membership.
     pub reason: LeaveReason,
@@ -131,7 +131,7 @@ pub struct GroupLeave {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum LeaveReason {
-    /// The members waited until the group had no more messages.
+    /// The member left at the end of the run, after waiting for the group's remaining messages.
     Done,
     /// The client left the group.
     Left,

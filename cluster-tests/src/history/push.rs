@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use super::unit::{Hash64, HexBytes};
 
-/// A client passes a message to its client library.
+/// A push begins: the application passes a message to the client library.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PushInvoke<'a> {
@@ -53,9 +53,9 @@ pub struct PushOk<'a> {
     /// stored the first attempt.
     #[serde(borrow, default, skip_serializing_if = "Option::is_none")]
     pub position: Option<Position<'a>>,
-    /// The leader that acknowledged the message. Present only if the client knows that the answer comes from the leader
-    /// itself, and not from a node that forwarded the push. Absent for a duplicate, because an earlier leader can have
-    /// stored the message.
+    /// The leader that acknowledged the message, if the client knows it. Absent in these cases:
+    /// - The answering node may have forwarded the push to another node.
+    /// - The message is a duplicate, so an earlier leader may have stored it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leader: Option<Member>,
 }

@@ -18,7 +18,7 @@ pub struct Subscribe {
     pub reader: String,
     /// The session's number. It is higher than the numbers of the reader's earlier sessions.
     pub session: SessionNumber,
-    /// The node that the reader connects to, if known. For a dump of a node's log, the node that holds the log.
+    /// The node that the reader connects to, if known. A reader with the role `Dump` reads this node's log directly.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
     /// Patterns for keys. The reader gets only messages whose key matches a pattern.
@@ -163,7 +163,7 @@ pub struct Gap<'a> {
     pub session: SessionNumber,
     /// The vbucket that the offsets belong to.
     pub vbucket: VBucketId,
-    /// The lineage that the gap notice names: the lost lineage, or the lineage that replaced it.
+    /// The lineage in the gap notice. After the loss of all copies, this can be the lost lineage or its successor.
     pub lineage: Lineage,
     /// The first missed offset.
     pub from: Offset,

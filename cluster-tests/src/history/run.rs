@@ -42,13 +42,17 @@ fn min_acked_default() -> u64 {
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Expectations {
-    /// Whether at least one vbucket must change its leader, because the faults target leaders.
+    /// Whether the run is valid only if at least one vbucket changes its leader. Set this when the faults target
+    /// leaders.
     pub leader_change: bool,
-    /// Whether the run may lose all copies of a vbucket. If so, the checker accepts a new lineage or cluster, provided
-    /// that readers get a gap notice. It then needs no proof that all nodes with the messages were dead.
+    /// Whether the run may lose all copies of a vbucket. If `true`, the checker accepts a new lineage or cluster,
+    /// provided that readers are notified of the loss.
+    ///
+    /// This applies only to a history without records of the control plane. With such records, the checker requires
+    /// proof that all nodes with the messages were dead.
     pub total_loss: bool,
-    /// Whether nodes may evict messages before all readers got them. If not, every missing message counts as lost, even
-    /// a message below the start of the log.
+    /// Whether nodes may evict messages before all readers got them. If `false`, the checker reports a missing message
+    /// as lost, even when an eviction explains its absence.
     pub evictions: bool,
 }
 

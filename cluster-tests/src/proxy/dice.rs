@@ -74,8 +74,8 @@ pub(super) struct ChunkDice {
 }
 
 impl ChunkDice {
-    /// `dial` is the number of earlier connections on the link. `is_back` is `true` for data that flows to the process
-    /// that opened the connection.
+    /// Seeds the random delays for one direction of a connection that `from` opened to `to`. `dial` is the number of
+    /// earlier connections on this link. `is_back` is `true` for the direction from `to` back to `from`.
     pub(super) fn new(seed: u64, from: Party, to: Party, dial: u64, is_back: bool) -> Self {
         let stream = |concern| Stream::new(seed, &[word(from), word(to), dial, u64::from(is_back), concern]);
         Self { jitter: stream(1), stall: stream(2) }

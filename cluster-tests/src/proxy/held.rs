@@ -57,7 +57,8 @@ impl Held {
         self.waiting.push_back((self.last_due, Item::Bytes(bytes)));
     }
 
-    /// Appends the end of the connection. A second end replaces the first end, because a reset can follow an EOF.
+    /// Appends an EOF or a reset. It replaces any EOF or reset that is already queued, because a reset can follow an
+    /// EOF.
     pub(super) fn end(&mut self, now: Instant, end: End, faults: &Faults) {
         if self.is_ended {
             self.waiting.retain(|(_, item)| matches!(item, Item::Bytes(_)));
@@ -67,8 +68,8 @@ impl Held {
         self.waiting.push_back((self.last_due, Item::End(end)));
     }
 
-    /// Applies changed faults to the waiting entries. Each entry keeps its due time, or gets an earlier one if the new
-    /// faults cause a shorter delay.
+    /// Shortens the wait of the queued entries after the link's faults have changed. From `now` on, no entry waits
+    /// longer than the new `delay` plus `jitter`.
     pub(super) fn retime(&mut self, now: Instant, faults: &Faults) {
         let latest = now + faults.delay + faults.jitter;
         self.waiting.iter_mut().for_each(|(due, _)| *due = latest.min(*due));

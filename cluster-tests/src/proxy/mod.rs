@@ -91,8 +91,8 @@ impl Proxy {
 
     /// Marks the node's process as ended. After this call, the proxy refuses connections to the node.
     ///
-    /// The node's open connections still deliver the last bytes of the process, and then the EOF or the reset from the
-    /// kernel. When the kernel sends neither within a moment, the proxy resets the connection.
+    /// On open connections, the proxy still forwards the last bytes of the process, and then the kernel's EOF or reset.
+    /// When neither an EOF nor a reset arrives within 100 ms, the proxy resets the connection.
     pub fn set_down(&self, node: usize) {
         self.shared.set_down(node);
     }

@@ -60,14 +60,14 @@ enum Stopped {
     Eof,
     /// The connection to the receiver must be reset.
     Reset,
-    /// The receiver is gone.
+    /// A write to the receiver failed, so its end of the connection is gone.
     ReceiverGone,
 }
 
 impl Connection {
     /// Forwards the connection until it ends.
     pub(super) async fn carry(self, mut dialler: TcpStream) {
-        // An error is harmless: it only makes the connection slower.
+        // Ignore a failure of `set_nodelay`: the connection still works, only more slowly.
         let _ = dialler.set_nodelay(true);
         let mut target = match self.dial(&dialler).await {
             Some(Ok(target)) => target,
@@ -124,15 +124,16 @@ impl Connection {
             first = &mut back => (first, back_unless_reset(first, forth).await, &self.back),
         };
         if second == Stopped::ReceiverGone {
-            // One side sent an EOF, and then a write to that side failed. The caller now resets the other side. A real
-            // reset could not cross a cut link, so wait until the link is open.
+            // Side A sent an EOF, and then a write to A failed. The caller now resets side B. A real reset could not
+            // cross a cut link, so wait until the link from A to B is open.
             opposite.until_open().await;
         }
         (first, second) == (Stopped::Eof, Stopped::Eof)
     }
 }
 
-/// Waits until the opposite direction has stopped too. Returns at once if the first direction stopped with a reset.
+/// Waits until the `other` direction of a connection stops. `first` is the reason why the first direction stopped. A
+/// reset ends both directions, so after a reset this function returns at once.
 async fn back_unless_reset(first: Stopped, other: impl Future<Output = Stopped>) -> Stopped {
     match first {
         Stopped::Reset => Stopped::Reset,
@@ -149,8 +150,8 @@ pub(super) fn reset(stream: &TcpStream) {
 struct Pump<'a> {
     link: &'a Link,
     chance: ChunkDice,
-    /// Notified when the opposite pump fails to write to the socket that this pump reads. This pump then queues a
-    /// reset.
+    /// Signals that the sender's socket is broken: the pump for the opposite direction failed to write to that socket.
+    /// This pump then queues a reset for its receiver.
     sender_broken: &'a Notify,
     receiver_broken: &'a Notify,
     sender_gone: watch::Receiver<bool>,

@@ -164,8 +164,8 @@ impl Shared {
         })
     }
 
-    /// Like the signal from [`Shared::life_of`], but it never becomes `true`. Client connections use it, because the
-    /// proxy does not track the processes of clients.
+    /// A "process has ended" signal that never becomes `true`. Client connections use it instead of
+    /// [`Shared::life_of`], because the proxy does not track the processes of clients.
     pub(super) fn immortal(&self) -> watch::Receiver<bool> {
         self.immortal.subscribe()
     }

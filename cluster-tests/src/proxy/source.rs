@@ -9,7 +9,8 @@ use std::net::SocketAddr;
 
 use tokio::sync::{mpsc, oneshot};
 
-/// Maximum number of queued requests to find a process. Further connections wait in their own tasks.
+/// Maximum number of queued requests to find the process that opened a connection. When the queue is full,
+/// `Sources::find` waits for room.
 const ASKS_MAX: usize = 1_024;
 
 /// The process that opened a connection.
@@ -45,8 +46,8 @@ struct Ask {
 }
 
 impl Sources {
-    /// `pids` returns the process ids of the nodes. The caller must run the returned future, which answers the requests
-    /// of [`Sources::find`].
+    /// Returns a handle for lookups, and a future that answers the calls of [`Sources::find`]. The caller must run this
+    /// future. `pids` returns the process ids of the nodes.
     pub(super) fn new(pids: impl Fn() -> Vec<u32> + Send + 'static) -> (Self, impl Future<Output = ()> + Send) {
         let (asks, receiver) = mpsc::channel(ASKS_MAX);
         (Self { asks }, answer(receiver, pids))

@@ -181,8 +181,8 @@ fn leader_keeps_its_followers_in_the_isr_after_a_pause() {
     let [leader, follower, _] = world.roles();
     world.push();
     world.until(PATIENCE, |world| world.ends(follower).0 == 1);
-    // The vbucket's leader pauses before its followers' acknowledgements arrive. The control plane has no raft leader,
-    // so it fences no node.
+    // Pause the vbucket's leader before its followers' acknowledgements arrive. Also take the raft leader away, so that
+    // the control plane cannot declare the paused node dead.
     let (before, end) = (world.vbucket().clone(), world.now().plus(2 * LAG_MAX));
     world.pause_node(leader);
     world.metadata.lose_leader(end);
@@ -204,7 +204,8 @@ fn copy_that_was_dropped_joins_the_isr_with_all_messages() {
     let other = Placement(target.0.iter().map(|it| if *it == node { spare } else { *it }).collect());
     world.decide(Command::Reassign { targets: vec![(VBUCKET, other)] }, follower);
     world.until(PATIENCE, |world| world.vbucket().isr.len() == 4);
-    // The follower learns of each step, but the leader learns only of the last step.
+    // Drop the follower's replica, and add it again as an empty learner. The follower gets a cluster map after each
+    // step. The leader gets only the final map, so it never sees the drop.
     world.decide(Command::Move { steps: vec![Step::Drop { vbucket: VBUCKET, node }] }, follower);
     world.metadata.apply(Command::Reassign { targets: vec![(VBUCKET, target)] });
     world.decide(Command::Move { steps: vec![Step::AddLearner { vbucket: VBUCKET, node }] }, follower);
@@ -250,7 +251,8 @@ fn distant_follower_joins_the_isr_under_constant_load() {
     };
     world.pause_node(1 - leader);
     push_until(&mut world, 1);
-    // Only the leader is in the ISR now. So each message commits at once, long before the follower acknowledges it.
+    // Only the leader is in the ISR now, so each message commits long before the follower acknowledges it. The follower
+    // therefore trails the high watermark, but must still manage to join the ISR.
     world.resume_node(1 - leader);
     push_until(&mut world, 2);
 }

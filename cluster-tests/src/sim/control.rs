@@ -66,7 +66,7 @@ impl World {
         self.catch_up(|_, to| to == Place::Node(at));
     }
 
-    /// Gives a registered process its member id, its shard and its router, and starts its timers.
+    /// Creates the shard and the router of a process that has just registered as `member`, and starts its timers.
     pub(super) fn begin(&mut self, at: usize, member: Member) {
         if self.nodes[at].process.is_some() {
             return;

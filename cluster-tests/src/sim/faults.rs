@@ -231,8 +231,8 @@ impl World {
         match self.nemesis.rng.below(4) {
             0 if self.nodes.len() < NODES_MAX => self.add_node(),
             1 => self.metadata.undrain(),
-            // The control plane considers this node dead and has evicted it, but its process still runs. Do not send
-            // `Forget`: that would lose the node's messages, and no operator would forget a living node.
+            // The control plane considers this node dead, but its process still runs. `tidy` would now remove the node
+            // for good (`Forget`), and lose its messages. No operator would do that to a running node.
             _ if self.is_evicted_alive(id) => {}
             _ => self.metadata.tidy(id),
         }

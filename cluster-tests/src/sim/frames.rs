@@ -60,9 +60,8 @@ impl World {
             }
             (Kind::Relay { relay: Some(relay), .. }, Side::Listener) => {
                 let frame = decode_to_owner(message).unwrap();
-                // A relay reads messages at this node for the subscribers of another node. The shard wakes a relay only
-                // after a poll that returned no frame. A new relay was never polled, so the shard would never wake it.
-                // Hence schedule a poll here.
+                // Schedule a poll of the relay, in case it is new. The shard reports new messages to a relay only after
+                // a poll has found none. So without a first poll, a new relay would never send anything.
                 self.schedule.after(Duration::ZERO, Event::Pump(id));
                 self.act(at, |shard, out, _| shard.handle_to_owner(relay, frame, out)).unwrap().is_ok()
             }
@@ -87,8 +86,8 @@ impl World {
         }
     }
 
-    /// Handles a frame from a leader. A replaced leader can send an invalid frame. Such a frame ends the connection,
-    /// but does not fail the run.
+    /// Passes a replication frame from a leader to the follower at node `at`. Returns false if the follower rejects the
+    /// frame, which closes the connection. The run does not fail, because a former leader can send such frames.
     fn take_block(&mut self, at: usize, inbound: InboundId, message: Bytes) -> bool {
         let frame = decode_to_follower(message).unwrap();
         self.act(at, |shard, out, now| shard.handle_to_follower(now, inbound, frame, out)).unwrap().is_ok()

@@ -27,8 +27,8 @@ const REQUEST_BYTES_MAX: usize = 4 << 20;
 const HEARTBEAT: Duration = Duration::from_millis(900 / HEARTBEAT_SLOTS as u64);
 const REGISTER: Duration = Duration::from_millis(100);
 
-/// Identifies a request, or a part of a request, that waits for an outcome. Each simulated node has only one shard, so
-/// the request waits at shard 0.
+/// Creates the ticket that the shard returns with the outcome of a push. `waits` identifies the waiting request. The
+/// ticket always names shard 0, because a simulated node has only one shard.
 pub(super) fn ticket(waits: Waits) -> Ticket {
     Ticket { home: ShardId(0), waits }
 }
@@ -57,8 +57,8 @@ impl World {
             Timer::Tick => {
                 let now = self.nodes[at].clock.shows(self.now());
                 let process = self.process(at);
-                // While the shard's links carry only pings, the shard needs fewer periodic checks (ticks), and
-                // `tick_pause` is longer.
+                // This timer fires every `TICK`. But while all followers are in sync, the shard can ask for a longer
+                // pause between ticks. So tick only when that pause has passed.
                 let due = process.ticked_at.plus(process.shard.tick_pause());
                 if now >= due {
                     process.ticked_at = now;

@@ -435,8 +435,8 @@ impl World {
         }
         let Some(to) = to else { return self.link_again(at, purpose, member) };
         let kind = match purpose {
-            // In a real cluster, each side gives the link its own number. Here the node that opens the link chooses
-            // both numbers.
+            // The leader identifies a link by a `SessionId`, and the follower by an `InboundId`. In a real cluster,
+            // each node chooses its own id. Here the leader chooses both.
             Purpose::Replicate => {
                 let inbound = InboundId((at as u64) << 32 | name);
                 Kind::Replicate { member, session: SessionId(session), inbound }

@@ -10,15 +10,15 @@ use broky_proto::id::{Token, VBucketCount, VBucketId};
 use bytes::Bytes;
 use rustc_hash::FxHasher;
 
-/// The key_partition of a group's records: this text, followed by the group's number. The keys of the records begin with
-/// the key_partition.
+/// The prefix of the key_partition under which a consumer group stores its state. For example, group 3 uses the
+/// key_partition `!system/group/g3`, and keys such as `!system/group/g3/roster`.
 pub(super) const RECORDS: &str = "!system/group/g";
 /// The key of a group's dead letters: this text, followed by the group's number.
 pub(super) const DEAD_LETTERS: &str = "dead";
 
-/// This bit of the producer's number marks a message with the stored state of a consumer group.
+/// A flag in `MessageId::producer`: the message holds the stored state of a consumer group.
 const IS_RECORD: u64 = 1 << 63;
-/// This bit of the producer's number marks a dead letter.
+/// A flag in `MessageId::producer`: the message is a dead letter.
 const IS_DEAD_LETTER: u64 = 1 << 62;
 
 /// Identifies a message by its producer and its sequence.

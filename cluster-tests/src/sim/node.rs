@@ -152,7 +152,8 @@ impl Process {
             pushed: BTreeMap::new(),
             waiting: BTreeMap::new(),
             coordinators: Coordinators::default(),
-            // Ids for links and requests are never 0. In a real node's worker, 0 means that a peer sent no id.
+            // The counter for the ids of links and requests. It skips 0, because a real node reserves 0 for streams
+            // without an id.
             next: 1,
             is_flush_due: false,
             is_notice_due: false,

@@ -19,7 +19,7 @@ pub struct Options {
     pub vbuckets: u64,
     /// The number of copies of each vbucket, 1 to 3.
     pub replicas: u64,
-    /// The number of copies that must hold a message before the message is committed.
+    /// The smallest ISR with which a leader commits messages, like Kafka's `min.insync.replicas`.
     pub min_isr: u64,
     /// The duration of the first phase, in which faults occur, in seconds.
     pub seconds: u64,
@@ -69,8 +69,8 @@ pub struct Options {
     pub total_every_ms: u64,
     /// The mean time between two periods without a leader of the control plane, in milliseconds. 0 means never.
     pub leaderless_every_ms: u64,
-    /// The mean time between two changes to the set of nodes, in milliseconds. 0 means never. Nodes join, or are
-    /// drained, evicted or forgotten.
+    /// The mean time between two changes to the set of nodes, in milliseconds. 0 means never. A change adds a node,
+    /// takes one step to remove a node, or cancels all drains.
     pub churn_every_ms: u64,
     /// The number of consumer groups, 0 to 9.
     pub groups: u64,

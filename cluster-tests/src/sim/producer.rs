@@ -41,7 +41,7 @@ struct Message {
     id: MessageId,
     key: Bytes,
     begun: Timestamp,
-    /// Whether an attempt may have stored the message.
+    /// Whether the broker may have stored the message: an earlier push of it got no answer, or the outcome `unknown`.
     is_in_doubt: bool,
 }
 
@@ -64,7 +64,9 @@ pub(super) struct Producer {
     queue: VecDeque<Message>,
     /// Requests without an answer, in order.
     sent: VecDeque<Sent>,
-    /// Whether the producer must resend uncommitted messages before it sends new ones.
+    /// Whether sending is paused, after a failed push or a new connection. The pause lasts until all requests are
+    /// answered and the time `resumes` is reached. The producer then raises its epoch, and resends failed messages
+    /// first.
     is_holding: bool,
     /// The earliest moment for the next resend.
     resumes: Timestamp,

@@ -46,7 +46,8 @@ pub(super) enum Item {
     Frame(Bytes),
     /// The side that opened the connection took a frame, so the other side may send another frame.
     Room,
-    /// The listener has sent all past messages that the dialler requested for a subscriber, and ends the connection.
+    /// Ends a connection on which a node fetches past messages for a subscriber. The serving node has sent all
+    /// requested messages.
     Done,
     Closed,
 }
@@ -91,8 +92,8 @@ pub(super) enum Kind {
 #[derive(Clone, Debug)]
 pub(super) struct End {
     pub(super) place: Place,
-    /// The restart counter of the node at this side, from the time when the connection opened. If the node's counter
-    /// differs now, the connection is dead.
+    /// The value of `World::life_of` for this side when the connection opened. A restart of the node changes that
+    /// value, so a mismatch shows that the connection is dead.
     pub(super) life: u64,
     pub(super) is_open: bool,
     /// The items in flight to this side, with their arrival times.

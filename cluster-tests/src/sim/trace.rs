@@ -1,7 +1,7 @@
 //! The trace of a run: a hash over every event and, on request, the last events as text.
 //!
-//! Formatting the events takes longer than the run itself. So the simulator formats them only when it repeats a failed
-//! run with the same seed.
+//! Formatting the events takes longer than the run itself, so it is off by default. When a run fails, the simulator
+//! repeats it with the same seed and with formatting on.
 
 use std::collections::VecDeque;
 
@@ -29,7 +29,7 @@ impl Trace {
         }
     }
 
-    /// Keeps a text about the current event, if the caller of the simulator requested texts.
+    /// Adds a line of text to the trace, which keeps the last `kept` lines. If `kept` is 0, does not call `words`.
     pub(super) fn say(&mut self, now: Timestamp, words: impl FnOnce() -> String) {
         if self.kept == 0 {
             return;

@@ -25,10 +25,12 @@ use super::schedule::Schedule;
 use super::streams::{Side, StreamId, Streams};
 use super::trace::Trace;
 
-/// The start time of a run. The start is a day after zero, so that times before the start are valid.
+/// The virtual time at which a run starts: one day, in nanoseconds. Timestamps are unsigned, so a start at zero would
+/// leave no room for earlier times.
 const START: Timestamp = Timestamp(86_400_000_000_000);
 
-/// A scheduled event. The fields `usize, u64` identify a process: the index of its node, and [`World::life_of`].
+/// A scheduled event. In variants that begin with `usize, u64`, these two fields identify a process. They are the index
+/// of its node, and the node's restart counter ([`World::life_of`]).
 #[derive(Clone, Debug)]
 pub(super) enum Event {
     /// A frame or a signal, such as a close, may have arrived at this side of a connection.
@@ -43,7 +45,7 @@ pub(super) enum Event {
     Node(usize, u64, Timer),
     /// A node gets changes to its cluster map.
     News(usize, u64, Arc<MapDiff>),
-    /// A node gets its member id.
+    /// A process learns that the control plane has registered it, and gets its node id and incarnation.
     Registered(usize, u64, Member),
     /// The control plane gets a message from a node.
     Told(usize, u64, Message),
@@ -99,7 +101,7 @@ pub(super) struct World {
     pub(super) failure: Option<Failure>,
     /// Whether the run ends as soon as one of the simulator's checks fails.
     pub(super) is_ruled: bool,
-    /// Present if the run records a history.
+    /// Records the history of the run for the history checker. `None` if recording is off.
     pub(super) recorder: Option<Recorder>,
     /// Random numbers for nodes.
     pub(super) rng: Rng,
@@ -247,8 +249,9 @@ impl World {
         self.record_decisions();
     }
 
-    /// Whether a node can handle an event now. `life` is the number of the process that the event is for. A paused node
-    /// keeps the event for later.
+    /// Whether node `at` can handle an event now. False if the event's process has ended: the node is down, or its
+    /// restart counter differs from `life`. Also false while the node is paused; the event that `again` returns then
+    /// runs after the pause.
     fn is_for(&mut self, at: usize, life: u64, again: impl FnOnce() -> Event) -> bool {
         let Some(node) = self.nodes.get_mut(at).filter(|node| node.is_running && node.life == life) else {
             return false;

@@ -13,8 +13,8 @@ pub(super) struct Place {
     pub(super) client: SocketAddr,
     pub(super) peer: SocketAddr,
     pub(super) admin: SocketAddr,
-    /// With a proxy: the IP address at which clients and other nodes reach the node, on the same ports. `None` without
-    /// a proxy.
+    /// The IP address at which the fault proxy listens for this node, with the node's own port numbers. Clients and
+    /// other nodes connect there. `None` without a proxy.
     pub(super) advertised: Option<IpAddr>,
 }
 
@@ -29,8 +29,8 @@ pub struct SupervisedNode {
     pub peer: SocketAddr,
     /// Address of the admin HTTP interface.
     pub admin: SocketAddr,
-    /// With a proxy: the IP address at which clients and other nodes reach the node, on the same ports. `None` without
-    /// a proxy.
+    /// The IP address at which the fault proxy listens for this node, with the node's own port numbers. Clients and
+    /// other nodes connect there. `None` without a proxy.
     pub(super) advertised: Option<IpAddr>,
     /// Peer addresses for the option `--join`. The node contacts these addresses at its start to find the cluster.
     pub(super) join: Vec<SocketAddr>,

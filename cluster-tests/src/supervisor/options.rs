@@ -16,8 +16,8 @@ pub enum Host {
     Containers {
         /// The Docker engine.
         engine: Engine,
-        /// Path of a statically linked `broky` in `target/static`. The build of the image has no access to other
-        /// folders.
+        /// Path of a statically linked `broky`. It must be in `target/static`, because `.dockerignore` hides the rest
+        /// of `target` from the image build.
         binary: PathBuf,
     },
 }

@@ -27,8 +27,10 @@ pub(super) struct Processes {
 }
 
 impl Processes {
+    /// Starts the fault proxy if `options` has a `proxy_seed`. Starts no node yet.
+    ///
     /// # Panics
-    /// When called outside of a tokio runtime, if there is a proxy.
+    /// When it starts the proxy outside of a tokio runtime.
     pub(super) fn new(binary: PathBuf, options: ClusterOptions) -> Self {
         let proxy = options.proxy_seed.map(Proxy::start);
         Self { binary, options, ports: Ports::of_this_process(), proxy }
@@ -36,8 +38,8 @@ impl Processes {
 
     fn arguments(&self, node: &SupervisedNode, audit: &Path) -> Vec<String> {
         let join: Vec<_> = node.join.iter().map(SocketAddr::to_string).collect();
-        // Turn off the event messages that nodes push themselves. No producer has pushed these messages, so the checker
-        // would report their offsets as a violation.
+        // By default, nodes push messages about cluster events. Turn that off: the history checker knows only the
+        // messages of the test's producers, and would report the extra offsets as a violation.
         let mut arguments = vec!["serve".to_owned(), "--events=false".to_owned()];
         let mut flag = |name: &str, value: String| arguments.extend([name.to_owned(), value]);
         flag("--name", node.name.clone());

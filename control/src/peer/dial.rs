@@ -40,7 +40,8 @@ pub enum DialError {
     /// is gone. For example, the name of a running container stops resolving when the container loses its network.
     #[error(transparent)]
     Io(io::Error),
-    /// One of the two nodes rejects the other's certificate, or only this node uses TLS. The process lives.
+    /// TLS failed: one node rejects the other's certificate, or the peer does not use TLS. The peer has answered, so it
+    /// is alive.
     #[error("TLS: {0}")]
     Tls(io::Error),
     /// The HTTP/2 handshake with the peer failed.
@@ -137,7 +138,8 @@ pub(crate) async fn dial_through(
     tls: Option<&NodeTls>,
 ) -> Option<Link> {
     let dialling = async {
-        // The inner TLS session ends at the peer. The process at `via` forwards its bytes, but cannot decrypt them.
+        // With TLS, a second session to the peer runs inside the session to `via`. So the process at `via` cannot
+        // decrypt the bytes that it forwards.
         let mut stream = encrypt(greet(via, detour, tls).await?, tls).await?;
         greet_over(&mut stream, hello).await?;
         begin(stream).await

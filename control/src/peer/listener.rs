@@ -73,7 +73,7 @@ impl Default for PeerStats {
 /// A connection that carries data between the shards of two nodes.
 #[derive(Debug)]
 pub struct DataConnection {
-    /// The control thread has read the hello from this stream, and nothing else.
+    /// The connection's byte stream. The control thread has already read `hello` from it, but no later bytes.
     pub stream: Detached,
     /// The first message of the connection. It identifies the dialling process and the process that it wants to reach.
     pub hello: Hello,
@@ -89,7 +89,7 @@ pub(crate) trait Gate: Send + Sync + 'static {
     /// Answers the raft leader's one-byte heartbeats ([`Purpose::Pulse`]) until the connection ends.
     fn answer_pulses(self: Arc<Self>, stream: Stream) -> impl Future<Output = ()> + Send;
 
-    /// The peer address of a process of the cluster.
+    /// The address of `member`'s peer port. `None` if this incarnation is not in the cluster map.
     fn place_of(&self, member: Member) -> Option<String>;
 }
 
@@ -158,8 +158,8 @@ async fn greet(
     gate: &impl Gate,
     stats: &PeerStats,
 ) -> Option<(Stream, Hello)> {
-    // A second handle to the socket, because `greeting` takes the first. With it, this node can still answer the peer
-    // after `greeting` is cancelled.
+    // Duplicate the socket, because the `greeting` future consumes it. When a full port cancels that future, this node
+    // still needs a socket to answer `Busy`.
     let spare = socket.as_fd().try_clone_to_owned();
     let greeting = async {
         let has_begun_tls = begins_with_tls(&socket).await?;

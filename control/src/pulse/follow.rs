@@ -59,8 +59,9 @@ async fn exchange(shared: &Arc<Shared>, group: &Group, offer: &Offer, stream: &m
         }
         return Err(io::ErrorKind::TimedOut.into());
     };
-    // The pulse's byte is the time in milliseconds that the leader waited for the answers of all followers. So the
-    // leader still had a quorum at `answered` minus that time.
+    // The pulse's byte is the duration of the previous round in milliseconds: from the leader's send until the last
+    // follower's answer. All followers answered within that round, this one at `answered`. So the leader still had a
+    // quorum at `answered` minus that duration.
     group.note_answer(answered, u64::from(pulse?), offer.map);
     group.note_led();
     Ok(Instant::now())

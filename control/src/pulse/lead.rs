@@ -20,7 +20,7 @@ use crate::timing;
 /// The raft leader begins to send pulses only after its vote, log and cluster map have been unchanged for this long.
 const STABLE: Duration = Duration::from_secs(1);
 /// The longest pause before the raft leader tries quiet mode again. The pause doubles each time that an attempt fails
-/// early.
+/// within `PAUSE_MAX` of its start.
 const PAUSE_MAX: Duration = Duration::from_secs(16);
 
 /// The leader's connection for pulses to one node.

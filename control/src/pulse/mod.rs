@@ -3,15 +3,17 @@
 //! Raft's heartbeats, the members' heartbeats and gossip are gRPC calls. In a stable cluster they only repeat that
 //! nothing has changed, and they cost most of an idle node's CPU time. A *pulse* says the same in one byte.
 //!
-//! When every node is alive and has the whole log, the raft leader opens a plain connection to each node and sends an
-//! [`Offer`]. Then it sends pulses, and each node answers them. Meanwhile all nodes are in quiet mode
-//! ([`super::quiet`]).
+//! When every node is alive and has the whole log, the raft leader opens a connection without gRPC to each node. The
+//! leader first sends its raft state ([`Offer`]). Then it sends pulses, and each node answers them. Meanwhile all nodes
+//! are in quiet mode ([`super::quiet`]).
 //!
-//! **Invariant:** pulses decide nothing. A late pulse or answer, a broken connection, a log entry or an election only
-//! ends quiet mode. The usual heartbeats then resume at once, and their timeouts run from the last pulse.
+//! **Invariant:** pulses never change the cluster state. A late pulse or answer only ends quiet mode. So does a broken
+//! connection, a new log entry or an election. The usual heartbeats then resume at once, and their timeouts run from
+//! the last pulse.
 //!
-//! The leader sends a pulse only when all nodes have answered the previous one. So each pulse proves to its receiver
-//! that a leader with a quorum got the receiver's previous answer. [`super::contact`] needs that proof.
+//! The leader sends a pulse only when all nodes have answered the previous one. So a pulse proves to a follower that
+//! its previous answer reached a leader with a quorum. After the loss of a majority, [`super::contact`] uses that proof
+//! to decide whether the follower's state is up to date.
 //!
 //! Source: the quiescence of raft groups in CockroachDB and TiKV.
 

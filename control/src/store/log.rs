@@ -153,8 +153,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn truncate(&mut self, since: LogId) -> Result<(), StorageError> {
-        // Increment the counter before raft fails the proposals of the deleted entries. A proposer that sees the new
-        // value reports an unknown outcome, because another voter may still commit the deleted entry.
+        // Raft will fail the proposals of the deleted entries, although another voter may still commit these entries.
+        // Increment the counter first, so that each proposer sees the truncation and reports an unknown outcome.
         self.truncations.fetch_add(1, Ordering::Relaxed);
         let truncated = self.store.write_aside(Durability::Immediate, move |write| {
             Ok(write.open_table(LOG)?.retain_in(since.index.., |_, _| false)?)

@@ -81,8 +81,8 @@ impl Replicated {
         (inner.machine.clone(), inner.applied)
     }
 
-    /// The newest cluster map, with a notification after each change. Receivers get the map itself and not the log
-    /// entry that has changed it. So it makes no difference whether entries or a snapshot have changed the map.
+    /// Subscribes to the cluster map. The receiver always sees the whole newest map, whether a log entry or a snapshot
+    /// has changed it.
     pub(crate) fn map(&self) -> watch::Receiver<Arc<ClusterMap>> {
         self.map.subscribe()
     }

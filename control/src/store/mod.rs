@@ -67,8 +67,8 @@ impl Header {
     }
 }
 
-/// Why a data directory or a database in it cannot be used. [`is_disk`](Self::is_disk) says whether a later start can
-/// succeed without a change of settings or files.
+/// Why a data directory or a database in it cannot be used. [`is_disk`](Self::is_disk) distinguishes a full or failing
+/// disk from errors that need a change of settings or files.
 #[derive(Debug, Error)]
 pub(crate) enum StoreError {
     /// The directory or a file in it is not accessible, or the disk is full. Correct the cause, and start the node

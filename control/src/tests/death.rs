@@ -51,7 +51,8 @@ fn process_that_was_started_in_the_raft_leaders_place_is_not_taken_for_it() {
     let group = shared.groups.joined().unwrap();
     let (_, leader) = group.leader().unwrap();
     drop(instances);
-    // A new process listens on the dead leader's address. The process knows no other node, and answers at once.
+    // Start a new process on the dead leader's address. Its `join` address is unused, so it stays outside the cluster,
+    // but it answers connections at once.
     let mut spec = specs[first].clone();
     spec.config.join = vec![free_address().to_string()];
     let _stranger = spec.start();
@@ -93,8 +94,8 @@ fn paused_raft_leader_is_replaced_and_returns_as_a_follower() {
         println!("elected after {elected:?}, fenced after {fenced:?}");
         until("it is back", || paused.map().is_alive(me).then_some(()));
         assert_eq!(paused.ended(), None);
-        // Return the time from the election until the old leader was fenced. If the two steps together took 3 s or
-        // more, return their sum instead, so that `until_in_time` repeats the attempt.
+        // Check two limits. The fencing must follow the election within `timing::SILENCE`, and both together must take
+        // less than 3 s. Returning a total of 3 s or more makes `until_in_time` repeat the attempt.
         if fenced < Duration::from_secs(3) { fenced - elected } else { fenced }
     });
 }

@@ -110,8 +110,8 @@ fn two_survivors_of_five_re_found_once() {
         instances.extend(dead.iter().map(Spec::start));
         assert_eq!(until_formed(&instances), cluster);
         until_settled(&instances);
-        // A vbucket keeps its lineage if a surviving node held a replica of it. In this test, restarted nodes stay
-        // empty. So in the second round, all survivors may be empty, and every lineage may change.
+        // A vbucket keeps its lineage if a surviving node held a replica of it. This test copies no replicas to
+        // restarted nodes. Both survivors of the second round may be such nodes, and then every lineage changes.
         let now = lineages(&instances[0]);
         let is_kept = now.iter().zip(&before).any(|(now, before)| now == before);
         assert!(is_kept || is_second, "{before:?} {now:?}");

@@ -113,8 +113,9 @@ impl Delivery {
     /// Restarts this node's log of a vbucket at `next`, because the leader no longer has the messages before this
     /// offset.
     pub fn skip_to(&mut self, vbucket: VBucketId, next: Offset, wake: &mut Vec<SubscriptionId>) {
-        // Replace the log with an empty one, so that it has no hole before `next`. A gap note alone is not enough:
-        // subscriptions that replay old messages ignore earlier gap notes, and would skip the hole silently.
+        // Replace the log with an empty one that starts at `next`. Keeping the old messages would leave a hole in the
+        // log. A later subscription that replays the log would skip this hole silently, because it ignores gap notes
+        // from before it opened.
         let log = self.feeds.view(vbucket).log().anew_at(next);
         self.replace_log(vbucket, log, GapReason::Evicted, wake);
     }

@@ -54,8 +54,8 @@ struct Fresh {
     /// Placeholder bytes for the gRPC prefix, followed by the encoded delivery.
     framed: Vec<u8>,
     expired: u64,
-    /// For each vbucket with an expired log message: the offset after that vbucket's last message in the original
-    /// delivery.
+    /// The client's next offset after this delivery, for each vbucket in which a message has expired. Retained values
+    /// do not count.
     passed: BTreeMap<VBucketId, Offset>,
 }
 

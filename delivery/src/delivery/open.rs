@@ -19,13 +19,14 @@ use crate::subscription::{Position, Resuming, Subscription, SubscriptionId};
 
 impl Delivery {
     /// Opens a subscription. The first frame confirms the subscription, and carries its start offset in each vbucket.
-    /// The node sends this frame when it can serve every vbucket that may hold matching messages
+    /// The subscription waits for this frame until the node can serve every vbucket that may hold matching messages
     /// ([`Delivery::has_begun`]).
     ///
     /// # Errors
-    /// The node cannot serve the request, and the refusal says why. No subscription was opened. While the vbuckets are
-    /// not readable, the node cannot check the start position, and returns `Ok`. If the check fails later,
-    /// [`Delivery::poll`] returns the refusal.
+    /// The node rejects the request, and opens no subscription. The refusal says why.
+    ///
+    /// If the subscription has to wait, this call returns `Ok` without checking the start position. If that position
+    /// later proves invalid, [`Delivery::poll`] returns the refusal.
     pub fn open(&mut self, open: &v1::Open) -> Result<SubscriptionId, Refusal> {
         let key = validate(open, self.readers.len())?;
         let id = self.insert(key, open, true);
@@ -53,8 +54,8 @@ impl Delivery {
         let (mut gaps, mut cursors) = (Vec::new(), Vec::new());
         for (vbucket, range) in ranges {
             let view = self.feeds.view(*vbucket);
-            // With `is_latest`, the subscriber wants the retained values below `range.to`. This node has them only when
-            // its log has reached `range.to`.
+            // With `is_latest`, the subscriber wants the retained values from before offset `range.to`. While this
+            // node's log ends before that offset, some of these values may be missing.
             let lacks_values = range.is_latest && view.seen().end() < range.to;
             if !view.is_ready() || !view.is_whole() || view.is_relayed() || lacks_values {
                 let reason = format!("vbucket {vbucket} is not in sync at this node");
@@ -69,7 +70,8 @@ impl Delivery {
             (*from.at_mut(*vbucket), *to.at_mut(*vbucket)) = (first, range.to);
         }
         for gap in &mut gaps {
-            // Cut the gap at the requested end. The subscriber's node learns of later gaps from the relay.
+            // End the gap at the end of the requested range. The requesting node gets all later offsets, and their
+            // gaps, on its relay stream.
             gap.to = gap.to.min(to.at(vbucket_of(gap)).0);
         }
         let id = self.insert(key, &v1::Open::default(), false);
@@ -127,7 +129,7 @@ impl Delivery {
             }
         };
         if !open.until.is_empty() {
-            // The subscription does not read vbuckets that `until` does not name.
+            // Read only the vbuckets that `until` names. All others get the end offset zero.
             let mut to = self.feeds.per_vbucket(|_| Offset::ZERO);
             for cursor in &open.until {
                 *to.at_mut(self.feeds.vbucket(cursor.vbucket)?) = Offset(cursor.offset);
@@ -176,7 +178,8 @@ impl Delivery {
     ) {
         let Some(subscription) = self.readers.get_mut(id) else { return };
         subscription.positions = positions;
-        // A subscription with end offsets is done at once if no feed has a block to read or to wait for.
+        // A subscription with end offsets (`to`) may have nothing to read before these offsets. Then it is done at
+        // once.
         subscription.is_done = resuming.as_ref().is_some_and(|resuming| resuming.to.is_some() && resuming.is_over());
         subscription.resuming = resuming.filter(|resuming| !resuming.is_over());
         subscription.confirmation = first;

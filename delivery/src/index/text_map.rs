@@ -18,7 +18,8 @@ pub(super) trait Slot: Default {
 /// A hash table that maps each byte string to a [`Slot`], which is a collection of values.
 #[derive(Debug)]
 pub(super) struct TextMap<T> {
-    /// The arbitrary order of this hash table affects no result, because only `check_invariants` iterates over it.
+    /// The values of each stored text. Only `check_invariants` iterates over this table, so its arbitrary order affects
+    /// no result.
     slots: FxHashMap<Box<[u8]>, T>,
     lengths: Vec<LengthCount>,
 }
@@ -35,7 +36,8 @@ impl<T: Slot> TextMap<T> {
         self.slots.get(text)
     }
 
-    /// The values under each suffix of `text`, shortest suffix first, each with the text before the suffix.
+    /// Finds the stored texts that are a suffix of `text`, shortest first. Yields the values of each, and the part of
+    /// `text` before that suffix.
     pub(super) fn suffixes_of<'a>(&'a self, text: &'a [u8]) -> impl Iterator<Item = (&'a T, &'a [u8])> {
         self.lengths_within(text).filter_map(|length| {
             let (rest, suffix) = text.split_at_checked(text.len() - length)?;

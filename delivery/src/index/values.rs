@@ -71,8 +71,8 @@ impl<'a, V: Copy + Ord> Hits<'a, V> {
     pub(super) fn add(&mut self, values: &Values<V>) {
         let count = values.0.len();
         self.out.extend_from_slice(&values.0);
-        // Keep a long list at the front, because `finish` sorts only the values after it. Replace that list only with
-        // one at least twice as long, so that `rotate_right` runs only O(log n) times.
+        // `finish` need not sort the first list in the result, so a long list should come first. Move the new list to
+        // the front only if it is at least twice as long as the list there. This limits the moves to O(log n).
         if count / 2 >= self.sorted.max(1) || self.sorted == 0 {
             self.sorted = count;
             self.found().rotate_right(count);

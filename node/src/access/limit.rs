@@ -18,8 +18,8 @@ use std::time::{Duration, Instant};
 use broky_proto::units::parse_bytes;
 use toml::Value;
 
-/// A user may get this far ahead of its allowed rate before the node delays it. Such bursts are allowed because timers
-/// are too coarse to delay each small request.
+/// The burst that a user may push without delay, as a time at the allowed rate. At 10 MiB/s, 100 ms allow 1 MiB. Bursts
+/// are necessary because timers are too coarse to delay each small request.
 const AHEAD_MAX: Duration = Duration::from_millis(100);
 /// The longest time for which the rate limit delays a push request. It must stay below 3 s, because the Rust client
 /// disconnects after 3 s without an answer.

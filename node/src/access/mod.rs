@@ -51,7 +51,8 @@ pub(crate) enum Credential {
 #[derive(Debug)]
 pub struct Access {
     file: Option<PathBuf>,
-    /// The result of [`version_of`] for the access file, taken just before the first read of the file.
+    /// The metadata of the access file ([`version_of`]), taken just before the node first read the file. `keep_fresh`
+    /// compares it with the current metadata to detect the first change.
     first_version: Option<[i128; 4]>,
     rules: RwLock<(u64, Arc<Rules>)>,
     /// The number of rejected calls: without an identity, or with a wrong one.
@@ -91,9 +92,11 @@ impl Access {
         }
     }
 
-    /// The credentials of a call. `certificate` is the name in the client's certificate. Without an access file, no
-    /// user has a token, so the node ignores tokens. The node always ignores an `authorization` header that is not
-    /// `Bearer`, because the header may be meant for a proxy.
+    /// Returns the credentials of a call: its bearer token, or else `certificate`, the name in the client's
+    /// certificate.
+    ///
+    /// A node without an access file ignores tokens, because only that file defines them. Every node ignores
+    /// `authorization` headers with a scheme other than `Bearer`, because they may be meant for a proxy.
     pub(crate) fn credential(&self, is_encrypted: bool, certificate: Option<&str>, headers: &HeaderMap) -> Credential {
         let authorization = headers.get(header::AUTHORIZATION).filter(|_| self.file.is_some());
         if let Some(token) = authorization.and_then(|value| bearer_token(value.as_bytes())) {

@@ -60,8 +60,8 @@ impl Permission {
         if !has_wildcard {
             return literal.starts_with(INBOX) || self.allows(&literal);
         }
-        // A pattern with a wildcard needs a permission even for reply keys, because it would match the replies to other
-        // users.
+        // Any user may subscribe to one exact reply key. But a wildcard such as `!system/inbox/*` needs a permission,
+        // because it also matches the replies to other users.
         self.0.iter().any(|entry| matches!(entry, Entry::Prefix(prefix) if covers(prefix, &literal)))
     }
 }

@@ -267,8 +267,9 @@ impl Rules {
         Ok(rules)
     }
 
-    /// The [`Meter`] that counts a user's connections and pushed bytes. `table` is the name of the user's TOML table.
-    /// `None` when the user has no limit.
+    /// Returns the [`Meter`] that counts a user's connections and pushed bytes, or `None` if the user has no limit.
+    /// `table` names the user's section of the access file, such as `users.alice`. If the limit is unchanged, reuses
+    /// the meter from `earlier`, the rules before the reload.
     fn meter(&mut self, table: &str, entry: &Entry, earlier: &Self) -> Result<Option<Arc<Meter>>, String> {
         let Some(limit) = &entry.limit else { return Ok(None) };
         let limit = Limit::parse(limit).map_err(|error| format!("{table}: {error}"))?;

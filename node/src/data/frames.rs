@@ -101,8 +101,8 @@ impl FrameQueue {
     }
 }
 
-/// The HTTP body that carries frames to another node. Only `Queue` holds finished frames. The other variants produce a
-/// frame when the transport has room for it.
+/// The HTTP body that carries frames to another node. The variant `Queue` sends frames that the worker has queued in
+/// advance. The other variants create each frame only when the transport can send it.
 pub(crate) enum Frames {
     Queue(FrameQueue),
     Relay(Box<RelayBody>),

@@ -18,8 +18,9 @@ use super::Method;
 pub(super) const KEEP_ALIVE: Duration = Duration::from_secs(1);
 /// When a ping has no answer for this long, the link ends.
 pub(super) const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Interval and timeout of the pings that the accepting node sends. When a ping times out, the node closes the link,
-/// and drops pushes that are still in transit. The sending node has most likely stopped waiting for their outcome.
+/// Interval and timeout of the pings that a node sends on connections that other nodes opened. When a ping times out,
+/// the node closes the connection, and so drops forwarded pushes that are still in transit. By then, the forwarding
+/// node has most likely stopped waiting for their outcome.
 pub(super) const SERVED_KEEP_ALIVE: Duration = Duration::from_secs(2);
 pub(super) const SERVED_KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// On a replication link, the interval and the timeout of HTTP/2 pings are longer by this time.
@@ -27,8 +28,8 @@ const REPLICATION_DELAY: Duration = Duration::from_secs(30);
 
 /// The timer for the pings of one connection. On a replication link, it adds [`REPLICATION_DELAY`] to each deadline.
 ///
-/// Configuring a longer ping interval in hyper does not work. hyper needs the interval before the first request shows
-/// whether the link is for replication.
+/// hyper's own ping settings cannot do this, because they are fixed when the connection opens. The accepting node
+/// learns only later, from the first request, whether the link is for replication.
 #[derive(Clone, Default)]
 pub(super) struct PingTimer {
     is_replication: Arc<AtomicBool>,

@@ -43,8 +43,8 @@ impl Method {
     fn window(self) -> u32 {
         match self {
             Self::Replicate | Self::Forward | Self::Relay => STREAM_WINDOW_BYTES,
-            // Many history and consumer streams may be open, and their readers may be slow. So each stream may hold
-            // only little unread data.
+            // Use a small window to limit the memory for unread data. Many of these streams may be open at once, and
+            // their readers may be slow.
             Self::History | Self::Consume => HISTORY_WINDOW_BYTES,
         }
     }

@@ -14,8 +14,10 @@ use super::status::{ok_trailers, refusal_trailers};
 use super::subscribe::Subscribe;
 use super::topology::Topology;
 
-/// A response body. The `poll_next` of a streaming call returns gRPC messages with their prefixes. An error or `None`
-/// ends the call: this body then drops the stream, and sends the trailers.
+/// The response body of a client's call.
+///
+/// Each streaming variant has a method `poll_next`, which returns gRPC messages with their length prefixes. When that
+/// method returns an error or `None`, the body drops the stream and ends the call with trailers.
 pub(crate) enum ServerBody {
     /// No body: the headers hold the whole answer, or the call has ended.
     Empty,

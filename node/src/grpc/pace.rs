@@ -19,7 +19,7 @@ use crate::access::{Meter, User};
 /// The requests of a push call, delayed when the user exceeds its rate limit.
 pub(crate) struct PacedMessages {
     messages: Messages,
-    /// `None` when the user has no rate limit.
+    /// The user's rate limiter, and this call's current wait. `None` when the user has no rate limit.
     pace: Option<Pace>,
 }
 

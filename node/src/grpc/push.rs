@@ -98,9 +98,11 @@ impl PushStream {
         Poll::Pending
     }
 
-    /// Whether to read the next request. A stream without requests in flight may read even when the worker is at its
-    /// limit of waiting bytes. If such a stream paused, it would never resume: only the outcome of one of its own
-    /// requests wakes a paused stream.
+    /// Whether the stream may read its next request. Checks two kinds of limits for requests in flight: the stream's
+    /// own, and the byte limit of the whole worker.
+    ///
+    /// A stream with no request in flight ignores the worker's limit. Only the outcome of its own request wakes a
+    /// paused stream, so such a stream would never resume.
     fn has_room(&self) -> bool {
         let is_short = self.in_flight.len() < IN_FLIGHT_MAX && self.in_flight_bytes < IN_FLIGHT_BYTES_MAX;
         is_short && (self.in_flight.is_empty() || self.worker.pushes.bytes.may_read())

@@ -31,7 +31,8 @@ pub(crate) struct Messages {
     too_large: ErrorCode,
     /// The call's `grpc-encoding` header, which names its compression.
     encoding: Option<HeaderValue>,
-    /// The buffered bytes that this body has added to the worker's counter `Clients::incomplete`.
+    /// Number of buffered bytes of a partly received message. The worker's total, `Clients::incomplete`, includes this
+    /// number.
     buffered: usize,
     /// Expires when a message has been incomplete for too long. `None` while no message is incomplete.
     deadline: Option<Pin<Box<Sleep>>>,

@@ -78,7 +78,8 @@ impl ClientService {
     }
 }
 
-/// Health checks need no token or certificate, because load balancers often have neither.
+/// The path prefix of gRPC health checks. These calls need no token or certificate, because load balancers often have
+/// neither.
 const HEALTH: &str = "/grpc.health.v1.Health/";
 
 fn ready(response: Response<ServerBody>) -> Pin<Box<dyn Future<Output = Result<Response<ServerBody>, Infallible>>>> {

@@ -18,11 +18,15 @@ use std::rc::Rc;
 use broky_proto::frame;
 use bytes::Bytes;
 
-/// Small frames are padded to this size. Each unread frame then adds only 1 to h2's penalty (see the module header).
-/// More padding would be slower, because h2 writes each longer frame with a separate system call.
+/// Small frames are padded to this size. The client's HTTP/2 library, h2, counts a penalty of 256 - n for each unread
+/// frame of n < 256 bytes. A padded frame thus costs only 1. More padding would be slower, because h2 writes each
+/// longer frame with a separate system call.
 const FILLED_BYTES: usize = 255;
-/// A connection sends small frames unpadded until that has saved this many bytes in total. The saved bytes roughly
-/// equal the penalty that the client's h2 counts. h2 may close the connection at twice this number.
+/// Total bytes of padding that a connection may omit before it starts to pad small frames. For example, an unpadded
+/// frame of 55 bytes uses 200.
+///
+/// The client's HTTP/2 library, h2, keeps about the same count for unread frames. It may close the connection when its
+/// count reaches twice this number.
 const ALLOWANCE_BYTES: usize = 12_800;
 
 /// Pads the small frames of one connection, after the connection has used up [`ALLOWANCE_BYTES`].

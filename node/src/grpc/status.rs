@@ -13,8 +13,8 @@ const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
 /// requires this header when a server rejects a compression. The node may reject a message after it has sent the
 /// response headers, so every response has this header.
 const ACCEPTED_ENCODINGS: HeaderValue = HeaderValue::from_static("identity");
-/// The start of the error text for an invalid compression flag. An example is a compressed message in a call without
-/// `grpc-encoding`.
+/// The start of the error text for a message with an invalid compression flag. For example, the flag "compressed" is
+/// invalid in a call without `grpc-encoding`. `refusal_trailers` recognises the error by this text.
 const BAD_COMPRESSION_FLAG: &str = "compression flag";
 
 /// The trailers of a successful call.

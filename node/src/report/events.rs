@@ -112,8 +112,9 @@ impl Event {
 pub(crate) fn between(old: &ClusterMap, new: &ClusterMap) -> Vec<Event> {
     let mut events = Vec::new();
     let time = unix_seconds();
-    // An event needs the same id on all nodes, but each node can skip different map versions. So the id uses a version
-    // of the changed node or vbuckets, not the version of `new`.
+    // An event needs the same id on all nodes. The version of `new` is unsuitable, because nodes skip maps and so first
+    // see a change in different maps. Instead, `version` comes from the change itself: a node's incarnation or version,
+    // or a leader epoch.
     let mut add = |node: &str, version: u64, kind: Kind| {
         let id = format!("{}/{node}/{version}", kind.name());
         events.push(Event { id, time, node: node.to_owned(), kind });
@@ -139,8 +140,9 @@ pub(crate) fn between(old: &ClusterMap, new: &ClusterMap) -> Vec<Event> {
     for (_, node) in old.nodes().filter(|(id, _)| new.node(*id).is_none()) {
         add(&node.name, node.version.0, Kind::NodeForgotten);
     }
-    // Key: (`true`, new leader), or (`false`, old leader) for vbuckets that have no leader now.
-    // Value: the number of such vbuckets, and their highest epoch.
+    // Count the leader changes per process. The key `(true, process)` is for vbuckets that the process now leads.
+    // `(false, process)` is for vbuckets that it led and that now have no leader. The value is the number of these
+    // vbuckets and their highest epoch.
     let mut changed: BTreeMap<(bool, Member), (usize, Epoch)> = BTreeMap::new();
     for ((_, before), (_, now)) in old.vbuckets().zip(new.vbuckets()) {
         let change = match (before.leader, now.leader) {
@@ -170,8 +172,8 @@ pub(crate) fn publish(admin: &Admin, event: &Event) {
     }
 }
 
-/// Events that are possibly still unpublished. This node publishes them if it becomes the leader of the vbucket that
-/// stores all events.
+/// Events that this node keeps in case their publisher dies before it publishes them. The publisher is the leader of
+/// the vbucket that stores all events. If this node becomes that leader, it publishes the kept events.
 #[derive(Default)]
 struct Unpublished {
     /// Oldest first.

@@ -147,8 +147,9 @@ impl Clients {
             return Ok(user.clone());
         }
         let user = self.access.identify(&credential)?;
-        // A proxy can carry the calls of many users. When an operator removes one user, the node must close the
-        // connection. So a full `users` list must not evict an entry: reject the call instead.
+        // A proxy can send the calls of many users on one connection. `users` must list them all, so that the node can
+        // close the connection when an operator removes any of them. So when the list is full, reject the call instead
+        // of evicting an entry.
         if connection.users.len() >= USERS_MAX {
             let reason = format!("this connection has served {USERS_MAX} users: open another one");
             return Err(Refusal::new(ErrorCode::LimitExceeded, reason));

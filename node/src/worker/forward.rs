@@ -46,7 +46,8 @@ pub(crate) struct ForwardLink {
 #[derive(Default)]
 pub(crate) struct Forwards {
     links: RefCell<BTreeMap<Member, Link>>,
-    /// For each process that forwards to this worker, the serial of its newest stream.
+    /// For each process that forwards pushes to this worker: the highest `ForwardLink::serial` so far, which identifies
+    /// its newest stream.
     newest: RefCell<BTreeMap<Member, u64>>,
     waiting: RefCell<Slab<Waiting>>,
 }
@@ -101,8 +102,8 @@ impl Worker {
         self.forwards.links.borrow_mut().remove(&member);
         queue.abandon();
         self.route(|router, out| {
-            // Once the transport has taken a frame from the queue, the peer may have stored unanswered messages. Before
-            // that, all messages are certainly unsent, so the router can safely resend them.
+            // If no frame ever left the queue, the peer has stored nothing, and resending cannot cause duplicates.
+            // Otherwise the peer may have stored any unanswered message, so none counts as unsent.
             let unsent = if queue.has_given() { Vec::new() } else { router.unanswered_at(member) };
             router.handle_link_down(self.peers.now(), member, &unsent, out);
         });

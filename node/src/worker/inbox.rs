@@ -33,7 +33,8 @@ pub(crate) enum ToWorker {
     Mirror { from: ShardId, news: Vec<Mirror>, cut: Option<BlockSeq> },
     /// A newer cluster map.
     Map(Arc<ClusterMap>),
-    /// Serve this data connection of another node.
+    /// Serve a connection that another node has opened to this worker, for example to replicate blocks or forward
+    /// pushes.
     Peer(DataConnection),
     /// Serve this member of a consumer group. This worker coordinates the group.
     Member(MemberCall),
@@ -129,8 +130,8 @@ impl Worker {
 
     fn take_mirror(self: &Rc<Self>, from: ShardId, news: Vec<Mirror>, cut: Option<BlockSeq>) {
         let feed = FeedId(from.0);
-        // The readers of the other worker may need messages that only other nodes hold. Then this worker needs links to
-        // those nodes.
+        // `Mirror::Wants` reports the interests of another worker's readers. To serve them, this worker may need relay
+        // links for vbuckets that this node does not hold.
         let has_wants = news.iter().any(|mirror| matches!(mirror, Mirror::Wants { .. }));
         self.act(|shard, out| {
             for mirror in news {

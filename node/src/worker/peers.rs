@@ -46,7 +46,8 @@ struct Stream {
 pub(crate) struct Peers {
     started: Instant,
     me: Member,
-    /// The first message on each connection that this worker opens. [`Peers::open_at`] fills in the receiver.
+    /// The template for the first message on each connection that this worker opens. [`Peers::open_at`] sets the target
+    /// process and shard.
     hello: Hello,
     map: RefCell<Arc<ClusterMap>>,
     to_control: mpsc::UnboundedSender<FromWorker>,
@@ -79,7 +80,8 @@ impl Peers {
             links: Links::default(),
             sessions: RefCell::default(),
             inbound: RefCell::default(),
-            // Streams send their id in the `broky-serial` header. Id 0 is reserved for streams without that header.
+            // Start at 1. An outgoing stream sends its id in the `broky-serial` header, and the receiver treats a
+            // missing header as id 0.
             next_id: Cell::new(1),
             links_changed: Notify::new(),
             is_idle: Cell::new(false),
@@ -98,8 +100,8 @@ impl Peers {
         self.next_id.replace(self.next_id.get() + 1)
     }
 
-    /// Opens a stream to another process, to the worker with the same number as this worker. `None` when the map no
-    /// longer has that process, because it was replaced or forgotten.
+    /// Opens a stream to the process `member`. The stream goes to the worker that has this worker's shard number.
+    /// `None` when the cluster map no longer lists the process, because its node has restarted or was removed.
     pub(super) async fn open(
         &self,
         member: Member,
@@ -235,7 +237,8 @@ impl Worker {
         }
     }
 
-    /// Serves a data connection of another process.
+    /// Serves a connection that another node has opened to this worker, for example to replicate blocks or forward
+    /// pushes.
     pub(super) fn serve_peer(self: &Rc<Self>, connection: DataConnection) {
         let DataConnection { stream, hello, permit } = connection;
         let (Some(leader), Ok(stream)) = (hello.from, stream.attach()) else { return };
@@ -293,8 +296,8 @@ impl Worker {
         }
     }
 
-    /// Calls the shard's periodic check, which times out links and updates ISRs. Pauses while the worker neither has
-    /// links to other nodes nor fetches older messages for a subscription.
+    /// Runs the shard's periodic check, which times out links and updates ISRs. The check runs only while the worker
+    /// has replication or relay links, or fetches older messages for a subscription.
     pub(super) async fn keep_ticking(self: Rc<Self>) {
         loop {
             let is_alone = {

@@ -10,7 +10,7 @@ use super::Worker;
 
 /// The pause between two attempts to publish a message.
 const PAUSE: Duration = Duration::from_millis(100);
-/// The worker gives a message up when it is not committed within this time.
+/// The worker stops retrying a message that is still not committed after this time.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(30);
 
 impl Worker {

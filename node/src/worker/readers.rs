@@ -28,7 +28,7 @@ struct Reader {
     /// The client's connection. `None` when the reader is another node or a consumer group.
     connection: Option<ConnectionId>,
     name: Box<str>,
-    /// `None` when this entry of the table is unused.
+    /// When the subscription opened. `None` marks an unused entry of `Readers::table`.
     opened: Option<Instant>,
     /// The progress that the client has reported. `None` when it reports none.
     taken: Option<Taken>,
@@ -63,8 +63,8 @@ pub(crate) struct ReaderReport {
     delivered_messages: u64,
     pub(crate) missed_messages: u64,
     connected_seconds: f64,
-    /// Set only when the operator asks for the subscribers of one key. It is the reader's next offset in that key's
-    /// vbucket.
+    /// The reader's next offset in the vbucket of the key that the operator asked about. `None` in a report that is not
+    /// about one key.
     #[serde(skip_serializing_if = "Option::is_none")]
     offset: Option<u64>,
 }
@@ -169,8 +169,8 @@ impl Readers {
         });
     }
 
-    /// Call this after sending a frame to a subscriber. If the client had taken all earlier messages, records that it
-    /// has unread messages from now on.
+    /// Call this after sending a frame to a subscriber. If the subscriber was caught up and now has unread messages,
+    /// records the current time as the start of its lag.
     pub(super) fn note_sent(&self, delivery: &Delivery, id: SubscriptionId) {
         let mut readers = self.table.borrow_mut();
         let taken = readers.get_mut(id.index()).and_then(|reader| reader.taken.as_mut());

@@ -21,17 +21,19 @@ use super::links::Links;
 use super::{OnDrop, Worker};
 use crate::data::{FrameQueue, Method, Outbound};
 
-/// Fetching a history pauses when this many deliveries wait for the subscriber. A *history* consists of the messages
-/// that another node stored before the subscription opened.
+/// A subscription that starts at older messages may have to fetch them from another node. These messages are its
+/// *history*. The fetch pauses while this many fetched deliveries wait for the subscriber.
 const BACKLOG_MAX: usize = 2;
 /// How many history streams a worker has open at the same time. Each fetches from another node the messages that one
 /// resuming subscription has missed. With a higher limit, many subscriptions that resume at once begin sooner, but use
 /// more memory.
 const HISTORIES_MAX: usize = 128;
-/// How many extra history streams may open when all [`HISTORIES_MAX`] are in use. An extra stream fetches only one
-/// delivery, which is enough to confirm a new subscription.
+/// How many extra streams may fetch older messages from other nodes when [`HISTORIES_MAX`] streams are already open.
+/// The node cannot confirm a subscription before the first fetched delivery arrives. An extra stream fetches only that
+/// delivery.
 const BEGINNINGS_MAX: usize = 32;
-/// When a subscriber takes nothing for this long, its history stream closes. It opens again when the subscriber reads.
+/// When a subscriber reads nothing for this long, the worker closes the stream that fetches its older messages from
+/// another node. The fetch resumes when the subscriber reads again.
 const STALLED: Duration = Duration::from_secs(5);
 
 /// The relay state of a worker: its links to the leaders that it reads from, and the nodes that read from it.
@@ -44,10 +46,11 @@ pub(super) struct Relays {
     wakers: RefCell<HashMap<RelayId, Waker>>,
     /// Wakes the tasks that fetch older messages from other nodes, when a subscriber has read a delivery or has closed.
     pub(super) room: Notify,
-    /// Each open history stream holds one of these permits: see [`HISTORIES_MAX`].
+    /// Limits the streams that fetch older messages from other nodes to [`HISTORIES_MAX`]. Each stream holds one
+    /// permit.
     histories: Semaphore,
-    /// Extra permits for when `histories` has none left. Each allows a task to fetch one delivery, which is enough to
-    /// confirm a subscription.
+    /// Reserve permits for when `histories` has none left. A stream with such a permit fetches only the first delivery,
+    /// which the node needs to confirm a new subscription.
     beginnings: Semaphore,
 }
 
@@ -112,19 +115,20 @@ impl Worker {
         }
     }
 
-    /// Asks the node `member` for a subscription's history, and fetches it no faster than the subscriber reads.
+    /// Fetches older messages for a subscription from the node `member`, no faster than the subscriber reads. Notifies
+    /// the shard when the fetch ends.
     async fn fetch_history(self: Rc<Self>, name: HistoryId, member: Member, request: Bytes) {
         let is_whole = self.take_history(name, member, request).await;
         self.act(|shard, out| shard.handle_history_end(name, is_whole, out));
     }
 
-    /// Streams a subscription's history from the node `member` into the shard. Returns whether the whole history has
-    /// arrived.
+    /// Streams older messages for a subscription from the node `member` into the shard. Returns whether all requested
+    /// messages have arrived.
     async fn take_history(self: &Rc<Self>, name: HistoryId, member: Member, request: Bytes) -> bool {
         let Relays { histories, beginnings, .. } = &self.relays;
-        // Slow subscribers may hold all `histories` permits, but the first delivery is needed to confirm a new
-        // subscription. In that case, fetch only that delivery, with a `beginnings` permit. The shard requests the rest
-        // later.
+        // The node cannot confirm a new subscription before the first fetched delivery arrives. Slow subscribers must
+        // not delay that by holding all `histories` permits. So when none is free, take a `beginnings` permit and fetch
+        // only the first delivery. The shard requests the rest later.
         let is_beginning = histories.available_permits() == 0 && self.shard.read().is_history_unheard(name);
         // This cannot fail, because the semaphores are never closed.
         let permit = if is_beginning { beginnings.acquire().await } else { histories.acquire().await };
@@ -148,7 +152,8 @@ impl Worker {
             let message = tokio::select! {
                 biased;
                 message = stream.next() => message,
-                // A subscriber has read a delivery or closed: check the backlog again.
+                // A subscriber has read a delivery or has closed its subscription. Check again whether this fetch
+                // should continue.
                 () = room => continue,
             };
             match message {
@@ -168,7 +173,8 @@ impl Worker {
         self.shard.write().open_relay()
     }
 
-    /// Handles a frame from another node. This worker relays messages to that node on the link `id`.
+    /// Handles a frame on the relay link `id`. With these frames, another node selects the interests and vbuckets for
+    /// which this worker relays messages to it.
     pub(crate) fn take_from_relay(self: &Rc<Self>, id: RelayId, message: Bytes) -> Result<(), String> {
         let frame = decode_to_owner(message).map_err(|error| error.to_string())?;
         self.act(|shard, out| shard.handle_to_owner(id, frame, out)).map_err(|error| error.to_string())
@@ -191,8 +197,7 @@ impl Worker {
         self.shard.write().close_relay(id);
     }
 
-    /// Opens a subscription with which another node fetches history: messages from before one of its clients
-    /// subscribed.
+    /// Opens a subscription for another node, which fetches older messages on behalf of one of its subscribers.
     pub(crate) fn open_history(&self, request: Bytes) -> Result<broky_delivery::SubscriptionId, Refusal> {
         let history = decode_history(request).map_err(|error| Refusal::new(ErrorCode::Malformed, error.to_string()))?;
         let id = self.shard.write().open_history(&history)?;

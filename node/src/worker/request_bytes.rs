@@ -29,13 +29,15 @@ impl RequestBytes {
         self.total.get()
     }
 
-    /// Whether the requests' total size is below the limit. If not, push streams with requests in flight stop reading.
+    /// Whether the requests' total size is below the limit. At or above the limit, a push stream reads its next request
+    /// only when all its earlier requests are answered.
     pub(crate) fn may_read(&self) -> bool {
         self.total.get() < self.max
     }
 
-    /// Whether a request of `bytes` that is already read may wait for its outcome. The total may reach twice the limit,
-    /// because each stream may read one more request after the limit is reached.
+    /// Whether the worker may accept a received request of `bytes` bytes. If not, the caller rejects the request.
+    ///
+    /// This check allows twice the limit, because even at the limit, each stream may still read one request.
     pub(super) fn may_wait(&self, bytes: usize) -> bool {
         self.total.get().saturating_add(bytes) <= 2 * self.max
     }

@@ -41,14 +41,14 @@ struct Request {
     begun: Option<Instant>,
 }
 
-/// The pushes of a worker's clients: where they go, and the requests that wait for an outcome.
+/// The router for the pushes of this worker's clients, and the push requests that wait for their outcome.
 pub(crate) struct Pushes {
     message_bytes_max: usize,
     router: RefCell<Router>,
     /// Wakes the task that resends messages to new leaders.
     rerouting: Notify,
     requests: Rc<RefCell<Slab<Request>>>,
-    /// Bytes of requests that wait for other shards or nodes.
+    /// Tracks and limits the total size of the requests that wait for an outcome from other shards or nodes.
     pub(crate) bytes: RequestBytes,
     pub(super) timer: Timer,
 }
@@ -75,7 +75,8 @@ impl Pushes {
     /// subtracts the size again.
     fn begin(&self, push: &Push, bytes: usize) -> usize {
         let (collector, begun) = (Collector::new(push), self.timer.begin());
-        // When all messages are already rejected, count no bytes: no later outcome would subtract them.
+        // If all its messages are already rejected, the request is complete. Do not count its bytes, because no outcome
+        // will arrive to subtract them again.
         let bytes = if collector.is_complete() { 0 } else { bytes };
         self.bytes.resize(0, bytes);
         let request = Request { collector, waker: None, is_abandoned: false, abroad_bytes: bytes, begun };
@@ -255,8 +256,8 @@ impl Worker {
         }
     }
 
-    /// Creates the ticket of a push. The ticket is the return address for the outcome: this worker, and the request in
-    /// `waits`.
+    /// Creates the ticket of a push: the return address for its outcome. The ticket names this worker, and `waits`
+    /// identifies the request within this worker.
     fn ticket(&self, waits: Waits) -> Ticket {
         Ticket { home: self.id(), waits }
     }

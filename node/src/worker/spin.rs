@@ -12,12 +12,14 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
 
-/// A pause between two pieces of work is *short* below this limit. For example, a follower has short pauses when a
-/// producer pushes right after each commit. Before the worker sleeps, it polls for at most `PAUSE_MAX`.
+/// The longest time that a worker polls for new work before it sleeps.
+///
+/// A pause between two pieces of work counts as *short* if it is below this time. For example, a follower has short
+/// pauses when a producer pushes right after each commit.
 const PAUSE_MAX: Duration = Duration::from_micros(100);
-/// The worker polls during a pause only while its `confidence` score is above 0. A short pause adds [`EARNED`] to the
-/// score, and polling that finds no work subtracts [`LOST`]. So over time, polling is wasted in at most one of five
-/// pauses.
+/// A worker without work polls for input only while its `confidence` score is above 0. Each pause below `PAUSE_MAX`
+/// adds [`EARNED`] to the score. Polling that ends without new work subtracts [`LOST`]. Four short pauses make up for
+/// one such failure, so polling fails in at most one of five pauses on average.
 const EARNED: i32 = 1;
 const LOST: i32 = 4;
 const CONFIDENCE_MAX: i32 = 16;

@@ -37,7 +37,8 @@ pub struct Rejected {
 pub struct Push {
     /// Messages that can be stored.
     pub entries: Vec<Entry>,
-    /// For each entry, the leader epoch in which it must be stored. Empty when any epoch will do.
+    /// The required leader epoch for each message in `entries`. A shard stores the message only if it leads the vbucket
+    /// in this epoch. An empty list disables this check.
     pub epochs: Vec<Epoch>,
     /// Messages that cannot be stored.
     pub rejected: Vec<Rejected>,

@@ -99,8 +99,8 @@ impl<'a> Reader<'a> {
         true
     }
 
-    /// The value of a 32-bit or bool field. Encoders write a negative int32 with 64 bits (ten bytes), so the caller
-    /// must truncate the result.
+    /// Reads the varint of a 32-bit or bool field. The caller must cut the result to 32 bits: protobuf sign-extends a
+    /// negative int32 to 64 bits, which take ten bytes.
     #[inline(always)]
     pub(super) fn varint32(&mut self) -> Result<u64, WireError> {
         let start = self.at;

@@ -107,10 +107,10 @@ fn put_long_varint(block: &mut BytesMut, tag: u8, mut value: u64) {
     block.extend_from_slice(&[value as u8]);
 }
 
-/// Iterates over the messages of a block, or of a delivery's `messages`. Each item is the message's range in `block`
-/// and its bytes.
+/// Iterates over the messages of a block. Each item has a message's byte range in `block`, and the bytes in this range.
 ///
-/// When the iterator reaches anything other than a valid `messages` field, it returns an error and ends.
+/// A block has the encoding of the repeated protobuf field `Delivery.messages`. At any other field, or at invalid
+/// bytes, the iterator returns an error and ends.
 pub fn stored_messages(block: &[u8]) -> impl Iterator<Item = Result<(Span, &[u8]), WireError>> {
     delivered_messages(block, Part::Messages)
 }

@@ -18,7 +18,8 @@ use crate::member::Copies;
 pub struct MapDiff {
     /// The cluster that the map describes.
     pub cluster: ClusterId,
-    /// The version that the receiver must have at least. When it is zero, the difference is the whole map.
+    /// The diff contains the changes after this map version, so the receiver's map must be at least this new. With
+    /// zero, the diff contains the whole map.
     pub since: MapVersion,
     /// The version that the receiver has after the merge.
     pub version: MapVersion,
@@ -47,8 +48,8 @@ pub enum DiffError {
         /// The sender's cluster.
         theirs: ClusterId,
     },
-    /// The changes between the receiver's version and the start of the difference are missing. Request a difference
-    /// since `ours`.
+    /// The receiver's map is too old for this diff: it lacks the changes between the versions `ours` and `since`.
+    /// Request a diff that starts at `ours`.
     #[error("difference since version {since}; ours is {ours}")]
     Hole {
         /// The version after which the difference starts.

@@ -31,7 +31,7 @@ pub struct ClusterMap {
     pub(crate) copies: Copies,
     pub(crate) nodes: BTreeMap<NodeId, Node>,
     pub(crate) shards: Option<NonZeroU16>,
-    /// Empty until the cluster is founded.
+    /// The state of each vbucket, indexed by vbucket id. Empty until the cluster is founded.
     pub(crate) vbuckets: Vec<VBucket>,
 }
 
@@ -94,9 +94,9 @@ pub struct VBucket {
     pub min_isr: u8,
     /// The current history of the vbucket; see [`crate::lineage`].
     pub lineage: Lineage,
-    /// The end of the offsets that leaders have reserved, as a lineage number. Lineage `n` starts at offset `n << 40`,
-    /// so the leader assigns only offsets below `lineage_end << 40`. If all copies are lost, the next lineage gets the
-    /// number `lineage_end`.
+    /// The first lineage number whose offsets are not reserved yet. Each number `n` stands for the 2^40 offsets from `n
+    /// << 40` on. The leader may assign only reserved offsets, which lie below `lineage_end << 40`. If all copies are
+    /// lost, the next lineage gets the number `lineage_end`, so no offset is used twice.
     pub lineage_end: Lineage,
     /// The nodes that should hold the copies. `Command::Move` changes `replicas` step by step until it equals this
     /// list.
@@ -201,10 +201,10 @@ impl ClusterMap {
         self.vbuckets.iter().filter(|vb| vb.target.contains(member.node) && !vb.isr.contains(&member)).count()
     }
 
-    /// Whether `member` is alive, and is in the ISR of every vbucket that has its node in `target`.
+    /// Whether `member` is alive, and is in the ISR of every vbucket that its node should hold according to `target`.
     ///
-    /// A node that is in no `target` still waits for its copies, so it is not settled. The exception is a cluster with
-    /// more nodes than vbucket copies, where some nodes never get a copy.
+    /// Also requires that at least one vbucket is assigned to the node, because a new node has none at first. This
+    /// requirement does not apply when the cluster has fewer vbucket copies than nodes, so that some nodes stay empty.
     #[must_use]
     pub fn is_settled(&self, member: Member) -> bool {
         let copies: usize = self.vbuckets.iter().map(|vb| vb.target.0.len()).sum();
@@ -227,9 +227,10 @@ impl VBucket {
         self.isr.len() < usize::from(self.min_isr)
     }
 
-    /// Whether the map lists a process that holds all committed messages. `false` means that the current lineage has
-    /// had no leader yet, and has no messages. A lineage with messages always has such a process, because the loss of
-    /// the last one starts a new lineage.
+    /// Whether any process holds all committed messages, as a member of `isr` or `eligible`.
+    ///
+    /// When the last such process is lost, a new, empty lineage begins at once. So `false` means that the current
+    /// lineage is empty, and has had no leader yet.
     #[must_use]
     pub fn has_holders(&self) -> bool {
         !self.isr.is_empty() || !self.eligible.is_empty()

@@ -27,9 +27,13 @@ pub(super) struct Draft<'a> {
     kept: VBucketMap<Vec<Seat>>,
 }
 
-/// How suitable a node is for one more replica, best first. The first four variants compare the node's number of
-/// replicas with its fair [`Share`]. `Closed` means that the node is declared dead: it gets a replica only if no other
-/// node can take it.
+/// How suitable a node is for one more copy, best first. This depends on the number of copies that the node holds. For
+/// a fair [`Share`] of 100.5 copies:
+/// - `UnderMean`: fewer than 100.
+/// - `AtMean`: 100.
+/// - `UnderMost`: 101 to 104, so one more copy is within the tolerance of 5 %.
+/// - `Full`: 105 or more.
+/// - `Closed`: the node is declared dead. It gets a copy only if no other node can take it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Welcome {
     UnderMean,
@@ -40,8 +44,8 @@ enum Welcome {
 }
 
 impl<'a> Draft<'a> {
-    /// Creates a draft from `previous`. Keeps each copy if its node is still a candidate and [`Field::fits`] accepts
-    /// it. The copies keep their order.
+    /// Starts a new placement from the `previous` one. A copy stays if its node may still hold copies, and the zone
+    /// limits and the replica count allow it ([`Field::fits`]). The copies keep their order.
     pub(super) fn keep(field: &'a Field, previous: &[Placement]) -> Self {
         let seats = field.seats().count();
         let mut draft = Self {

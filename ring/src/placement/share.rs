@@ -19,13 +19,13 @@ impl Share {
         Self { things, nodes: nodes.max(1) }
     }
 
-    /// The mean, rounded down.
+    /// The fair share, rounded down.
     #[must_use]
     pub fn floor(self) -> u64 {
         self.things / self.nodes
     }
 
-    /// The mean, rounded up.
+    /// The fair share, rounded up.
     #[must_use]
     pub fn ceil(self) -> u64 {
         self.things.div_ceil(self.nodes)
@@ -125,8 +125,8 @@ impl Level<'_> {
         }
     }
 
-    /// The number of copies in all zones when every node holds `things / per` copies, within the limits of its zone.
-    /// The result is multiplied by `per`, to avoid a division.
+    /// Computes how many copies the cluster would hold if each node got `things / per` copies. Each zone's total is
+    /// first clamped to that zone's minimum and maximum. The result is multiplied by `per`, to avoid a division.
     fn held_at(&self, things: u64, per: u64) -> u128 {
         let held = |zone: &Bounds| {
             let (low, full) = (self.vbuckets * zone.at_least * per, self.vbuckets * zone.at_most * per);

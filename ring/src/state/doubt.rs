@@ -11,14 +11,15 @@ use crate::member::LogIndex;
 const UNKNOWN_LINEAGES: u64 = 64;
 
 impl ClusterState {
-    /// Continues from this state although later entries of the control log may be lost. `index` must be above all
-    /// applied entries.
+    /// Makes this state safe to use when later raft entries may have been committed and then lost. `index` must be
+    /// above all applied entries.
     ///
     /// The lost entries may have given any vbucket another leader and other copies. So every vbucket begins a new
-    /// lineage. Readers get a gap notice for the lost rest of the old lineage, and no offset is used twice.
+    /// lineage. Readers get a gap notice for the rest of the old lineage, and no offset is used twice.
     ///
-    /// A peer's map may contain changes from lost entries. The peer requests only the parts of the map that changed
-    /// after its own version. So every node and vbucket in this map gets a new version.
+    /// Another node's map may still contain changes from lost entries, and these must be overwritten. Nodes fetch only
+    /// the parts of the map that are newer than their own map. So every node and vbucket in this map gets a new
+    /// version.
     pub fn doubt(&mut self, index: LogIndex) {
         self.applied = self.applied.max(index);
         let version = self.version();
@@ -27,9 +28,9 @@ impl ClusterState {
         self.edit_all(|vbucket| {
             vbucket.lineage_end = Lineage((vbucket.lineage_end.0 + UNKNOWN_LINEAGES).min(LINEAGE_END.0));
             if !vbucket.has_holders() {
-                // The current lineage looks unused, but a lost raft entry may have elected a leader that assigned
-                // offsets. So begin a new lineage. The other vbuckets need no such call: `edit_all` begins a new
-                // lineage when it finds their `isr` and `eligible` cleared.
+                // `edit_all` begins a new lineage when `isr` and `eligible` become empty. Here both are empty already,
+                // so begin the lineage explicitly. The current lineage looks unused, but a lost raft entry may have
+                // elected a leader that assigned offsets.
                 vbucket.begin_lineage();
             }
             vbucket.isr.clear();

@@ -54,8 +54,9 @@ impl ClusterState {
     /// Restores all invariants of a changed vbucket. `before` is the vbucket before the change.
     pub(super) fn settle(&self, before: &VBucket, vbucket: &mut VBucket, tally: &Tally) {
         vbucket.order();
-        // When a node is drained or removed and too few remain, `min_isr` falls at once. A death does not lower it.
-        // `min_isr` rises only when enough copies are in sync, so a growing cluster accepts pushes while it copies.
+        // Lower `min_isr` at once when a drain or a removal leaves too few nodes. Dead nodes still count. The end of
+        // this function raises `min_isr`, but only up to the ISR's size. So a growing cluster accepts pushes while its
+        // new replicas catch up.
         vbucket.min_isr = vbucket.min_isr.min(tally.min_isr);
         if before.has_holders() && !vbucket.has_holders() {
             vbucket.begin_lineage();

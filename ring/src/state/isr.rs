@@ -1,17 +1,17 @@
 //! ISR changes: compare-and-swap by the leader.
 //!
-//! The leader sees which followers keep up, and the control log decides. A change is accepted only from the leader of
-//! the current epoch, and only if it names the current ISR version. All members of the proposed ISR must be the current
-//! processes of their nodes, and must not be fenced (KIP-841, KIP-903). So when a follower restarts while the leader
-//! proposes to add it, the change is rejected.
+//! A vbucket's leader sees which followers keep up, and proposes a new ISR through raft. The cluster accepts a change
+//! only from the leader of the current epoch, and only if it names the current ISR version. All members of the proposed
+//! ISR must be the current processes of their nodes, and must not be fenced (KIP-841, KIP-903). So when a follower
+//! restarts while the leader proposes to add it, the change is rejected.
 //!
 //! Each ISR version allows only one proposal, because the version rises even when the proposed ISR is rejected. A
 //! learner becomes a replica when it enters the ISR, so an incomplete copy never counts as a replica.
 //!
 //! Committed messages are safe only if leaders also follow two rules:
-//! - The high watermark is the least log end over the committed ISR *and* every ISR that is proposed but not yet
-//!   decided.
-//! - The high watermark does not move while the *committed* ISR has fewer than `min_isr` members.
+//! - The high watermark waits for all members of the ISR in the cluster map, *and* for all members of undecided
+//!   proposals.
+//! - The high watermark does not move while the ISR in the cluster map has fewer than `min_isr` members.
 
 use broky_proto::id::{Epoch, Incarnation, IsrVersion, NodeId};
 use serde::{Deserialize, Serialize};

@@ -35,8 +35,9 @@ pub enum ExtendRefusal {
         /// The current epoch.
         epoch: Epoch,
     },
-    /// The request reserves too many offsets. Each range of 2^40 offsets uses up one lineage number, and a request may
-    /// reserve only one range. The request's `end` must not exceed `next + 1` or [`LINEAGE_END`].
+    /// The leader tried to reserve too many offsets. Offsets are reserved in ranges of 2^40, and each range uses one
+    /// lineage number. A request may add only one range, so its `end` must be at most `next + 1`. `end` must also be at
+    /// most [`LINEAGE_END`].
     #[error("lineages are reserved one at a time, and up to {LINEAGE_END}; the next is {next}")]
     TooFar {
         /// The first lineage that is not reserved.

@@ -119,8 +119,8 @@ impl ClusterState {
         }
         let is_in_sync = vbucket.isr.iter().any(|member| member.node == node);
         let too_few_in_sync = is_in_sync && vbucket.isr.len() <= usize::from(vbucket.min_isr);
-        // A dead node stays a replica until another node has replaced it. A draining node need not wait for a
-        // replacement, because the operator who drains it accepts fewer copies.
+        // Keep a replica until it has a replacement, even if its node is dead. The exception is a draining node,
+        // because an operator accepts fewer copies by starting a drain.
         let too_few = !self.is_draining(node) && vbucket.replicas.len() <= usize::from(self.goal().replicas);
         if too_few_in_sync || too_few || vbucket.eligible.iter().any(|member| member.node == node) {
             return Err(MoveRefusal::Needed);

@@ -21,16 +21,19 @@ use crate::placement::{Candidate, Placement, placement};
 /// How many moves may run at the same time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct MoveLimits {
-    /// The most vbuckets that the whole cluster copies at the same time. Default 256. A leader scans all its blocks for
-    /// each round of copies. With a higher value there are fewer rounds, so all moves together cost less. But until the
-    /// moves end, more vbuckets occupy memory for both the old and the new copy.
+    /// The most vbuckets that the whole cluster copies at the same time. Default 256.
+    ///
+    /// A higher value saves work, because one scan of a leader's blocks serves all vbuckets that it is copying to a
+    /// node. But a higher value needs more memory, because each moving vbucket has both its old and its new copy.
     pub learners: usize,
     /// The most vbuckets that the cluster copies to one node at the same time. Default 64. A higher value has the same
     /// effects as for `learners`.
     pub learners_per_node: usize,
     /// The most new replicas that one proposal adds. Default 4. With a higher value, moves end sooner, but pushes are
-    /// slower. The reason: only vbuckets on the same nodes share blocks, so each moving vbucket tends to need its own
-    /// small blocks.
+    /// slower.
+    ///
+    /// Only vbuckets with copies on the same nodes share blocks. A moving vbucket has an extra copy, so it often needs
+    /// small blocks of its own.
     pub starts: usize,
     /// The most vbuckets that one proposal gives a new leader. Default 4. With a higher value, more pushes wait for a
     /// new leader at the same time.
@@ -165,8 +168,10 @@ impl ClusterState {
         if vbucket.target.0.iter().all(has_it) { obsolete.find(can) } else { None }
     }
 
-    /// The node that should lead instead of `leader`: the preferred leader, if it is in sync. Otherwise, if `leader` is
-    /// draining or must give up its copy, another in-sync replica. `None` when `leader` should stay.
+    /// The node that should take over from `leader`. `None` when `leader` should stay.
+    ///
+    /// The first choice is the preferred leader, if it is in sync. Another in-sync replica takes over only if `leader`
+    /// is draining or must give up its copy.
     fn better_leader(&self, vbucket: &VBucket, leader: Member, tally: &Tally) -> Option<NodeId> {
         let can_lead = |node: &NodeId| {
             let step = Step::TransferLeadership { vbucket: VBucketId::default(), to: *node };

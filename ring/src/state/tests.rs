@@ -385,7 +385,8 @@ fn recovery_skips_the_epochs_and_lineages_of_lost_entries() {
 fn recovered_map_replaces_a_map_with_lost_entries() {
     let mut cluster = Cluster::three(16);
     let survivor = cluster.state.clone();
-    // The control log commits the next four entries and then loses them. A surviving process keeps the resulting map.
+    // Raft commits the next four commands, but `survivor` lacks them. `map` stands for another node's map, which has
+    // their effects.
     cluster.fence(2);
     cluster.register("c");
     cluster.register("d");

@@ -78,11 +78,13 @@ impl Shard {
         Ok(begin.seq)
     }
 
-    /// Truncates or restarts this follower's log, so that the log continues at the offset that the leader sends next.
+    /// Makes this follower's log continue at the offset that the leader sends next. For that, truncates the log, or
+    /// replaces it with an empty one.
     ///
-    /// Returns false when the follower must ignore the leader's messages of this vbucket. That happens when the
-    /// follower has no replica, follows another epoch or lineage, or has replaced its log since it reported the log's
-    /// end.
+    /// Returns false when the follower must ignore the leader's messages of this vbucket:
+    /// - The follower has no replica of the vbucket.
+    /// - The follower is in another epoch or lineage.
+    /// - The log is too short, because the follower replaced it after reporting its end to the leader.
     fn attach(&mut self, vbucket: VBucketId, entry: &BeginVBucket, out: &mut Outbox) -> Result<bool, InboundError> {
         let next = Offset(entry.next);
         let attachment =

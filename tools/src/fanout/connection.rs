@@ -19,7 +19,7 @@ use super::group::{EXTEND_EVERY, Membership, id_of, report};
 use super::instance::{Acked, Action, Instance};
 use super::slots::Slot;
 
-/// How long a client may take for its first line.
+/// Time limit for a new connection to send its first line: the id of a service instance, or a health check.
 const GREETING_WITHIN: Duration = Duration::from_secs(10);
 /// While this many bytes wait for the socket, the instance gets no further record.
 const UNSENT_BYTES_MAX: usize = 256 << 10;

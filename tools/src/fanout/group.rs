@@ -24,7 +24,8 @@ const DEADLINE: Duration = Duration::from_secs(5);
 pub(crate) const EXTEND_EVERY: Duration = Duration::from_secs(2);
 /// The pause before another attempt to join the group.
 const PAUSE: Duration = Duration::from_millis(200);
-/// How long [`Group::touch`] waits for gaps (notices of lost messages) before it leaves the group.
+/// [`Group::touch`] joins the group briefly, and prints any notices of lost messages. It leaves when nothing has
+/// arrived for this time.
 const TOUCH: Duration = Duration::from_millis(50);
 
 /// The consumer group that all fanout daemons with the same `--id` and `--topic` share.

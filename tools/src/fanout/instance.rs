@@ -54,7 +54,8 @@ pub(crate) enum Action {
 pub(crate) enum Acked<R> {
     /// The instance has acknowledged this record.
     Record(R),
-    /// An instance that missed a deadline answers again. The caller must rejoin the group.
+    /// A suspended instance has answered a liveness probe. The caller must make the instance a member of the consumer
+    /// group again.
     Resumed,
     /// The acknowledgement changes nothing. It is late, repeated or unknown, or it answers a probe.
     Nothing,
@@ -82,7 +83,8 @@ pub(crate) struct Instance<R> {
     active_at: Instant,
     /// The last time at which the instance sent something.
     heard_at: Instant,
-    /// How long the next suspension lasts before the instance gets a liveness probe.
+    /// The delay between the next suspension of the instance and the liveness probe that follows. It doubles with each
+    /// suspension, up to `PAUSE_MAX`. An acknowledged record resets it.
     pause: Duration,
 }
 
@@ -105,8 +107,9 @@ impl<R> Instance<R> {
         self.phase == Phase::Active && self.held.len() < self.limits.in_flight
     }
 
-    /// Assigns a record to the instance. Returns the record as `Err` when `id` is the id of probes, or of a record that
-    /// the instance holds. An acknowledgement with this id would be ambiguous.
+    /// Assigns a record to the instance. Returns the record as `Err` if an acknowledgement of `id` would be ambiguous:
+    /// - The instance already holds a record with this id.
+    /// - `id` is `RecordId::ACK_REQUEST`, which is reserved for liveness probes.
     pub(crate) fn handle_record(&mut self, now: Instant, id: RecordId, record: R) -> Result<(), R> {
         if self.held.contains_key(&id) || id == RecordId::ACK_REQUEST {
             return Err(record);
@@ -142,7 +145,8 @@ impl<R> Instance<R> {
             (None, Phase::Suspended(until)) => until,
             (None, Phase::Active) => self.active_at + self.limits.idle(),
         };
-        // While the instance holds records, their deadlines detect a failure, so no liveness probe is due.
+        // An instance with unacknowledged records needs no new liveness probe: if the instance hangs, its oldest record
+        // times out.
         let oldest = self.deadlines.first().map(|(deadline, _)| *deadline);
         oldest.map_or(next, |oldest| if self.asked.is_some() { oldest.min(next) } else { oldest })
     }

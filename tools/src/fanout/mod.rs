@@ -44,7 +44,7 @@ use self::weights::{Weight, Weights};
 use crate::kafka::{Begin, Source};
 use crate::node::LocalNode;
 
-/// How long to wait for a node at the start.
+/// How long the daemon tries to reach a broky node at startup.
 const REACH_WITHIN: Duration = Duration::from_secs(30);
 /// How often the daemon joins the group while no instance is connected, so that the group does not expire.
 const TOUCH_EVERY: Duration = Duration::from_secs(3600);
@@ -58,17 +58,20 @@ pub struct FanoutArgs {
     /// The name of the service. Daemons with the same id and topic share the records.
     #[arg(long, value_name = "ID")]
     pub(crate) id: String,
-    /// The topic: a key in broky, or the topic in Kafka.
+    /// The topic to distribute: the key of the messages in broky. With --kafka, also the name of the Kafka topic to
+    /// copy.
     #[arg(long, value_name = "T")]
     pub(crate) topic: String,
     /// The address that service instances connect to.
     #[arg(long, value_name = "ADDR", default_value = "0.0.0.0:4987", value_parser = parse_listen)]
     pub(crate) listen: SocketAddr,
-    /// Nodes to connect to: host:port, separated by commas. Without it, this command starts a node, which ends with it.
+    /// Nodes to connect to: host:port, separated by commas. By default, fanout runs its own node, and stops that node
+    /// on exit.
     #[arg(long, env = "BROKY_SERVER", value_name = "ADDR,..", value_delimiter = ',')]
     pub(crate) server: Vec<String>,
-    /// Copy the topic from this Kafka cluster: host:port of its brokers, separated by commas. Without --kafka, the
-    /// records are the broky messages whose key is --topic.
+    /// Copy the topic from this Kafka cluster: host:port of its brokers, separated by commas. Default: the brokers in
+    /// Docker link variables such as KAFKA_PORT_9092_TCP_ADDR. Without brokers, the records are the broky messages
+    /// whose key is --topic.
     #[arg(long, value_name = "ADDR,..", value_delimiter = ',', value_parser = parse_host_port)]
     pub(crate) kafka: Vec<String>,
     /// How long an instance may take to acknowledge a record. After this time, another instance gets the record.

@@ -44,7 +44,8 @@ impl Chunker {
         }
     }
 
-    /// Returns the next chunk if the input is long enough for it.
+    /// Returns the next chunk once at least `block_size` bytes are buffered. With `Unit::Line`, the chunk ends at a
+    /// line end, unless the line reaches `LINE_BYTES_MAX`.
     pub(crate) fn next_full(&mut self) -> Option<Vec<u8>> {
         let (first, rest) = self.waiting.split_at_checked(self.block_size)?;
         let end = match self.unit {

@@ -59,7 +59,8 @@ impl Files {
         }
     }
 
-    /// Opens FILE, if it exists. An open FILE never changes, because producers replace it.
+    /// Opens FILE, if it exists. The opened content never changes: a producer renames a new file to FILE instead of
+    /// writing in place.
     pub(crate) fn open(&self) -> anyhow::Result<Option<File>> {
         match File::open(&self.data) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),

@@ -69,7 +69,8 @@ pub struct FilebusArgs {
     /// Maximum size of a chunk in bytes.
     #[arg(long, global = true, value_name = "N", default_value = "4096", value_parser = parse_block_size)]
     block_size: usize,
-    /// Publish a smaller chunk when there is no more input for N seconds. Also look at FILE at least that often.
+    /// After N seconds without input, publish the buffered bytes, even if they are fewer than --block-size. Also check
+    /// FILE at least every N seconds.
     #[arg(long, global = true, value_name = "N", default_value = "0.1", value_parser = parse_interval)]
     sleep_interval: Duration,
     /// Which original filebus to imitate: `python` divides the input anywhere, `bash` only between lines.

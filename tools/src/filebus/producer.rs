@@ -37,8 +37,10 @@ pub(crate) fn run(files: &Files, args: &FilebusArgs, mut input: Input, ends_for_
     Ok(())
 }
 
-/// Joins the stream as a producer. If FILE is the previous stream's end marker (an empty file), first waits until a
-/// consumer has read the marker. Joining earlier would make the consumers skip the marker ([`super::stream`]).
+/// Joins the stream as a producer.
+///
+/// An empty FILE marks the end of the previous stream, and consumers ignore such a marker while a producer is active
+/// ([`super::stream`]). So this first waits until a consumer has read and removed the marker.
 fn join(files: &Files, args: &FilebusArgs, lock: &mut Lock, watch: &Watch) -> anyhow::Result<Stream> {
     let mut has_reported = false;
     loop {
@@ -90,8 +92,9 @@ impl Producer<'_> {
         }
     }
 
-    /// Waits until a consumer has taken the last chunk. Then ends the stream, unless other producers continue it.
-    /// Returns whether the stream has ended.
+    /// Waits until a consumer has taken this producer's last chunk, and then leaves the stream. If this is the last
+    /// producer, or `ends_for_all` is set, also ends the stream for the consumers. Returns whether the stream has
+    /// ended.
     fn finish(&mut self, ends_for_all: bool) -> anyhow::Result<bool> {
         while !self.is_last_taken()? {
             self.watch.wait()?;

@@ -1,19 +1,21 @@
-//! `FILE.__stream__`: the processes of a lossless stream find each other through this file.
+//! Ends a lossless stream for all consumers when its last producer finishes. The processes coordinate through the
+//! *stream file*, `FILE.__stream__`.
 //!
-//! Each lossless producer and consumer has the file open. Each producer also holds a shared lock on it, which the
-//! kernel releases when the producer dies. So a producer at the end of its input learns whether other producers still
-//! write. The last one ends the stream:
+//! Each lossless producer and consumer keeps the stream file open. Each producer also holds a shared lock on it, which
+//! the kernel releases when the producer dies. At the end of its input, a producer tests this lock to learn whether
+//! other producers remain. The last producer ends the stream:
 //!
-//! 1. It truncates the file. All consumers that have the file open see that their stream has ended.
-//! 2. It renames the file to FILE, because an empty FILE is the end marker in the original filebus.
+//! 1. It truncates the stream file. All consumers see the size 0, and end.
+//! 2. It renames the stream file to FILE, because an empty FILE is the end marker in the original filebus.
 //!
-//! The next stream gets a new file, so late consumers of the old stream take nothing from the new one. The original
-//! filebus ignores `FILE.__stream__` and writes an end marker of its own. While one of our producers writes, our
-//! consumers skip such a marker. When none of our producers writes, the first consumer that reads the marker ends the
-//! stream for the others.
+//! The next stream gets a new stream file, so late consumers of the old stream take nothing from the new one.
 //!
-//! When a process is killed between the two steps, the consumers end all the same, and the next stream replaces the
-//! truncated file. When another program removes the file, the next process that needs it makes a new one.
+//! A producer of the original filebus ignores the stream file, and writes its own end marker. While a broky producer is
+//! active, broky consumers skip that marker. Otherwise the first broky consumer that reads the marker ends the stream
+//! for the others.
+//!
+//! When a producer is killed between the two steps, the consumers still end, and the next stream replaces the truncated
+//! file. When another program removes the stream file, the next process that needs it creates a new one.
 
 use std::fs::{self, File, TryLockError};
 use std::io;
@@ -24,8 +26,8 @@ use broky_command::exit::{IO_ERROR, fail};
 use super::files::{Files, OrFail as _, is_at, open_existing};
 use super::lock::Guard;
 
-/// Size of `FILE.__stream__` until its stream ends. The file is sparse and needs no disk block. So a consumer can
-/// create it, and join the stream, even when the disk is full.
+/// The size of `FILE.__stream__` while its stream is active. Size 0 means that the stream has ended. The file is sparse
+/// and needs no disk block, so a consumer can create it even on a full disk.
 const LIVE_BYTES: u64 = 1;
 
 /// This process's membership in a stream: its open handle of `FILE.__stream__`.
@@ -35,7 +37,8 @@ pub(crate) struct Stream {
 }
 
 impl Stream {
-    /// Joins the stream as a consumer. Begins a stream if there is none.
+    /// Joins the current stream as a consumer, by opening `FILE.__stream__`. If the file is missing or its stream has
+    /// ended, starts a new stream with a new file.
     pub(crate) fn join(files: &Files, _: &Guard) -> anyhow::Result<Self> {
         let path = files.stream.clone();
         let existing = open_existing(&path).or_fail("open", &path)?;
@@ -58,7 +61,7 @@ impl Stream {
         Ok(stream)
     }
 
-    /// Whether the stream has ended for all its processes.
+    /// Whether some process has ended this stream, by truncating `FILE.__stream__` to zero bytes.
     pub(crate) fn has_ended(&self) -> anyhow::Result<bool> {
         Ok(self.file.metadata().or_fail("read", &self.path)?.len() == 0)
     }
@@ -75,8 +78,9 @@ impl Stream {
         is_at(&self.file, &files.data).or_fail("read", &files.data)
     }
 
-    /// Whether a producer takes part in the stream. The caller must not hold a producer's shared lock, because this
-    /// check would release it.
+    /// Whether the stream has an active producer. Each producer holds a shared lock on `FILE.__stream__`, so this tests
+    /// whether an exclusive lock is possible. A producer must unlock the file before this call, because the test would
+    /// release its shared lock.
     pub(crate) fn has_producer(&self, _: &Guard) -> anyhow::Result<bool> {
         let is_free = match self.file.try_lock() {
             Ok(()) => self.file.unlock().map(|()| true),
@@ -101,7 +105,8 @@ impl Stream {
         self.end().and_then(|()| fs::rename(&self.path, &files.data)).or_fail("write the end to", &files.data)
     }
 
-    /// Ends the stream without a new end marker, because a producer of the original filebus has published one.
+    /// Ends the stream, and leaves FILE untouched. A consumer calls this when FILE is already empty, which is how a
+    /// producer of the original filebus signals the end.
     pub(crate) fn end_after_marker(&self, _: &Guard) -> anyhow::Result<()> {
         self.end().and_then(|()| fs::remove_file(&self.path)).or_fail("remove", &self.path)
     }

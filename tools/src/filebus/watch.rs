@@ -33,7 +33,8 @@ pub(crate) enum Change {
 }
 
 pub(crate) struct Watch {
-    /// The inotify descriptor. `None` when inotify is off or unavailable: then only the interval ends a wait.
+    /// The inotify descriptor. `None` when inotify is off or unavailable. The process then checks FILE every
+    /// `--sleep-interval`.
     events: Option<OwnedFd>,
     change: Change,
     /// The name of FILE in its folder.

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 const PAUSE: Duration = Duration::from_millis(50);
 /// The longest pause.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
-/// A problem that lasts for this long is reported once.
+/// When retries have failed for this long, the tool prints the error once on stderr.
 const REPORT_AFTER: Duration = Duration::from_secs(3);
 
 /// The consecutive failures of a retried operation, such as a fetch from Kafka.

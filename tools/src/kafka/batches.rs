@@ -25,7 +25,8 @@ const MARKER: i16 = 1 << 5;
 /// The key of the marker that aborts a transaction: version 0, type 0.
 const ABORT: [u8; 4] = [0; 4];
 
-/// Returns the records from offset `next` on, and the offset after all batches.
+/// Decodes the fetched batches of one partition. Returns the records from offset `next` on, without aborted records and
+/// transaction markers. Also returns the offset for the next fetch.
 pub(crate) fn records(data: PartitionData, next: u64) -> Result<(Vec<Record>, u64), KafkaError> {
     let mut starts: Vec<(i64, i64)> = data
         .aborted_transactions

@@ -40,13 +40,13 @@ pub struct KafkaArgs {
     /// Nodes to connect to: host:port, separated by commas.
     #[arg(long, env = "BROKY_SERVER", value_name = "ADDR,..", value_delimiter = ',', default_value = "127.0.0.1:7400")]
     pub(crate) server: Vec<String>,
-    /// Where the first copy of the topic starts. Later, it continues at its position.
+    /// Where to start if the topic was never copied before. Later runs resume at the saved offsets.
     #[arg(long, value_enum, default_value_t = Begin::Newest)]
     pub(crate) from: Begin,
     /// The name of the Kafka cluster. Use different names when two clusters have a topic with the same name.
     #[arg(long, value_name = "NAME", default_value = "kafka")]
     pub(crate) source: String,
-    /// Leave out records that are too large for broky. Without this flag, their partition waits.
+    /// Skip records that are too large for broky. Without this flag, such a record blocks the copying of its partition.
     #[arg(long)]
     pub(crate) skip_large: bool,
 }

@@ -18,7 +18,7 @@ use super::position::{Position, Topic};
 use super::protocol::{End, KafkaError, Reader};
 use super::runs::{Run, runs};
 
-/// The shortest time between two updates of the stored position.
+/// The minimum interval at which a partition saves its Kafka position in broky.
 const SAVE_EVERY: Duration = Duration::from_millis(300);
 
 /// The task that copies one Kafka partition into broky.
@@ -57,8 +57,9 @@ impl Partition {
                 Err(start) => {
                     fetched = start;
                     self.position.send_replace(start);
-                    // The new position may have a new producer id. Store it before pushing. Otherwise a restart would
-                    // choose yet another id, and broky could not detect duplicates.
+                    // The offset was out of range. If the topic was recreated, `start` has a new producer id. Save
+                    // `start` before pushing. Otherwise a restart would choose yet another id, and broky could not
+                    // detect duplicates.
                     pusher.save_until_stored(start).await;
                 }
             }
@@ -115,7 +116,8 @@ impl Partition {
 struct Pusher<'a> {
     partition: &'a Partition,
     epoch: u32,
-    /// The stored position, and the time of the last attempt to store it.
+    /// The Kafka position that was last saved in broky, and the time of the latest attempt to save one, successful or
+    /// not.
     saved: (Position, Instant),
 }
 
@@ -151,9 +153,9 @@ impl<'a> Pusher<'a> {
             first += stored as u64;
             let Some(Err(error)) = outcomes.into_iter().nth(stored) else { continue };
             let is_old = matches!(error, PushError::Rejected { code: ErrorCode::OutOfSequence, .. });
-            // After an error, continue in a new producer epoch. Epochs start at the current time. If the clock was set
-            // back, an earlier process has used a far higher epoch, and broky answers `OutOfSequence`. Then raise the
-            // epoch exponentially to catch up.
+            // After each error, raise the producer epoch. `OutOfSequence` can mean that an earlier process used a far
+            // higher epoch, because epochs come from the clock, which may have been set back. For that error, double
+            // the step with each failure to catch up quickly.
             self.epoch = self.epoch.saturating_add(if is_old { 1 << attempts.failures().min(20) } else { 1 });
             if self.must_leave_out(&error) {
                 say!("kafka: {}: the record at offset {first} is left out: {error}", self.partition.place());
@@ -168,7 +170,8 @@ impl<'a> Pusher<'a> {
         attempts.handle_success();
     }
 
-    /// Whether to continue with the next record, because broky will never store this one.
+    /// Whether to skip the record that failed with `error`, instead of retrying it. `SequenceTooLow` is final, because
+    /// broky has already stored a later record. An oversized record is skipped only with `--skip-large`.
     fn must_leave_out(&self, error: &PushError) -> bool {
         let is_late = matches!(error, PushError::Rejected { code: ErrorCode::SequenceTooLow, .. });
         is_late || is_too_large(error) && self.partition.skips_large

@@ -17,8 +17,9 @@ use broky_client::{Client, Message, PushError, SubscribeError, SubscribeOptions}
 
 /// All stored positions have message keys with this prefix. Patterns such as `*` do not match them.
 const PREFIX: &str = "!system/kafka";
-/// The key suffix of a marker message. When the tool first copies a topic, it stores this marker as soon as all
-/// existing partitions have a position.
+/// The key suffix of a marker, which records that the copying of a topic has begun. The tool stores it after saving the
+/// start position of every existing partition. Partitions that appear later are copied from their earliest offset,
+/// regardless of `--from`.
 const STARTED: &str = "started";
 
 /// A topic of a Kafka cluster.
@@ -41,7 +42,7 @@ pub(crate) struct Position {
 impl Position {
     /// A position at this offset, with a new random producer id.
     pub(crate) fn new(next: u64) -> Self {
-        // Each `RandomState` has other random keys, so the result is a random number.
+        // The standard library seeds each `RandomState` differently, so the hash of no input serves as a random number.
         let random = RandomState::new().build_hasher().finish();
         Self { next, producer: NonZeroU64::new(random).unwrap_or(NonZeroU64::MIN) }
     }
@@ -60,7 +61,8 @@ impl Position {
 #[derive(PartialEq, Eq, Default, Debug)]
 pub(crate) struct Stored {
     pub(crate) positions: BTreeMap<i32, Position>,
-    /// Whether the marker [`STARTED`] is stored. If so, a partition without a position was added to the topic later.
+    /// Whether the copying of this topic has begun ([`STARTED`]). All partitions of that time got a position. So a
+    /// partition that is missing from `positions` counts as added later.
     pub(crate) is_started: bool,
 }
 
@@ -104,7 +106,8 @@ impl Topic {
         push(client, message.key_partition(self.key_partition(partition))).await
     }
 
-    /// Stores the marker [`STARTED`]. Call this when all partitions have a position.
+    /// Stores the marker [`STARTED`], which records that the copying of this topic has begun. Call this after saving
+    /// the start position of every existing partition.
     pub(crate) async fn save_started(&self, client: &Client) -> Result<(), PushError> {
         push(client, Message::new(self.key(STARTED), "yes")).await
     }

@@ -76,7 +76,7 @@ fn check(code: i16) -> Result<(), KafkaError> {
 pub(crate) enum End {
     /// The offset of the oldest record.
     First = -2,
-    /// The offset after the newest record.
+    /// The last stable offset: the end of the partition for a `read_committed` consumer.
     Last = -1,
 }
 
@@ -137,7 +137,7 @@ impl Connection {
 /// A topic of a Kafka cluster.
 #[derive(Clone, Debug)]
 pub(crate) struct Kafka {
-    /// The addresses of some brokers, `host:port`.
+    /// The bootstrap servers, as `host:port`.
     pub(crate) brokers: Vec<String>,
     pub(crate) topic: String,
 }

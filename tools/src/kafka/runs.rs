@@ -18,7 +18,7 @@ const RUN_RECORDS_MAX: usize = 10_000;
 /// Kafka's timestamps are in milliseconds.
 const NS_PER_MS: i64 = 1_000_000;
 
-/// Records with consecutive offsets, as messages.
+/// Kafka records with consecutive offsets, converted to the messages of one push request.
 #[derive(Debug)]
 pub(crate) struct Run {
     /// The offset of the first record.
@@ -67,7 +67,8 @@ fn size(record: &Record) -> usize {
     headers.sum::<usize>() + [&record.key, &record.value].into_iter().flatten().map(Bytes::len).sum::<usize>()
 }
 
-/// Converts a record to a message. Additional headers carry Kafka's key, partition and offset, and mark a null value.
+/// Converts a Kafka record to a broky message. The record's key, partition and offset become additional headers. A null
+/// value becomes an empty payload with the header `kafka-null`.
 fn message(topic: &Topic, partition: i32, offset: u64, record: Record) -> Message {
     let is_null = record.value.is_none();
     let mut message = Message::new(topic.name.clone(), record.value.unwrap_or_default())

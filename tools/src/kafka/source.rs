@@ -33,7 +33,7 @@ const SAVE_WITHIN: Duration = Duration::from_secs(2);
 /// The topic's lock is an exclusive consumer group, which subscribes to this key. No program pushes to the key.
 const NO_KEY: &str = "!system/kafka-lock";
 
-/// A topic to copy.
+/// Copies one Kafka topic into broky, with one task per partition.
 pub(crate) struct Source {
     broky: Client,
     /// The addresses of Kafka's brokers.
@@ -45,11 +45,13 @@ pub(crate) struct Source {
     /// How far this process has copied each partition. If broky loses the stored positions, copying continues from the
     /// positions in this map.
     positions: BTreeMap<i32, watch::Receiver<Position>>,
-    /// Whether this process holds the topic's lock and copies. Otherwise `positions` can be outdated.
+    /// Whether this process holds the topic's lock and is copying. While this is false, another process may copy
+    /// further, so `finish` must not save `positions`.
     is_active: bool,
 }
 
-/// Why copying ended for now.
+/// Why an attempt to copy the topic stopped. `Source::copy` retries, except after a permanent error of the topic's
+/// lock.
 #[derive(Debug, thiserror::Error)]
 enum Interruption {
     #[error("{0}")]
@@ -98,7 +100,7 @@ impl Source {
         }
     }
 
-    /// Stores in broky how far each Kafka partition is copied. After a restart, the command then sends no duplicates.
+    /// Saves the Kafka position of each partition in broky at shutdown, so that the next run need not resend records.
     pub(crate) async fn finish(&self) {
         let save = async {
             for (partition, position) in &self.positions {
@@ -162,8 +164,8 @@ impl Source {
             }
             let mut opened = Vec::new();
             for partition in &new {
-                // If a partition was created after this topic's copying first started, all its records are new. So copy
-                // the partition from its beginning.
+                // `--from newest` skips only the records that existed when the tool first ran for this topic. A
+                // partition that was created later has no such records, so it starts at its earliest offset.
                 let is_new = was_absent || stored.is_started;
                 opened.push(self.open(&kafka, *partition, &stored, is_new).await?);
             }
@@ -196,8 +198,8 @@ impl Source {
         let known = self.positions.get(&number).map(|position| *position.borrow());
         let in_broky = stored.positions.get(&number).copied();
         let position = match (known, in_broky) {
-            // Use this process's position only if it is ahead of the stored one. Another process may have copied
-            // further in the meantime.
+            // `known` is the position in this process's memory, and `stored` is the one saved in broky. With the same
+            // producer id, take the later one: another process may have copied further in the meantime.
             (Some(known), Some(stored)) if known.producer == stored.producer && known.next > stored.next => known,
             (_, Some(stored)) => stored,
             (Some(known), None) => known,

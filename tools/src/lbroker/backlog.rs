@@ -19,23 +19,27 @@ use std::time::Duration;
 use broky_client::{Offset, Receipt, Ticket};
 use tokio::sync::Notify;
 
-/// Publishers pause while this many published bytes have not come back from the cluster to the gateway.
+/// The limit for bytes that the gateway has pushed to the cluster, but not yet received back through its own
+/// subscription. At this limit, publishers pause.
 const BYTES_MAX: usize = 8 << 20;
-/// The gateway *marks* one message each time that clients have published this many bytes. The backlog shrinks only when
-/// a marked message comes back from the cluster, or is lost.
+/// The gateway does not track each published message. It *marks* one message per this many bytes as a checkpoint. The
+/// backlog shrinks only when a marked message comes back from the cluster, or is lost.
 const MARK_BYTES: usize = 1 << 20;
-/// How long to wait for the cluster to deliver a committed message. A message that the cluster has lost never arrives.
+/// How long the gateway waits to receive a committed message back from the cluster. After that, the message counts as
+/// lost, so that it cannot block publishers forever.
 const LOST_AFTER: Duration = Duration::from_secs(1);
 
-/// Identifies the last message that a client has published, for [`Backlog::wait_for`].
+/// A handle to a published message. Pass it to [`Backlog::wait_for`] to wait until the gateway has received the message
+/// back from the cluster.
 pub(super) enum Published {
     Message(Ticket),
-    /// The serial number of a message that [`Backlog::settle`] tracks.
+    /// A marked message, by its serial number. [`Backlog::settle`] needs the ticket of such a message, so other tasks
+    /// wait for this number instead.
     Mark(u64),
 }
 
-/// A marked message, and the number of bytes published since the previous mark. When the cluster delivers the marked
-/// message, these bytes leave the backlog.
+/// A checkpoint in the published messages: the ticket of one message, and the bytes published since the previous
+/// checkpoint. When the gateway receives this message back from the cluster, it subtracts `bytes` from the backlog.
 struct Mark {
     ticket: Ticket,
     bytes: usize,
@@ -46,16 +50,17 @@ struct Mark {
 pub(super) struct Backlog {
     bytes: Cell<usize>,
     unmarked_bytes: Cell<usize>,
-    /// The marked messages that wait for [`Backlog::settle`]: at most `BYTES_MAX / MARK_BYTES`.
+    /// The queue of marked messages, oldest first. [`Backlog::settle`] waits for each in turn to come back from the
+    /// cluster. Holds up to about `BYTES_MAX / MARK_BYTES` entries.
     marks: RefCell<VecDeque<Mark>>,
     new_mark: Notify,
     /// Number of messages that were ever added to `marks`.
     marked: Cell<u64>,
-    /// Number of messages from `marks` that the cluster has delivered or lost.
+    /// Number of marked messages that have come back from the cluster, or count as lost.
     settled: Cell<u64>,
-    /// The offset after the last delivered message.
+    /// The offset after the last message that the gateway has received from the cluster.
     delivered: Cell<Offset>,
-    /// Notified after each delivery.
+    /// Notified whenever the gateway has received messages from the cluster and updated `delivered`.
     progress: Notify,
     /// Notified when `settled` grows.
     room: Notify,
@@ -70,8 +75,8 @@ impl Backlog {
         }
     }
 
-    /// Adds a published message to the backlog. Marks one message per [`MARK_BYTES`], so that [`Backlog::settle`]
-    /// tracks its delivery.
+    /// Adds the size of a published message to the backlog. Once per [`MARK_BYTES`], also queues the message as a
+    /// checkpoint for [`Backlog::settle`], which shrinks the backlog again.
     #[inline]
     pub(super) fn add(&self, ticket: Ticket, bytes: usize) -> Published {
         self.bytes.set(self.bytes.get() + bytes);

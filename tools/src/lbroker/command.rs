@@ -52,10 +52,10 @@ impl Decoder {
     }
 
     /// Reads the command at the start of `bytes`. Returns the command and its length, or `None` when the command is
-    /// incomplete. After `None`, the next call must pass the same bytes and those that arrived since.
+    /// incomplete. After `None`, the next call must pass the same bytes, followed by any new ones.
     ///
     /// # Errors
-    /// When the bytes are no command. Every later call fails, too.
+    /// When the command is invalid or too long. The decoder cannot skip such a command, so stop reading this input.
     #[inline]
     pub fn next<'a>(&mut self, bytes: &'a [u8]) -> Result<Option<(Command<'a>, usize)>, Fault> {
         if bytes.is_empty() || self.partial.is_some() && !self.is_complete(bytes)? {
@@ -93,7 +93,8 @@ impl Decoder {
     }
 }
 
-/// The start of a `Publish` as almost every client sends it.
+/// The msgpack bytes of `{"Publish": [[`, which the topic and the value follow. Almost every client starts a `Publish`
+/// this way, so the decoder has a fast path for this prefix.
 const PUBLISH: &[u8] = b"\x81\xa7Publish\x91\x92";
 const WRONG_PUBLISH: Fault = Fault::WrongArguments { command: "Publish", expected: "[[topic, value]]" };
 const WRONG_SUBSCRIBE: Fault = Fault::WrongArguments { command: "Subscribe", expected: "[pattern]" };

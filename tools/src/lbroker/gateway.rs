@@ -25,7 +25,8 @@ use super::args::ServerArgs;
 use super::backlog::{Backlog, Published};
 use super::hub::Hub;
 
-/// The `key_partition` of all messages.
+/// The gateway pushes all messages with this `key_partition`. So they share one vbucket, and keep their order across
+/// topics.
 const KEY_PARTITION: &[u8] = b"lbroker";
 /// Together, these broky patterns match every message key. `*` alone skips `!system` keys.
 const ALL_KEYS: [&str; 2] = ["*", "!system*"];

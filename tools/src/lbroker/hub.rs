@@ -28,8 +28,8 @@ use super::retained::Retained;
 /// When a chunk (a buffer of encoded messages) reaches this size, the hub queues it for the subscribed connections. For
 /// a slow connection, the hub drops whole chunks.
 const CHUNK_BYTES: usize = 32 << 10;
-/// Number of bytes that a connection takes from its queue for one write. [`Hub::trim`] cannot drop messages that have
-/// left the queue.
+/// Number of bytes that a connection takes from its queue for one write. Keep it small: once taken, messages stay in
+/// memory until they are written, and [`Hub::trim`] cannot drop them.
 const WRITE_BYTES: usize = 64 << 10;
 /// When memory is short, the hub drops messages only from queues that are larger than this many bytes.
 const TRIM_BYTES_MIN: usize = 1 << 10;
@@ -132,9 +132,11 @@ impl Hub {
         self.interests.unsubscribe(connection, pattern);
     }
 
-    /// Buffers a message for its subscribers until [`Hub::flush`]. Returns whether the message is valid: its topic is
-    /// UTF-8, and its value is one msgpack value. Other programs can push any bytes, and a wrong value would make the
-    /// rest of a client's stream unreadable.
+    /// Buffers a message for its subscribers until [`Hub::flush`].
+    ///
+    /// Drops an invalid message and returns false. The topic must be UTF-8, and the value must be exactly one msgpack
+    /// value. Other broky clients can push any bytes, and invalid msgpack would make the rest of a subscriber's stream
+    /// unreadable.
     #[inline]
     pub(super) fn deliver(&mut self, topic: &[u8], value: &[u8]) -> bool {
         let mut cursor = Cursor::new(value);

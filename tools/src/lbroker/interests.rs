@@ -45,9 +45,10 @@ struct Pattern {
 
 #[derive(Debug)]
 struct Interest {
-    /// Sorted, and never empty.
+    /// The patterns to which each of `connections` subscribes. Sorted, and never empty.
     patterns: Box<[PatternId]>,
-    /// Never empty.
+    /// The connections that subscribe to exactly these patterns. Never empty: the interest is deleted when its last
+    /// connection leaves.
     connections: Vec<ConnectionId>,
 }
 
@@ -125,7 +126,8 @@ impl Interests {
         self.changes
     }
 
-    /// Moves a connection to the interest that has exactly the connection's patterns.
+    /// Regroups a connection after its patterns have changed. It leaves its old interest, and joins or creates the
+    /// interest for its new set of patterns.
     fn change(&mut self, connection: ConnectionId) {
         let Some(Subscriber { interest: old, counts }) = self.subscribers.remove(&connection) else { return };
         // Join the new interest first. Otherwise leaving the old interest could delete patterns that the new one needs.
@@ -185,7 +187,8 @@ mod tests {
     const ONE: ConnectionId = ConnectionId(1);
     const TWO: ConnectionId = ConnectionId(2);
 
-    /// The receivers of a message, each as often as it gets the message.
+    /// The ids of the connections that would receive a message on `topic`. A connection that would receive it twice is
+    /// listed twice.
     fn receivers(interests: &Interests, topic: &str) -> Vec<usize> {
         let matching = interests.matching(topic);
         let connections = matching.iter().flat_map(|interest| interests.connections(*interest));

@@ -11,7 +11,7 @@ pub(super) const METRICS_PREFIX: &str = "!system/metrics/";
 /// The gateway's counters for the current metrics interval.
 #[derive(Clone, Copy, Default, Debug)]
 pub(super) struct Counters {
-    /// Commands of clients.
+    /// Number of commands received from clients.
     pub(super) commands: u64,
     /// Messages that were written to a connection, once for each connection.
     pub(super) sent: u64,

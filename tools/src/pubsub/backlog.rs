@@ -31,7 +31,8 @@ impl Backlog {
         Self { bytes_max, ..Self::default() }
     }
 
-    /// Whether to receive no more lines until stdout has accepted some.
+    /// Whether `submsg` must pause receiving until stdout has accepted more lines. Always false with `--buffer-size`,
+    /// which drops lines instead.
     pub(crate) fn is_full(&self) -> bool {
         self.bytes_max.is_none() && self.gathered.len() >= CHUNK_BYTES
     }
@@ -43,7 +44,8 @@ impl Backlog {
         !self.is_overrun && waiting > 0 && self.bytes_max.is_some_and(|max| waiting + line_bytes > max)
     }
 
-    /// Drops the lines that wait. New lines are lost until [`Backlog::handle_written`].
+    /// Handles an overflow of `--buffer-size`: drops all lines that are not yet passed to stdout. New lines are also
+    /// dropped until the current write completes ([`Backlog::handle_written`]).
     pub(crate) fn overrun(&mut self) {
         self.is_overrun = true;
         self.lost_lines += std::mem::take(&mut self.gathered_lines);

@@ -1,10 +1,11 @@
-//! The lock of a topic, so that the topic has one publisher in the whole cluster.
+//! A lock per topic, which allows only one `pubmsg` publisher in the whole cluster.
 //!
-//! The lock is the membership in an exclusive group with a pattern that matches no message. The cluster ends the
-//! membership when the connection of the publisher ends, even after `kill -9`.
+//! The lock is an exclusive consumer group, which admits one member. The publisher that is this member holds the lock.
+//! The group's pattern matches no message. When the publisher's connection ends, even by `kill -9`, the cluster removes
+//! the member and so frees the lock.
 //!
-//! When a publisher loses its node, it joins again at another one. If another publisher has taken the lock in the
-//! meantime, [`Lock::lost`] returns, and the first publisher ends. Until then, both can publish.
+//! When a publisher loses its node, it rejoins the group at another node. If a second publisher has taken the lock in
+//! the meantime, [`Lock::lost`] returns, and the first publisher ends. Until then, both can publish.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -15,8 +16,8 @@ use broky_command::exit::{FAILED, USAGE, fail};
 use broky_command::say::say;
 use tokio::time::Instant;
 
-/// A pattern that matches no message: no program pushes to this key. The lock needs no permission for this key, because
-/// every user may subscribe to `!system/inbox/` keys.
+/// The subscription pattern of the consumer group that serves as a topic's lock. No program pushes to this key, so the
+/// group receives nothing. The key is under `!system/inbox/`, because every user may subscribe there.
 const NOTHING: &str = "!system/inbox/pubmsg";
 /// The longest name of a group.
 const GROUP_BYTES_MAX: usize = 128;

@@ -47,7 +47,7 @@ pub struct SubmsgArgs {
     /// Topics to read, separated by commas or blanks. Default: all.
     #[arg(value_name = "TOPICS")]
     names: Vec<String>,
-    /// Read all topics except these.
+    /// Read all topics except those in TOPICS.
     #[arg(long, short)]
     exclude: bool,
     /// Nodes to connect to: host:port, separated by commas.

@@ -11,7 +11,7 @@ const OUTAGE_MIN: Duration = Duration::from_secs(1);
 /// Losses since the last report, and the state of the connection.
 #[derive(Default)]
 pub(crate) struct Notices {
-    /// The nodes evicted at most this many lines before this reader got them.
+    /// Upper bound for the number of lines that the nodes evicted before `submsg` read them.
     evicted_lines: u64,
     /// Whether lines were lost because all nodes that held them died.
     are_nodes_lost: bool,
@@ -19,7 +19,8 @@ pub(crate) struct Notices {
     is_cluster_lost: bool,
     /// Lines that were dropped because of `--buffer-size`.
     dropped_lines: u64,
-    /// When the current outage began, if it was reported.
+    /// When the subscription lost its connection to the cluster. Set when the outage is reported on stderr, and cleared
+    /// after the reconnect.
     lost_since: Option<Instant>,
 }
 

@@ -78,7 +78,7 @@ struct Session {
     /// When the subscription became active, in nanoseconds since the Unix epoch.
     active_since: i64,
     /// Whether a new cluster has replaced the one that this command first reached. The subscription then restarts at
-    /// the new cluster's oldest message. That message may have been published before this command started.
+    /// the new cluster's oldest message. So `submsg` must skip messages from before `active_since`.
     is_new_cluster: bool,
 }
 

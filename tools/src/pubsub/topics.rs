@@ -11,12 +11,12 @@ use anyhow::Context as _;
 use broky_command::exit::{NO_INPUT, OrExit as _};
 use bytes::Bytes;
 
-/// The topic that exists with every `--static` list, for tests.
+/// A topic for tests. It is allowed even if the `--static` file does not list it.
 const TEST_TOPIC: &str = "baf-test";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct TopicArgs {
-    /// The beginning of each topic's key. With --prefix '', a topic is any key of the broker.
+    /// The prefix that turns a topic name into a message key. With --prefix '', topic names are the keys themselves.
     #[arg(long, value_name = "TEXT", default_value = "baf.")]
     prefix: String,
     /// Accept only the topics in this file, one in each line, and the topic baf-test. Default: every topic exists.
@@ -28,7 +28,7 @@ pub(crate) struct TopicArgs {
 #[derive(Debug)]
 pub(crate) struct Topics {
     prefix: String,
-    /// The topics of `--static`. `None` when every topic exists.
+    /// The allowed topics, from the `--static` file. `None` allows all topics.
     known: Option<BTreeSet<String>>,
 }
 
@@ -59,7 +59,9 @@ impl Topics {
     /// The message key for a topic.
     ///
     /// # Errors
-    /// The `--static` list lacks the topic, or its name could not appear in a comma-separated list for `submsg`.
+    /// When a `--static` list does not contain the topic, or the name is invalid. A name is invalid if it is empty,
+    /// contains a comma or newline, or has surrounding whitespace. `submsg` could not select such a name in its
+    /// comma-separated list.
     pub(crate) fn key(&self, topic: &str) -> Result<String, &'static str> {
         if topic.is_empty() || topic.trim() != topic || topic.contains([',', '\n']) {
             return Err("a name is not empty, and has no comma and no blanks around it");

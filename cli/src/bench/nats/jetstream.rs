@@ -1,12 +1,13 @@
-//! Measures JetStream, with a stream in memory that has a replica on each server. So a majority of the servers stores
-//! every message before it is delivered.
+//! Measures JetStream, with a stream in memory that has a replica on each server. JetStream delivers a message only
+//! after a majority of the servers has stored it.
 //!
-//! - **Publishing** is pipelined. Every message names a reply subject. The publisher counts the answers, and fails on
-//!   an error. All messages of a publisher name the same reply subject, because new subjects would evict each other
-//!   from the server's cache. The number of unanswered messages never exceeds the window. With `--burst` the publisher
-//!   regularly waits for all answers. The servers then replicate more at once, and each message costs them less.
-//! - **Receiving** goes through a push consumer without acknowledgements, as in the ordered consumers of client
-//!   libraries. A plain subscription to the subject would get messages before they are replicated.
+//! - **Publishing** is pipelined. JetStream answers each message on the message's reply subject. The publisher counts
+//!   the answers, and fails on an error. All messages of a publisher have the same reply subject, because different
+//!   subjects would evict each other from the server's cache. `--window` limits the unanswered messages. With
+//!   `--burst`, the publisher regularly waits for all answers. The servers then replicate larger batches, which costs
+//!   less per message.
+//! - **Receiving** goes through a push consumer without acknowledgements, like the "ordered consumer" of the NATS
+//!   client libraries. A plain subscription to the subject would get messages before they are replicated.
 //! - **Members** of a group share a consumer, and acknowledge each message ([`members`]).
 //! - **Connections**: publishers connect to the stream's leader and subscribers to their consumer's leader, so no
 //!   message takes a needless hop ([`cluster`]).
@@ -133,8 +134,8 @@ struct Pacing {
 }
 
 impl Pacing {
-    /// Records that the publisher is about to send `messages` messages. The publisher must first wait until at most the
-    /// returned number of earlier messages is unanswered.
+    /// Records that the publisher is about to send this many messages. Returns how many earlier messages may still be
+    /// unanswered. While more are unanswered, the publisher must wait.
     fn begin(&mut self, messages: u64) -> u64 {
         let ends_burst = self.burst.is_some_and(|burst| self.of_burst + messages > burst);
         self.of_burst = if ends_burst { messages } else { self.of_burst + messages };

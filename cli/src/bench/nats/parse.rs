@@ -6,7 +6,7 @@ use anyhow::{Result, bail};
 /// apply to payloads.
 const LINE_BYTES_MAX: usize = 16 << 10;
 
-/// Whether the data of one read contained a ping, in addition to messages.
+/// Tells the caller whether the parsed bytes contained a `PING`, which the caller must answer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Event {
     Messages,
@@ -26,7 +26,8 @@ pub(super) struct Parser {
 pub(super) struct Message<'a> {
     /// The number of the subscription.
     pub(super) sid: usize,
-    /// The subject for the acknowledgement. Empty if the parser expects none.
+    /// The reply subject: a publish to it acknowledges the message. Empty unless the parser was built with
+    /// `with_reply`.
     pub(super) reply: &'a [u8],
     pub(super) payload: &'a [u8],
 }
@@ -34,7 +35,7 @@ pub(super) struct Message<'a> {
 /// The header of a `MSG` frame.
 struct Header {
     sid: usize,
-    /// Index of the reply subject, and its length.
+    /// Byte position of the reply subject in the frame.
     reply_at: usize,
     reply_len: usize,
     size: usize,
@@ -97,7 +98,8 @@ impl Parser {
         let (sid, reply_at) = number(bytes, sid_at, b' ')?;
         let reply_len = if self.has_reply { word_len(bytes, reply_at)? } else { 0 };
         let size_at = if self.has_reply { reply_at + reply_len + 1 } else { reply_at };
-        // JetStream's answers have two blanks here, one before and one after an empty reply subject.
+        // Skip a second blank before the size. JetStream's acknowledgements have one, because their reply subject is
+        // empty.
         let size_at = if bytes.get(size_at) == Some(&b' ') { size_at + 1 } else { size_at };
         let (size, end) = number(bytes, size_at, b'\r')?;
         // `end` is the index after the carriage return. A line feed follows, which also belongs to the header.

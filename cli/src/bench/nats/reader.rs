@@ -42,7 +42,8 @@ impl Reader {
         Self { parser, rest: Vec::new(), buffer }
     }
 
-    /// Reads once from the socket. Then calls `arrived(taker)`, and `each(taker, message)` for each complete message.
+    /// Reads once from the socket. Then calls `arrived` once, and `each` for every complete message. `taker` is the
+    /// caller's state, which both callbacks receive.
     pub(super) fn poll_read<T>(
         &mut self,
         stream: &mut Stream,

@@ -29,8 +29,9 @@ const WAIT: Duration = Duration::from_millis(500);
 /// of the next one.
 #[derive(Default, Debug)]
 pub(super) struct Changeover {
-    /// How many pushes since the last check were for a vbucket that still used the lane to its old leader. While this
-    /// is zero, no changeover is needed.
+    /// Number of messages pushed to vbuckets that still had unsettled messages in an outdated lane, such as the lane to
+    /// a former leader. `Router::handle_timeout` resets this count, and begins a changeover only if the count was above
+    /// zero.
     strays: u64,
     /// When to check next whether a changeover is needed. `None` before the first cluster map.
     due: Option<Instant>,
@@ -38,17 +39,21 @@ pub(super) struct Changeover {
 }
 
 impl Changeover {
-    /// Postpones the next changeover (forced move of busy vbuckets), because the cluster map has just changed. Until
-    /// then, most vbuckets move to their new leader's stream without a changeover.
+    /// Prevents a new changeover for the duration `WAIT`. During this time, most vbuckets settle all their messages and
+    /// so move to their new lanes without a changeover.
     pub(super) fn postpone(&mut self, now: Instant) {
         self.due = Some(now + WAIT);
     }
 }
 
 impl Router {
-    /// Begins a changeover (forced move of busy vbuckets) if pushes still go to the lanes of former leaders. Does not
-    /// begin one while a lane is disconnected, retrying, or moving to another node. A changeover closes the open
-    /// batches, so there may be a batch to send afterwards.
+    /// Begins a *changeover*, which moves vbuckets to the lanes of their new leaders despite unsettled messages. Does
+    /// so only if all of these conditions hold:
+    /// - The previous changeover has ended, and the time `Changeover::due` has come.
+    /// - Pushes still go to the lanes of former leaders.
+    /// - Every lane sends normally: none is disconnected, retrying, or moving to another node.
+    ///
+    /// A changeover closes the open batches, so the lanes may have requests to send after this call.
     pub(crate) fn handle_timeout(&mut self, now: Instant) {
         if self.changeover.is_running || self.changeover.due.is_none_or(|due| due > now) {
             return;
@@ -91,8 +96,9 @@ impl Router {
         Some(slot)
     }
 
-    /// Lets a lane (stream to a node) send the batches that it held back, once the old lanes have settled the earlier
-    /// messages. Returns whether any lane may have a batch to send.
+    /// Releases the batches that lanes hold back after taking over vbuckets from other lanes. A lane may send these
+    /// batches once the other lanes have settled the earlier messages of those vbuckets. Returns whether any lane was
+    /// released.
     pub(crate) fn settle_changeover(&mut self) -> bool {
         if !self.changeover.is_running {
             return false;

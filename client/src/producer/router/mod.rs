@@ -61,18 +61,20 @@ struct Lane {
     serial: u64,
     /// The address of the node that this lane should connect to. `None` allows any node.
     target: Option<Arc<str>>,
-    /// Identifies the followers that this lane's vbuckets share ([`Topology::group`]). Unused while `target` is `None`.
+    /// The number of the replica set whose vbuckets this lane carries ([`Topology::group`]). The producer has one lane
+    /// per leader and replica set. Unused while `target` is `None`.
     group: u32,
     /// Address of the node that serves the current stream.
     connected: Option<Arc<str>>,
     is_live: bool,
     /// Whether the lane's node has left the cluster. The lane then ends once every message in it has an outcome.
     is_leaving: bool,
-    /// Batches from this number on were opened after the latest [`changeover`] began. In a changeover, vbuckets move to
-    /// new lanes although their earlier messages are still unsettled.
+    /// The number of this lane's first batch after the start of the latest [`changeover`]. The changeover can move a
+    /// vbucket to another lane only if all its messages are in earlier batches.
     split_mark: u64,
-    /// One position for each lane that is handing vbuckets over to this lane. To keep each vbucket's order, this lane
-    /// holds back its newest batches until all messages before these positions have an outcome.
+    /// The lanes that still have unsettled messages of vbuckets that moved to this lane. Each entry names such a lane,
+    /// and the position after these messages. This lane holds back its newest batches until these messages are settled,
+    /// so that each vbucket keeps its order.
     waits_for: Vec<Mark>,
 }
 
@@ -88,11 +90,12 @@ pub(crate) struct Router {
     routes: Option<Routes>,
     /// Bytes of all unsettled messages of the producer.
     charge: usize,
-    /// Counts of the settled messages in removed lanes.
+    /// The outcome counts of all removed lanes, added together. `Router::summary` adds the counts of the existing
+    /// lanes.
     settled: FlushSummary,
     lanes_ever: u64,
-    /// The removed lanes used no producer epoch above this one. A lane that takes over their vbuckets must use at
-    /// least this epoch, because nodes reject lower epochs.
+    /// An upper bound for the producer epochs that removed lanes have used. A lane that takes over a vbucket from a
+    /// removed lane must use at least this epoch, because nodes reject lower epochs.
     past_epoch: ProducerEpoch,
     /// Lanes (streams to nodes) that still need a driver task.
     unattended: Vec<Slot>,
@@ -120,8 +123,8 @@ impl Router {
         router
     }
 
-    /// Whether a message of this many bytes may be appended now. A message above `in_flight_bytes_max` must wait until
-    /// all other messages are settled.
+    /// Whether a message of `field_len` bytes fits within `in_flight_bytes_max`, together with the unsettled messages.
+    /// Always true when all messages are settled, so that even a message larger than the limit can be sent.
     #[inline]
     pub(crate) fn has_room(&self, field_len: usize) -> bool {
         self.charge == 0 || self.charge + field_len <= self.options.in_flight_bytes_max
@@ -145,9 +148,11 @@ impl Router {
         (slot, handle, is_closed)
     }
 
-    /// Returns the lane for a message, and the message's vbucket. `token` is the hash that selects the vbucket. The
-    /// caller must pass both results to [`Router::set_pin`]. The vbucket is `None` while all messages take the `home`
-    /// lane.
+    /// Returns the lane and the vbucket for a message with the hash `token`. After appending the message, the caller
+    /// must record both with [`Router::set_pin`].
+    ///
+    /// Before the first cluster map, or with a single node, all messages take the same lane. The returned vbucket is
+    /// then `None`.
     #[inline(never)]
     fn route(&mut self, token: Token) -> (Slot, Option<VBucketId>) {
         let Some(routes) = &self.routes else { return (self.home, None) };
@@ -165,8 +170,9 @@ impl Router {
         }
     }
 
-    /// Prepares lane `to` for a vbucket that moves there from lane `former`: the next request of `to` gets a higher
-    /// producer epoch than `former` used. `former` is `None` if the router has removed that lane.
+    /// Call this when a vbucket moves from lane `former` to lane `to`. Ensures that `to` continues with at least the
+    /// producer epoch of `former`, because nodes reject lower epochs. `former` is `None` if the router has removed that
+    /// lane.
     fn go_on_from(&mut self, former: Option<Slot>, to: Slot) {
         let epoch = former.map_or(self.past_epoch, |former| self.lane(former).window.epoch());
         self.lane_mut(to).window.go_on_from(epoch);
@@ -180,8 +186,12 @@ impl Router {
         }
     }
 
-    /// Picks the lane for a vbucket that is not using the lane to its current leader. `pin` names the lane of the
-    /// vbucket's previous message, if any. `right` is the lane to the current leader, if that lane is open.
+    /// Picks the lane for a vbucket's next message, when the vbucket may need another lane, for example after a leader
+    /// change.
+    ///
+    /// - `pin` names the lane of the vbucket's previous message, if any.
+    /// - `destination` is the index of the current leader in `Routes::destinations`, if there is a leader.
+    /// - `right` is the lane to that leader, if such a lane exists.
     fn change_lane(&mut self, pin: Pin, destination: Option<usize>, right: Option<Slot>) -> Slot {
         let pinned = pin.lane.filter(|lane| !self.lane(*lane).window.is_settled(pin.mark));
         let Some(destination) = destination else {
@@ -233,8 +243,9 @@ impl Router {
         self.adopt(slot);
     }
 
-    /// Reuses a lane that was opened to an arbitrary node, which saves opening another stream. If that node leads a
-    /// group of vbuckets that has no lane yet, the group gets this lane.
+    /// Assigns vbuckets to a lane that has no target node, such as the lane opened before the first cluster map. The
+    /// connected node may lead a replica set that still needs a lane. That set then gets this lane, which saves opening
+    /// another stream.
     fn adopt(&mut self, slot: Slot) {
         let Some(routes) = &mut self.routes else { return };
         let Some(lane) = self.lanes.get_mut(slot.at()).filter(|lane| lane.is_live && lane.target.is_none()) else {

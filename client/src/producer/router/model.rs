@@ -14,8 +14,8 @@ use broky_replication::{Dedup, Row, SequenceRun, Verdict};
 
 pub(super) const VBUCKETS: u8 = 4;
 
-/// The fault that the model injects into a request, if any. Even without a fault, `replication::Dedup` can reject
-/// messages.
+/// The fault that the model injects when a node handles a request. `Fine` injects none, but the node can still reject
+/// messages, for example when they are out of sequence.
 #[derive(Clone, Debug)]
 pub(super) enum Fate {
     Fine,
@@ -74,8 +74,8 @@ pub(super) struct Stream {
     pub(super) node: usize,
     pub(super) requests: VecDeque<PushRequest>,
     pub(super) answers: VecDeque<PushResponse>,
-    /// For each producer and vbucket: the uncommitted messages that the producer must resend before the node accepts
-    /// later ones.
+    /// The rejected messages, by producer id and vbucket. Messages with an unknown outcome count as rejected. The node
+    /// rejects later messages of the vbucket until the producer resends the rejected ones or raises its epoch.
     rows: HashMap<(u64, u8), Row>,
     pub(super) wants_retry: bool,
 }

@@ -34,11 +34,13 @@ pub(super) struct Destination {
     pub(super) lane: Option<Slot>,
 }
 
-/// The lane that carried a vbucket's latest messages. `mark` is a [batch number](super::Window::mark) of that lane.
-/// Once all batches before it are settled, these messages are settled too.
+/// Records the lane and the batch of a vbucket's latest message. `mark` is the [number of the next
+/// batch](super::Window::mark) in that lane. The vbucket is free to change lanes once all batches before `mark` are
+/// settled.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Pin {
-    /// If this is `None`, all messages of the vbucket are settled.
+    /// The lane that carried the vbucket's latest message. `None` when the router has removed that lane, or has failed
+    /// all unsettled messages. The vbucket then has no unsettled message.
     pub(super) lane: Option<Slot>,
     pub(super) mark: u64,
 }

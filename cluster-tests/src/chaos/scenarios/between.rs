@@ -36,9 +36,9 @@ async fn run(arena: &mut Arena) -> Result<(), HarnessError> {
         arena.pass_some(Duration::from_secs(1), Duration::from_secs(3)).await;
         met.push(arena.outlived(at, killed, &before)?);
     }
-    // The links delay the followers' acknowledgements. So at nearly every kill, followers hold messages that the leader
-    // has not confirmed to the producers. To allow for a busy machine, the scenario requires such messages at only nine
-    // kills in ten.
+    // Check that the kills hit the intended moment: followers hold messages that the leader has not acknowledged to the
+    // producers. The delayed links make this true for nearly every kill. Nine kills in ten suffice, to allow for a busy
+    // machine.
     let in_time = met.iter().filter(|messages| **messages > 0).count();
     let what = "kills with messages that followers held and nobody had acknowledged: nine of ten";
     arena.verdict.rule(what, format!("{met:?}"), in_time > 0 && in_time * 10 >= met.len() * 9);

@@ -1,8 +1,8 @@
-//! Five nodes are paused, killed and resumed in turn. At one point, the nodes that have the newest messages are
-//! paused, and only nodes that may lack them run.
+//! Five nodes are paused, killed and resumed in turn. At one point, the nodes with the newest messages are paused, and
+//! every running node may lack these messages.
 //!
-//! Issue 7567 of nats-server describes how the same steps lost acknowledged messages. There, a node that restarted
-//! empty voted for a leader that lacked the newest messages.
+//! Issue 7567 of nats-server describes how the same steps lost acknowledged messages. There, a node restarted without
+//! its data, and then voted for a leader that lacked the newest messages.
 
 use std::time::Duration;
 

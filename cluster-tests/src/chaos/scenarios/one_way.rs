@@ -1,5 +1,5 @@
-//! Between a vbucket's leader and two other nodes, data passes in one direction only. The link between this leader and
-//! the raft leader has no fault.
+//! In a cluster of five, the links between one node and two others pass data in one direction only. None of these three
+//! nodes is the raft leader, so all nodes still reach the raft leader.
 
 use std::time::Duration;
 

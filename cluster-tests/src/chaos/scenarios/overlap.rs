@@ -30,7 +30,7 @@ async fn run(arena: &mut Arena) -> Result<(), HarnessError> {
                 // A ring: each node reaches only its two neighbours.
                 !matches!(other - one, 1 | 4)
             } else {
-                // Two halves: nodes 0 and 1, and nodes 3 and 4. Only node 2 reaches both halves.
+                // Nodes 0 and 1 are cut off from nodes 3 and 4. Node 2 still reaches all nodes.
                 one < 2 && other > 2
             };
             if is_apart {

@@ -81,7 +81,7 @@ impl Attempts {
         }));
     }
 
-    /// Records the outcome of a push in the list and in the journal.
+    /// Records the outcome of a push in the message's `Attempt`, and in the journal for the history checker.
     pub(super) fn settle(&self, Stamp { producer, sequence }: Stamp, outcome: &Result<Receipt, PushError>) {
         let cluster = self.cluster.borrow();
         let mut position = outcome.as_ref().ok().and_then(|receipt| receipt.position).zip(cluster.as_ref());
@@ -114,7 +114,8 @@ impl Attempts {
     }
 }
 
-/// The error code of a failed push, as text. The caller handles `PushError::Unknown` itself.
+/// The error code that the history records for a push that certainly failed. Not meant for `PushError::Unknown`, which
+/// has its own kind of record.
 fn code_of(error: &PushError) -> &'static str {
     match error {
         PushError::Rejected { code, .. } => code.name(),

@@ -48,8 +48,7 @@ pub(in crate::chaos) fn checksum(key_partition: &[u8], key: &[u8], payload: &[u8
     crc.finalize()
 }
 
-/// A hash of a payload. Its algorithm differs from the checksum's CRC-32. So a change that the checksum misses still
-/// changes this hash.
+/// A hash of a payload. It does not use CRC-32, so it can detect corruption that the message's CRC-32 checksum misses.
 pub(in crate::chaos) fn hash64(payload: &[u8]) -> Hash64 {
     let mut hasher = FxHasher::default();
     hasher.write(payload);

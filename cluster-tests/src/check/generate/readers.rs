@@ -129,7 +129,7 @@ impl<S: FnMut(Process, &Record<'_>) -> Result<(), HistoryError>> World<'_, S> {
         let of_vbucket = self.logs.iter().zip(&reader.next).zip(0..);
         let cursor = |((log, next), vbucket): ((&super::Log, &Offset), u16)| Cursor {
             vbucket: VBucketId(vbucket),
-            // A reader below the start of the log is still in the previous lineage, which was lost.
+            // `log.base` is the first offset of the current lineage. A lower offset belongs to a lost lineage.
             lineage: if *next < log.base { Lineage(log.lineage.0.saturating_sub(1)) } else { log.lineage },
             epoch: log.epoch,
             offset: *next,

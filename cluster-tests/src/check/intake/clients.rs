@@ -22,10 +22,11 @@ use crate::history::{
 /// Maximum number of distinct keys that the checker tracks.
 const KEYS_MAX: usize = 1 << 16;
 
-/// The reader's name, the session, the vbucket and the lineage of a [`Step`].
+/// The reader's name, the session number, the vbucket and the lineage that a reader's history record refers to.
 type Walker<'a> = (&'a str, SessionNumber, VBucketId, Lineage);
 
-/// Facts about the session that a [`Step`] belongs to.
+/// Facts about a reader's subscription: the cluster that it reads from, the reader's role, and the time at which it was
+/// opened.
 struct Of {
     cluster: ClusterNo,
     role: ReaderRole,

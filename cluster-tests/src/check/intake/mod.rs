@@ -179,8 +179,7 @@ impl Intake {
             return Err(Fault::SecondRun.into());
         }
         self.run = Some(run.clone());
-        // `finish` expects the `run` record first in `heads`. It needs the record's location to report an invalid
-        // vbucket count.
+        // Insert at the front: if the run's vbucket count is invalid, `finish` reports the file and line of `heads[0]`.
         self.heads.insert(0, (run.run.clone(), origin));
         Ok(())
     }

@@ -68,7 +68,8 @@ pub(super) fn check_holders(world: &World, vbucket: VBucketId) -> Result<(), Bro
     known.isr.iter().filter_map(|member| lives(world, *member)).try_for_each(|at| check_copy(world, at, vbucket))
 }
 
-/// Checks that a lineage ended only after the death of all members that could have led the vbucket.
+/// Checks that the loss of a vbucket's messages was unavoidable. A new lineage may begin only when every process that
+/// held all committed messages is dead.
 pub(super) fn check_excuse(world: &World, change: &Change) -> Result<(), Broken> {
     let alive = change.holders.iter().find(|member| lives(world, **member).is_some());
     match alive {

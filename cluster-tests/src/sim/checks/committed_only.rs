@@ -15,8 +15,8 @@ impl CommittedOnly {
     }
 }
 
-/// Runs after each event of a node. When the node is the first to make messages visible to readers, checks that every
-/// ISR member has these messages.
+/// Checks that every ISR member has the messages that the node `at` shows to its readers. Runs after each event of the
+/// node. Each message is checked only once, when the first node shows it.
 pub(super) fn look(world: &mut World, at: usize) -> Result<(), Broken> {
     let Some(process) = &world.nodes[at].process else { return Ok(()) };
     for vbucket in world.vbuckets.iter() {

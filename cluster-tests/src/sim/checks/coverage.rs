@@ -69,7 +69,8 @@ impl Coverage {
             (&mut self.take_overs, other.take_overs),
         ];
         pairs.into_iter().for_each(|(sum, more)| *sum += more);
-        // Each lineage starts at a multiple of 2^40. So the gap for a lost lineage is huge, and the sum can overflow.
+        // The gap for a lost lineage spans about 2^40 offsets, because the next lineage starts at a multiple of 2^40.
+        // The sum of such gaps can overflow.
         self.missed = self.missed.saturating_add(other.missed);
     }
 }

@@ -1,10 +1,10 @@
-//! The rules that must hold after every event. Each invariant has its own file.
+//! The invariants (*rules*) that must hold after every event. Each invariant has its own file.
 //!
-//! The invariants have the same numbers as in the history checker ([`crate::check`]), which judges the same promises.
-//! These rules can read every replica at any moment. The checker only has the records of clients, processes and faults.
+//! The history checker ([`crate::check`]) tests the same invariants, under the same numbers. That checker sees only the
+//! recorded history of a run, whereas the checks here can read every replica at any moment.
 //!
-//! A new lineage begins above all offsets that readers got from the vbucket's earlier lineages. Hence a vbucket and an
-//! offset identify the place of a message, without the lineage.
+//! The checks identify a log position by vbucket and offset, without the lineage. That is unambiguous, because a new
+//! lineage begins above all offsets that readers got from earlier lineages.
 
 mod acked_kept;
 mod committed_only;

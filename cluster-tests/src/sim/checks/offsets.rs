@@ -38,7 +38,8 @@ impl Offsets {
         self.at.retain(|_, place| place.0 != vbucket || place.1 >= below);
     }
 
-    /// The offset of the first message in `[from, to)` that matches the filter of `sight`.
+    /// The offset of the first message in `[from, to)` that a reader subscribes to. `sight` gives the vbucket and the
+    /// reader's key filter.
     pub(super) fn find(&self, sight: Sight, from: u64, to: u64) -> Option<u64> {
         if from >= to {
             return None;

@@ -12,7 +12,8 @@ use super::{Broken, Place};
 /// A new leader or a new lineage of a vbucket.
 pub(super) struct Change {
     pub(super) vbucket: VBucketId,
-    /// The members that had all committed messages before the change, and could lead the vbucket.
+    /// The processes that held all committed messages before the change: the ISR and the eligible leader replicas
+    /// (KIP-966).
     pub(super) holders: Vec<Member>,
     pub(super) is_new_leader: bool,
     pub(super) is_new_lineage: bool,
@@ -74,8 +75,8 @@ impl OneLeader {
         Ok(())
     }
 
-    /// Records the epoch of a stored message. Checks that epochs do not decrease from the previous known message to
-    /// this one, or from this one to the next.
+    /// Records the epoch of a stored message. Compares it with the nearest known messages on both sides: epochs must
+    /// not decrease as offsets grow. Also checks that the epoch had a leader.
     pub(super) fn note_stored(&mut self, place: Place) -> Result<(), Broken> {
         let Place { vbucket, offset, epoch, .. } = place;
         let of_it = |at: &u64| *at;

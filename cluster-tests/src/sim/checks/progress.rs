@@ -7,9 +7,10 @@ use super::Broken;
 use crate::sim::world::World;
 
 impl World {
-    /// Describes the first unfinished work in the run, as a broken rule. Returns `None` when all of this holds:
+    /// Returns one reason why the run cannot end yet, for use in a failure report. Returns `None` when all of this
+    /// holds:
     /// - Every push has an outcome.
-    /// - All copies and readers are up to date.
+    /// - All replicas and readers are up to date.
     /// - The consumer groups have settled all messages.
     pub(in crate::sim) fn unrest(&self) -> Option<Broken> {
         let unrest = self.unrest_of_nodes().or_else(|| self.unrest_of_clients());
@@ -17,8 +18,8 @@ impl World {
         unrest.map(|words| ("progress", words)).or_else(unsettled)
     }
 
-    /// Describes the first unfinished work of the nodes. Returns `None` when all copies are in sync, and all nodes know
-    /// the newest cluster map.
+    /// Returns one reason why the cluster is not stable yet. Returns `None` when every vbucket has a leader and a full
+    /// ISR, and all running nodes know the newest cluster map.
     pub(in crate::sim) fn unrest_of_nodes(&self) -> Option<String> {
         let map = self.metadata.map();
         let alive = map.nodes().filter(|(_, node)| !node.is_draining).count();

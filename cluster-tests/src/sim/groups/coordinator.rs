@@ -34,7 +34,7 @@ const REOPEN_PERIOD: Duration = Duration::from_millis(100);
 const IDLE_MAX: Duration = Duration::from_secs(2);
 /// Time limit for a coordinator to load its group, or to store the start positions of a new group.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often a new coordinator checks whether it can read the records.
+/// How often a new coordinator checks whether the stored state of its group is readable yet.
 const START_PERIOD: Duration = Duration::from_millis(2);
 
 /// The simulator calls `Group::check_invariants` only while a group holds fewer messages than this limit, because the
@@ -47,7 +47,8 @@ pub(in crate::sim) struct Coordinators {
     pub(super) all: BTreeMap<usize, Coordinator>,
     /// For each subscription, the number of the consumer group that owns it.
     pub(super) sources: BTreeMap<SubscriptionId, usize>,
-    /// The pushes of the groups, by the number of the request.
+    /// The pushes that this node's coordinators have in progress, by request number. They carry a group's state or a
+    /// dead letter.
     pub(super) pushes: BTreeMap<usize, Push>,
     /// When each coordinator runs next.
     turns: BTreeMap<usize, Timestamp>,
@@ -56,8 +57,9 @@ pub(in crate::sim) struct Coordinators {
 pub(super) struct Coordinator {
     pub(super) epoch: Epoch,
     begun_at: Timestamp,
-    /// One vbucket stores the group's records. This is its log end offset at the coordinator's start. To avoid outdated
-    /// progress, the coordinator loads the records only once the log is readable up to this offset.
+    /// The log end offset of the vbucket that stores the group's state, taken when this coordinator started. The
+    /// coordinator loads the state only once the log is readable up to this offset. An earlier read could return
+    /// outdated progress.
     pub(super) log_end: Offset,
     /// Join requests that wait until the group has started.
     joining: Vec<(StreamId, v1::Join)>,
@@ -71,7 +73,8 @@ pub(super) struct Running {
     pub(super) records: BTreeMap<VBucketId, Progress>,
     /// Whether the start positions of the group are stored. Before that, no member can join.
     pub(super) has_begun: bool,
-    /// Whether the subscription has delivered something.
+    /// Whether the coordinator has received at least one delivery from the group's subscription. A new group stores its
+    /// start positions only after the first delivery.
     pub(super) has_read: bool,
     pub(super) source: Option<SubscriptionId>,
     pub(super) reopen_at: Timestamp,

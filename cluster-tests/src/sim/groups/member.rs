@@ -25,7 +25,7 @@ use crate::sim::world::{Event, World};
 const FIRST_CLIENT: usize = 800;
 /// After this time without a response, a member joins again on another connection.
 const SILENCE: Duration = Duration::from_secs(3);
-/// The mean time until a program that left or died starts again.
+/// The mean time until a member restarts, after it has left the group or died.
 const RESTART: Duration = Duration::from_secs(1);
 
 pub(super) struct Member {
@@ -39,20 +39,23 @@ pub(super) struct Member {
     epoch: Option<u64>,
     /// When the latest response arrived, or when the current connection began.
     heard: Timestamp,
-    /// Decides which settlements the member resends when it joins again: the settlements that are possibly not stored
-    /// yet.
+    /// Tracks which acks and nacks the coordinator may not have stored yet. The member resends these when it joins
+    /// again.
     unstored: Unstored,
     /// The messages that the program is processing, each with the time at which the processing ends.
     work: Vec<(Delivery, Timestamp)>,
-    /// The messages that the program has acknowledged. The program must not get these messages again.
+    /// The messages that the simulated application has acknowledged. The run fails if the application gets one of them
+    /// again.
     acked: FxHashSet<MessageId>,
-    /// The gap notices that wait until the program takes them.
+    /// The gap notices that the member has received, but the simulated application has not read yet.
     gaps: Vec<Gap>,
-    /// The gap notices that the program has taken. The next request confirms them.
+    /// The gap notices that the simulated application has read. The member confirms them in its next request to the
+    /// coordinator.
     taken_gaps: Vec<Gap>,
     /// The mean time between two turns of the member. In a turn, the member connects or settles messages.
     period: Duration,
-    /// The program does nothing before this moment: it hangs, or has not started again.
+    /// The member neither connects nor settles messages before this time. This simulates an application that hangs or
+    /// waits for its restart.
     idle_until: Timestamp,
 }
 
@@ -181,8 +184,8 @@ impl World {
         (this.stream, this.heard) = (Some(id), now);
     }
 
-    /// Sends the request to join, when the node has accepted the connection. The request reports the messages that the
-    /// member holds.
+    /// Sends a member's join request, which lists the messages that the member still holds. Runs once the node has
+    /// accepted the connection.
     pub(in crate::sim) fn join_group(&mut self, at: usize, id: StreamId) {
         let this = &self.groups.members[at];
         if this.stream != Some(id) {
@@ -275,8 +278,9 @@ impl World {
             if decision == Decision::Ack {
                 self.checks.coverage.processed += 1;
                 self.checks.groups.note_processed(this.group, delivery.id.vbucket, delivery.id.offset.0);
-                // If the group has redelivered the message, the program may have nacked the newer delivery. Then this
-                // ack has no effect, and the message may arrive again. So count only acks of the current delivery.
+                // The run fails if a message in `acked` arrives again. So add a message only when this ack is for its
+                // latest delivery. An ack for an older delivery has no effect if the application has already nacked the
+                // newer one.
                 if this.ledger.is_current(delivery) {
                     this.acked.insert(delivery.id);
                 }

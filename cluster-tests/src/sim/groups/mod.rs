@@ -45,7 +45,7 @@ pub(super) struct Spec {
     options: Options,
     ack_deadline: Duration,
     has_affinity: bool,
-    /// The key of the dead letters. `None` if members cannot reject messages.
+    /// The key under which the group pushes its dead letters. `None` if the group has no dead-letter queue.
     dead_letter_key: Option<String>,
 }
 

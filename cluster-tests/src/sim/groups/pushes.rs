@@ -47,9 +47,9 @@ impl Push {
 }
 
 impl World {
-    /// Takes the group's records out of the outbox, and encodes them as a push request. The first record has the
-    /// group's progress in all vbuckets. The record with the options and members comes last, so it is never stored
-    /// before the progress.
+    /// Takes the group's changed state out of `out`, and encodes it as a push request with up to two records:
+    /// 1. The progress in all vbuckets.
+    /// 2. The options and members. This record comes last, so it is never stored before the progress.
     pub(super) fn records_of(
         &mut self,
         group: usize,

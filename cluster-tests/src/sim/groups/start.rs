@@ -66,8 +66,8 @@ impl World {
         Some((roster?, records))
     }
 
-    /// Opens the subscription with which a group reads. A new group begins where its option `start` says. A group that
-    /// has begun before resumes at the offsets from [`Group::positions`].
+    /// Opens the subscription from which a group gets its messages. For a new group, the option `start` selects the
+    /// oldest message or the end of the log. An existing group resumes at the offsets from [`Group::positions`].
     pub(super) fn open_source(&mut self, at: usize, group: usize, running: &Running) -> Option<SubscriptionId> {
         let cursor = |(vbucket, lineage, offset): (VBucketId, broky_proto::id::Lineage, Offset)| Cursor {
             vbucket: u32::from(vbucket.0),

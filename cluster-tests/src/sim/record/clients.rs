@@ -15,7 +15,8 @@ use crate::sim::checks::Place;
 use crate::sim::message::MessageId;
 use crate::sim::world::World;
 
-/// The latest session of every reader, by the reader's index.
+/// The latest session of every reader, by the reader's index. A session is one subscription: each reconnect starts a
+/// new session.
 #[derive(Default)]
 pub(super) struct Clients {
     readers: BTreeMap<usize, Session>,
@@ -25,8 +26,8 @@ pub(super) struct Clients {
 struct Session {
     number: SessionNumber,
     is_open: bool,
-    /// Whether the session started at the oldest message. If not, it started at the end of the log or at a resume
-    /// position.
+    /// Whether the subscription started at the oldest message. Otherwise it started at the end of the log or at a
+    /// resume position.
     is_earliest: bool,
     /// The vbuckets for which a position of this session is already recorded.
     stood: BTreeSet<u16>,
@@ -47,7 +48,7 @@ fn name_of(reader: usize) -> String {
     format!("reader-{reader}")
 }
 
-/// Derives the lineage from the upper bits of an offset. The recorder needs this because a delivered message carries no
+/// Derives the lineage from an offset: lineage `n` starts at offset `n << STRETCH_BITS`. A delivered message carries no
 /// lineage, and the reader may not know the lineage yet.
 fn lineage_of(offset: u64) -> Lineage {
     Lineage(offset >> STRETCH_BITS)
@@ -151,8 +152,8 @@ impl World {
         session.is_open.then_some(session.number)
     }
 
-    /// Notes that a position of reader `at` in this vbucket is already recorded. At the end of the run,
-    /// `record_last_positions` records positions only for the other vbuckets.
+    /// Notes that the history has a position in `vbucket` for the current subscription of reader `at`. At the end of
+    /// the run, `record_last_positions` adds a position for each vbucket that still has none.
     fn note_stood(&mut self, at: usize, vbucket: u32) {
         let session = self.recorder.as_mut().and_then(|recorder| recorder.clients.readers.get_mut(&at));
         if let Some(session) = session {
@@ -160,8 +161,9 @@ impl World {
         }
     }
 
-    /// Records a node's confirmation of a session. For a session that starts at the oldest message, omits the start
-    /// positions. The node may not know them yet, because the oldest message can be on another node.
+    /// Records that a node has confirmed a subscription, and at which positions the subscription starts. Omits the
+    /// positions if the subscription starts at the oldest message. That message can be on another node, so the
+    /// confirming node may not know its offset yet.
     fn record_confirmed(
         &mut self,
         at: usize,

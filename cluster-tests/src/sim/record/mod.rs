@@ -1,9 +1,9 @@
-//! Records the history of a simulated run ([`crate::history`]). The records are the same as those of real clients and
-//! nodes, of the supervisor that starts processes, and of the nemesis that injects faults.
+//! Records the history of a simulated run ([`crate::history`]): the actions of clients and nodes, the starts and ends
+//! of processes, and the faults. The format is the same as in tests with real processes.
 //!
 //! The records of clients only contain the data that clients get ([`clients`]). The nodes themselves record nothing.
-//! After each event, the recorder compares their logs and roles with the previous state ([`nodes`]). Hence recording
-//! does not change a run, and costs nothing when it is off.
+//! After each event, the recorder compares the nodes' logs and roles with the previous state ([`nodes`]). Hence
+//! recording does not change a run, and costs nothing when it is off.
 //!
 //! The simulator writes all records to one file, so records with the same virtual time keep their order.
 
@@ -35,7 +35,8 @@ const CLUSTER: &str = "sim";
 const FILE: &str = "sim.jsonl";
 /// Maximum memory that a message needs in addition to its payload, in bytes.
 const MESSAGE_OVERHEAD: u64 = 512;
-/// A new cluster places its replicas within this many seconds. Producers already push during that time.
+/// Maximum time that a new cluster needs to place its replicas, in seconds. Producers already push during that time, so
+/// `may_evict` adds it to the duration of the run.
 const PLACED_SECONDS: u64 = 30;
 
 /// The history so far, and the last recorded state of each client and node.
@@ -57,8 +58,9 @@ impl Recorder {
     }
 }
 
-/// The header of the history. It lists no expected faults, and requires no acknowledgement during faults. The reason is
-/// that faults occur at random times, so a short run may have none.
+/// The header of the history, which tells the checker the requirements for a valid run. Faults occur at random times,
+/// so a short run may have none. Hence the header requires no fault, and no minimum number of pushes acknowledged
+/// during faults.
 fn head(options: &Options) -> Run {
     let expect = Expectations {
         leader_change: false,
@@ -78,7 +80,8 @@ fn head(options: &Options) -> Run {
     }
 }
 
-/// Whether producers can push more than half of a node's memory. Then nodes may evict messages before readers get them.
+/// Whether nodes may evict messages before readers get them. True if all messages of the run together could fill more
+/// than half of a node's memory budget.
 fn may_evict(options: &Options) -> bool {
     let turns = (options.seconds + PLACED_SECONDS) * 1_000 / options.push_every_ms.max(1);
     let messages = turns * options.producers * options.batch_max;

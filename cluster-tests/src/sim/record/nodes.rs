@@ -103,14 +103,15 @@ impl World {
         self.record(|| Event::Continue(Continue { node, pid }));
     }
 
-    /// Records the member id that the control plane gave to a process, even if the process is dead by now.
+    /// Records the node id and incarnation under which the control plane registered a process. The process may have
+    /// died since it asked to register.
     pub(in crate::sim) fn record_incarnation(&mut self, at: usize, member: Member) {
         let (node, pid, cluster) = (self.nodes[at].name.clone(), self.pid(at), CLUSTER.to_owned());
         self.record(|| Event::IncarnationStart(IncarnationStart { node, pid, cluster, member }));
     }
 
-    /// Records that the node with the index `at` has acknowledged the committed messages of a push. Skips vbuckets that
-    /// this node does not lead, because their leaders record those acknowledgements.
+    /// Records that node `at` acknowledges the committed messages of a push. Only the leader of a vbucket records its
+    /// acknowledgements, so this skips vbuckets that the node does not lead.
     pub(in crate::sim) fn record_answer(&mut self, at: usize, outcome: &PartOutcome) {
         if self.recorder.is_none() {
             return;
@@ -239,8 +240,8 @@ fn look_at(
         let (cluster, from, to, why) = (cluster(), end, known.end, "its leader's log goes on elsewhere".to_owned());
         events.push(Event::Truncate(Truncate { cluster, member, vbucket, lineage, from, to, why }));
     }
-    // A replica can skip messages that it cannot get. Its log then begins at a higher `start`. Record no append for the
-    // skipped offsets.
+    // When a follower lacks messages that its leader has evicted, the follower's log restarts at a higher `start`.
+    // Record no append for the skipped offsets.
     let mut from = known.end.max(start);
     let epochs = if from < end { replica.summary().epochs } else { EpochHistory::default() };
     while from < end {

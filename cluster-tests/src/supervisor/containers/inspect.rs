@@ -45,7 +45,8 @@ struct Endpoint {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Attachment {
     pub(super) network: String,
-    /// The container's host names in this network, without the container id, which Docker always adds.
+    /// The container's host names in this network. Docker always adds the container id as a host name, so this list
+    /// omits the id.
     pub(super) aliases: Vec<String>,
 }
 

@@ -55,11 +55,12 @@ struct Queued {
 pub(super) struct Full;
 
 impl MemberCall {
-    /// Creates the queues of a call. Returns the coordinator's end, and the two ends for the worker with the client's
-    /// connection. `memory_bytes` is the memory budget of one worker.
+    /// Creates the request queue and the response queue of a call. Returns the coordinator's ends of both, then the
+    /// request sender and the response receiver for the client's side. `memory_bytes` is the memory budget of one
+    /// worker.
     ///
-    /// When unread responses fill their queue, the call ends. The queue has room for twice the bytes that a group may
-    /// hold. So it fills only when the group redelivers messages to a member that has not read the earlier deliveries.
+    /// When the response queue is full, the call ends. This queue has room for twice the message bytes that a group may
+    /// keep in memory. So only redeliveries to a member that does not read can fill it.
     pub(crate) fn new(memory_bytes: usize) -> (Self, mpsc::Sender<Bytes>, ResponseReceiver) {
         let bytes_max = (memory_bytes / 2).min(2 * MESSAGE_BYTES_HELD_MAX) + LONG_RESPONSES_BYTES;
         let (to_coordinator, requests) = mpsc::channel(REQUESTS_MAX);
@@ -71,8 +72,8 @@ impl MemberCall {
 }
 
 impl ResponseSender {
-    /// Shrinks the queue to `bytes_max`. A small queue is enough for a caller of [`send`](Self::send), which waits when
-    /// the queue is full.
+    /// Reduces the queue's capacity to `bytes_max`. Use this together with [`send`](Self::send), which waits for room
+    /// and so needs no large queue.
     pub(super) fn with_room(self, bytes_max: usize) -> Self {
         self.room.forget_permits(self.bytes_max - bytes_max);
         Self { bytes_max, ..self }

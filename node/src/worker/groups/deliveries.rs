@@ -186,8 +186,8 @@ impl Response {
     }
 
     pub(super) fn push_gap(&mut self, vbucket: VBucketId, lineage: Lineage, gap: broky_group::Gap) {
-        // The group merges gaps and does not keep their reasons, so infer the reason from the gap's length. A vbucket
-        // that loses all replicas skips at least `COUNTED_GAP_MAX` offsets. An eviction never skips that many.
+        // The group does not store the reason for a gap, so infer it from the gap's length. After the loss of all
+        // replicas, a vbucket's offsets jump by at least `COUNTED_GAP_MAX`. A gap from eviction is always shorter.
         let is_lost = gap.messages >= COUNTED_GAP_MAX;
         let reason = if is_lost { GapReason::Lost } else { GapReason::Evicted }.into();
         let (from, to) = (gap.from.0, gap.to.0);

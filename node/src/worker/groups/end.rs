@@ -22,8 +22,8 @@ const PERIOD_MAX: Duration = Duration::from_secs(3_600);
 
 /// How often a deletion checks whether the group's pending records are committed.
 const STORED_PERIOD: Duration = Duration::from_millis(5);
-/// A deletion waits until the group's records are committed, and then until they are readable. This is the timeout of
-/// each wait. It is short, because no member can join during a deletion.
+/// The timeout for each of the two waits before a group is deleted. The worker waits until the group's records are
+/// committed, and then until they are readable. The timeout is short, because members cannot join in the meantime.
 const WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// The result of a request to delete a group.
@@ -111,9 +111,9 @@ impl Worker {
 
     /// Deletes the groups that have had no members for `idle_max`.
     ///
-    /// When the last member leaves, the group stores a record. So the idle time normally begins with the newest record.
-    /// If the members died together with their coordinator, the records still list them. Then the idle time begins when
-    /// this worker first sees the group without members.
+    /// The idle time normally counts from the group's newest record, because the group stores a record when its last
+    /// member leaves. If the members died together with their coordinator, that record was never written. Then the idle
+    /// time counts from when this worker first saw the group without members.
     pub(in crate::worker) async fn keep_ending_groups(self: Rc<Self>, idle_max: Duration) {
         let idle_ns = i64::try_from(idle_max.as_nanos()).unwrap_or(i64::MAX);
         loop {

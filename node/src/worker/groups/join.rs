@@ -25,8 +25,10 @@ pub(super) struct Joining {
 }
 
 impl Joining {
-    /// Validates a request to join. `vbuckets` is the cluster's number of vbuckets. When the member claims to hold a
-    /// message of a vbucket that does not exist, the claim is ignored.
+    /// Validates a request to join. `vbuckets` is the cluster's number of vbuckets.
+    ///
+    /// A rejoining member lists its unsettled messages in `join.held`. Entries for vbuckets that do not exist are
+    /// ignored.
     ///
     /// # Errors
     /// The refusal names the invalid field.

@@ -1,11 +1,12 @@
 //! Consumer groups. A group stores its options, members and positions as *records*, which are messages in one vbucket.
 //! The group runs at its *coordinator*: the worker that leads this vbucket.
 //!
-//! The records are retained values, so each in-sync replica of the vbucket has them. When another node becomes the
-//! leader, the next member that joins there starts the group from the records.
+//! The records are retained values, so each in-sync replica of the vbucket has them. After a leader change, the new
+//! coordinator restarts the group from the records when the first member joins.
 //!
-//! **Invariant:** a vbucket has one leader in an epoch, and each running group belongs to one epoch. When the epoch
-//! ends, so do the calls of the members, and the shard rejects late records of the group.
+//! **Invariant:** a running group belongs to one leader epoch of this vbucket, and an epoch has only one leader. When
+//! the epoch changes, the old coordinator ends the members' calls. The shard rejects any records that the group still
+//! pushes in the old epoch.
 
 mod call;
 mod dead_letters;
@@ -62,8 +63,8 @@ pub(super) struct Groups {
     slots: RefCell<BTreeMap<GroupName, Slot>>,
     /// Groups that are being deleted. No member can join them.
     blocked: RefCell<BTreeSet<GroupName>>,
-    /// For each stored group that is not running: the epoch of its vbucket, and when this worker first saw the group
-    /// idle. The entry is removed when the epoch ends, because the group may then run at another node.
+    /// When this worker first saw each group idle: stored, but not running. An entry also has the leader epoch of the
+    /// group's vbucket. A new epoch removes the entry, because the group may then run at another node.
     idle_since: RefCell<BTreeMap<GroupName, (Epoch, Instant)>>,
     /// Bytes of the messages that all groups hold.
     held_bytes: Cell<usize>,

@@ -65,7 +65,8 @@ fn record(group: &GroupName, name: &str, payload: Vec<u8>) -> Message {
 }
 
 impl Positions {
-    /// Takes the records to store out of the outbox, as an encoded `PushRequest`. `None` when there are none.
+    /// Removes the changed positions and the roster from `out`, and returns an encoded `PushRequest` that stores them.
+    /// `None` when there is nothing to store.
     pub(super) fn take_request(&mut self, group: &GroupName, out: &mut Outbox) -> Option<Bytes> {
         let changed: BTreeSet<u16> = out.progress.iter().map(|(vbucket, _)| vbucket.0 / VBUCKETS_PER_RECORD).collect();
         self.0.extend(out.progress.drain(..));
@@ -135,9 +136,10 @@ impl Worker {
         Ok(roster.map(|roster| (roster, positions)))
     }
 
-    /// Stores records, and waits until they are committed. `value_limit` says whether the memory limit for retained
-    /// values applies. Callers enforce the limit only for a new group, because a running group that cannot store its
-    /// progress would redeliver settled messages.
+    /// Stores a group's records, and waits until they are committed.
+    ///
+    /// `value_limit` says whether the memory limit for retained values applies. Enforce it only for a new group. An
+    /// existing group must always be able to store its progress, or it would later redeliver settled messages.
     ///
     /// # Errors
     /// Some records are not committed. Storing them again is safe.

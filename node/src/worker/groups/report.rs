@@ -39,7 +39,7 @@ pub(crate) struct GroupReport {
     expired_messages: u64,
     /// Messages that were evicted or lost before a member settled them.
     pub(super) lost_messages: u64,
-    /// Gaps with an unknown number of messages.
+    /// The number of gaps that `lost_messages` omits, because it is unknown how many messages they lost.
     uncounted_gaps: u64,
     /// The numbers of acks and nacks that the group ignored, by cause.
     ignored_acks: IgnoredAcks,

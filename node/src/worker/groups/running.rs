@@ -23,7 +23,7 @@ use crate::worker::{Worker, now_unix_ns};
 
 /// The interval between heartbeats to the members. A member with unread responses gets no heartbeat.
 const HEARTBEAT_PERIOD: Duration = Duration::from_millis(900);
-/// The pause before the group opens its subscription again.
+/// The minimum time between two attempts to reopen the subscription from which the group reads its messages.
 const REOPEN_PERIOD: Duration = Duration::from_millis(100);
 /// The worker stops a group that has had no members for this long. The next member restarts it from its records.
 const IDLE_MAX: Duration = Duration::from_secs(30);
@@ -65,7 +65,7 @@ struct State {
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(super) struct CallId(u64);
 
-/// The open `Consume` call of a member. `next` collects the member's next response.
+/// The open `Consume` call of a member. `next` collects the messages and gaps for the next response to the member.
 struct Connected {
     call: CallId,
     responses: ResponseSender,
@@ -197,8 +197,9 @@ impl Running {
         Ok(())
     }
 
-    /// Whether the group should read the next delivery. When the groups of the worker are at their memory limit, this
-    /// group checks again at its next heartbeat.
+    /// Whether the group should read the next delivery from its subscription. The answer also depends on the memory
+    /// limit that all groups of the worker share. A group that this limit stops checks again at its next heartbeat, at
+    /// the latest.
     fn wants_more(&self, worker: &Worker) -> bool {
         let state = self.state.borrow();
         state.group.wants_more() && worker.may_read(state.held_bytes)

@@ -1,13 +1,17 @@
-//! Sets up the stream and the consumers on the servers, through JetStream's API.
+//! Sets up the benchmark's stream and consumers, through JetStream's API.
 //!
-//! The settings are the cheapest ones for the servers. The consumer of a subscriber has its state in the memory of one
-//! server only. The consumer of a group has a copy on each server, so that its progress survives the death of a server,
-//! as with broky. There is no flow control, because the benchmark itself limits how far publishers may be ahead.
-//! JetStream places a consumer at a random server. So the benchmark creates consumers until one is at the wanted
-//! server, and deletes the others.
+//! The settings cause the least work for the servers:
 //!
-//! Each worker thread of the benchmark deletes all messages of the stream when it opens the stream. All workers do so
-//! before any of them publishes.
+//! - Each subscriber has its own JetStream consumer, whose state is in the memory of one server only.
+//! - A group shares one consumer, with a replica on each server. So the group's progress survives the death of a
+//!   server, as with broky.
+//! - JetStream's flow control is off, because the benchmark itself limits how far publishers may be ahead.
+//!
+//! JetStream places a consumer on a random server. So the benchmark creates consumers until one is on a server that
+//! `--read-from` allows, and deletes the others.
+//!
+//! Each worker thread of the benchmark empties the stream when it opens the stream. All workers do so before any of
+//! them publishes.
 
 use std::time::{Duration, Instant};
 
@@ -26,15 +30,15 @@ pub(super) const QUEUE: &str = "members";
 /// Maximum size of the stream: enough for several seconds of load. A full stream would slow JetStream down, because it
 /// must remove an old message for each new one.
 const STREAM_BYTES: u64 = 1 << 30;
-/// JetStream removes a consumer without a subscriber after this long.
+/// When a consumer has had no subscriber for this long, JetStream removes the consumer.
 const INACTIVE: Duration = Duration::from_secs(60);
 /// How long the servers may take to form a cluster and elect a leader.
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait for an answer before the request is repeated. Servers without a leader do not answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_AFTER: Duration = Duration::from_millis(100);
-/// Maximum number of consumers to create until one is at the wanted server. JetStream chooses the server at random.
-/// With three servers, three consumers or fewer are enough on average.
+/// Maximum number of attempts to create a consumer on a server that `--read-from` allows. JetStream chooses the server
+/// at random. With three servers, the average is at most three attempts.
 const PLACEMENTS_MAX: usize = 64;
 
 struct Server {
@@ -42,7 +46,7 @@ struct Server {
     address: String,
 }
 
-/// The servers of a JetStream cluster that has the stream.
+/// The JetStream cluster that holds the benchmark's stream.
 pub(super) struct Cluster {
     servers: Vec<Server>,
     pub(super) version: String,

@@ -31,7 +31,7 @@ struct Member {
     reader: Reader,
     /// Encoded acknowledgements and pull requests that the member has not sent yet.
     outgoing: Vec<u8>,
-    /// `None` when the server sends messages without a request.
+    /// The state of this member's pull requests. `None` with a push consumer, which needs no requests.
     pull: Option<Pull>,
 }
 
@@ -54,8 +54,8 @@ impl Members {
         reader: impl Fn() -> Reader,
     ) -> Result<Self> {
         let is_push = group.consumer == Consumer::Push;
-        // Double the limit for a pull consumer. Each member requests its next batch early, so it can hold one and a
-        // half batches of unacknowledged messages.
+        // A pull consumer needs a higher limit on unacknowledged messages. Each member requests its next batch of
+        // `credit` messages early, so it can hold one and a half batches.
         let unacknowledged_max = u32::from(group.members) * u32::from(group.credit) * if is_push { 1 } else { 2 };
         let config = group_config(is_push.then_some(inbox), cluster.replicas(), unacknowledged_max);
         let (address, consumer) = cluster.consume(&config, read_from).await?;

@@ -13,7 +13,8 @@ pub(super) fn check(position: &Position, assigned: &Assignment) -> Result<(), Br
     let Assignment { member, vbucket, offset, .. } = assigned;
     let Some(token) = position.open.get(&offset.0).and_then(|message| message.token) else { return Ok(()) };
     let is_new = assigned.attempt == 1 && offset.0 >= position.delivered;
-    // Skip messages that follow the assigned one and were never delivered, because no member can hold them.
+    // Only earlier messages and delivered messages can break a rule. No member holds a later message that was never
+    // delivered.
     let known = position.open.range(..position.delivered.max(offset.0));
     let same = known.filter(|(other, message)| **other != offset.0 && message.token == Some(token));
     for (other, message) in same {

@@ -6,9 +6,10 @@ use broky_proto::id::VBucketId;
 use super::Broken;
 use super::view::Position;
 
-/// Checks that a resent gap notice is unchanged, and that a new notice has the right number of lost messages. The
-/// number is not checked when the gap may cover a postponed key_partition. The group does not keep postponed messages
-/// in memory.
+/// Checks that a resent gap notice is unchanged, and that a new notice has the right number of lost messages.
+///
+/// The number is not checked when the gap may contain messages of a postponed key_partition. The simulator has no exact
+/// count in that case, because the group drops such messages and rereads them later.
 pub(super) fn check(position: &mut Position, vbucket: VBucketId, gap: Gap) -> Result<(), Broken> {
     match position.unconfirmed.replace(gap) {
         Some(sent) if sent == gap => return Ok(()),

@@ -4,10 +4,10 @@
 //! A group stores its state as *records*, which are retained messages. A progress record has the group's positions in
 //! the vbuckets. The *roster* record has the group's options and members.
 //!
-//! - [`Facts`] has the facts about a group that no coordinator can change: the messages that members processed, the dead
-//!   letters in the logs, the messages that the coordinators could not read, and the committed records.
-//! - [`View`] is a model of one coordinator. The model derives which member holds each message from the group's inputs
-//!   and deliveries, and does not read the group's own state.
+//! - [`Facts`] tracks a group across all its coordinators. It has the processed messages, the dead letters, the lost
+//!   messages and the committed records.
+//! - [`View`] is an independent model of one coordinator. From the group's inputs and deliveries, the model computes
+//!   which member holds each message. It does not read the group's own state.
 
 mod affinity;
 mod all_settled;
@@ -29,28 +29,29 @@ use super::offsets::Offsets;
 use super::{Broken, Place};
 use crate::sim::message::{DEAD_LETTERS, RECORDS};
 
-/// The facts about one group.
+/// The checker's knowledge of one consumer group: its stored progress, and its settled and lost messages.
 pub(in crate::sim) struct Facts {
     /// The first byte of the keys that the group reads. `None` means all keys.
     tag: Option<u8>,
-    /// The vbucket with the group's records.
+    /// The vbucket in which the group stores its progress, options and members.
     vbucket: VBucketId,
-    /// Whether the group has committed a roster (the record of its options and members). Until then, progress records
-    /// only state where the group starts, so the simulator does not check them.
+    /// Whether the group has committed the record of its options and members. Progress that the group stores before
+    /// that record is only its start position. A start position may skip messages, so the simulator does not check it.
     has_begun: bool,
-    /// The offset in `vbucket` after the group's newest known progress or roster record.
+    /// The offset in `vbucket` after the newest record of the group's state that the checker has seen. The checker
+    /// ignores records below this offset.
     records_end: u64,
-    /// The newest committed position in each vbucket.
+    /// For each vbucket: the newest progress that the group has committed.
     stored: BTreeMap<VBucketId, Progress>,
-    /// For each vbucket: the offset up to which [`records`] has verified the group's stored progress. According to that
-    /// progress, all messages below the offset are settled.
+    /// For each vbucket: the offset at which [`records`] begins to check the group's next stored progress. The previous
+    /// stored progress marks all messages below this offset as settled.
     checked: BTreeMap<VBucketId, u64>,
     /// The messages that a member has processed, or that have a committed dead letter.
     settled: BTreeSet<(VBucketId, u64)>,
     /// The offset ranges that the group's coordinators could not read, as `(vbucket, from, to)`. `to` is exclusive.
     lost: Vec<(VBucketId, u64, u64)>,
-    /// The lost messages that the group's stored progress declares as settled. A member must receive a gap notice for
-    /// each.
+    /// The lost messages that the group's stored progress has moved past. For each of these messages, some member must
+    /// receive a gap notice.
     skipped: BTreeSet<(VBucketId, u64)>,
     /// The gap notices that the applications of members have received.
     notices: Vec<(VBucketId, Range<u64>)>,
@@ -101,8 +102,8 @@ impl Groups {
         self.0[group].notices.push((vbucket, range));
     }
 
-    /// Handles a committed message that a coordinator pushed. If the message stores the group's state, checks that
-    /// state. If it is a dead letter, marks the original message as settled.
+    /// Handles a committed message from a group's coordinator. The message is either a record of the group's state, or
+    /// a dead letter. Checks a record, and marks the original message of a dead letter as settled.
     pub(super) fn see(&mut self, offsets: &Offsets, place: Place, message: &v1::Message) -> Result<(), Broken> {
         if let Some(rest) = message.key.strip_prefix(RECORDS.as_bytes()) {
             let (number, name) = rest.split_first().unwrap();
@@ -120,8 +121,8 @@ impl Groups {
         Ok(())
     }
 
-    /// Notes that `vbucket` lost all messages below the offset `below`. Consumer groups that stored their progress in
-    /// this vbucket start anew, so this also resets their known progress.
+    /// Notes that `vbucket` lost all messages below the offset `below`. A group that stored its progress in this
+    /// vbucket has lost that progress, so the checker forgets the progress too.
     pub(super) fn lose(&mut self, vbucket: VBucketId, below: u64) {
         for facts in self.0.iter_mut().filter(|facts| facts.vbucket == vbucket) {
             (facts.has_begun, facts.records_end) = (false, below);

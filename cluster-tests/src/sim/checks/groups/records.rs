@@ -41,11 +41,11 @@ fn check(facts: &mut Facts, offsets: &Offsets, vbucket: VBucketId, progress: &Pr
     Ok(())
 }
 
-/// Whether the record `progress` possibly lists the message at `offset` as unsettled.
+/// Whether the message at `offset` may be unsettled, according to the stored `progress`.
 ///
-/// A record lists unsettled offsets and postponed key_partitions. Each postponed key_partition has an offset at which
-/// its unsettled messages begin. This function does not know the message's key_partition, so it assumes that the
-/// message belongs to a postponed one.
+/// `progress` lists unsettled offsets, and the first unsettled offset of each postponed key_partition. This function
+/// does not know the message's key_partition. So if any key_partition is postponed from offset 10, all offsets from 10
+/// on count as unsettled, except those in `progress.settled`.
 fn is_listed(progress: &Progress, offset: u64) -> bool {
     let is_postponed = progress.postponed.iter().any(|(_, from)| from.0 <= offset);
     // Use a binary search: a record can list thousands of sorted offset ranges, and the caller checks every offset.

@@ -20,8 +20,8 @@ use super::{Broken, affinity, gaps, one_holder};
 /// An unsettled message.
 #[derive(Default)]
 pub(super) struct Message {
-    /// The hash of the key_partition. `None` until the coordinator has read the message, or a joining member has
-    /// reported that it holds the message.
+    /// The hash of the message's key_partition, or `None` while it is unknown. The coordinator learns the hash from the
+    /// log, or from a rejoining member that holds the message.
     pub(super) token: Option<Token>,
     pub(super) holder: Option<Holder>,
     /// Whether this coordinator has read the message from the log.
@@ -43,8 +43,8 @@ pub(super) struct Holder {
 pub(super) struct Position {
     /// The next offset that the coordinator reads.
     next: u64,
-    /// The end offset of the stored progress that the coordinator started from. Messages below this offset are settled,
-    /// unless they are in `open` or postponed.
+    /// The offset up to which the previous coordinator stored the group's progress; 0 for a new group. Messages below
+    /// this offset are settled, except those in `open` and those of postponed key_partitions.
     recorded: u64,
     /// The offset after the last message that a member got.
     pub(super) delivered: u64,
@@ -53,8 +53,8 @@ pub(super) struct Position {
     /// Offsets that members settled before this coordinator read them. The members got these messages from the previous
     /// coordinator.
     settled: BTreeSet<u64>,
-    /// The postponed key_partitions in the record that the coordinator started from: their hashes, and their first
-    /// unsettled offsets.
+    /// The key_partitions that the previous coordinator stored as postponed. Each entry has the hash of the
+    /// key_partition, and its first unsettled offset.
     postponed: Vec<(Token, Offset)>,
     /// The offsets of settled messages in postponed key_partitions.
     settled_postponed: BTreeSet<u64>,
@@ -74,8 +74,9 @@ pub(in crate::sim) struct View {
     ack_deadline: Duration,
     has_affinity: bool,
     positions: BTreeMap<VBucketId, Position>,
-    /// The members of the previous coordinator that have not joined again, and the deadline for them to join. Until the
-    /// deadline, a joining member keeps the messages that it reports as held.
+    /// After a failover: the members that have not rejoined yet, and the deadline for rejoining. While this is `Some`,
+    /// a joining member can keep messages that it got from the previous coordinator. `None` once no member is missing,
+    /// or the deadline has passed.
     awaited: Option<(Vec<MemberId>, Timestamp)>,
     /// A lower bound for the ack deadlines of all held messages. Before this time, no message can time out.
     first_deadline: Timestamp,
@@ -121,8 +122,9 @@ impl View {
         if offset >= position.next && !is_settled {
             position.open.entry(offset).or_default();
         }
-        // A message from an earlier gap can still arrive. The coordinator rereads the log to fetch postponed messages.
-        // Another node can serve this second read, and may still have the message.
+        // A message can arrive although a gap notice has already reported it as lost. This happens when the coordinator
+        // rereads the log for a postponed key_partition. Another node can serve the second read, and may still have the
+        // message.
         if offset < position.next && position.gaps.iter().any(|(from, to)| (*from..*to).contains(&offset)) {
             position.open.entry(offset).or_insert(Message { may_be_lost: true, ..Message::default() });
         }
@@ -136,8 +138,8 @@ impl View {
     pub(in crate::sim) fn handle_gap(&mut self, vbucket: VBucketId, from: u64, to: u64) {
         let position = self.positions.entry(vbucket).or_default();
         position.gaps.push((from, to));
-        // `lost` becomes inexact when the gap may contain postponed messages. That includes each gap below `next`,
-        // because the coordinator rereads those offsets only to fetch postponed messages.
+        // The model cannot count the lost messages of postponed key_partitions. A gap below `next` may always contain
+        // some, because the coordinator rereads old offsets only for postponed key_partitions.
         position.is_lost_inexact |= from < position.next || !position.postponed.is_empty();
         let first = position.next.max(position.recorded).max(from);
         let known = if first < to {
@@ -276,7 +278,7 @@ impl View {
         }
     }
 
-    /// Takes messages back from their holders.
+    /// Returns each message that `is_returned` selects to the group, as if its holder had nacked it.
     fn take_back(&mut self, is_returned: impl Fn((VBucketId, u64), &Holder) -> bool) {
         for (vbucket, position) in &mut self.positions {
             let is_returned = |offset: u64, message: &Message| {
@@ -306,8 +308,10 @@ impl Position {
         (message.holder, message.has_failed) = (None, true);
         let is_lost = !message.is_read && offset < self.next;
         self.lost = self.lost.saturating_add(u64::from(is_lost));
-        // Forget a lost message. Also forget an unread message beyond the stored progress: the coordinator will read it
-        // from the log as a new message.
+        // A member can hold a message from the previous coordinator that this coordinator has not read. Stop tracking
+        // such a message in two cases:
+        // - The coordinator has already passed its offset, so the message is lost.
+        // - Its offset is at least `recorded`, so the coordinator will read it as a new message.
         if is_lost || !message.is_read && offset >= self.recorded {
             self.open.remove(&offset);
         }
