@@ -1,30 +1,15 @@
 //! The `broky` command.
 
-mod admin;
-mod args;
 mod bench;
-mod cert;
 mod demo;
-mod explain;
-mod groups;
-mod logging;
-mod manual;
-mod nodes;
 mod push;
 mod reply;
 mod request;
-mod runtime;
-mod serve;
-mod settings;
-mod status;
 mod sub;
-mod subscribers;
-mod table;
-mod time;
-mod top;
 
-use args::{Args, Command};
-use broky_command::{connect, exit, say, signals, stdin, stdio, stdout, units};
+use broky_args::{Args, Command, manual};
+use broky_command::{connect, exit, runtime, say, signals, stdin, stdio, stdout, units};
+use broky_ops::{cert, explain, groups, identity, nodes, serve, status, subscribers, top};
 
 /// The system's allocator returns large buffers to the kernel at once. For the next batch the kernel fills them with
 /// zeros again, which takes a tenth of a core under load. mimalloc keeps the buffers.
@@ -34,13 +19,13 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 fn main() -> std::process::ExitCode {
     say::take_panics();
     say::set_drop_counter(broky_node::count_dropped_log_lines);
-    let code = exit::code_of(run(settings::read()));
+    let code = exit::code_of(run(broky_args::read()));
     say::finish();
     code
 }
 
 fn run(args: Args) -> anyhow::Result<()> {
-    args.prepare_identity()?;
+    identity::prepare(&args)?;
     // `broky reply` does not disable huge pages, because the programs that it starts would inherit that setting.
     if !matches!(args.command, Command::Reply(_)) {
         disable_huge_pages();
@@ -63,7 +48,7 @@ fn run(args: Args) -> anyhow::Result<()> {
         Command::Cert(args) => cert::run(&args),
         Command::Token => cert::print_token(),
         Command::Manual(args) => manual::run(&args),
-        Command::Tool(tool) => tool.run(),
+        Command::Tool(tool) => broky_tools::run(&tool),
     }
 }
 

@@ -7,10 +7,10 @@
 mod backlog;
 mod command;
 
-use std::ffi::OsString;
 use std::pin::pin;
 use std::time::Duration;
 
+use broky_args::reply::ReplyArgs;
 use broky_client::{
     Client, Event, Gap, GroupError, GroupEvent, GroupMember, GroupMessage, MessageView, Outage, Received, ReplyError,
     SubscribeError, SubscribeOptions, Subscription,
@@ -27,40 +27,11 @@ use crate::runtime::block_on;
 use crate::say::say;
 use crate::signals::{Ending, Signals};
 use crate::sub::{Connected, Gaps, LOOK_EVERY, Notices, bytes};
-use crate::units::parse_seconds;
 use backlog::Backlog;
 use command::Job;
 
 /// With `--group`: how often to extend the ack deadline of a request while its command runs. The ack deadline is 30 s.
 const EXTEND_EVERY: Duration = Duration::from_secs(10);
-
-#[derive(Debug, clap::Args)]
-pub(crate) struct ReplyArgs {
-    /// Keys of the requests: `*` is any run of bytes, `?` is one byte, `\` escapes.
-    #[arg(required = true)]
-    pub(crate) pattern: Vec<OsString>,
-    /// The command to run for each request. Its stdin is the request, and its stdout is the reply. The variable BROKY_KEY
-    /// has the key. When the command fails, the requester gets an error.
-    #[arg(last = true, required = true)]
-    pub(crate) command: Vec<OsString>,
-    /// Nodes to connect to: host:port, separated by commas.
-    #[arg(long, env = "BROKY_SERVER", value_name = "ADDR,..", value_delimiter = ',', default_value = "127.0.0.1:7400")]
-    pub(crate) server: Vec<String>,
-    /// Share the requests with the other members of this consumer group. Without a group, every `broky reply` answers
-    /// each matching request, and the requester takes the first reply.
-    #[arg(long, value_name = "G")]
-    pub(crate) group: Option<String>,
-    /// The number of commands that run at the same time.
-    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=256))]
-    pub(crate) jobs: u16,
-    /// How long to try to subscribe, in seconds. A later outage does not end the command.
-    #[arg(long, value_name = "S", default_value = "30", value_parser = parse_seconds)]
-    pub(crate) timeout: Duration,
-    /// Report only errors and lost requests. Without this flag, stderr shows `broky: subscribed to ..` once the command
-    /// is ready for requests.
-    #[arg(long, short)]
-    pub(crate) quiet: bool,
-}
 
 /// Replies to requests until the user interrupts the command.
 pub(crate) fn run(args: &ReplyArgs) -> anyhow::Result<()> {

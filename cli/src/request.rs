@@ -1,43 +1,18 @@
 //! `broky request`: sends a request, and prints the reply.
 
-use std::ffi::OsString;
 use std::io::{self, IsTerminal as _, Read as _, Write as _};
 use std::os::unix::ffi::OsStrExt as _;
-use std::time::Duration;
 
 use anyhow::Context as _;
+use broky_args::request::RequestArgs;
 use broky_client::{Message, PushError, Received, RequestError};
 use broky_proto::limits::MESSAGE_BYTES_HARD_MAX;
-use clap::builder::{OsStringValueParser, TypedValueParser as _};
 use rustix::event::PollFlags;
 use tokio::time::Instant;
 
-use crate::args::parse_header;
 use crate::connect::Reach;
 use crate::exit::{FAILED, IO_ERROR, NO_INPUT, NOT_IN_TIME, OrExit as _, UNAVAILABLE, fail};
 use crate::stdio::{Stdout, when_ready};
-use crate::units::parse_seconds;
-
-#[derive(Debug, clap::Args)]
-pub(crate) struct RequestArgs {
-    /// The key of the request. Responders subscribe to it.
-    pub(crate) key: OsString,
-    /// The content of the request. `-` reads it from stdin. Default: empty.
-    #[arg(default_value = "")]
-    pub(crate) payload: OsString,
-    /// Nodes to connect to: host:port, separated by commas.
-    #[arg(long, env = "BROKY_SERVER", value_name = "ADDR,..", value_delimiter = ',', default_value = "127.0.0.1:7400")]
-    pub(crate) server: Vec<String>,
-    /// The key_partition of the request. Default: the key.
-    #[arg(long, value_name = "KP")]
-    pub(crate) partition: Option<OsString>,
-    /// A header of the request; may be given more than once.
-    #[arg(long, value_name = "NAME=VALUE", value_parser = OsStringValueParser::new().try_map(parse_header))]
-    pub(crate) header: Vec<(String, Vec<u8>)>,
-    /// How long to wait for the reply, in seconds.
-    #[arg(long, value_name = "S", default_value = "10", value_parser = parse_seconds)]
-    pub(crate) timeout: Duration,
-}
 
 /// Sends the request, and writes the payload of the reply to stdout.
 pub(crate) fn run(args: &RequestArgs) -> anyhow::Result<()> {

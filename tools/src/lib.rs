@@ -13,65 +13,23 @@ mod links;
 mod node;
 mod pubsub;
 
-use clap::Subcommand;
+use broky_args::tools::Tool;
+use broky_command::runtime::{block_on, block_on_with};
 use tokio::runtime::Builder;
 
-pub use links::command_of;
-
-/// The commands of the tools.
-#[derive(Debug, Subcommand)]
-pub enum Tool {
-    /// Publish the lines of stdin to a topic, as its only publisher.
-    Pubmsg(pubsub::PubmsgArgs),
-    /// Print the lines of topics.
-    Submsg(pubsub::SubmsgArgs),
-    /// Connect programs through a file, without a broker.
-    Filebus(filebus::FilebusArgs),
-    /// Serve clients of the lbroker protocol.
-    Lbroker(lbroker::LbrokerArgs),
-    /// Share the records of a topic among service instances, with the fanout protocol.
-    Fanout(fanout::FanoutArgs),
-    /// Copy the records of a Kafka topic into broky.
-    Kafka(kafka::KafkaArgs),
-    /// Create symbolic links, so that broky runs under the names of the tools that it replaces.
-    Tools(links::ToolsArgs),
-}
-
-impl Tool {
-    /// Runs the tool until it ends.
-    ///
-    /// # Errors
-    /// When the tool fails. The error has the exit code of the command ([`broky_command::exit::Failure`]).
-    pub fn run(&self) -> anyhow::Result<()> {
-        match self {
-            Self::Pubmsg(args) => block_on(&mut Builder::new_current_thread(), pubsub::publish(args)),
-            // The main thread is busy copying lines, so the connection needs a second thread.
-            Self::Submsg(args) => block_on(Builder::new_multi_thread().worker_threads(1), pubsub::subscribe(args)),
-            Self::Filebus(args) => filebus::run(args),
-            Self::Lbroker(args) => block_on(&mut Builder::new_current_thread(), lbroker::run(args)),
-            Self::Fanout(args) => fanout::run(args),
-            Self::Kafka(args) => block_on(&mut Builder::new_multi_thread(), kafka::run(args)),
-            Self::Tools(args) => links::run(args),
-        }
+/// Runs the tool until it ends.
+///
+/// # Errors
+/// When the tool fails. The error has the exit code of the command ([`broky_command::exit::Failure`]).
+pub fn run(tool: &Tool) -> anyhow::Result<()> {
+    match tool {
+        Tool::Pubmsg(args) => block_on(pubsub::publish(args)),
+        // The main thread is busy copying lines, so the connection needs a second thread.
+        Tool::Submsg(args) => block_on_with(Builder::new_multi_thread().worker_threads(1), pubsub::subscribe(args)),
+        Tool::Filebus(args) => filebus::run(args),
+        Tool::Lbroker(args) => block_on(lbroker::run(args)),
+        Tool::Fanout(args) => fanout::run(args),
+        Tool::Kafka(args) => block_on_with(&mut Builder::new_multi_thread(), kafka::run(args)),
+        Tool::Tools(args) => links::run(args),
     }
-
-    /// The addresses of the cluster that the tool connects to. `None` for a tool without this setting.
-    pub fn servers(&mut self) -> Option<&mut Vec<String>> {
-        match self {
-            Self::Pubmsg(args) => Some(&mut args.server),
-            Self::Submsg(args) => Some(&mut args.server),
-            Self::Lbroker(args) => args.servers(),
-            Self::Fanout(args) => Some(&mut args.server),
-            Self::Kafka(args) => Some(&mut args.server),
-            Self::Filebus(_) | Self::Tools(_) => None,
-        }
-    }
-}
-
-/// Runs a tool on a new runtime. Does not wait for blocking work at the end, such as a DNS lookup that hangs.
-fn block_on(runtime: &mut Builder, tool: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
-    let runtime = runtime.enable_all().build()?;
-    let outcome = runtime.block_on(tool);
-    runtime.shutdown_background();
-    outcome
 }

@@ -1,41 +1,15 @@
 //! `broky tools link DIR`: creates symbolic links to the `broky` binary. Each link has the name of a tool that broky
 //! replaces. When started through such a link, broky acts as that tool.
 
-use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::io::ErrorKind;
 use std::os::unix::fs::symlink;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::Context as _;
+use broky_args::tools::{NAMES, ToolsAction, ToolsArgs};
 use broky_command::exit::{IO_ERROR, OrExit as _};
 use broky_command::stdio::print;
-
-/// The names of the programs that broky replaces, each with its `broky` subcommand.
-const NAMES: [(&str, &str); 6] = [
-    ("pubmsg", "pubmsg"),
-    ("submsg", "submsg"),
-    ("filebus", "filebus"),
-    ("pipebus", "filebus"),
-    ("lbroker", "lbroker"),
-    ("fanout", "fanout"),
-];
-
-#[derive(Debug, clap::Args)]
-pub struct ToolsArgs {
-    #[command(subcommand)]
-    action: ToolsAction,
-}
-
-#[derive(Debug, clap::Subcommand)]
-enum ToolsAction {
-    /// Link the tools into a folder: pubmsg, submsg, filebus, pipebus, lbroker, fanout.
-    Link {
-        /// The folder, such as /usr/local/bin.
-        #[arg(value_name = "DIR")]
-        folder: PathBuf,
-    },
-}
 
 pub(crate) fn run(args: &ToolsArgs) -> anyhow::Result<()> {
     let ToolsAction::Link { folder } = &args.action;
@@ -58,19 +32,4 @@ fn make(program: &Path, link: &Path) -> std::io::Result<()> {
         }
         made => made,
     }
-}
-
-/// The `broky` subcommand to run when the binary is started under the path `program`. `None` if the file name is not
-/// the name of a tool.
-///
-/// ```
-/// use std::ffi::OsString;
-///
-/// assert_eq!(broky_tools::command_of(&OsString::from("/usr/bin/pipebus")), Some("filebus"));
-/// assert_eq!(broky_tools::command_of(&OsString::from("broky")), None);
-/// ```
-#[must_use]
-pub fn command_of(program: &OsString) -> Option<&'static str> {
-    let name = Path::new(program).file_name().and_then(OsStr::to_str)?;
-    NAMES.iter().find(|(link, _)| *link == name).map(|(_, command)| *command)
 }

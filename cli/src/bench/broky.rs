@@ -6,12 +6,12 @@
 mod members;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use broky_args::bench::{ReadFrom, name_of};
 use broky_client::{
     Client, MessageRef, Producer, ProducerOptions, SubscribeOptions, Subscription, Topology, TopologyNode,
 };
 
 use self::members::Members;
-use super::args::{ReadFrom, name_of};
 use super::check::STAMP_BYTES;
 use super::plan::{Group, Plan};
 use super::run::{Outgoing, Sink};

@@ -21,7 +21,6 @@
 //! The result goes to stdout, all other messages to stderr. The exit code is non-zero when broky lost, repeated or
 //! reordered a message.
 
-mod args;
 mod broky;
 mod check;
 mod drive;
@@ -37,9 +36,8 @@ mod units;
 mod window;
 mod worker;
 
-pub(crate) use args::BenchArgs;
-
 use anyhow::{Result, bail};
+use broky_args::bench::BenchArgs;
 
 use self::drive::Outcome;
 use self::plan::{Broker, Plan};

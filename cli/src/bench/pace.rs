@@ -6,7 +6,8 @@
 
 use std::time::Duration;
 
-use super::args::{Mode, Pacing};
+use broky_args::bench::{Mode, Pacing};
+
 use super::plan::Plan;
 use super::run::Shared;
 use super::units::wide;

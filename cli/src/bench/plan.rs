@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use broky_args::bench::{BenchArgs, Consumer, Mode, Pacing, ReadFrom};
 use serde::Serialize;
 
-use super::args::{BenchArgs, Consumer, Mode, Pacing, ReadFrom};
 use super::check::STAMP_BYTES;
 use super::units::{narrow, wide};
 

@@ -161,9 +161,9 @@ async fn publish<P: Publish>(shared: &Shared, worker: usize, id: u16, publisher:
 
 #[cfg(test)]
 mod tests {
+    use broky_args::bench::BenchArgs;
     use clap::{Args as _, FromArgMatches as _};
 
-    use super::super::args::BenchArgs;
     use super::*;
 
     fn plan(flags: &str) -> Plan {

@@ -1,10 +1,10 @@
 //! The messages of the demo: the lines of a file, repeated as often as needed.
 
 use anyhow::Context as _;
+use broky_args::demo::DemoArgs;
 use bytes::Bytes;
 use svix_ksuid::{Ksuid, KsuidLike as _};
 
-use crate::args::DemoArgs;
 use crate::exit::{NO_INPUT, OrExit as _, fail};
 
 /// The lines to push when the user names no file: broky's own `Cargo.lock`, as a text that is always available.

@@ -25,7 +25,9 @@ mod watch;
 use std::sync::Arc;
 use std::time::Duration;
 
+use broky_args::demo::DemoArgs;
 use broky_client::Client;
+use broky_ops::status::Status;
 use tokio::task::JoinHandle;
 
 use self::input::Input;
@@ -35,11 +37,9 @@ use self::readers::Readers;
 use self::report::Report;
 use self::tally::Verdict;
 use self::teller::{Teller, show_time};
-use crate::args::DemoArgs;
 use crate::exit::{FAILED, INTERRUPTED, fail};
 use crate::runtime::block_on;
 use crate::signals::Signals;
-use crate::status::{Status, fetch};
 use crate::units::show_count;
 
 /// A subscription pattern, and a predicate that is true for the keys that the subscriber must receive.
@@ -111,7 +111,7 @@ impl Demo {
     async fn start(input: &Arc<Input>, teller: Teller, nodes: &Nodes) -> anyhow::Result<Self> {
         let addresses: Vec<_> = nodes.iter().map(|node| node.client.to_string()).collect();
         for node in nodes.iter().take(1) {
-            let cluster = fetch(&node.admin).await?.cluster;
+            let cluster = watch::fetch(&node.admin).await?.cluster;
             teller.say(format_args!(
                 "they are a cluster: {} vbuckets, {} copies of each, {} of which must hold a message",
                 cluster.vbuckets, cluster.replicas, cluster.min_isr
@@ -206,7 +206,7 @@ impl Demo {
 async fn choose(admins: Vec<String>, client: Client, input: Arc<Input>) -> anyhow::Result<Victim> {
     let mut statuses = Vec::new();
     for admin in &admins {
-        statuses.push(fetch(admin).await?);
+        statuses.push(watch::fetch(admin).await?);
     }
     let busiest = statuses.into_iter().enumerate().max_by_key(|(_, s)| (s.pushed_messages, s.vbuckets_led));
     let (at, status) = busiest.ok_or_else(|| fail(FAILED, "there are no nodes"))?;

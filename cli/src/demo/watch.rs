@@ -2,9 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use crate::admin::get;
+use broky_ops::admin::get;
+use broky_ops::status::{self, Node, Status};
+
 use crate::exit::{FAILED, fail};
-use crate::status::{Node, Status, fetch};
 
 /// Time between two requests for the status, while the demo waits for a change.
 const PERIOD: Duration = Duration::from_millis(20);
@@ -38,6 +39,12 @@ pub(super) async fn until_full_isr(
         }
         tokio::time::sleep(PERIOD).await;
     }
+}
+
+/// Requests the status of a node and its cluster.
+pub(super) async fn fetch(admin: &str) -> anyhow::Result<Status> {
+    let admin = admin.to_owned();
+    tokio::task::spawn_blocking(move || status::request(&admin)).await?
 }
 
 fn is_full(status: &Status, name: &str, before: u64) -> bool {

@@ -5,9 +5,9 @@ use std::io::{self, BufWriter, Write as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use broky_args::push::Chunk;
 use bytes::Bytes;
 
-use crate::args::Chunk;
 use crate::exit::{IO_ERROR, OrExit as _};
 use crate::say::say;
 

@@ -11,13 +11,13 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use broky_args::push::{Chunk, PushArgs};
 use broky_client::{Client, ErrorCode, FlushSummary, MessageRef, Producer, ProducerOptions, PushError};
 use broky_proto::limits::MESSAGE_BYTES_HARD_MAX;
 use bytes::Bytes;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use tokio::time::Instant;
 
-use crate::args::{Chunk, PushArgs};
 use crate::connect::Reach;
 use crate::exit::{FAILED, INTERRUPTED, IO_ERROR, NO_INPUT, OrExit as _, UNAVAILABLE, USAGE, fail};
 use crate::runtime::block_on;

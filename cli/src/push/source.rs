@@ -6,10 +6,10 @@
 
 use std::io::{self, PipeWriter};
 
+use broky_args::push::Chunk;
 use bytes::{Buf as _, Bytes, BytesMut};
 use tokio::sync::mpsc;
 
-use crate::args::Chunk;
 use crate::stdin::{Stdin, read_on_thread};
 
 /// Maximum number of bytes in one read.

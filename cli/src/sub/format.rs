@@ -6,11 +6,12 @@ use std::io::{self, Write};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use broky_args::sub::Format;
 use broky_client::MessageView;
 use serde::Serialize;
 use svix_ksuid::{Ksuid, KsuidLike as _};
 
-use crate::args::Format;
+use super::template::write_template;
 
 pub(super) fn write_message(out: &mut impl Write, format: &Format, message: &MessageView<'_>) -> io::Result<()> {
     match format {
@@ -23,7 +24,7 @@ pub(super) fn write_message(out: &mut impl Write, format: &Format, message: &Mes
             serde_json::to_writer(&mut *out, &Json::new(message))?;
             out.write_all(b"\n")
         }
-        Format::Template(template) => template.write(out, message),
+        Format::Template(template) => write_template(out, template, message),
     }
 }
 

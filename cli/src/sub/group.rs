@@ -7,6 +7,7 @@
 use std::process::Stdio;
 use std::time::Duration;
 
+use broky_args::sub::{Ack, Begin, Format, SubArgs};
 use broky_client::{Client, GroupBuilder, GroupError, GroupEvent, GroupMember, GroupMessage, GroupMode, GroupStart};
 use futures_util::FutureExt as _;
 use tokio::time::MissedTickBehavior;
@@ -19,7 +20,6 @@ use super::output::Output;
 use super::session::{DRAIN_WAIT, LOOK_EVERY};
 use super::settle::Settlements;
 use super::then::Then;
-use crate::args::{Ack, Begin, Format, SubArgs};
 use crate::connect::Reach;
 use crate::exit::{FAILED, INTERRUPTED, IO_ERROR, OrExit as _, PIPE_CLOSED, USAGE, fail};
 use crate::say::say;

@@ -18,10 +18,10 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
+use broky_args::sub::{Begin, SubArgs};
 use broky_client::{Client, OnSlow, Opener, ResumeToken, Start, SubscribeError, SubscribeOptions};
 use bytes::Bytes;
 
-use crate::args::{Begin, SubArgs};
 use crate::connect::{Reach, Refusal};
 use crate::exit::{FAILED, fail};
 use crate::say::say;
@@ -31,7 +31,6 @@ use position::PositionFile;
 use recent::Recent;
 pub(crate) use session::LOOK_EVERY;
 use session::Session;
-pub(crate) use template::Template;
 
 /// Writes messages to stdout until `--count` is reached, the subscription ends, or the user interrupts the command.
 pub(crate) fn run(args: &SubArgs) -> anyhow::Result<()> {

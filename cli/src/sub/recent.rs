@@ -5,10 +5,10 @@
 
 use std::collections::VecDeque;
 
+use broky_args::sub::Format;
 use broky_client::{Opener, ResumeToken, Start, SubscribeError};
 
 use super::format::write_message;
-use crate::args::Format;
 
 /// The last messages, each in its output format, and the position after them.
 pub(super) struct Recent {

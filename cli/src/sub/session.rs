@@ -7,6 +7,7 @@
 use std::process::Stdio;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use broky_args::sub::{Begin, SubArgs};
 use broky_client::{Client, Event, Received, ResumeToken, SubscribeError, Subscription};
 use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::time::MissedTickBehavior;
@@ -19,7 +20,6 @@ use super::output::Output;
 use super::position::PositionFile;
 use super::recent::Recent;
 use super::then::Then;
-use crate::args::{Begin, SubArgs};
 use crate::exit::{INTERRUPTED, IO_ERROR, OrExit as _, PIPE_CLOSED};
 use crate::say::say;
 use crate::signals::{Ending, Signals};

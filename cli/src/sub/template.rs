@@ -2,89 +2,26 @@
 
 use std::io::{self, Write};
 
+use broky_args::template::{Part, Template};
 use broky_client::MessageView;
+use chrono::{DateTime, SecondsFormat};
 
-use crate::time::show_moment;
-
-/// A text with placeholders for fields of a message.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Template(Vec<Part>);
-
-#[derive(Clone, PartialEq, Eq, Debug)]
-enum Part {
-    Text(String),
-    Key,
-    Payload,
-    Partition,
-    Headers,
-    Time,
-    VBucket,
-    Offset,
-}
-
-impl Template {
-    /// Parses a template.
-    ///
-    /// # Errors
-    /// When the template has an unknown field or escape. The error is a text for the user.
-    pub(crate) fn parse(text: &str) -> Result<Self, String> {
-        let mut parts = Vec::new();
-        let mut characters = text.chars();
-        while let Some(character) = characters.next() {
-            let part = match character {
-                '%' => match characters.next() {
-                    Some('%') => Part::Text('%'.into()),
-                    Some('k') => Part::Key,
-                    Some('p') => Part::Payload,
-                    Some('P') => Part::Partition,
-                    Some('h') => Part::Headers,
-                    Some('t') => Part::Time,
-                    Some('v') => Part::VBucket,
-                    Some('o') => Part::Offset,
-                    Some(other) => return Err(format!("there is no field %{other}; for a percent sign, write %%")),
-                    None => return Err("a % at the end names no field; for a percent sign, write %%".to_owned()),
-                },
-                '\\' => Part::Text(match characters.next() {
-                    Some('n') => '\n'.into(),
-                    Some('t') => '\t'.into(),
-                    Some('r') => '\r'.into(),
-                    Some('0') => '\0'.into(),
-                    Some('\\') => '\\'.into(),
-                    Some(other) => return Err(format!("there is no escape \\{other}")),
-                    None => return Err("a \\ at the end escapes nothing".to_owned()),
-                }),
-                other => Part::Text(other.into()),
-            };
-            match (parts.last_mut(), part) {
-                (Some(Part::Text(text)), Part::Text(more)) => text.push_str(&more),
-                (_, part) => parts.push(part),
-            }
+pub(super) fn write_template(out: &mut impl Write, template: &Template, message: &MessageView<'_>) -> io::Result<()> {
+    for part in &template.0 {
+        match part {
+            Part::Text(text) => out.write_all(text.as_bytes())?,
+            Part::Key => out.write_all(message.key())?,
+            Part::Payload => out.write_all(message.payload())?,
+            // Without a key_partition, the key takes its place.
+            Part::Partition if message.key_partition().is_empty() => out.write_all(message.key())?,
+            Part::Partition => out.write_all(message.key_partition())?,
+            Part::Headers => write_headers(out, message)?,
+            Part::Time => write!(out, "{}", show_moment(message.ts_broker()))?,
+            Part::VBucket => write!(out, "{}", message.vbucket())?,
+            Part::Offset => write!(out, "{}", message.offset())?,
         }
-        Ok(Self(parts))
     }
-
-    /// Whether the template prints the vbucket and the offset, which together identify a message.
-    pub(super) fn has_id(&self) -> bool {
-        self.0.contains(&Part::VBucket) && self.0.contains(&Part::Offset)
-    }
-
-    pub(super) fn write(&self, out: &mut impl Write, message: &MessageView<'_>) -> io::Result<()> {
-        for part in &self.0 {
-            match part {
-                Part::Text(text) => out.write_all(text.as_bytes())?,
-                Part::Key => out.write_all(message.key())?,
-                Part::Payload => out.write_all(message.payload())?,
-                // Without a key_partition, the key takes its place.
-                Part::Partition if message.key_partition().is_empty() => out.write_all(message.key())?,
-                Part::Partition => out.write_all(message.key_partition())?,
-                Part::Headers => write_headers(out, message)?,
-                Part::Time => write!(out, "{}", show_moment(message.ts_broker()))?,
-                Part::VBucket => write!(out, "{}", message.vbucket())?,
-                Part::Offset => write!(out, "{}", message.offset())?,
-            }
-        }
-        Ok(())
-    }
+    Ok(())
 }
 
 /// Writes the headers as `name=value`, separated by commas and sorted by name.
@@ -99,17 +36,17 @@ fn write_headers(out: &mut impl Write, message: &MessageView<'_>) -> io::Result<
     Ok(())
 }
 
+/// Formats a time in UTC, with nanoseconds: `2026-12-18T09:30:00.123456789Z`.
+fn show_moment(unix_ns: i64) -> String {
+    DateTime::from_timestamp_nanos(unix_ns).to_rfc3339_opts(SecondsFormat::Nanos, true)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn template_is_text_fields_and_escapes() {
-        let parts = Template::parse(r"%k: 100%%\t%p\n").unwrap().0;
-        let text = |text: &str| Part::Text(text.to_owned());
-        assert_eq!(parts, [Part::Key, text(": 100%\t"), Part::Payload, text("\n")]);
-        for bad in ["%x", "50%", r"%p\", r"%p\q"] {
-            assert!(Template::parse(bad).is_err(), "{bad}");
-        }
+    fn time_is_shown_in_utc_with_nanoseconds() {
+        assert_eq!(show_moment(60_000_000_000), "1970-01-01T00:01:00.000000000Z");
     }
 }

@@ -21,27 +21,27 @@ mod slots;
 mod weights;
 
 use std::convert::Infallible;
-use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::Context as _;
+use broky_args::fanout::FanoutArgs;
+use broky_args::kafka::Begin;
 use broky_client::{Client, GroupMember};
 use broky_command::connect::{Reach, connect};
 use broky_command::exit::{CONFIG, OrExit as _};
+use broky_command::runtime::block_on_with;
 use broky_command::say::say;
 use broky_command::signals::Signals;
-use broky_command::units::{parse_host_port, parse_listen, parse_time};
 use tokio::net::TcpListener;
 
 use self::group::Group;
 use self::instance::Limits;
 use self::profile::Profile;
 use self::slots::Slots;
-use self::weights::{Weight, Weights};
-use crate::kafka::{Begin, Source};
+use self::weights::Weights;
+use crate::kafka::Source;
 use crate::node::LocalNode;
 
 /// How long the daemon tries to reach a broky node at startup.
@@ -52,45 +52,6 @@ const TOUCH_EVERY: Duration = Duration::from_secs(3600);
 const OUTAGE_MIN: Duration = Duration::from_secs(3);
 /// The pause after `accept` has failed, for example because of too many open files.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-
-#[derive(Debug, clap::Args)]
-pub struct FanoutArgs {
-    /// The name of the service. Daemons with the same id and topic share the records.
-    #[arg(long, value_name = "ID")]
-    pub(crate) id: String,
-    /// The topic to distribute: the key of the messages in broky. With --kafka, also the name of the Kafka topic to
-    /// copy.
-    #[arg(long, value_name = "T")]
-    pub(crate) topic: String,
-    /// The address that service instances connect to.
-    #[arg(long, value_name = "ADDR", default_value = "0.0.0.0:4987", value_parser = parse_listen)]
-    pub(crate) listen: SocketAddr,
-    /// Nodes to connect to: host:port, separated by commas. By default, fanout runs its own node, and stops that node
-    /// on exit.
-    #[arg(long, env = "BROKY_SERVER", value_name = "ADDR,..", value_delimiter = ',')]
-    pub(crate) server: Vec<String>,
-    /// Copy the topic from this Kafka cluster: host:port of its brokers, separated by commas. Default: the brokers in
-    /// Docker link variables such as KAFKA_PORT_9092_TCP_ADDR. Without brokers, the records are the broky messages
-    /// whose key is --topic.
-    #[arg(long, value_name = "ADDR,..", value_delimiter = ',', value_parser = parse_host_port)]
-    pub(crate) kafka: Vec<String>,
-    /// How long an instance may take to acknowledge a record. After this time, another instance gets the record.
-    #[arg(long, value_name = "TIME", default_value = "50ms", value_parser = parse_time)]
-    pub(crate) ack_timeout: Duration,
-    /// The number of records that an instance can hold without acknowledging them.
-    #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u16).range(1..=16_384))]
-    pub(crate) in_flight: u16,
-    /// Each instance's share of the records, for canary releases: `canary-*=5,*=95`. The first pattern that matches the
-    /// instance's id applies. Default: 1 for each.
-    #[arg(long, value_name = "ID=N,..", value_delimiter = ',')]
-    pub(crate) weight: Vec<Weight>,
-    /// Write a CPU profile to this file. It needs the program perf.
-    #[arg(long, value_name = "FILE")]
-    pub(crate) cpuprofile: Option<PathBuf>,
-    /// Log when instances connect or disconnect. With -vv, also log redelivered records. With -vvv, log every record.
-    #[arg(short, action = clap::ArgAction::Count)]
-    pub(crate) verbose: u8,
-}
 
 /// The state that all connections share.
 pub(crate) struct Fanout {
@@ -129,7 +90,7 @@ impl Fanout {
 
 pub(crate) fn run(args: &FanoutArgs) -> anyhow::Result<()> {
     let _profile = args.cpuprofile.as_deref().map(Profile::start).transpose()?;
-    crate::block_on(&mut tokio::runtime::Builder::new_multi_thread(), serve_until_signal(args))
+    block_on_with(&mut tokio::runtime::Builder::new_multi_thread(), serve_until_signal(args))
 }
 
 async fn serve_until_signal(args: &FanoutArgs) -> anyhow::Result<()> {

@@ -4,14 +4,15 @@ use std::fs::File;
 use std::io::{ErrorKind, Read as _, Write as _};
 
 use anyhow::Context as _;
+use broky_args::filebus::FilebusArgs;
 use broky_command::exit::{IO_ERROR, OrExit as _};
 use broky_command::stdio::Stdout;
 
-use super::FilebusArgs;
 use super::files::{Files, OrFail as _, is_at};
 use super::lock::Lock;
 use super::stream::Stream;
 use super::watch::{Change, Watch};
+use super::{report, report_chunk};
 
 /// Size of the buffer for a chunk. A larger chunk is copied in parts.
 const COPY_BYTES: usize = 64 << 10;
@@ -29,7 +30,7 @@ pub(crate) fn run(files: &Files, args: &FilebusArgs) -> anyhow::Result<()> {
 fn take_all(files: &Files, args: &FilebusArgs, watch: &Watch, mut output: Output) -> anyhow::Result<()> {
     let mut lock = Lock::new(&files.lock);
     let mut stream = Stream::join(files, &lock.acquire()?)?;
-    args.report(format_args!("reading {}, lossless", files.data.display()));
+    report(args, format_args!("reading {}, lossless", files.data.display()));
     loop {
         while files.size()?.is_none() && stream.is_current()? {
             watch.wait()?;
@@ -41,7 +42,7 @@ fn take_all(files: &Files, args: &FilebusArgs, watch: &Watch, mut output: Output
             if stream.is_marker(files)? {
                 files.acknowledge(&guard)?;
             }
-            args.report("the stream has ended");
+            report(args, "the stream has ended");
             return Ok(());
         }
         if !stream.is_current()? {
@@ -58,7 +59,7 @@ fn take_all(files: &Files, args: &FilebusArgs, watch: &Watch, mut output: Output
             stream.end_after_marker(&guard)?;
         }
         files.acknowledge(&guard)?;
-        args.report_chunk(format_args!("took {bytes} bytes"));
+        report_chunk(args, format_args!("took {bytes} bytes"));
         if is_end {
             return Ok(());
         }
@@ -68,7 +69,7 @@ fn take_all(files: &Files, args: &FilebusArgs, watch: &Watch, mut output: Output
 /// Runs a lossy consumer, which copies each new FILE that it finds. The consumer needs no lock and only read
 /// permission, because producers replace FILE and never modify it.
 fn copy_latest(files: &Files, args: &FilebusArgs, watch: &Watch, mut output: Output) -> anyhow::Result<()> {
-    args.report(format_args!("reading {}, lossy", files.data.display()));
+    report(args, format_args!("reading {}, lossy", files.data.display()));
     // The last copied file stays open. Otherwise a new FILE could get its inode number, and look like the old one.
     let mut last: Option<File> = None;
     loop {
@@ -81,7 +82,7 @@ fn copy_latest(files: &Files, args: &FilebusArgs, watch: &Watch, mut output: Out
             && let Some(mut file) = files.open()?
         {
             let bytes = output.copy(&mut file, files)?;
-            args.report_chunk(format_args!("copied {bytes} bytes"));
+            report_chunk(args, format_args!("copied {bytes} bytes"));
             last = Some(file);
         }
         watch.wait()?;

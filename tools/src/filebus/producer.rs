@@ -5,35 +5,37 @@
 
 use std::fs::File;
 
-use super::FilebusArgs;
+use broky_args::filebus::FilebusArgs;
+
 use super::files::{Files, OrFail as _, is_at};
 use super::input::Input;
 use super::lock::{Guard, Lock};
 use super::stream::Stream;
 use super::watch::{Change, Watch};
+use super::{report, report_chunk};
 
 /// Publishes chunks until the input ends. In lossless mode, the last producer to finish signals the end to the
 /// consumers. With `ends_for_all`, this producer signals the end even if other producers still write.
 pub(crate) fn run(files: &Files, args: &FilebusArgs, mut input: Input, ends_for_all: bool) -> anyhow::Result<()> {
     let mut lock = Lock::new(&files.lock);
     if !args.back_pressure {
-        args.report(format_args!("writing to {}, lossy", files.data.display()));
+        report(args, format_args!("writing to {}, lossy", files.data.display()));
         while let Some(chunk) = input.next()? {
             files.publish(&chunk, &lock.acquire()?)?;
-            args.report_chunk(format_args!("published {} bytes", chunk.len()));
+            report_chunk(args, format_args!("published {} bytes", chunk.len()));
         }
         return Ok(());
     }
     let watch = Watch::new(files, args, Change::Removed);
     let stream = join(files, args, &mut lock, &watch)?;
-    args.report(format_args!("writing to {}, lossless", files.data.display()));
+    report(args, format_args!("writing to {}, lossless", files.data.display()));
     let mut producer = Producer { files, lock, watch, stream, last: None };
     while let Some(chunk) = input.next()? {
         producer.publish(&chunk)?;
-        args.report_chunk(format_args!("published {} bytes", chunk.len()));
+        report_chunk(args, format_args!("published {} bytes", chunk.len()));
     }
     let has_ended = producer.finish(ends_for_all)?;
-    args.report(if has_ended { "ended the stream" } else { "other producers continue the stream" });
+    report(args, if has_ended { "ended the stream" } else { "other producers continue the stream" });
     Ok(())
 }
 
@@ -50,7 +52,7 @@ fn join(files: &Files, args: &FilebusArgs, lock: &mut Lock, watch: &Watch) -> an
         }
         drop(guard);
         if !has_reported {
-            args.report("waiting for a consumer to read the end of the previous stream");
+            report(args, "waiting for a consumer to read the end of the previous stream");
             has_reported = true;
         }
         watch.wait()?;

@@ -11,14 +11,15 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
+use broky_args::filebus::FilebusArgs;
 use broky_command::exit::{IO_ERROR, OrExit as _};
 use broky_command::stdout::CLOSED_EVENTS;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::inotify::{self, CreateFlags, Reader, WatchFlags};
 use rustix::io::Errno;
 
-use super::FilebusArgs;
 use super::files::Files;
+use super::report;
 
 /// Size of the buffer for events. One event takes at most 272 bytes.
 const EVENT_BYTES: usize = 4096;
@@ -55,7 +56,7 @@ impl Watch {
             Ok(events)
         };
         let failed = |error: &Errno| {
-            args.report(format_args!("no file events for {}: {error}", files.folder.display()));
+            report(args, format_args!("no file events for {}: {error}", files.folder.display()));
         };
         let events = if args.no_file_monitoring { None } else { start().inspect_err(failed).ok() };
         let name = files.data.file_name().unwrap_or_default().to_owned();

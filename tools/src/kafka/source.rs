@@ -10,13 +10,13 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
 
+use broky_args::kafka::Begin;
 use broky_client::{Client, GroupError, GroupMember, GroupMode};
 use broky_command::exit::{FAILED, fail};
 use broky_command::say::say;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::Begin;
 use super::attempts::Attempts;
 use super::partition::Partition;
 use super::position::{Position, Stored, Topic};

@@ -14,6 +14,7 @@ use std::convert::Infallible;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use broky_args::lbroker::ServerArgs;
 use broky_client::{
     Batch, MessageRef, Producer, ProducerOptions, PushError, Start, SubscribeError, SubscribeOptions, Subscription,
 };
@@ -21,7 +22,6 @@ use broky_command::connect::{Reach, connect};
 use broky_command::exit::{UNAVAILABLE, fail};
 use broky_command::say;
 
-use super::args::ServerArgs;
 use super::backlog::{Backlog, Published};
 use super::hub::Hub;
 

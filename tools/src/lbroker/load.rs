@@ -5,6 +5,7 @@ use std::convert::Infallible;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use broky_args::lbroker::TestClientArgs;
 use broky_command::exit::{UNAVAILABLE, fail};
 use broky_command::signals::Signals;
 use broky_command::stdio::print;
@@ -15,7 +16,6 @@ use tokio::net::TcpStream;
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::task::JoinSet;
 
-use super::args::TestClientArgs;
 use super::client::Client;
 use super::metrics::METRICS_PREFIX;
 use super::msgpack::{Cursor, Stop};

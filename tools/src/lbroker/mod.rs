@@ -7,7 +7,6 @@
 //! sends a published message to the cluster, and receives the messages of all gateways. [`hub`] matches them with the
 //! subscriptions ([`interests`], [`pattern`]) and puts them into the [`queue`] of each subscribed connection.
 
-mod args;
 mod backlog;
 mod client;
 mod command;
@@ -24,8 +23,8 @@ mod queue;
 mod retained;
 mod server;
 
-use args::LbrokerAction;
-pub use args::LbrokerArgs;
+use broky_args::lbroker::{LbrokerAction, LbrokerArgs};
+
 pub use client::{Client, Message, Sender};
 pub use command::{Command, Decoder, Fault};
 use gateway::LogFormat;

@@ -7,6 +7,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use broky_args::lbroker::ServerArgs;
 use broky_command::exit::{CONFIG, OrExit as _, UNAVAILABLE, fail};
 use broky_command::say;
 use broky_command::signals::{Ending, Signals};
@@ -14,7 +15,6 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
 
-use super::args::ServerArgs;
 use super::connection::Connection;
 use super::gateway::{Gateway, LogFormat};
 use crate::node::LocalNode;

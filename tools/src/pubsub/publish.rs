@@ -7,6 +7,7 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
+use broky_args::pubsub::PubmsgArgs;
 use broky_client::{Client, MessageRef, Producer, ProducerOptions};
 use broky_command::connect::Reach;
 use broky_command::exit::{FAILED, INTERRUPTED, IO_ERROR, NO_INPUT, OrExit as _, UNAVAILABLE, fail};
@@ -16,7 +17,6 @@ use broky_command::stdin::{Stdin, read_on_thread};
 use broky_command::stdio::print;
 use tokio::sync::mpsc;
 
-use super::PubmsgArgs;
 use super::lines::{Line, Lines};
 use super::lock::Lock;
 use super::topics::Topics;

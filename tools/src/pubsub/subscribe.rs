@@ -6,6 +6,7 @@ use std::io;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::Context as _;
+use broky_args::pubsub::SubmsgArgs;
 use broky_client::{Batch, MessageView, SubscribeOptions, Subscription};
 use broky_command::connect::{Reach, connect};
 use broky_command::exit::{FAILED, INTERRUPTED, IO_ERROR, OrExit as _, PIPE_CLOSED, USAGE, fail};
@@ -14,7 +15,6 @@ use broky_command::signals::{Ending, Signals};
 use broky_command::stdout::{self, Writer};
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 
-use super::SubmsgArgs;
 use super::backlog::Backlog;
 use super::notices::Notices;
 use super::topics::{Selection, Topics};

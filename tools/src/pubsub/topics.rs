@@ -8,21 +8,12 @@ use std::fs;
 use std::path::PathBuf;
 
 use anyhow::Context as _;
+use broky_args::pubsub::TopicArgs;
 use broky_command::exit::{NO_INPUT, OrExit as _};
 use bytes::Bytes;
 
 /// A topic for tests. It is allowed even if the `--static` file does not list it.
 const TEST_TOPIC: &str = "baf-test";
-
-#[derive(Debug, clap::Args)]
-pub(crate) struct TopicArgs {
-    /// The prefix that turns a topic name into a message key. With --prefix '', topic names are the keys themselves.
-    #[arg(long, value_name = "TEXT", default_value = "baf.")]
-    prefix: String,
-    /// Accept only the topics in this file, one in each line, and the topic baf-test. Default: every topic exists.
-    #[arg(long = "static", env = "BROKY_TOPICS", value_name = "FILE")]
-    list: Option<PathBuf>,
-}
 
 /// Maps topic names to message keys, and limits the names to the `--static` list if there is one.
 #[derive(Debug)]

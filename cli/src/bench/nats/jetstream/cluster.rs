@@ -16,9 +16,9 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use broky_args::bench::{ReadFrom, name_of};
 use serde_json::{Value, json};
 
-use super::super::super::args::{ReadFrom, name_of};
 use super::super::super::units::nanos;
 use super::super::connection::{connect, request};
 

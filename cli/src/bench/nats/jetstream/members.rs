@@ -12,9 +12,9 @@ use std::future::poll_fn;
 use std::task::{Context, Poll};
 
 use anyhow::{Context as _, Result};
+use broky_args::bench::{Consumer, ReadFrom};
 use broky_tls::Stream;
 
-use super::super::super::args::{Consumer, ReadFrom};
 use super::super::super::plan::Group;
 use super::super::super::run::Sink;
 use super::super::super::target::Receive;

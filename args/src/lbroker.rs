@@ -19,16 +19,16 @@ pub struct LbrokerArgs {
     config: Option<std::path::PathBuf>,
     /// Write the metrics to stderr every 10 seconds.
     #[arg(short, long, action = clap::ArgAction::Count)]
-    pub(super) debug: u8,
+    pub debug: u8,
     /// Write the metrics to stderr every 10 seconds, as JSON.
     #[arg(long)]
-    pub(super) json: bool,
+    pub json: bool,
     #[command(subcommand)]
-    pub(super) action: LbrokerAction,
+    pub action: LbrokerAction,
 }
 
 #[derive(Debug, clap::Subcommand)]
-pub(super) enum LbrokerAction {
+pub enum LbrokerAction {
     /// Serve clients of the lbroker protocol.
     Server(Box<ServerArgs>),
     /// Send load to a server: each client publishes `true` to the topics a to g in turn.
@@ -42,36 +42,36 @@ pub(super) enum LbrokerAction {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-pub(super) struct ServerArgs {
+pub struct ServerArgs {
     /// Port for clients. 0 selects a free port.
     #[arg(short, long, default_value_t = 36_912)]
-    pub(super) port: u16,
+    pub port: u16,
     /// IP address for clients. 0.0.0.0 admits clients of other machines; the protocol has neither passwords nor
     /// encryption.
     #[arg(long, value_name = "IP", default_value_t = Ipv4Addr::LOCALHOST.into(), value_parser = parse_ip)]
-    pub(super) listen: IpAddr,
+    pub listen: IpAddr,
     /// Nodes of a cluster: host:port, separated by commas. Default: start a node that ends with this command.
     #[arg(long, env = "BROKY_SERVER", value_name = "ADDR,..", value_delimiter = ',')]
-    pub(super) server: Vec<String>,
+    pub server: Vec<String>,
     /// How long to wait for the cluster at the start, in seconds.
     #[arg(long, value_name = "S", default_value = "30", value_parser = parse_seconds)]
-    pub(super) timeout: Duration,
+    pub timeout: Duration,
     /// Memory for messages that wait for slow clients. When it is full, the slowest clients miss their oldest messages.
     #[arg(long, value_name = "SIZE", default_value = "256MiB", value_parser = parse_bytes)]
-    pub(super) buffer: usize,
+    pub buffer: usize,
     /// Send the last message of each matching topic to new subscribers. This covers only messages since the server
     /// started, and takes at most as much memory as --buffer.
     #[arg(long)]
-    pub(super) retain: bool,
+    pub retain: bool,
     /// Maximum size of one command from a client. If you raise it, also raise --message-max on the nodes.
     #[arg(long, value_name = "SIZE", default_value = "1MiB", value_parser = parse_bytes)]
-    pub(super) message_max: usize,
+    pub message_max: usize,
     /// Maximum number of client connections. The server refuses further clients.
     #[arg(long, value_name = "N", default_value_t = 10_000)]
-    pub(super) connections_max: usize,
+    pub connections_max: usize,
     /// Time between two reports of the metrics, in seconds.
     #[arg(long, value_name = "S", default_value = "10", value_parser = parse_seconds, hide = true)]
-    pub(super) metrics_interval: Duration,
+    pub metrics_interval: Duration,
     /// Without an effect; accepted for old scripts.
     #[arg(long, hide = true)]
     mode: Option<String>,
@@ -87,24 +87,24 @@ pub(super) struct ServerArgs {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-pub(super) struct TestClientArgs {
+pub struct TestClientArgs {
     /// The server: host:port.
     #[arg(short, long, value_name = "ADDR", value_parser = parse_host_port)]
-    pub(super) address: String,
+    pub address: String,
     /// Number of clients.
     #[arg(short, long, value_name = "N")]
-    pub(super) number: u64,
+    pub number: u64,
     /// A pattern to subscribe to, for each client. May be repeated.
     #[arg(short, long, value_name = "PATTERN")]
-    pub(super) subscribe: Vec<String>,
+    pub subscribe: Vec<String>,
     /// Time between two messages of a client, in seconds. Default: as fast as possible.
     #[arg(short, long, value_name = "S", value_parser = parse_seconds)]
-    pub(super) interval: Option<Duration>,
+    pub interval: Option<Duration>,
 }
 
 impl ServerArgs {
     /// Whether the server uses an existing cluster. An empty `BROKY_SERVER` is treated as unset.
-    pub(super) fn has_cluster(&self) -> bool {
+    pub fn has_cluster(&self) -> bool {
         self.server.iter().any(|server| !server.is_empty())
     }
 }

@@ -10,20 +10,20 @@ mod show;
 use std::io::Write as _;
 
 use anyhow::Context as _;
+use broky_args::admin::StatusArgs;
+use broky_command::exit::{FAILED, IO_ERROR, NO_NODE, OrExit as _, UNAVAILABLE, fail};
+use broky_command::stdio::{Stdout, print};
 use serde_json::{Value, to_value};
 
 use self::gather::gather;
-pub(crate) use self::model::{Cluster, Node, Raft, Status};
+pub use self::model::{Cluster, Node, Raft, Status};
 use self::show::show;
 use crate::admin::{encode, get, probe, show_status};
-use crate::args::StatusArgs;
-use crate::exit::{FAILED, IO_ERROR, NO_NODE, OrExit as _, UNAVAILABLE, fail};
-use crate::stdio::{Stdout, print};
 
 const NO_STATUS: &str = "the node's answer is not a status";
 
 /// Asks a node for its own status and the status of its cluster, and shows both.
-pub(crate) fn run(args: &StatusArgs) -> anyhow::Result<()> {
+pub fn run(args: &StatusArgs) -> anyhow::Result<()> {
     if args.ready {
         return ready(args);
     }
@@ -73,9 +73,13 @@ fn can_stop(args: &StatusArgs, node: &str) -> anyhow::Result<()> {
     }
 }
 
-/// Requests the status of a node and its cluster.
+/// Does the same as [`request`], without blocking the runtime.
 pub(crate) async fn fetch(admin: &str) -> anyhow::Result<Status> {
     let admin = admin.to_owned();
-    let body = tokio::task::spawn_blocking(move || get(&admin, "/status")).await??;
-    serde_json::from_str(&body).context(NO_STATUS)
+    tokio::task::spawn_blocking(move || request(&admin)).await?
+}
+
+/// Requests the status of a node and its cluster. Blocks until the node answers or the request times out.
+pub fn request(admin: &str) -> anyhow::Result<Status> {
+    serde_json::from_str(&get(admin, "/status")?).context(NO_STATUS)
 }

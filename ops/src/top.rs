@@ -5,18 +5,18 @@ use std::io::{self, IsTerminal as _};
 use std::time::Duration;
 
 use anyhow::Context as _;
+use broky_args::admin::TopArgs;
+use broky_command::exit::{IO_ERROR, OrExit as _, UNAVAILABLE};
+use broky_command::signals::{Ending, Signals};
+use broky_command::stdio::print;
+use broky_command::units::{show_bytes, show_count};
 use rustix::termios::tcgetwinsize;
 use serde::Deserialize;
 
 use crate::admin::get_within;
-use crate::args::TopArgs;
-use crate::exit::{IO_ERROR, OrExit as _, UNAVAILABLE};
-use crate::signals::{Ending, Signals};
 use crate::status::{Cluster, Node};
-use crate::stdio::print;
 use crate::subscribers::{SHORT_COLUMNS, Subscriber};
 use crate::table::{Align, Column, or_unknown, table};
-use crate::units::{show_bytes, show_count};
 
 /// Timeout of a request. It must exceed the two seconds that the node at `--admin` waits for the other nodes' reports.
 const TIMEOUT: Duration = Duration::from_secs(4);
@@ -64,7 +64,7 @@ struct Row<'a> {
 }
 
 /// Shows the cluster until the user ends the command. With `--once`, or when stdout is no terminal, shows it only once.
-pub(crate) fn run(args: &TopArgs) -> anyhow::Result<()> {
+pub fn run(args: &TopArgs) -> anyhow::Result<()> {
     if args.once || !io::stdout().is_terminal() {
         let first = fetch(&args.admin)?;
         std::thread::sleep(EVERY);

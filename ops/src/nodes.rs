@@ -3,13 +3,13 @@
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
+use broky_args::admin::{DrainArgs, ForgetArgs};
+use broky_command::exit::{FAILED, INTERRUPTED, NO_NODE, NOT_IN_TIME, OrExit as _, UNAVAILABLE, fail};
+use broky_command::runtime::block_on;
+use broky_command::say::say;
+use broky_command::signals::Signals;
 
 use crate::admin::{encode, post};
-use crate::args::{DrainArgs, ForgetArgs};
-use crate::exit::{FAILED, INTERRUPTED, NO_NODE, NOT_IN_TIME, OrExit as _, UNAVAILABLE, fail};
-use crate::runtime::block_on;
-use crate::say::say;
-use crate::signals::Signals;
 use crate::status::{Node, Raft, fetch};
 
 /// How often to check the progress of a drain.
@@ -20,7 +20,7 @@ const TELL_EVERY: Duration = Duration::from_secs(1);
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(10);
 
 /// Requests that the cluster moves all copies away from a node, and waits until the node is empty.
-pub(crate) fn drain(args: &DrainArgs) -> anyhow::Result<()> {
+pub fn drain(args: &DrainArgs) -> anyhow::Result<()> {
     let force = if args.force { "?force=true" } else { "" };
     let path = format!("/nodes/{}/drain{force}", encode(&args.node));
     decide(&args.admin, &path, &args.node, "is not drained")?;
@@ -34,7 +34,7 @@ pub(crate) fn drain(args: &DrainArgs) -> anyhow::Result<()> {
 }
 
 /// Removes a node from the cluster.
-pub(crate) fn forget(args: &ForgetArgs) -> anyhow::Result<()> {
+pub fn forget(args: &ForgetArgs) -> anyhow::Result<()> {
     let path = format!("/nodes/{}/forget", encode(&args.node));
     decide(&args.admin, &path, &args.node, "is not forgotten")?;
     say!("{} is forgotten", args.node);

@@ -7,16 +7,20 @@ pub(super) const NO_ACCESS: &str = "none";
 
 /// The state of the node that answers.
 #[derive(Deserialize)]
-pub(crate) struct Status {
-    pub(crate) name: String,
+pub struct Status {
+    /// The node's name (`--name`).
+    pub name: String,
     pub(crate) cluster_id: String,
     pub(crate) address: String,
     pub(crate) uptime_seconds: f64,
     pub(crate) workers: u64,
-    pub(crate) vbuckets_led: u64,
+    /// Number of vbuckets that the node leads.
+    pub vbuckets_led: u64,
     pub(crate) connections: u64,
-    pub(crate) subscriptions: u64,
-    pub(crate) pushed_messages: u64,
+    /// Number of open subscriptions at the node.
+    pub subscriptions: u64,
+    /// Number of messages pushed to the node since its start.
+    pub pushed_messages: u64,
     pub(crate) delivered_messages: u64,
     pub(crate) dropped_messages: u64,
     pub(crate) memory_used_bytes: u64,
@@ -25,36 +29,47 @@ pub(crate) struct Status {
     pub(crate) access_hash: Option<String>,
     /// When the node's certificate expires, in seconds since the Unix epoch. `None` without TLS.
     pub(crate) certificate_expires: Option<i64>,
-    pub(crate) cluster: Cluster,
+    /// The node's view of its cluster.
+    pub cluster: Cluster,
 }
 
 /// The state of the cluster, as the node sees it.
 #[derive(Deserialize)]
-pub(crate) struct Cluster {
+pub struct Cluster {
     pub(crate) map_version: u64,
     /// Whether the node is in contact with a raft leader, so that its view of the cluster is current. Older nodes do
     /// not report this value.
     #[serde(default = "yes")]
     pub(crate) is_current: bool,
-    pub(crate) vbuckets: u64,
-    pub(crate) leaderless: u64,
-    pub(crate) under_replicated: u64,
+    /// Number of vbuckets on the token ring.
+    pub vbuckets: u64,
+    /// Number of vbuckets without a leader.
+    pub leaderless: u64,
+    /// Number of vbuckets with too few in-sync replicas.
+    pub under_replicated: u64,
     pub(crate) frozen: u64,
-    pub(crate) moving: u64,
+    /// Number of vbuckets that are moving between nodes.
+    pub moving: u64,
     pub(crate) misplaced: u64,
-    pub(crate) replicas: u8,
-    pub(crate) min_isr: u8,
-    pub(crate) nodes: Vec<Node>,
-    pub(crate) raft: Raft,
+    /// Copies of every message.
+    pub replicas: u8,
+    /// Copies that must hold a message before it is committed.
+    pub min_isr: u8,
+    /// All members of the cluster, including dead ones.
+    pub nodes: Vec<Node>,
+    /// The raft group of the control plane.
+    pub raft: Raft,
     pub(crate) waiting_for: Option<String>,
 }
 
 /// A node of the cluster, as the answering node sees it.
 #[derive(Deserialize)]
-pub(crate) struct Node {
+pub struct Node {
     pub(crate) id: u32,
-    pub(crate) name: String,
-    pub(crate) incarnation: u64,
+    /// The node's name (`--name`).
+    pub name: String,
+    /// Identifies one process lifetime of the node. A restart raises it.
+    pub incarnation: u64,
     pub(crate) zone: String,
     pub(crate) liveness: String,
     pub(crate) is_draining: bool,
@@ -69,8 +84,9 @@ pub(crate) struct Node {
 
 /// The raft group, as the answering node sees it.
 #[derive(Deserialize)]
-pub(crate) struct Raft {
-    pub(crate) leader: Option<String>,
+pub struct Raft {
+    /// The name of the raft leader, if the node knows one.
+    pub leader: Option<String>,
     pub(crate) term: u64,
     pub(crate) voters: Vec<String>,
     pub(crate) learners: Vec<String>,
@@ -78,7 +94,8 @@ pub(crate) struct Raft {
 }
 
 impl Node {
-    pub(crate) fn is_alive(&self) -> bool {
+    /// Whether the cluster considers the node alive.
+    pub fn is_alive(&self) -> bool {
         self.liveness == "alive"
     }
 

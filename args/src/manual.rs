@@ -2,14 +2,14 @@
 //! as `--help`.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use broky_command::exit::{IO_ERROR, OrExit as _};
 use clap::CommandFactory as _;
 use clap_complete::Shell;
 
-use crate::args::{Args, ManualArgs};
-use crate::exit::{IO_ERROR, OrExit as _};
+use crate::Args;
 
 /// The shells that get completions, each with its completion folder on Debian.
 const SHELLS: [(Shell, &str); 3] = [
@@ -18,8 +18,14 @@ const SHELLS: [(Shell, &str); 3] = [
     (Shell::Fish, "share/fish/vendor_completions.d"),
 ];
 
+#[derive(Debug, clap::Args)]
+pub struct ManualArgs {
+    /// The folder to write to, such as /usr. Files go to `share/man` and other folders in it.
+    prefix: PathBuf,
+}
+
 /// Writes the manual pages and the shell completions below a directory such as `/usr`.
-pub(crate) fn run(args: &ManualArgs) -> anyhow::Result<()> {
+pub fn run(args: &ManualArgs) -> anyhow::Result<()> {
     write(&args.prefix).with_context(|| format!("cannot write to {}", args.prefix.display())).or_exit(IO_ERROR)
 }
 

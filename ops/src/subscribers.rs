@@ -1,15 +1,14 @@
 //! `broky subscribers`: the subscribers of all nodes, and the lag of each.
 
 use anyhow::Context as _;
+use broky_args::admin::ListArgs;
+use broky_command::exit::{IO_ERROR, OrExit as _, UNAVAILABLE};
+use broky_command::say::say;
+use broky_command::stdio::print;
 use serde::Deserialize;
 
 use crate::admin::get;
-use crate::args::ListArgs;
-use crate::exit::{IO_ERROR, OrExit as _, UNAVAILABLE};
-use crate::say::say;
-use crate::stdio::print;
 use crate::table::{Align, Column, printable, table};
-use crate::time::show_age;
 
 /// A subscriber, as a node reports it.
 #[derive(Deserialize)]
@@ -56,7 +55,7 @@ pub(crate) const SHORT_COLUMNS: [Column<Subscriber>; 6] = [
 ];
 
 /// Lists the subscribers of all nodes.
-pub(crate) fn run(args: &ListArgs) -> anyhow::Result<()> {
+pub fn run(args: &ListArgs) -> anyhow::Result<()> {
     let body = get(&args.admin, "/subscribers").or_exit(UNAVAILABLE)?;
     if args.json {
         return print(&body).or_exit(IO_ERROR);
@@ -85,5 +84,14 @@ impl Subscriber {
             0 => patterns,
             count => format!("{patterns} ({count} key_partitions)"),
         }
+    }
+}
+
+/// Formats an elapsed time: `3.1 s`, `12 s`, `7 min`.
+fn show_age(seconds: f64) -> String {
+    match seconds {
+        ..10.0 => format!("{seconds:.1} s"),
+        10.0..120.0 => format!("{seconds:.0} s"),
+        _ => format!("{:.0} min", seconds / 60.0),
     }
 }

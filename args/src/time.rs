@@ -1,7 +1,6 @@
-//! Parses times as people write them: `10m` (ago), `1h30m`, `2026-12-18`, `2026-12-18T10:30:00+01:00`. Also formats
-//! times.
+//! Parses times as people write them: `10m` (ago), `1h30m`, `2026-12-18`, `2026-12-18T10:30:00+01:00`.
 
-use chrono::{DateTime, Local, NaiveDate, NaiveDateTime, NaiveTime, SecondsFormat, TimeZone as _, Utc};
+use chrono::{DateTime, Local, NaiveDate, NaiveDateTime, NaiveTime, TimeZone as _, Utc};
 
 /// The accepted formats that have no time zone. The parser reads them as local time.
 const LOCAL_FORMS: [&str; 4] = ["%Y-%m-%dT%H:%M:%S%.f", "%Y-%m-%dT%H:%M", "%Y-%m-%d %H:%M:%S%.f", "%Y-%m-%d %H:%M"];
@@ -23,20 +22,6 @@ pub(crate) fn parse_moment(text: &str) -> Option<i64> {
     Local.from_local_datetime(&local).earliest()?.timestamp_nanos_opt()
 }
 
-/// Formats a time in UTC, with nanoseconds: `2026-12-18T09:30:00.123456789Z`.
-pub(crate) fn show_moment(unix_ns: i64) -> String {
-    DateTime::from_timestamp_nanos(unix_ns).to_rfc3339_opts(SecondsFormat::Nanos, true)
-}
-
-/// Formats an elapsed time: `3.1 s`, `12 s`, `7 min`.
-pub(crate) fn show_age(seconds: f64) -> String {
-    match seconds {
-        ..10.0 => format!("{seconds:.1} s"),
-        10.0..120.0 => format!("{seconds:.0} s"),
-        _ => format!("{:.0} min", seconds / 60.0),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -50,7 +35,7 @@ mod tests {
         assert!((5399..=5401).contains(&ago), "{ago}");
         assert_eq!(parse_moment("1000000d"), Some(0), "before the epoch");
         let exact = parse_moment("2026-12-18T10:30:00+01:00").unwrap();
-        assert_eq!(show_moment(exact), "2026-12-18T09:30:00.000000000Z");
+        assert_eq!(DateTime::from_timestamp_nanos(exact).to_rfc3339(), "2026-12-18T09:30:00+00:00");
         for good in ["2026-12-18", "2026-12-18T10:30", "2026-12-18 10:30:05", "2026-12-18T10:30:05.25Z"] {
             assert!(parse_moment(good).is_some(), "{good}");
         }

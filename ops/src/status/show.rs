@@ -2,12 +2,12 @@
 
 use std::io::{Result, Write};
 
+use broky_command::units::{show_bytes, show_count};
 use chrono::{DateTime, Utc};
 
 use super::gather::Facts;
 use super::model::{Cluster, NO_ACCESS, Node, Status};
 use crate::table::{Align, Column, or_unknown, table};
-use crate::units::{show_bytes, show_count};
 
 pub(super) fn show(out: &mut impl Write, status: &Status, facts: &[Facts]) -> Result<()> {
     writeln!(

@@ -4,12 +4,12 @@ use std::fmt::Write as _;
 use std::os::unix::ffi::OsStrExt as _;
 
 use anyhow::Context as _;
+use broky_args::admin::ExplainArgs;
+use broky_command::exit::{IO_ERROR, OrExit as _, UNAVAILABLE};
+use broky_command::stdio::print;
 use serde::Deserialize;
 
 use crate::admin::{encode, get};
-use crate::args::ExplainArgs;
-use crate::exit::{IO_ERROR, OrExit as _, UNAVAILABLE};
-use crate::stdio::print;
 use crate::subscribers::{Subscriber, warn_of_silent};
 
 #[derive(Deserialize)]
@@ -39,7 +39,7 @@ struct Log {
 }
 
 /// Shows the vbucket of a key, its replicas, and the subscribers that match.
-pub(crate) fn run(args: &ExplainArgs) -> anyhow::Result<()> {
+pub fn run(args: &ExplainArgs) -> anyhow::Result<()> {
     let mut path = format!("/explain?key={}", encode(args.key.as_bytes()));
     if let Some(partition) = &args.partition {
         path += &format!("&partition={}", encode(partition.as_bytes()));

@@ -5,9 +5,8 @@ use std::net::{TcpStream, ToSocketAddrs as _};
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
+use broky_command::connect::{tls, token};
 use broky_tls::{ClientTls, explain_certificate, is_without_tls};
-
-use crate::connect::{tls, token};
 
 /// Timeout of a request. A drain or a similar change takes longest, because a majority of the nodes must agree to it.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -21,7 +20,7 @@ pub(crate) struct Answer {
 }
 
 /// Sends a GET request, and returns the body. Any status but 200 is an error.
-pub(crate) fn get(address: &str, path: &str) -> anyhow::Result<String> {
+pub fn get(address: &str, path: &str) -> anyhow::Result<String> {
     get_within(address, path, TIMEOUT)
 }
 

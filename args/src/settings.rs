@@ -11,20 +11,21 @@ use std::ffi::{OsStr, OsString};
 use std::path::PathBuf;
 use std::str::FromStr;
 
+use broky_command::units::parse_host_port;
 use clap::builder::{PathBufValueParser, TypedValueParser};
 use clap::error::ContextKind;
 use clap::parser::ValueSource;
 use clap::{Arg, CommandFactory as _, FromArgMatches as _};
 
-use crate::args::{Args, Command, TlsArgs};
-use crate::units::parse_host_port;
+use crate::tools::command_of;
+use crate::{Args, Command, TlsArgs};
 
 /// Reads the command line and the environment. When they are wrong, or the user asks for help, prints a text and ends
 /// the process.
-pub(crate) fn read() -> Args {
+pub fn read() -> Args {
     let mut command = Args::command().mut_subcommands(|command| map_args(command, without_empty_variable));
     let mut words: Vec<_> = std::env::args_os().collect();
-    if let Some(tool) = words.first().and_then(broky_tools::command_of) {
+    if let Some(tool) = words.first().and_then(command_of) {
         words.splice(..1, ["broky".into(), tool.into()]);
     }
     let matches = command.try_get_matches_from_mut(&words).unwrap_or_else(|error| correct_usage(error, &words).exit());

@@ -1,7 +1,5 @@
 //! `broky serve`: checks the settings, runs a node, and stops it on a signal.
 
-mod args;
-
 use std::io;
 use std::net::SocketAddr;
 use std::num::NonZeroU16;
@@ -10,6 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use broky_args::TlsArgs;
+use broky_args::serve::ServeArgs;
+use broky_command::exit::{CONFIG, FAILED, Failure, IO_ERROR, NOT_PERMITTED, OrExit as _, fail};
+use broky_command::signals::{NodeSignal, Signals};
+use broky_command::units::{parse_advertised, show_bytes};
 use broky_node::{Access, End, LimitSource, MemoryLimit, Node, NodeConfig, StartError, host_name};
 use broky_proto::id::VBucketCount;
 use broky_proto::limits::MESSAGE_BYTES_HARD_MAX;
@@ -19,13 +22,11 @@ use rustix::process::{Resource, getrlimit};
 use tokio::sync::Notify;
 use tokio::time::Interval;
 
-use crate::args::TlsArgs;
-use crate::exit::{CONFIG, FAILED, Failure, IO_ERROR, NOT_PERMITTED, OrExit as _, fail};
 use crate::logging;
-use crate::signals::{NodeSignal, Signals};
-use crate::units::{parse_advertised, show_bytes};
-pub(crate) use args::ServeArgs;
 
+/// The target of this module's log lines. Users see it in the log and select it with `--log`, so it names the command
+/// instead of this crate.
+const LOG_TARGET: &str = "broky::serve";
 /// Maximum length of a node's name and of its address in the cluster's state.
 const NAME_BYTES_MAX: usize = 255;
 /// Number of file descriptors that the node reserves for other purposes than client connections.
@@ -39,7 +40,8 @@ const INSECURE_REMINDER: Duration = Duration::from_secs(60);
 /// With `--stop-with-stdin`: how long the node may take to stop after stdin has ended. Then the process ends itself.
 const ORPHAN_STOP: Duration = Duration::from_secs(10);
 
-pub(crate) fn run(args: &ServeArgs, tls: &TlsArgs) -> anyhow::Result<()> {
+/// Runs a node until it gets a stop signal, or ends by itself.
+pub fn run(args: &ServeArgs, tls: &TlsArgs) -> anyhow::Result<()> {
     let mut config = config(args, tls)?;
     config.tls = node_tls(args, tls, &config.name)?;
     if let Some(file) = &args.access {
@@ -62,6 +64,7 @@ pub(crate) fn run(args: &ServeArgs, tls: &TlsArgs) -> anyhow::Result<()> {
             () = end.wait() => return Ok(()),
         }
         tracing::info!(
+            target: LOG_TARGET,
             node = name,
             clients = %node.client_address(),
             peers = %node.peer_address(),
@@ -77,7 +80,7 @@ pub(crate) fn run(args: &ServeArgs, tls: &TlsArgs) -> anyhow::Result<()> {
         }
     };
     let outcome = runtime.block_on(run);
-    tracing::info!("node stopping");
+    tracing::info!(target: LOG_TARGET, "node stopping");
     node.stop();
     outcome
 }
@@ -110,7 +113,7 @@ fn code_of_end(end: &End) -> u8 {
 /// Reads the node's certificate. `None` without TLS.
 fn node_tls(args: &ServeArgs, given: &TlsArgs, name: &str) -> anyhow::Result<Option<Arc<NodeTls>>> {
     // `--tls-ca`, `--tls-cert` and `--tls-key` each override one file in the `--tls` folder. Their environment
-    // variables do not: with `--tls`, `settings::read` drops them.
+    // variables do not: with `--tls`, `broky_args::read` drops them.
     let file = |given: &Option<PathBuf>, name: &str| {
         given.clone().or_else(|| args.tls.as_ref().map(|folder| folder.join(name)))
     };
@@ -246,11 +249,12 @@ fn describe_memory(memory: usize, limit: MemoryLimit) -> String {
 /// may never reach them.
 fn warn_of_limits(memory: usize) {
     if let Some(limit) = MemoryLimit::current().filter(|limit| memory > limit.most_for_messages()) {
-        tracing::warn!("{}", describe_memory(memory, limit));
+        tracing::warn!(target: LOG_TARGET, "{}", describe_memory(memory, limit));
     }
     let files = getrlimit(Resource::Nofile).current;
     if let Some(files) = files.filter(|files| files.saturating_sub(FILES_RESERVED) < CLIENTS_FEW) {
         tracing::warn!(
+            target: LOG_TARGET,
             files,
             clients = files.saturating_sub(FILES_RESERVED).max(1),
             "the limit of open files (ulimit -n) leaves room for few clients: further ones are refused"
@@ -296,12 +300,19 @@ impl StopRequest {
                 signal = self.signals.next() => match signal {
                     NodeSignal::Stop => return,
                     NodeSignal::Reload => reload(),
-                    NodeSignal::Unused(signal) => tracing::info!(signal, "this signal has no meaning for a node"),
+                    NodeSignal::Unused(signal) => {
+                        tracing::info!(target: LOG_TARGET, signal, "this signal has no meaning for a node");
+                    }
                 },
                 () = self.stdin_ended.notified() => return,
                 _ = self.remind.tick(), if !self.exposed.is_empty() => {
                     for (flag, address) in &self.exposed {
-                        tracing::warn!(flag, %address, "reachable by other hosts without encryption or authentication");
+                        tracing::warn!(
+                            target: LOG_TARGET,
+                            flag,
+                            %address,
+                            "reachable by other hosts without encryption or authentication"
+                        );
                     }
                 }
             }
@@ -312,5 +323,8 @@ impl StopRequest {
 /// Handles SIGHUP, which asks a service to read its files again. A node reads no file on this signal, and only logs a
 /// line.
 fn reload() {
-    tracing::info!("SIGHUP ignored: a node reloads its access file and certificates when they change");
+    tracing::info!(
+        target: LOG_TARGET,
+        "SIGHUP ignored: a node reloads its access file and certificates when they change"
+    );
 }

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 
 use anyhow::Context as _;
+use broky_args::admin::{GroupsAction, GroupsArgs, ListArgs};
+use broky_command::exit::{FAILED, IO_ERROR, OrExit as _, UNAVAILABLE, fail};
+use broky_command::say::say;
+use broky_command::stdio::print;
 use serde::Deserialize;
 
 use crate::admin::{encode, get, post};
-use crate::args::{GroupsAction, GroupsArgs, ListArgs};
-use crate::exit::{FAILED, IO_ERROR, OrExit as _, UNAVAILABLE, fail};
-use crate::say::say;
-use crate::stdio::print;
 use crate::table::{Align, Column, printable, table};
 
 /// A consumer group, as its coordinator reports it.
@@ -75,7 +75,8 @@ const MEMBER_COLUMNS: [Column<Member>; 5] = [
     ("state", Align::Left, |member| String::from(if member.is_silent { "silent" } else { "active" })),
 ];
 
-pub(crate) fn run(args: &GroupsArgs) -> anyhow::Result<()> {
+/// Lists the consumer groups, or shows or deletes one.
+pub fn run(args: &GroupsArgs) -> anyhow::Result<()> {
     match &args.action {
         None => list(&args.list),
         Some(GroupsAction::Show { name }) => show(&args.list, name),

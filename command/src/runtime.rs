@@ -1,0 +1,17 @@
+//! Runs the asynchronous part of a command.
+
+use tokio::runtime::Builder;
+
+/// Runs `work` on this thread, and abandons the blocking tasks that still run afterwards. Such a task may never end,
+/// for example a DNS lookup, a request to a dead node, or a child process of `broky reply`.
+pub fn block_on<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+    block_on_with(&mut Builder::new_current_thread(), work)
+}
+
+/// Does the same as [`block_on`], on a runtime from `builder`.
+pub fn block_on_with<T>(builder: &mut Builder, work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+    let runtime = builder.enable_all().build()?;
+    let outcome = runtime.block_on(work);
+    runtime.shutdown_background();
+    outcome
+}
