@@ -10,7 +10,6 @@
 mod accept;
 mod access;
 mod admin;
-mod admin_http;
 mod advertise;
 mod certificate;
 mod config;

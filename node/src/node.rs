@@ -10,6 +10,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use broky_control::{Audit, Control, ControlConfig, DataConnection, End, FIRST_BEAT, Port, bind};
+use broky_endpoints::StandardServices;
 use broky_proto::id::{Incarnation, Member, NodeId};
 use broky_proto::v1::TopologyResponse;
 use broky_ring::map::ClusterMap;
@@ -17,8 +18,6 @@ use broky_ring::member::{Addresses, Zone};
 use broky_shard::{ShardConfig, ShardId};
 use tokio::runtime::Runtime;
 use tokio::sync::{mpsc, oneshot, watch};
-use tonic::service::Routes;
-use tonic_health::server::HealthReporter;
 
 use crate::accept::keep_accepting;
 use crate::access;
@@ -26,8 +25,6 @@ use crate::admin::{self, Admin};
 use crate::advertise::advertised;
 use crate::certificate::keep_fresh;
 use crate::config::{NodeConfig, StartError};
-use crate::grpc::{routes, set_not_serving};
-use crate::metrics::Exporter;
 use crate::process::AbortOnDrop;
 use crate::report::Journal;
 use crate::topology::topology;
@@ -91,7 +88,7 @@ impl Node {
             .enable_all()
             .build()
             .map_err(system("the control runtime"))?;
-        let (routes, health) = runtime.block_on(routes()).map_err(system("the gRPC services"))?;
+        let standard = runtime.block_on(StandardServices::start()).map_err(system("the gRPC services"))?;
         let addresses = Addresses {
             client: advertised(config.advertise.as_deref(), client_address, true),
             peer: advertised(config.advertise.as_deref(), peer_address, false),
@@ -118,15 +115,13 @@ impl Node {
             client_port: client_port.clone(),
             admin_port: Port::admin(),
             started: Instant::now(),
-            exporter: Exporter::new(),
             journal: Journal::default(),
         };
         let (report, started) = oneshot::channel();
         let shell = Shell {
             config,
             control: control.clone(),
-            routes,
-            health,
+            standard,
             inboxes: inboxes.clone(),
             client_port,
             data_connections,
@@ -239,8 +234,7 @@ fn control_config(config: &NodeConfig, addresses: Addresses, audit: Option<Audit
 struct Shell {
     config: NodeConfig,
     control: Control,
-    routes: Routes,
-    health: HealthReporter,
+    standard: StandardServices,
     /// The inboxes of the workers. Empty until the workers run.
     inboxes: Arc<OnceLock<Vec<Inbox>>>,
     client_port: Arc<Port>,
@@ -273,7 +267,7 @@ impl Shell {
                 // `Node::drop` sends this message. A dropped sender also stops the node.
                 _ = stopped => {}
             }
-            set_not_serving(&self.health).await;
+            self.standard.set_not_serving().await;
             for inbox in self.inboxes.get().into_iter().flatten() {
                 let _ = inbox.send(ToWorker::Stop);
             }
@@ -386,7 +380,7 @@ impl Shell {
                 topology: told.subscribe(),
                 map: map.clone(),
                 to_control: to_control.clone(),
-                routes: self.routes.clone(),
+                standard: self.standard.clone(),
                 group_idle: self.config.group_idle,
                 tls: self.config.tls.clone(),
                 access: self.config.access.clone(),

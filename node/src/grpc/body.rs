@@ -4,6 +4,7 @@ use std::error::Error;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
+use broky_endpoints::StandardBody;
 use bytes::Bytes;
 use http::HeaderMap;
 use http_body::{Body, Frame};
@@ -27,8 +28,8 @@ pub(crate) enum ServerBody {
     Subscribe(Box<Subscribe>),
     Consume(Box<Consume>),
     Topology(Box<Topology>),
-    /// The body of a service that tonic serves, such as the health check.
-    Tonic(tonic::body::Body),
+    /// The body of a health check or a reflection call.
+    Standard(StandardBody),
 }
 
 impl Body for ServerBody {
@@ -43,7 +44,7 @@ impl Body for ServerBody {
                 let next = message.take().map(Frame::data).or_else(|| trailers.take().map(Frame::trailers));
                 return Poll::Ready(next.map(Ok));
             }
-            Self::Tonic(body) => return Pin::new(body).poll_frame(cx).map_err(Into::into),
+            Self::Standard(body) => return Pin::new(body).poll_frame(cx).map_err(Into::into),
             Self::PushStream(stream) => stream.poll_next(cx),
             Self::Subscribe(stream) => stream.poll_next(cx),
             Self::Consume(stream) => stream.poll_next(cx),
@@ -63,7 +64,7 @@ impl Body for ServerBody {
             Self::Empty => true,
             Self::Unary(message, trailers) => message.is_none() && trailers.is_none(),
             Self::PushStream(_) | Self::Subscribe(_) | Self::Consume(_) | Self::Topology(_) => false,
-            Self::Tonic(body) => body.is_end_stream(),
+            Self::Standard(body) => body.is_end_stream(),
         }
     }
 }

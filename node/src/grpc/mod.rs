@@ -9,14 +9,12 @@ mod consume;
 mod pace;
 mod push;
 mod read;
-mod routes;
 mod service;
 mod small;
 mod status;
 mod subscribe;
 mod topology;
 
-pub(crate) use routes::{routes, set_not_serving};
 pub(crate) use service::ClientService;
 pub(crate) use small::SmallFrames;
 pub(crate) use status::shutting_down;

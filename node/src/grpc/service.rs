@@ -5,11 +5,10 @@ use std::pin::Pin;
 use std::rc::Rc;
 
 use broky_control::Permit;
+use broky_endpoints::StandardServices;
 use http::{Method, Request, Response, StatusCode, header};
 use hyper::body::Incoming;
 use hyper::service::Service;
-use tonic::service::Routes;
-use tower_service::Service as _;
 
 use super::body::ServerBody;
 use super::consume::Consume;
@@ -26,8 +25,7 @@ pub(crate) struct ClientService {
     pub(crate) connection: ConnectionId,
     pub(crate) permit: Rc<Permit>,
     pub(crate) small: SmallFrames,
-    /// tonic's services: health checks, reflection, and the answer to unknown methods.
-    pub(crate) routes: Routes,
+    pub(crate) standard: StandardServices,
 }
 
 impl Service<Request<Incoming>> for ClientService {
@@ -46,7 +44,7 @@ impl Service<Request<Incoming>> for ClientService {
         let worker = self.worker.clone();
         let user = match worker.clients.identify(self.connection, request.headers()) {
             Ok(user) => user,
-            Err(_) if request.uri().path().starts_with(HEALTH) => return self.call_routes(request),
+            Err(_) if request.uri().path().starts_with(HEALTH) => return self.call_standard(request),
             Err(refusal) => return ready(refuse(refusal)),
         };
         let small = self.small.clone();
@@ -62,19 +60,16 @@ impl Service<Request<Incoming>> for ClientService {
             }
             "/broky.v1.Broker/Consume" => ServerBody::Consume(Box::new(Consume::new(worker, user, request, small))),
             "/broky.v1.Broker/Topology" => ServerBody::Topology(Box::new(Topology::new(worker, request))),
-            _ => return self.call_routes(request),
+            _ => return self.call_standard(request),
         };
         ready(respond(body))
     }
 }
 
 impl ClientService {
-    fn call_routes(&self, request: Request<Incoming>) -> <Self as Service<Request<Incoming>>>::Future {
-        let mut routes = self.routes.clone();
-        Box::pin(async move {
-            let Ok(response) = routes.call(request.map(tonic::body::Body::new)).await;
-            Ok(response.map(ServerBody::Tonic))
-        })
+    fn call_standard(&self, request: Request<Incoming>) -> <Self as Service<Request<Incoming>>>::Future {
+        let response = self.standard.call(request);
+        Box::pin(async move { Ok(response.await.map(ServerBody::Standard)) })
     }
 }
 

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broky_control::Permit;
+use broky_endpoints::StandardServices;
 use broky_proto::error::Refusal;
 use broky_proto::v1::{ErrorCode, TopologyResponse};
 use broky_tls::NodeTls;
@@ -18,7 +19,6 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use slab::Slab;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
-use tonic::service::Routes;
 
 use super::request_bytes::RequestBytes;
 use super::stop::Stop;
@@ -96,8 +96,7 @@ pub(crate) struct Clients {
     connections: RefCell<Slab<Connection>>,
     /// The cluster map in the form that clients get.
     pub(crate) topology: watch::Receiver<TopologyResponse>,
-    /// tonic's services: health checks, reflection, and the answer to unknown methods.
-    routes: Routes,
+    standard: StandardServices,
     pub(crate) stop: Rc<Stop>,
     /// Counts the bytes of partly received gRPC messages against a limit.
     pub(crate) incomplete: RequestBytes,
@@ -112,7 +111,7 @@ impl Clients {
         Self {
             connections: RefCell::default(),
             topology: config.topology.clone(),
-            routes: config.routes.clone(),
+            standard: config.standard.clone(),
             stop: Rc::default(),
             incomplete: RequestBytes::new(config.shard.memory_bytes),
             tls: config.tls.clone(),
@@ -235,7 +234,7 @@ impl Worker {
             connection: id,
             permit: Rc::new(permit),
             small: SmallFrames::default(),
-            routes: self.clients.routes.clone(),
+            standard: self.clients.standard.clone(),
         };
         let connection = http2::Builder::new(LocalExecutor)
             .timer(TokioTimer::new())

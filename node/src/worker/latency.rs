@@ -3,6 +3,8 @@
 use std::cell::{Cell, RefCell};
 use std::time::{Duration, Instant};
 
+use broky_endpoints::{Metric, MetricsText};
+
 /// The upper limits of the histogram's buckets, in microseconds. One more bucket has no limit.
 const LIMITS_US: [u64; 15] = [
     100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000, 2_500_000,
@@ -34,16 +36,10 @@ impl Latencies {
         self
     }
 
-    /// The histogram in Prometheus' text format.
-    pub(crate) fn render(&self, name: &str, help: &str) -> String {
-        let mut text = format!("# HELP {name} {help}\n# TYPE {name} histogram\n");
-        let mut total = 0;
-        let limits = LIMITS_US.iter().map(|limit| Duration::from_micros(*limit).as_secs_f64().to_string());
-        for (limit, count) in limits.chain(["+Inf".to_owned()]).zip(self.counts) {
-            total += count;
-            text += &format!("{name}_bucket{{le=\"{limit}\"}} {total}\n");
-        }
-        text + &format!("{name}_sum {}\n{name}_count {total}\n", self.sum.as_secs_f64())
+    /// Adds the histogram to the metrics of a scrape.
+    pub(crate) fn record<'a>(&self, out: &'a mut MetricsText, name: &'static str) -> &'a mut Metric {
+        let limits = LIMITS_US.map(|limit| Duration::from_micros(limit).as_secs_f64());
+        out.histogram(name, &limits, &self.counts, self.sum.as_secs_f64())
     }
 }
 
@@ -83,7 +79,9 @@ mod tests {
     fn histogram_counts_each_time_in_its_class_and_all_above() {
         let mut latencies = Latencies::default();
         [100, 101, 20_000_000].into_iter().for_each(|micros| latencies.add(Duration::from_micros(micros)));
-        let text = latencies.render("x_seconds", "Help.");
+        let mut out = MetricsText::default();
+        latencies.record(&mut out, "x_seconds");
+        let text = out.into_string();
         let expected = ["le=\"0.0001\"} 1", "le=\"0.00025\"} 2", "le=\"10\"} 2", "le=\"+Inf\"} 3", "x_seconds_count 3"];
         for line in expected {
             assert!(text.contains(line), "{line:?} is not in: {text}");

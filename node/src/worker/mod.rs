@@ -30,7 +30,7 @@ use broky_shard::{Outbox, Shard, ShardId};
 pub(crate) use connection::{ConnectionId, LocalExecutor};
 pub(crate) use forward::ForwardLink;
 pub(crate) use groups::{
-    Deletion, GroupReport, MemberCall, ResponseReceiver, group_name, render_group_metrics, vbucket_of_group,
+    Deletion, GroupReport, MemberCall, ResponseReceiver, group_name, record_groups, vbucket_of_group,
 };
 pub(crate) use inbox::{HeldLog, Inbox, ToWorker, WorkerStats};
 pub(crate) use latency::Latencies;

@@ -4,13 +4,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use broky_endpoints::StandardServices;
 use broky_proto::v1::TopologyResponse;
 use broky_ring::map::ClusterMap;
 use broky_shard::{Shard, ShardConfig};
 use broky_tls::NodeTls;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, LocalSet};
-use tonic::service::Routes;
 
 use super::inbox::{Inbox, ToWorker};
 use super::{FromWorker, Worker};
@@ -29,7 +29,7 @@ pub(crate) struct WorkerConfig {
     /// The cluster map with which the worker starts.
     pub(crate) map: Arc<ClusterMap>,
     pub(crate) to_control: mpsc::UnboundedSender<FromWorker>,
-    pub(crate) routes: Routes,
+    pub(crate) standard: StandardServices,
     /// The worker deletes a consumer group after this time without members.
     pub(crate) group_idle: Duration,
     /// The certificate of this node. `None` without TLS.

@@ -5,10 +5,12 @@
 //! applications. Kafka also returns the records of aborted transactions, together with a list of these transactions.
 
 use std::collections::HashSet;
+use std::io::Read as _;
 
 use bytes::{Buf as _, Bytes};
+use kafka_protocol::compression::{Decompressor as _, Gzip, Snappy};
 use kafka_protocol::messages::fetch_response::PartitionData;
-use kafka_protocol::records::{Record, RecordBatchDecoder};
+use kafka_protocol::records::{Compression, Record, RecordBatchDecoder};
 
 use super::protocol::KafkaError;
 
@@ -51,7 +53,8 @@ pub(crate) fn records(data: PartitionData, next: u64) -> Result<(Vec<Record>, u6
         if attributes & MARKER == 0 && attributes & TRANSACTIONAL != 0 && aborted.contains(&producer) {
             continue;
         }
-        let decoded = RecordBatchDecoder::decode(&mut batch.clone()).map_err(KafkaError::malformed)?.records;
+        let decoded = RecordBatchDecoder::decode_with_custom_compression(&mut batch.clone(), Some(decompress));
+        let decoded = decoded.map_err(KafkaError::malformed)?.records;
         if attributes & MARKER != 0 {
             let is_abort = decoded.iter().any(|record| record.key.as_deref() == Some(&ABORT));
             if is_abort {
@@ -64,6 +67,22 @@ pub(crate) fn records(data: PartitionData, next: u64) -> Result<(Vec<Record>, u6
         );
     }
     Ok((records, end))
+}
+
+/// Decompresses the records of a batch. The crate kafka-protocol also offers LZ4 and zstd, but through C libraries that
+/// take much longer to compile.
+fn decompress(bytes: &mut Bytes, compression: Compression) -> anyhow::Result<Bytes> {
+    match compression {
+        Compression::None => Ok(bytes.clone()),
+        Compression::Gzip => Gzip::decompress(bytes, |plain| Ok(plain.clone())),
+        Compression::Snappy => Snappy::decompress(bytes, |plain| Ok(plain.clone())),
+        Compression::Lz4 => {
+            let mut plain = Vec::new();
+            lz4_flex::frame::FrameDecoder::new(bytes.as_ref()).read_to_end(&mut plain)?;
+            Ok(plain.into())
+        }
+        Compression::Zstd => Ok(zstd::decode_all(bytes.as_ref())?.into()),
+    }
 }
 
 /// Takes the next complete batch.
@@ -86,7 +105,7 @@ mod tests {
     use bytes::BytesMut;
     use kafka_protocol::messages::ProducerId;
     use kafka_protocol::messages::fetch_response::AbortedTransaction;
-    use kafka_protocol::records::{Compression, RecordBatchEncoder, RecordEncodeOptions, TimestampType};
+    use kafka_protocol::records::{RecordBatchEncoder, RecordEncodeOptions, TimestampType};
 
     use super::*;
 

@@ -1,6 +1,6 @@
-//! Metrics of running groups, in Prometheus' text format. Each has the label `group`.
+//! Metrics of running groups. Each has the label `group`.
 
-use std::fmt::Write as _;
+use broky_endpoints::{Kind, MetricsText};
 
 use super::report::GroupReport;
 
@@ -8,66 +8,67 @@ use super::report::GroupReport;
 const GROUPS_MAX: usize = 1_024;
 
 /// Name, type and help text of a metric, and its value.
-type Metric = (&'static str, &'static str, &'static str, fn(&GroupReport) -> u64);
+type Metric = (&'static str, Kind, &'static str, fn(&GroupReport) -> u64);
 
 const METRICS: [Metric; 7] = [
     (
         "broky_group_members",
-        "gauge",
+        Kind::Gauge,
         "Members of a consumer group that this node coordinates. 0: nobody handles its messages.",
         |group| group.members.len() as u64,
     ),
     (
         "broky_group_lag_messages",
-        "gauge",
+        Kind::Gauge,
         "Messages that wait for a member. Rising: add members, or look for silent ones with broky groups.",
         |group| group.lag_messages.unwrap_or_default(),
     ),
-    ("broky_group_outstanding_messages", "gauge", "Messages that members hold and have not settled.", |group| {
+    ("broky_group_outstanding_messages", Kind::Gauge, "Messages that members hold and have not settled.", |group| {
         group.outstanding_messages as u64
     }),
-    ("broky_group_acked_messages_total", "counter", "Messages that members have acknowledged.", |group| {
+    ("broky_group_acked_messages_total", Kind::Counter, "Messages that members have acknowledged.", |group| {
         group.acked_messages
     }),
     (
         "broky_group_redelivered_messages_total",
-        "counter",
+        Kind::Counter,
         "Messages delivered again. Rising: members fail, or need more time than the deadline allows.",
         |group| group.redelivered_messages,
     ),
     (
         "broky_group_dead_letters_total",
-        "counter",
+        Kind::Counter,
         "Messages that no member could process. Rising: look at the group's dead letter key.",
         |group| group.dead_letters,
     ),
     (
         "broky_group_lost_messages_total",
-        "counter",
+        Kind::Counter,
         "Messages evicted before a member handled them. Rising: add members, or raise --memory.",
         |group| group.lost_messages,
     ),
 ];
 
-/// Renders the metrics of at most [`GROUPS_MAX`] consumer groups. Without groups, the text is empty.
-pub(crate) fn render(mut groups: Vec<GroupReport>) -> String {
+/// Adds the metrics of at most [`GROUPS_MAX`] consumer groups to a scrape.
+pub(crate) fn record_groups(out: &mut MetricsText, mut groups: Vec<GroupReport>) {
     groups.sort_by(|one, other| one.name.cmp(&other.name));
     groups.truncate(GROUPS_MAX);
-    let mut text = String::new();
-    for (name, kind, help, value) in METRICS.iter().filter(|_| !groups.is_empty()) {
-        // Writing to a string cannot fail. A group's name has no characters that need an escape.
-        let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} {kind}");
+    for (name, kind, help, value) in METRICS {
         for group in &groups {
-            let _ = writeln!(text, "{name}{{group=\"{}\"}} {}", group.name, value(group));
+            out.labelled(kind, name, ("group", &group.name), value(group)).help(help);
         }
-        text.push('\n');
     }
-    text
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn render(groups: Vec<GroupReport>) -> String {
+        let mut out = MetricsText::default();
+        record_groups(&mut out, groups);
+        out.into_string()
+    }
 
     #[test]
     fn each_metric_has_one_line_for_each_group() {

@@ -39,7 +39,7 @@ use tokio::sync::{OnceCell, mpsc};
 pub(crate) use call::{MemberCall, ResponseReceiver};
 pub(crate) use end::Deletion;
 pub(crate) use join::group_name;
-pub(crate) use metrics::render as render_group_metrics;
+pub(crate) use metrics::record_groups;
 pub(crate) use records::vbucket_of as vbucket_of_group;
 pub(crate) use report::GroupReport;
 

@@ -3,6 +3,7 @@
 use std::num::NonZeroU16;
 use std::sync::Arc;
 
+use broky_endpoints::StandardServices;
 use broky_group::{Outbox, Roster};
 use broky_proto::id::{ClusterId, VBucketCount};
 use broky_proto::v1::{self, TopologyResponse, consume_request};
@@ -13,7 +14,6 @@ use broky_ring::state::ClusterState;
 use broky_shard::{Shard, ShardConfig, ValueLimit};
 use tokio::sync::watch;
 use tokio::task::LocalSet;
-use tonic::service::Routes;
 
 use super::records::Positions;
 use super::*;
@@ -49,7 +49,7 @@ fn found(state: &mut ClusterState) -> Rc<Worker> {
         topology: watch::channel(TopologyResponse::default()).1,
         map: Arc::new(state.map().clone()),
         to_control: mpsc::unbounded_channel().0,
-        routes: Routes::default(),
+        standard: StandardServices::default(),
         group_idle: Duration::MAX,
         tls: None,
         access: Arc::new(Access::open()),

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use axum::http::StatusCode;
 use axum::response::IntoResponse as _;
 use broky_control::{Permit, Port};
 use broky_tls::{NodeTls, Stream, begins_with_tls};
@@ -23,15 +22,13 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Notify;
 use tower_service::Service as _;
 
-use crate::access::Access;
+use crate::backend::{Backend, BoxFuture};
+use crate::routes::router;
 
 /// How long a client may take to send the head of its request: the request line and the headers.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time limit for the rest of a request: the node produces the answer, and the client reads it.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// The certificate of a node, and the permissions of its users.
-pub(crate) type Identities = (Arc<NodeTls>, Arc<Access>);
 
 /// The pages that need no token or certificate. Probes and monitoring systems often have neither.
 const OPEN: [&str; 3] = ["/healthz", "/readyz", "/metrics"];
@@ -46,29 +43,23 @@ const HEAD_BYTES: usize = 4 << 10;
 
 /// Accepts the connections of the admin port, and serves one request on each. Never returns.
 ///
-/// With `identities`, clients must use TLS. Then only admin users may request the pages that are not in [`OPEN`].
-pub(crate) async fn serve(listener: TcpListener, identities: Option<Identities>, port: Arc<Port>, router: Router) {
-    loop {
-        // At the port's limit of connections, `accept` returns no permit. Dropping the connection then closes it.
-        if let (stream, Some(permit)) = port.accept(&listener).await {
-            tokio::spawn(serve_one(stream, identities.clone(), permit, router.clone()));
+/// With `tls`, clients must use TLS. Then only admin users may request pages other than probes and metrics.
+#[must_use]
+pub fn serve(
+    listener: TcpListener,
+    tls: Option<Arc<NodeTls>>,
+    port: Arc<Port>,
+    backend: Arc<dyn Backend>,
+) -> BoxFuture<'static, ()> {
+    let router = router(backend.clone());
+    Box::pin(async move {
+        loop {
+            // At the port's limit of connections, `accept` returns no permit. Dropping the connection then closes it.
+            if let (stream, Some(permit)) = port.accept(&listener).await {
+                tokio::spawn(serve_one(stream, tls.clone(), permit, backend.clone(), router.clone()));
+            }
         }
-    }
-}
-
-/// Why a client may not send this request. `None` when it may.
-fn refuse(access: &Access, certificate: Option<&str>, request: &Request<Incoming>) -> Option<(StatusCode, String)> {
-    if OPEN.contains(&request.uri().path()) {
-        return None;
-    }
-    match access.identify(&access.credential(true, certificate, request.headers())) {
-        Ok(user) if user.is_admin => None,
-        Ok(user) => {
-            access.note_denied(&user, 1, "admin");
-            Some((StatusCode::FORBIDDEN, format!("{} is no admin", user.name)))
-        }
-        Err(refusal) => Some((StatusCode::UNAUTHORIZED, refusal.reason)),
-    }
+    })
 }
 
 /// Performs the TLS handshake, if the port uses TLS. `None` when only one side uses TLS, or when the client's
@@ -107,20 +98,27 @@ async fn begin(socket: TcpStream, tls: Option<&NodeTls>, port: &Port) -> Option<
     None
 }
 
-async fn serve_one(socket: TcpStream, identities: Option<Identities>, mut permit: Permit, router: Router) {
+async fn serve_one(
+    socket: TcpStream,
+    tls: Option<Arc<NodeTls>>,
+    mut permit: Permit,
+    backend: Arc<dyn Backend>,
+    router: Router,
+) {
     let port = permit.port().clone();
-    let tls = identities.as_ref().map(|(tls, _)| &**tls);
+    let tls = tls.as_deref();
     let Some(Some(stream)) = permit.first_request(HEAD_TIMEOUT, begin(socket, tls, &port)).await else { return };
     let certificate = stream.peer_name();
     let asked = Notify::new();
     let service = service_fn(|request: Request<Incoming>| {
         asked.notify_one();
-        let refusal = identities.as_ref().and_then(|(_, access)| refuse(access, certificate.as_deref(), &request));
+        let is_open = tls.is_none() || OPEN.contains(&request.uri().path());
+        let allowed = if is_open { Ok(()) } else { backend.authorize(certificate.as_deref(), request.headers()) };
         let mut router = router.clone();
         async move {
-            match refusal {
-                Some((status, reason)) => Ok((status, reason + "\n").into_response()),
-                None => router.call(request).await,
+            match allowed {
+                Ok(()) => router.call(request).await,
+                Err(refusal) => Ok(refusal.into_response()),
             }
         }
     });

@@ -8,15 +8,15 @@ use axum::response::{IntoResponse, Response};
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
-pub(super) async fn html() -> Response {
+pub(crate) async fn html() -> Response {
     file("text/html; charset=utf-8", include_str!("page/page.html"))
 }
 
-pub(super) async fn css() -> Response {
+pub(crate) async fn css() -> Response {
     file("text/css; charset=utf-8", include_str!("page/page.css"))
 }
 
-pub(super) async fn js() -> Response {
+pub(crate) async fn js() -> Response {
     file("text/javascript; charset=utf-8", include_str!("page/page.js"))
 }
 
