@@ -13,6 +13,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use thiserror::Error;
 use tokio::net::TcpStream;
 
+use super::Boxed;
 use super::alert::Alert;
 use super::body::RequestBody;
 use super::call::{Method, Responses};
@@ -188,10 +189,12 @@ impl Drop for Lease {
 
 impl Connection {
     /// Connects to `address`, `host:port`, within the timeout.
-    pub(crate) async fn dial(address: &Arc<str>, settings: &Settings) -> Result<Self, String> {
-        let limit = settings.connect_timeout;
-        let dialed = tokio::time::timeout(limit, Self::dial_unbounded(address, settings)).await;
-        dialed.map_err(|_| format!("no connection within {limit:?}"))?
+    pub(crate) fn dial<'a>(address: &'a Arc<str>, settings: &'a Settings) -> Boxed<'a, Result<Self, String>> {
+        Box::pin(async {
+            let limit = settings.connect_timeout;
+            let dialed = tokio::time::timeout(limit, Self::dial_unbounded(address, settings)).await;
+            dialed.map_err(|_| format!("no connection within {limit:?}"))?
+        })
     }
 
     async fn dial_unbounded(address: &Arc<str>, settings: &Settings) -> Result<Self, String> {

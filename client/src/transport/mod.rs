@@ -33,3 +33,7 @@ pub(crate) use pool::{Dialing, Pool, first_success};
 pub(crate) use probe::ask_topology;
 pub use status::CallError;
 pub(crate) use status::within;
+
+/// A future on the heap. The compiler generates the code of an `async fn` again in each crate that calls it. With this
+/// return type, the code for TLS and HTTP/2 is compiled only here.
+pub(crate) type Boxed<'a, T> = std::pin::Pin<Box<dyn Future<Output = T> + Send + 'a>>;
