@@ -1,13 +1,10 @@
 //! Tests producers against a fake broker that fails at chosen points.
 
-#![expect(clippy::unwrap_used, reason = "a failure here fails the test")]
-
-mod support;
-
 use std::time::Duration;
 
 use broky_client::{Client, ErrorCode, Message, Producer, ProducerOptions, PushError, Ticket};
-use support::{Arrived, Broker, PushFault, in_time};
+
+use crate::support::{Arrived, Broker, PushFault, in_time};
 
 async fn start() -> (Broker, Client) {
     let broker = Broker::start().await;

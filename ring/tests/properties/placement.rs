@@ -1,7 +1,5 @@
 //! Tests of placement: limits, zones, moved copies, stability, determinism.
 
-#![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test may panic")]
-
 use std::collections::{BTreeMap, BTreeSet};
 
 use broky_proto::id::{NodeId, VBucketCount};

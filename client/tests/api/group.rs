@@ -1,9 +1,5 @@
 //! Tests members of consumer groups against a fake broker with the coordinator's real state machine.
 
-#![expect(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a failure here fails the test")]
-
-mod support;
-
 use std::time::Duration;
 
 use broky_client::{
@@ -11,7 +7,8 @@ use broky_client::{
 };
 use broky_group::Stats;
 use broky_proto::id::{Epoch, Offset, VBucketId};
-use support::{Broker, State, in_time};
+
+use crate::support::{Broker, State, in_time};
 
 async fn start() -> (Broker, Client) {
     let broker = Broker::start().await;

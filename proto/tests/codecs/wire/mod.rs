@@ -1,7 +1,5 @@
 //! Tests the in-place scan and the in-place extension of messages against prost.
 
-#![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test may fail")]
-
 mod differential;
 
 use broky_proto::id::{ClusterId, Epoch, Offset, VBucketId};

@@ -1,12 +1,11 @@
 //! Tests of connecting, and of single calls such as `Client::push`.
 
-mod support;
-
 use std::time::Duration;
 
 use broky_client::{Client, ConnectError, ErrorCode, Message, PushError, PushNumbers, VBucketId};
-use support::{Broker, PushFault, in_time};
 use tokio::net::TcpListener;
+
+use crate::support::{Broker, PushFault, in_time};
 
 #[tokio::test]
 async fn connect_names_every_address_that_failed() {

@@ -1,14 +1,11 @@
 //! Tests of settings with the largest value of their type.
 
-#![expect(clippy::unwrap_used, reason = "a failure here fails the test")]
-
-mod support;
-
 use std::time::Duration;
 
 use broky_client::{Client, ClientBuilder, Message, ProducerOptions, SubscribeOptions};
 use futures_util::FutureExt as _;
-use support::{Broker, in_time};
+
+use crate::support::{Broker, in_time};
 
 async fn start(builder: ClientBuilder) -> (Broker, Client) {
     let broker = Broker::start().await;

@@ -1,7 +1,5 @@
 //! Checks that the generated code in `src/generated` matches the current `.proto` files.
 
-#![expect(clippy::unwrap_used, reason = "a test may fail")]
-
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,8 +1,6 @@
 //! Random commands in random order, valid, stale or malformed. No command panics, and every invariant holds after every
 //! entry. A rejected command changes nothing, and the same commands give the same state.
 
-#![expect(clippy::unwrap_used, reason = "a test may panic")]
-
 use std::num::NonZeroU16;
 
 use broky_proto::id::{

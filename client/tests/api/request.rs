@@ -1,9 +1,5 @@
 //! Tests requests and replies against a fake broker.
 
-#![expect(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a failure here fails the test")]
-
-mod support;
-
 use std::time::Duration;
 
 use broky_client::{
@@ -12,7 +8,8 @@ use broky_client::{
 };
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
-use support::{Broker, PushFault, State, in_time};
+
+use crate::support::{Broker, PushFault, State, in_time};
 
 async fn start() -> (Broker, Client) {
     let broker = Broker::start().await;

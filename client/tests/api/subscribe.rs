@@ -1,9 +1,5 @@
 //! Tests subscriptions against a fake broker that fails at chosen points.
 
-#![expect(clippy::unwrap_used, reason = "a failure here fails the test")]
-
-mod support;
-
 use std::pin::pin;
 use std::task::{Context, Waker};
 use std::time::Duration;
@@ -14,7 +10,8 @@ use broky_client::{
 };
 use broky_proto::v1;
 use futures_util::StreamExt as _;
-use support::{Broker, in_time};
+
+use crate::support::{Broker, in_time};
 
 async fn start() -> (Broker, Client) {
     let broker = Broker::start().await;
@@ -176,7 +173,8 @@ async fn batch_after_events_is_what_is_left() {
 #[tokio::test]
 async fn gap_is_an_event_before_the_messages() {
     let (broker, client) = start().await;
-    let gap = v1::Gap { vbucket: 1, lineage: support::LINEAGE, from: 0, to: 9, reason: GapReason::Evicted.into() };
+    let gap =
+        v1::Gap { vbucket: 1, lineage: crate::support::LINEAGE, from: 0, to: 9, reason: GapReason::Evicted.into() };
     broker.lock().gaps = vec![gap];
     let mut subscription = in_time(client.subscribe(all().start(Start::Earliest))).await.unwrap();
     let Event::Gap(gap) = in_time(subscription.next()).await.unwrap().unwrap() else { panic!("a message") };

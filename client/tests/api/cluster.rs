@@ -1,17 +1,14 @@
 //! Tests producers, subscriptions and the cluster map with several fake nodes, some of which fail.
 
-#![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "a failure here fails the test")]
-
-mod support;
-
 use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
 
 use broky_client::{
     Client, ErrorCode, MapVersion, Message, Producer, ProducerOptions, SubscribeOptions, Subscription, VBucketId,
 };
-use support::log::partition_in;
-use support::{Broker, PushFault, in_time};
+
+use crate::support::log::partition_in;
+use crate::support::{Broker, PushFault, in_time};
 
 /// Number of vbuckets in the fake cluster.
 const VBUCKETS: u16 = 4;
@@ -70,7 +67,7 @@ impl Pusher {
     async fn push_until(&mut self, what: &str, is_met: impl Fn() -> bool) {
         let start = Instant::now();
         while !is_met() {
-            assert!(start.elapsed() < support::DEADLINE, "not in time: {what}");
+            assert!(start.elapsed() < crate::support::DEADLINE, "not in time: {what}");
             self.push(8).await;
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
@@ -99,7 +96,8 @@ fn eager() -> ProducerOptions {
 /// Counts the requests from index `from` on that did not go to the leader of their first message.
 fn strays(broker: &Broker, from: usize) -> usize {
     let state = broker.lock();
-    let is_stray = |request: &&support::Arrived| state.leaders[usize::from(request.vbucket)] != Some(request.node);
+    let is_stray =
+        |request: &&crate::support::Arrived| state.leaders[usize::from(request.vbucket)] != Some(request.node);
     state.arrived.iter().skip(from).filter(is_stray).count()
 }
 
@@ -160,7 +158,7 @@ async fn vbucket_that_is_never_settled_follows_its_leader_all_the_same() {
     };
     let start = Instant::now();
     while !has_moved() {
-        assert!(start.elapsed() < support::DEADLINE, "not in time");
+        assert!(start.elapsed() < crate::support::DEADLINE, "not in time");
         pusher.push(64).await;
     }
     pusher.check(&brokers[0]).await;
@@ -307,7 +305,7 @@ async fn node_that_refuses_for_long_is_left_for_another() {
     let producer = client.producer_with(options).unwrap();
     let ticket = producer.push(Message::new("k", "0").key_partition(partition_in(0))).await.unwrap();
     brokers[0].fault(std::iter::repeat_n(refusal, 1_000));
-    let is_left = |state: &support::State| state.arrived.iter().any(|request| request.node == 1);
+    let is_left = |state: &crate::support::State| state.arrived.iter().any(|request| request.node == 1);
     brokers[0].until("the other node is asked", is_left).await;
     brokers[0].lock().push_faults.clear();
     in_time(ticket).await.unwrap();
@@ -323,7 +321,7 @@ async fn node_that_refuses_what_another_leads_is_left_for_that_one() {
     let ticket = producer.push(Message::new("k", "0").key_partition(partition_in(0))).await.unwrap();
     brokers[0].until("it is refused", |state| state.arrived.len() > 1).await;
     brokers[0].lead([4, 0, 1, 2].map(Some));
-    let is_left = |state: &support::State| state.arrived.iter().any(|request| request.node != 0);
+    let is_left = |state: &crate::support::State| state.arrived.iter().any(|request| request.node != 0);
     brokers[0].until("another node is asked", is_left).await;
     brokers[0].lock().push_faults.clear();
     in_time(ticket).await.unwrap();

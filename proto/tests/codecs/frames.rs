@@ -1,7 +1,5 @@
 //! Tests [`Deframer`] with split bodies, against a direct implementation of the framing.
 
-#![expect(clippy::indexing_slicing, reason = "a test may fail")]
-
 use broky_proto::frame::{Deframer, FrameError, PREFIX_LEN, prefix};
 use bytes::Bytes;
 use proptest::collection::vec;

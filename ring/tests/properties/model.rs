@@ -7,8 +7,6 @@
 //! Two properties must hold after every step. Within a lineage, the committed part of a log only grows. **Every process
 //! that may be elected has all committed messages**, so an election loses none.
 
-#![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test may panic")]
-
 use std::collections::BTreeMap;
 use std::num::NonZeroU16;
 

@@ -1,10 +1,6 @@
 //! A fake broker in the test's process, with just enough behaviour to test a client. It has a log per vbucket, and
 //! deduplicates. After a rejected message it rejects all later ones of the vbucket. It fails at chosen points.
 
-#![allow(dead_code, reason = "each test binary uses a part of it")]
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing, reason = "a failure here fails the test")]
-#![allow(clippy::allow_attributes, reason = "dead_code is not certain in each test binary")]
-
 pub(crate) mod consume;
 pub(crate) mod log;
 mod push;

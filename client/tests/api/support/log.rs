@@ -18,8 +18,6 @@ pub(crate) struct Stored {
     pub(crate) message: Vec<u8>,
     pub(crate) key: Vec<u8>,
     pub(crate) payload: Vec<u8>,
-    pub(crate) producer: u64,
-    pub(crate) sequence: u64,
     pub(crate) crc32: u32,
 }
 
@@ -67,8 +65,6 @@ impl Log {
             message: message.to_vec(),
             key: fields.key.of(message).to_vec(),
             payload: fields.payload.of(message).to_vec(),
-            producer,
-            sequence,
             crc32: entry.crc32,
         };
         *next += 1;
