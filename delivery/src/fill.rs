@@ -68,6 +68,8 @@ enum Queued {
 pub(crate) enum Filled {
     Frame(Bytes, u32),
     Waits,
+    /// The search for retained values has paused, so that other readers can run. Poll again.
+    Yield,
     Done,
 }
 
@@ -196,7 +198,10 @@ impl Reader<'_> {
                 // For a client, the flag `has_latest` marks the end of the retained values. When the reader is another
                 // node, the end of the stream marks it instead.
                 let Some(framed) = values.into_frame(self.subscription.is_local) else {
-                    return if allowance == 0 { Filled::Waits } else { continue };
+                    if filling.latest.is_none() {
+                        continue;
+                    }
+                    return if allowance == 0 { Filled::Waits } else { Filled::Yield };
                 };
                 self.subscription.spend_values(messages);
                 return Filled::Frame(framed, messages);

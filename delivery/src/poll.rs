@@ -98,6 +98,7 @@ impl Reader<'_> {
                 return self.sent(frame, messages);
             }
             Filled::Waits => return Poll::Pending,
+            Filled::Yield => return Poll::Yield,
             Filled::Done => {}
         }
         let (turn, feeds) = (self.subscription.turn, self.feeds.count());
