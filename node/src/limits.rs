@@ -70,7 +70,10 @@ impl MemoryLimit {
     /// a third of the limit.
     #[must_use]
     pub fn most_for_messages(self) -> usize {
-        let share = self.bytes.saturating_sub(BUSY_BYTES).max(self.bytes / 3);
+        let share = self.bytes.saturating_sub(BUSY_BYTES);
+        // Above 2 GiB, the overhead of a full log exceeds 150 MiB. This line is the inverse of `has_room_for`.
+        let fitting = self.bytes.saturating_sub(FULL_BYTES) / 17 * 16;
+        let share = share.min(fitting).max(self.bytes / 3);
         usize::try_from(share).unwrap_or(usize::MAX)
     }
 
@@ -195,6 +198,14 @@ mod tests {
         assert_eq!([24_000, 700, 662, 300, 120].map(default), [512, 512, 512, 150, 40]);
         assert!(limit(300).has_room_for(260 << 20) && !limit(300).has_room_for(290 << 20));
         assert!(!limit(300).has_room_for(usize::MAX));
+    }
+
+    #[test]
+    fn recommended_memory_is_accepted() {
+        for mebibytes in [64, 300, 2_048, 8_192, 1 << 20] {
+            let limit = MemoryLimit { bytes: mebibytes << 20, source: LimitSource::Machine };
+            assert!(limit.has_room_for(limit.most_for_messages()), "{mebibytes} MiB");
+        }
     }
 
     #[test]
