@@ -19,7 +19,8 @@ const EXAMPLE: &str = "Example:
   broky filebus --lossless --filename /tmp/bus consumer > copy &
   broky filebus --lossless --filename /tmp/bus producer < file";
 
-// clap cannot require an option that is accepted before and after the subcommand. So the tool checks `filename`.
+// `--filename` is mandatory, but the tool checks that itself. clap cannot require an option that is accepted both
+// before and after the subcommand.
 #[derive(Debug, clap::Args)]
 #[command(args_override_self = true, override_usage = USAGE_LINE, after_help = EXAMPLE)]
 pub struct FilebusArgs {
@@ -64,7 +65,8 @@ pub struct ProducerArgs {
     /// Accepted for old scripts, without an effect: the producer never changes the mode of stdin.
     #[arg(long)]
     blocking_read: bool,
-    /// End a lossless stream when this producer ends, even if other producers still write, as the original does.
+    /// End a lossless stream when this producer ends, even if other producers still write. The original filebus program
+    /// behaves this way.
     #[arg(long)]
     pub end_at_first: bool,
 }

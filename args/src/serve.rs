@@ -90,7 +90,7 @@ pub struct ServeArgs {
     /// info.
     #[arg(long, env = "BROKY_LOG", value_name = "FILTER", value_parser = TEXT)]
     pub log: Option<String>,
-    /// Write each entry of the control log to this file when this node applies it.
+    /// For tests: write the changes of the cluster map and the ISR decisions to this file, as this node applies them.
     #[arg(long, env = "BROKY_AUDIT", value_name = "FILE", hide = true, value_parser = path())]
     pub audit: Option<PathBuf>,
     /// Stop when stdin ends. With a pipe from the parent process, the node stops when the parent exits or is killed.

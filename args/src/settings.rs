@@ -39,8 +39,8 @@ pub fn read() -> Args {
     args
 }
 
-/// Drops the TLS file names that come from environment variables. A node with `--tls` ignores these variables, because
-/// they may name the files of a client in the same shell.
+/// Drops the TLS file names that come from environment variables. A node with `--tls` ignores these variables. The user
+/// may have set them for client commands in the same shell, so they may name a client's certificate.
 fn drop_tls_variables(tls: &mut TlsArgs, matches: &clap::ArgMatches) {
     for (id, file) in [("tls_ca", &mut tls.tls_ca), ("tls_cert", &mut tls.tls_cert), ("tls_key", &mut tls.tls_key)] {
         if matches.value_source(id) == Some(ValueSource::EnvVariable) {
@@ -98,8 +98,8 @@ fn addresses(command: &mut Command) -> Option<&mut Vec<String>> {
 /// Converts addresses to the form `host:port`, and removes empty addresses. An invalid address stays, so that the
 /// command can show it in its error.
 ///
-/// If all addresses are empty, the list stays unchanged, and the command rejects it. Clearing such a `--join` list
-/// would make the node found a new cluster.
+/// If all addresses are empty, the list stays unchanged, and the command rejects it. A cleared `--join` list would mean
+/// "no `--join`", and the node would create a new cluster by mistake.
 fn tidy(addresses: &mut Vec<String>) {
     let usual = |address: &String| parse_host_port(address).unwrap_or_else(|_| address.trim().to_owned());
     let all: Vec<_> = addresses.iter().map(usual).filter(|address| !address.is_empty()).collect();

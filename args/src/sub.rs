@@ -127,7 +127,7 @@ pub enum Format {
     Template(Template),
 }
 
-/// How a member of a consumer group settles its messages.
+/// How a member of a consumer group acknowledges its messages.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub enum Ack {
     /// Acknowledge a message once it is written to stdout.

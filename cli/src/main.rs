@@ -11,8 +11,8 @@ use broky_args::{Args, Command, manual};
 use broky_command::{connect, exit, runtime, say, signals, stdin, stdio, stdout, units};
 use broky_ops::{cert, explain, groups, identity, nodes, serve, status, subscribers, top};
 
-/// The system's allocator returns large buffers to the kernel at once. For the next batch the kernel fills them with
-/// zeros again, which takes a tenth of a core under load. mimalloc keeps the buffers.
+/// Uses mimalloc, which keeps freed buffers for reuse. The system's allocator returns large buffers to the kernel at
+/// once. The kernel must then zero new pages for each batch, which takes a tenth of a core under load.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -56,6 +56,6 @@ fn run(args: Args) -> anyhow::Result<()> {
 /// and a busy node needs more CPU time per delivery. For allocations before this call, mimalloc's Cargo feature
 /// `no_thp` avoids huge pages.
 fn disable_huge_pages() {
-    // A kernel without huge pages refuses this call, and needs no change.
+    // Ignore an error: a kernel that has no huge pages refuses this call, and then there is nothing to turn off.
     let _ = rustix::thread::disable_transparent_huge_pages(true);
 }

@@ -178,8 +178,8 @@ async fn reply(args: &ReplyArgs, client: Client, request: Request) {
     };
     if let Err(error) = sent {
         say!("broky: a request for {key} got no reply: {error}");
-        // The broker rejects a reply that is too large. Send the error as the reply instead, so that the requester
-        // learns the reason.
+        // If the reply failed permanently, for example because it is too large, send the error text instead. The
+        // requester then learns why it gets no result.
         if matches!(&error, ReplyError::Push(error) if !error.is_retryable()) {
             let _ = client.reply_error(view, error.to_string()).await;
         }

@@ -45,8 +45,8 @@ async fn request(args: &RequestArgs, payload: Vec<u8>) -> anyhow::Result<Receive
     })
 }
 
-/// Reads at most `MESSAGE_BYTES_HARD_MAX` bytes from stdin. Truncated input is never sent, because the client library
-/// rejects a payload of that size.
+/// Reads stdin, and cuts it off at `MESSAGE_BYTES_HARD_MAX` bytes. Even that is too large for a payload, so the client
+/// library rejects it instead of sending a truncated request.
 fn read_stdin() -> io::Result<Vec<u8>> {
     let mut payload = Vec::new();
     let mut stdin = io::stdin().lock().take(u64::try_from(MESSAGE_BYTES_HARD_MAX).unwrap_or(u64::MAX));

@@ -25,8 +25,9 @@ use crate::transport::{Attempt, Boxed, CallError, ConnectError, Dialing, Pool, a
 #[derive(Clone)]
 pub struct Client {
     shared: Arc<Shared>,
-    /// The producer and the subscription behind `request` and `reply`. Both must end when the last `Client` is dropped.
-    /// Inside `Shared` they would live on, because every subscription holds a reference to `Shared`.
+    /// The producer and the subscription that `request` and `reply` use. They must end when the last `Client` is
+    /// dropped, so they are not in `Shared`. The subscription holds an `Arc<Shared>`, and would form a reference cycle
+    /// there.
     pub(crate) requests: Arc<Requests>,
 }
 

@@ -1,11 +1,13 @@
-//! Tests of whole nodes over real sockets. The tests are in `tests/`, and their shared code is here.
+//! Tests of whole nodes over real sockets. The tests are in `tests/`, and their shared code is here:
 //!
-//! A test starts a node inside the process of the test, on free ports ([`node`]). It reads the node's metrics
-//! ([`metrics`], [`http`]). Tests with correct clients use `broky_client`. Tests with faulty clients use low-level
-//! HTTP/2 ([`grpc`]) and hand-made protobuf bytes ([`wire`]). A [`member`] of a consumer group sends only the requests
-//! that the test wants. A [`relay`] gives clients a fixed address while a test replaces the node behind the relay. A
-//! [`ledger`] records the messages that a subscriber receives. Tests never wait for a fixed time: [`wait`] waits for
-//! conditions.
+//! - [`node`] starts a node inside the process of the test, on free ports.
+//! - [`metrics`] and [`http`] read the node's metrics.
+//! - [`grpc`] and [`wire`] imitate faulty clients, with low-level HTTP/2 and hand-made protobuf bytes. Tests with
+//!   correct clients use `broky_client`.
+//! - [`member`] is a member of a consumer group that sends only the requests that the test wants.
+//! - [`relay`] is a TCP forwarder. It gives clients a fixed address while a test replaces the node behind it.
+//! - [`ledger`] records the messages that a subscriber receives.
+//! - [`wait`] waits for conditions. Tests never wait for a fixed time.
 //!
 //! The `chaos` binary injects faults into clusters of real processes, and measures how long pushes are interrupted
 //! ([`chaos`]):

@@ -1,5 +1,5 @@
-//! A member of a consumer group for tests, over low-level gRPC. The member never reconnects, and settles only the
-//! messages that the test tells it to settle.
+//! A member of a consumer group for tests, over low-level gRPC. The member never reconnects. It settles (for example,
+//! acknowledges) a message only when the test tells it to.
 
 use std::net::SocketAddr;
 
@@ -30,8 +30,8 @@ pub struct Received {
     pub attempt: u32,
 }
 
-/// Makes the request to join a group that reads one pattern. The member's name is `member-ID`, and the member can hold
-/// 1,000 messages.
+/// Makes the request to join a group that reads one pattern. The member's name is `member-ID`, and it accepts up to
+/// 1,000 unacknowledged messages.
 #[must_use]
 pub fn join(group: &str, pattern: &str, id: u64) -> Join {
     Join {

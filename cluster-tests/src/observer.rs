@@ -135,7 +135,8 @@ async fn pull(peer: SocketAddr, send: SendRequest<Bytes>) -> Result<ClusterMap, 
         }
         let Some(data) = answer.data().await else { return Err(fail(&"no map")) };
         let data = data.map_err(|error| fail(&error))?;
-        // `release_capacity` fails only for more bytes than were received.
+        // Ignore the result: `release_capacity` fails only for more bytes than were received, and these bytes have just
+        // arrived.
         let _ = answer.flow_control().release_capacity(data.len());
         deframer.push(data);
     };

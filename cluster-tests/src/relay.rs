@@ -1,4 +1,5 @@
-//! A TCP relay in front of a node. Clients keep using the relay's address when a test replaces the node behind it.
+//! A TCP forwarder in front of a node. Clients keep using the forwarder's address when a test replaces the node behind
+//! it. It is unrelated to the relays between broky nodes.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
@@ -7,7 +8,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 
-/// Forwards connections to one node at a time. When this value is dropped, the relay accepts no more connections.
+/// Forwards TCP connections to one node at a time. When this value is dropped, it accepts no more connections.
 #[derive(Debug)]
 pub struct Relay {
     address: SocketAddr,
@@ -17,10 +18,7 @@ pub struct Relay {
 }
 
 impl Relay {
-    /// Starts a relay to `target`.
-    ///
-    /// # Panics
-    /// When there is no free port.
+    /// Listens on a free port, and forwards each connection to `target`.
     pub async fn start(target: SocketAddr) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
@@ -74,7 +72,8 @@ async fn accept(listener: TcpListener, target: Arc<Mutex<SocketAddr>>, cut: Arc<
 
 async fn relay(mut client: TcpStream, target: SocketAddr) {
     let Ok(mut node) = TcpStream::connect(target).await else { return };
-    // Nagle's algorithm would delay small messages. An error is harmless: it only makes the relay slower.
+    // Turn off Nagle's algorithm, which would delay small messages. Ignore errors: forwarding still works, only more
+    // slowly.
     let _ = client.set_nodelay(true);
     let _ = node.set_nodelay(true);
     // Ignore errors, because either side may close the connection at any time.

@@ -81,7 +81,7 @@ impl AsRef<[u8]> for Wire {
     }
 }
 
-/// A gRPC message with its header. The header has these flags, and the true length of the message.
+/// Returns `bytes` as a gRPC message: a header with `flags` and the correct length, followed by `bytes`.
 ///
 /// # Panics
 /// When `bytes` is longer than 4 GiB.

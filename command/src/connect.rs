@@ -78,7 +78,7 @@ pub struct Reach<'a> {
     pub servers: &'a [String],
     /// How long to retry.
     pub timeout: Duration,
-    /// Whether to tell the user nothing about retries.
+    /// Whether to suppress the notice on stderr that the command is retrying.
     pub is_quiet: bool,
 }
 

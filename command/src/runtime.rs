@@ -2,8 +2,8 @@
 
 use tokio::runtime::Builder;
 
-/// Runs `work` on this thread, and abandons the blocking tasks that still run afterwards. Such a task may never end,
-/// for example a DNS lookup, a request to a dead node, or a child process of `broky reply`.
+/// Runs `work` to completion on this thread. Does not wait for blocking tasks that are still running then, because they
+/// may never end. Such a task can be a DNS lookup, a request to a dead node, or a child process of `broky reply`.
 pub fn block_on<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     block_on_with(&mut Builder::new_current_thread(), work)
 }

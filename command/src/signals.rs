@@ -2,16 +2,18 @@
 //!
 //! | signal | node | `push`, `sub`, `reply`, `drain`, `demo` |
 //! |---|---|---|
-//! | INT | stop | end; a shell sees 130 |
+//! | INT | stop | end with exit code 130 |
 //! | TERM | stop | end |
 //! | HUP | log a line | end, unless `nohup` started the command |
 //! | QUIT | stop | the system's default |
 //! | USR1, USR2 | log a line | the system's default |
-//! | XFSZ | none: the write fails instead | the same |
+//! | XFSZ | only the write fails | only the write fails |
 //!
-//! By default, each of these signals kills the process. A node would lose its messages, `push` its summary, and `sub`
-//! its position. Other signals need no handler. Rust ignores SIGPIPE. SIGALRM and SIGXCPU come only from limits that
-//! the user has set.
+//! Without a handler, each of these signals kills the process at once. A node would lose its messages, `push` would
+//! print no summary, and `sub` would lose its read position.
+//!
+//! Other signals need no handler. Rust ignores SIGPIPE. SIGALRM and SIGXCPU come only from limits that the user has
+//! set.
 
 use std::future::poll_fn;
 use std::io;
@@ -68,7 +70,8 @@ impl Signals<Ending> {
     /// # Panics
     /// Outside of a tokio runtime.
     pub fn of_command() -> io::Result<Self> {
-        // `nohup` starts the command with SIGHUP ignored. A handler would undo that.
+        // Handle SIGHUP only if it is not ignored. `nohup` sets it to ignored, so that the command outlives its
+        // terminal. A handler would undo that.
         let hang_up = (!is_ignored(Number::HUP)).then_some((Ending::Terminate, Number::HUP));
         let others = [(Ending::Interrupt, Number::INT), (Ending::Terminate, Number::TERM)];
         Self::new(others.into_iter().chain(hang_up))
@@ -84,8 +87,8 @@ impl Signals<NodeSignal> {
     /// # Panics
     /// Outside of a tokio runtime.
     pub fn of_node() -> io::Result<Self> {
-        // A shell starts a script's background jobs with SIGQUIT ignored, so that Ctrl-\ does not end these jobs. A
-        // handler would undo that.
+        // Handle SIGQUIT only if it is not ignored. A shell sets it to ignored for a script's background jobs, so that
+        // Ctrl-\ does not end them. A handler would undo that.
         let quit = (!is_ignored(Number::QUIT)).then_some((NodeSignal::Stop, Number::QUIT));
         let others = [
             (NodeSignal::Stop, Number::INT),
@@ -101,8 +104,9 @@ impl Signals<NodeSignal> {
 impl<T: Copy> Signals<T> {
     fn new(meanings: impl Iterator<Item = (T, Number)>) -> io::Result<Self> {
         let handle = |number: Number| signal(SignalKind::from_raw(number.as_raw()));
-        // SIGXFSZ follows a write beyond the limit of `ulimit -f`, also to a log file. Without a handler it kills the
-        // process. With a handler, only the write fails.
+        // A write beyond the file size limit (`ulimit -f`) raises SIGXFSZ, which kills the process by default. Even a
+        // log line can cause that. Install a handler, so that only the write fails. Tokio keeps the handler after the
+        // `drop`.
         drop(handle(Number::XFSZ)?);
         meanings.map(|(meaning, number)| Ok((meaning, handle(number)?))).collect::<io::Result<_>>().map(Self)
     }

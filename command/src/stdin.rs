@@ -32,7 +32,7 @@ pub fn read_on_thread<T: Send + 'static>(
 /// Stdin without a buffer. Another thread can end the input, even while a read waits.
 pub struct Stdin {
     file: File,
-    /// The input ends when the other end of this pipe is closed.
+    /// A pipe that only signals the stop. When its write end is dropped, `read` reports the end of the input.
     stopped: PipeReader,
     is_stopped: bool,
 }
@@ -43,7 +43,8 @@ impl Stdin {
     /// # Errors
     /// When stdin cannot be read.
     pub fn open() -> io::Result<(Self, PipeWriter)> {
-        // Read from the file directly. The standard library would treat a stdin that is not open for reading as empty.
+        // Read the file descriptor directly. If stdin is not open for reading, `io::Stdin` would hide the error and
+        // report an empty input.
         let mut file = File::from(io::stdin().as_fd().try_clone_to_owned()?);
         // An empty read shows whether reads are possible. It fails when stdin is a folder, or a file that is open for
         // writing only.
@@ -86,8 +87,8 @@ impl Stdin {
                 return Ok(0);
             }
             if file {
-                // Retry after these errors. Stdin may be in non-blocking mode, and another process may have read the
-                // bytes first.
+                // Retry after `Interrupted` and `WouldBlock`. Despite the `poll`, a non-blocking stdin returns
+                // `WouldBlock` if another process has read the bytes first.
                 match self.file.read(buffer) {
                     Err(error) if matches!(error.kind(), io::ErrorKind::Interrupted | io::ErrorKind::WouldBlock) => {}
                     outcome => return outcome,

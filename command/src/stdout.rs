@@ -63,10 +63,11 @@ impl<B: AsRef<[u8]> + Send + 'static> Writer<B> {
     }
 }
 
-/// The returned future is ready when stdout is a pipe or socket without a reader. Otherwise it waits forever.
+/// Returns a future that completes when stdout is a pipe or socket whose reader has gone. In all other cases it never
+/// completes.
 ///
-/// A failed write would also reveal the missing reader, but a subscription may have nothing to write for hours.
-/// `broky sub | head -1` must end when `head` ends.
+/// This lets `broky sub | head -1` end as soon as `head` ends. The next write would also reveal the missing reader, but
+/// a subscription may have nothing to write for hours.
 pub fn closed() -> std::pin::Pin<Box<dyn Future<Output = ()>>> {
     let (closed, is_closed) = oneshot::channel();
     // `poll` always reports errors and hang-ups, so an empty set of flags waits for exactly these events.

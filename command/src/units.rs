@@ -24,8 +24,8 @@ pub fn parse_time(text: &str) -> Result<Duration, String> {
     time.ok_or_else(|| "this is no time above 0, such as 30s, 500ms or 1h30m".to_owned())
 }
 
-/// Parses an address to connect to: `node-1:7400`, `10.0.0.1:7400`, `[::1]:7400`. Adds missing brackets to an IPv6
-/// address. The port is mandatory, so the part after the last colon is always the port.
+/// Parses an address to connect to: `node-1:7400`, `10.0.0.1:7400`, `[::1]:7400`. The part after the last colon must be
+/// the port. Adds missing brackets to an IPv6 address: `::1:7400` becomes `[::1]:7400`.
 pub fn parse_host_port(text: &str) -> Result<String, String> {
     let text = text.trim();
     let (host, port) = text.rsplit_once(':').unwrap_or_default();
@@ -56,7 +56,8 @@ pub fn parse_advertised(text: &str) -> Result<String, String> {
     let bare = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text);
     match bare.parse::<Ipv6Addr>() {
         Ok(_) => match text.strip_suffix(":7400") {
-            // `::1:7400` is a valid IPv6 address. But most likely the user meant the address `::1` and the port 7400.
+            // Reject a text like `::1:7400` as ambiguous. As a whole it is a valid IPv6 address, but the user probably
+            // meant `::1` and the default port 7400.
             Some(host) => Err(format!("an IPv6 host:port needs brackets: write [{host}]:7400, or [{text}] for a host")),
             None => Ok(format!("[{bare}]")),
         },

@@ -4,8 +4,9 @@
 //! When two processes have one name, the cluster keeps the one that registers last. So without a check, the returning
 //! process would take the place of its replacement.
 //!
-//! Therefore a process that finds a control log in its directory first asks the cluster whether another process with
-//! its name lives. A process without a control log does not ask, because it may be the replacement.
+//! A process that finds a raft log in its data directory is a returning one. Before it registers, it checks whether
+//! another process runs under its name. If so, the returning process shuts down. A process without a raft log skips the
+//! check, because it may itself be the replacement.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

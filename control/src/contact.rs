@@ -1,22 +1,22 @@
 //! Decides whether this process knew every decision of its raft group when the group lost its majority.
 //!
-//! When a majority of the nodes dies and the nodes have no disks, a survivor re-founds the group from its own state
+//! When a majority of the nodes dies and the nodes have no disks, a survivor creates a new group from its own state
 //! ([`super::refound`]). That state may be outdated. If the survivor was paused or cut off before, the other nodes may
 //! have fenced it, which means that they declared it dead. Then they may have elected new leaders for its vbuckets, and
-//! acknowledged messages without it. But the other nodes fence a process only after [`timing::SILENCE`] without a
-//! heartbeat.
+//! acknowledged messages without it. But the other nodes fence a running process only after [`timing::SILENCE`] without
+//! a heartbeat.
 //!
 //! So this module compares two moments:
 //!
-//! - The latest contact: when a leader with a quorum last answered this process. If this process led, it is when a
-//!   quorum last answered this process.
+//! - The latest contact: when a raft leader with a quorum last answered this process. If this process was the raft
+//!   leader, it is when a quorum last answered this process.
 //! - The loss of the majority: when so many other voters were dead that the rest could decide nothing without this
 //!   process.
 //!
 //! When less than [`timing::SILENCE`] lies between the two moments, the other nodes had no time to fence this process.
-//! So this process knew every decision.
+//! The process then counts as having known every decision.
 //!
-//! An answer counts from the moment when this process sent the request, not from its arrival. After a pause, a process
+//! The time of a contact is when this process sent the request, not when it read the answer. After a pause, a process
 //! may read an answer that arrived long before.
 //!
 //! A voter counts as dead when its connection breaks, and its address refuses connections or belongs to another
@@ -38,9 +38,10 @@ use super::shared::{Shared, lock};
 use super::timing;
 use super::types::{Membership, RaftId, Vote};
 
-/// How many answers of raft leaders this process remembers at most. Each answer carries the leader's map version, and
-/// counts as contact only after this process has received that version. Until then, an older answer must supply the
-/// time of the latest contact.
+/// How many answers of raft leaders this process remembers at most.
+///
+/// The newest answer alone is not enough. An answer names the version of the leader's cluster map, and counts as
+/// contact only once this process has that version. Until then, an older answer gives the time of the latest contact.
 const ANSWERS_MAX: usize = 16;
 
 /// [`Shared::look_around`] probes the other voters once after each of these pauses.
@@ -122,10 +123,14 @@ pub(super) struct Losses {
 
 impl Losses {
     /// Records the current time as the time of death of the voter `member`, which a probe has just found dead.
+    /// `contact` is the time of this process's latest contact with a raft leader.
     ///
-    /// An existing record stays, unless it is older than `contact`, this process's latest contact with a raft leader.
-    /// Such an old record may be a false alarm. For example, a live process rejects probes until it knows its own
-    /// member id.
+    /// If `member` already has a time of death, that time stays, unless it is before `contact`.
+    /// `was_in_contact_at_loss` ignores times before `contact`, so keeping such a time would hide the death that was
+    /// found now.
+    ///
+    /// Such an early time may come from a false alarm. For example, a live process rejects probes until it knows its
+    /// own member id.
     fn note(&self, member: Member, contact: Option<Instant>, map: &ClusterMap) {
         let mut losses = lock(&self.seen);
         losses.retain(|member, _| map.is_current(*member));
@@ -199,8 +204,8 @@ fn was_in_contact_at_loss(
     lost: impl Fn(&RaftId) -> Option<Instant>,
 ) -> bool {
     let counts = |seen: &Instant| contact.is_none_or(|contact| *seen >= contact);
-    // During a membership change, raft has an old and a new set of voters. This process may have missed how the change
-    // ended, so either set may have continued alone. Check both.
+    // During a membership change, raft has an old and a new set of voters. The change may have been completed or undone
+    // without this process noticing. So either set may have made decisions on its own, and both must pass the check.
     membership.get_joint_config().iter().all(|voters| {
         let others = voters.iter().filter(|id| **id != me);
         let majority = voters.len() / 2 + 1;

@@ -1,14 +1,17 @@
-//! Failure detection: the raft leader decides which members of the cluster are dead, by heartbeats and by refused
-//! connections.
+//! Failure detection: the raft leader decides which members of the cluster are dead.
 //!
-//! A process is gone when its connection breaks, its port refuses new connections, and a second peer confirms that. The
-//! second peer is needed because the leader's own firewall may cause the refusal. A process is also dead when it has
-//! sent no heartbeat for a second. Such a process may only be paused, and can return under the same incarnation. Each
-//! death is one log entry for all vbuckets of the process.
+//! It declares a process dead in two cases:
 //!
-//! The hard case is a leader that is itself paused, starved or cut off. When the leader's own loop runs late, the
-//! leader was paused, and the members only seemed silent. So the leader restarts the count of missed heartbeats for
-//! every member. Before it declares a silent member dead, it asks a quorum whether it still leads.
+//! - The connection to the process breaks, its port refuses new connections, and a second node is also refused. The
+//!   second node is needed because the leader's own firewall may cause the refusal.
+//! - The process has sent no heartbeat for a second. It may only be paused, and can become alive again without a
+//!   restart.
+//!
+//! The leader then *fences* the process: one raft entry marks it as dead for all its vbuckets.
+//!
+//! The hard case is a leader that is itself paused, starved of CPU or cut off. Then healthy members seem silent. So
+//! when its own loop runs late, the leader restarts the heartbeat timeout of every member. And before it declares a
+//! silent member dead, it asks a quorum whether it still leads.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -56,8 +59,8 @@ pub(super) async fn keep_watch(shared: Arc<Shared>, group: Arc<Group>) {
         {
             let mut heard = shared.evidence.heard();
             heard.follow(&map, now);
-            // The raft leader sends no heartbeats to itself, so record one here. The leader may itself be fenced, by
-            // mistake or from before its election. Only heartbeats make a fenced member alive again.
+            // Record a heartbeat for the raft leader itself, which sends none. The map may list the leader as dead, by
+            // mistake or from before its election. Without heartbeats, it would never be declared alive again.
             heard.note(me, now);
             if was_paused || !was_leader {
                 heard.restart_all(now);

@@ -160,8 +160,8 @@ impl Shared {
             let (shared, address) = (self.clone(), address.to_owned());
             tokio::spawn(async move {
                 shared.find_path(&address, how, &path).await;
-                // The search has ended: the peer is reachable directly, is gone, or is no longer needed. So close the
-                // connection through a third node, if one is open.
+                // The search has ended: the peer is reachable directly, is gone, or is no longer needed. None of these
+                // cases needs a detour, so close it if there is one.
                 path.give_up(|found| found.is_detour);
                 path.is_sought.store(false, Ordering::Relaxed);
             });
@@ -175,8 +175,8 @@ impl Shared {
             // process has this address.
             let Some(to) = self.member_at(address) else { return };
             let hello = self.hello(None);
-            // Most peers answer quickly, so the first rounds are short. A busy or distant peer takes longer, so each
-            // round waits longer than the one before.
+            // The dial timeout grows with each round. It starts short because most peers answer quickly, but a busy or
+            // distant peer needs more time.
             let patience = (timing::PROBE * (round + 1)).min(timing::DIAL);
             let mut direct = std::pin::pin!(dial(address, &hello, patience, self.tls()));
             let mut detour = std::pin::pin!(self.dial_around(to, &hello, round, patience));
@@ -207,8 +207,8 @@ impl Shared {
                     if let DialError::Reply(reply) = error {
                         self.node.note_reply(reply);
                     }
-                    // When there is no route to the peer, the direct attempt fails at once. The attempts through other
-                    // nodes take longer, so wait for them.
+                    // The direct attempt has failed, perhaps at once because there is no route to the peer. If the
+                    // attempts through other nodes are still running, wait for their result.
                     if is_open {
                         let found = detour.await;
                         self.take_detour(address, how, path, found);
@@ -238,7 +238,7 @@ impl Shared {
     /// Tries up to [`VIAS_MAX`] detours to the peer in parallel, each through one other node. Returns the first
     /// connection that succeeds.
     async fn dial_around(&self, to: Member, hello: &Hello, round: u32, patience: Duration) -> Option<Link> {
-        // Wait a little, because a slow peer may still accept the direct connection.
+        // Give the direct attempt, which runs in parallel, a head start. A peer that is only slow needs no detour.
         tokio::time::sleep(timing::HEAD_START / 2).await;
         let (map, me) = (self.node.map(), self.node.me()?);
         let alive = map.nodes().filter_map(|(id, node)| Some((map.alive(id)?, node.addresses.peer.clone())));

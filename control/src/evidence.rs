@@ -17,7 +17,8 @@ use super::shared::lock;
 
 /// After this process fails to reach a peer, its heartbeats report that failure to the raft leader for this long.
 const REPORT: Duration = Duration::from_secs(1);
-/// How long the record of a silent former leader ([`LostLeader`]) is valid. It must outlast the elections that follow.
+/// How long the record of a silent former raft leader ([`LostLeader`]) is valid. This process uses the record only
+/// after it has been elected as the successor, so this time must cover the elections.
 const LOST: Duration = Duration::from_secs(2);
 
 /// How a peer failed to answer.

@@ -1,22 +1,25 @@
-//! Founding a raft group, exactly once.
+//! Creates a raft group, and ensures that only one of several competing attempts succeeds.
 //!
-//! A *founding* is the creation of one group. The process that starts it is the *founder*. The founder draws a random
-//! group id and asks every other participant for a promise. A process that promises takes part in this founding only.
-//! It also draws a raft id, its id as a member of the new group. When all participants have promised, the founder
-//! initializes the group with them as its voters. The first leader that raft elects writes the *seed* into the log: the
-//! initial state of the cluster.
+//! Such an attempt is a *founding*, and the process that starts it is the *founder*. The steps are:
 //!
-//! Promises alone do not ensure that only one founding succeeds. A founder may collect all promises, and then be paused
-//! until they expire. The participants then promise to take part in another founding, and later the first founder
-//! continues. Therefore all participants are *voters* of the new group from its first entry, and a founding commits
-//! nothing without a majority of them. A process that has accepted an entry of one founding does not take part in
-//! another one. So of two foundings with the same participants, at most one can commit.
+//! 1. The founder draws a random group id. It asks every other participant to *promise* that it takes part in no other
+//!    founding.
+//! 2. Each process that promises draws a random id for itself as a member of the new group.
+//! 3. When all have promised, the founder initializes the group, with all participants as voters.
+//! 4. The first elected leader writes the initial cluster state, the *seed*, into the raft log.
 //!
-//! Until the founding succeeds, the end of a promise depends on the new group's log at the process that has promised:
+//! Promises alone are not enough, because they expire. A founder may collect all promises, and then be paused. When it
+//! continues, the participants may already be in a second founding.
 //!
-//! - While the log is empty, the promise ends when the founder releases the process, or when the promise expires.
-//! - When the log has an entry, the founding has begun. Then the promise ends only when every other participant has
-//!   answered that it does not take part in this founding.
+//! That is why all participants are voters from the first log entry: a founding commits nothing without a majority of
+//! them. A process that has accepted an entry of one founding does not take part in another one. So of two foundings
+//! with the same participants, at most one can commit.
+//!
+//! If a founding does not succeed, a participant's own log of the new group decides when its promise ends:
+//!
+//! - If the log is empty, the promise ends when the founder cancels it, or when it expires.
+//! - If the log has an entry, the promise ends only when every other participant has answered that it is not in this
+//!   founding.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -188,8 +191,9 @@ impl Shared {
         let group = match Group::create(self, cluster, id, raft_id, Some(seed)).await {
             Ok(group) => group,
             Err(error) => {
-                // This process cannot store raft's state. If the process is in no cluster yet, it can never join one,
-                // so it exits. A member of a cluster keeps running: it may hold the last replica of some messages.
+                // This process cannot store raft's state, so it cannot join any new raft group. Exit if it is in no
+                // cluster yet. A member of a cluster keeps running, because it may hold the last replica of some
+                // messages.
                 if self.groups.joined().is_none() {
                     self.node.end(super::End::storage(&error));
                 }
@@ -220,8 +224,8 @@ impl Shared {
     async fn release(self: &Arc<Self>, id: GroupId) {
         let _changing = self.groups.changing.lock().await;
         let Some(group) = self.groups.take_promised(|group| group.id == id) else { return };
-        // An entry in the raft log shows that the founding has begun. Stop raft before checking the log, so that no
-        // entry can arrive after the check.
+        // Stop raft before checking whether its log is empty. Otherwise raft could accept an entry right after the
+        // check, and this process would delete an entry that it has acknowledged.
         group.halt().await;
         if !group.log.has_entries() || self.is_abandoned(&group).await {
             group.retire().await;

@@ -19,15 +19,15 @@ use tokio::sync::watch;
 use super::ids::random;
 use super::shared::Shared;
 
-/// One in this many map comparisons may choose a peer that this node's map lists as dead. The map may be outdated, and
-/// the peer alive.
+/// One in this many map comparisons may choose a peer that this node's map lists as dead. That peer may in fact be
+/// alive, because the map may be outdated.
 const DEAD_EVERY: u32 = 4;
 
 /// The addresses of the peers with which this node may compare its cluster map: the live peers, and with `is_wide` also
 /// the dead ones.
 ///
-/// If the map lists all peers as dead, returns all their addresses and those of `--join`. The addresses in such a map
-/// may be outdated, for example after a long partition.
+/// If the map lists all peers as dead, returns all their addresses. It then adds the addresses of `--join`, because the
+/// peers may have moved, for example during a long network partition.
 fn peers(map: &ClusterMap, me: Option<Member>, join: &[String], is_wide: bool) -> BTreeSet<String> {
     let others = map.nodes().filter(|(id, _)| me.is_none_or(|me| me.node != *id)).map(|(_, node)| node);
     let (alive, dead): (Vec<_>, Vec<_>) = others.partition(|node| node.liveness == Liveness::Alive);

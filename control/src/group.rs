@@ -162,9 +162,11 @@ impl Group {
 
     /// The cluster state after applying the whole local log, including entries that may be uncommitted.
     ///
-    /// When the raft group loses its majority, the survivors start a new group from this state. Every entry counts,
-    /// because the dead members may have committed it without notifying this process. An uncommitted entry does no
-    /// harm, because no survivor has applied a conflicting one.
+    /// When the raft group loses its majority, the survivors start a new group from this state. No entry may be left
+    /// out, because the dead members may have committed it without notifying this process.
+    ///
+    /// An entry that was never committed also takes effect in this way. That contradicts no survivor's state, because
+    /// no survivor has applied a different entry at that index.
     pub(super) fn newest_state(&self) -> Result<Machine, StoreError> {
         let (mut machine, applied) = self.replicated.snapshot();
         for entry in self.log.behind(applied)? {
@@ -196,8 +198,8 @@ impl Group {
         let lives = if leader == self.raft_id {
             let is_alone = metrics.membership_config.voter_ids().count() == 1;
             let is_acked = metrics.millis_since_quorum_ack.is_some_and(|millis| Duration::from_millis(millis) < limit);
-            // In quiet mode, pulses replace raft's heartbeats. Raft's metrics do not show the answers to pulses, so
-            // also check `followed`, which records them.
+            // `is_acked` covers only raft's own messages. A stable cluster sends one-byte heartbeats (pulses) instead,
+            // which raft's metrics do not show. So also check `followed`, which records the answers to pulses.
             is_alone || is_acked || lock(&self.followed).by_quorum().is_some_and(|at| at.elapsed() < limit)
         } else {
             lock(&self.led).is_some_and(|at| at.elapsed() < limit)
@@ -215,11 +217,12 @@ impl Group {
         lock(&self.led).map(|at| at.elapsed())
     }
 
-    /// Records the raft leader's answer to a request that this process sent at `sent`. `map` is the version of the
-    /// leader's cluster map.
+    /// Records a contact with the raft leader, which has answered a request that this process sent at `sent`. `map` is
+    /// the version of the leader's cluster map.
     ///
-    /// The leader last reached a quorum `quorum_age_ms` before it answered, and may have been replaced since. So the
-    /// recorded time of contact is `sent` minus this age.
+    /// The leader last reached a quorum `quorum_age_ms` before it answered. Another leader may have been elected since,
+    /// so the answer says nothing about later decisions. Therefore the recorded time of contact is `sent` minus this
+    /// age.
     pub(super) fn note_answer(&self, sent: Instant, quorum_age_ms: u64, map: MapVersion) {
         if let Some(at) = sent.checked_sub(Duration::from_millis(quorum_age_ms)) {
             lock(&self.contacts).note(at, map);
@@ -313,8 +316,9 @@ async fn follow(shared: Arc<Shared>, group: Arc<Group>) {
             () = shared.quiet.rest(HEALTH) => {}
         }
         if shared.node.me().is_some() && !group.is_seeded() {
-            // The raft leader has sent no entry to this process yet. If the process was replaced or forgotten in the
-            // meantime, the leader never sends one. Pull another node's map to detect that case.
+            // This process is registered, but raft has not delivered the cluster state to it yet. Raft never will if
+            // `broky forget` has removed the node, or a newer process has taken its name. Pull another node's map, so
+            // that this process notices that and shuts down.
             shared.pull_led_map(&group).await;
         }
         let running = group.raft.metrics().borrow().running_state.clone();

@@ -1,12 +1,12 @@
-//! Handing over the lead of the raft group, when the leader is being drained.
+//! Transfers the leadership of the raft group to another voter, when the leader is being drained.
 //!
-//! openraft 0.9 has no operation for this, so the leader asks all other voters at once to begin an election. All of
-//! them must begin one: a voter that has recently heard a leader rejects every candidate, until it has been a candidate
-//! itself.
+//! openraft 0.9 has no operation for this, so the leader asks all other voters at once to begin an election. Asking
+//! only one is not enough: a voter that has recently heard a leader rejects every candidate, until it has been a
+//! candidate itself.
 //!
-//! One of the voters is the chosen successor. It has the whole log, so the others can vote for it. It repeats its
-//! election until the old leader is replaced. The old leader proposes nothing in the meantime, and learns from raft
-//! that it has lost the lead.
+//! The leader chooses one voter as its successor. That voter has the whole log, so raft allows the others to vote for
+//! it. Only the successor repeats its election, until there is a new leader. The old leader proposes nothing in the
+//! meantime, and learns from raft that it no longer leads.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +30,7 @@ impl Shared {
     /// Waits until another process leads, but not much longer than a second.
     pub(super) async fn resign(self: &Arc<Self>, group: &Group, candidates: impl Fn(&RaftId) -> bool) {
         let metrics = group.metrics();
-        // The voters elect only a process that has the whole log.
+        // Choose a successor that has the whole log, because a voter rejects a candidate whose log is behind its own.
         let Some(successor) = with_whole_log(&metrics).find(|id| candidates(id)) else {
             return tokio::time::sleep(timing::RETRY).await;
         };

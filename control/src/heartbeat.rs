@@ -1,14 +1,15 @@
-//! Heartbeats to the raft leader, and the detection of its death.
+//! Sends heartbeats to the raft leader, and detects its death.
 //!
-//! When the connection for heartbeats breaks and cannot be opened again, the leader is gone. The voters then do not
-//! wait for raft's timeout. They ask one another whether they reach the leader, and begin elections at once, one after
-//! the other.
+//! When the connection for heartbeats breaks and cannot be opened again, the voters do not wait for raft's election
+//! timeout. They ask one another whether they reach the leader. If a majority does not, they begin elections at once,
+//! one voter after the other.
 //!
-//! Each voter has to begin an election itself. Until then, the old leader's lease makes the voter reject every
-//! candidate.
+//! One candidate is not enough. A voter that has recently heard the old leader rejects every candidate, until it has
+//! been a candidate itself.
 //!
-//! These elections do not split the vote. In openraft 0.9, a candidate changes its vote to a candidate of the same term
-//! with a higher raft id. The voters begin in the order of their ids, so each later candidate wins the earlier votes.
+//! The many candidates do not split the vote. In openraft 0.9, a candidate changes its vote to a candidate of the same
+//! term with a higher raft id. The voters begin in ascending order of their ids, so each candidate wins the votes of
+//! the earlier ones.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -45,8 +46,8 @@ pub(super) async fn keep_beating(shared: Arc<Shared>) {
     let mut last = Instant::now();
     while !shared.node.has_ended() {
         let mut link = match (&seen, shared.groups.joined().and_then(|group| group.leader())) {
-            // Use only a connection that is already open. Dialling can take a second, and `was_paused` below would
-            // mistake that delay for a pause of this process.
+            // Watch the connection to the leader, so that the wait below ends when it breaks. If none is open, do not
+            // dial. That can take a second, and `was_paused` below would mistake the delay for a pause of this process.
             (Some(seen), Some((raft, peer))) if seen.raft == raft => {
                 shared.links.path(&peer.address, Use::Other).link().map(|link| link.ending())
             }
@@ -134,8 +135,8 @@ pub(super) async fn beat(shared: &Arc<Shared>, group: &Group, me: Member, leader
     // Pull the leader's cluster map in two cases:
     // - The leader has a newer map. Raft usually delivers it, but is slower when this process is new or raft cannot
     //   reach it.
-    // - The leader reports this process as replaced or removed. Raft sends nothing to a removed process, so only a
-    //   pulled map makes the process shut down.
+    // - The leader reports that this node was removed, or that a newer process has taken its name. This process shuts
+    //   down when it sees that in a map, but raft no longer sends it any.
     if (response.map_version > map_version || !may_stay)
         && let Err(error) = shared.pull_map(&leader.address).await
     {

@@ -131,8 +131,8 @@ pub enum ControlError {
     /// The disk under the data directory is full or fails.
     #[error(transparent)]
     Disk(Cause),
-    /// The process that last used this data directory was replaced, or removed from the cluster. The directory cannot
-    /// be used again.
+    /// The data directory cannot be used again: its node was removed from the cluster, or another process has taken
+    /// over the node's name.
     #[error(transparent)]
     Ended(End),
     /// The operating system provides no random numbers, which a process needs for its ids.
@@ -172,8 +172,8 @@ impl Control {
     /// Waits until this process is registered in a cluster, and has applied the registration to its local state.
     /// Returns `Err` when the process can never be registered.
     ///
-    /// If all other nodes die, this process rebuilds the cluster from its local state. That is why the local state must
-    /// contain the registration.
+    /// The second condition matters if all other nodes die right afterwards. This process then rebuilds the cluster
+    /// from its local state, and must be a member in that state.
     pub fn registered(&self) -> Pending<'_, Result<Member, End>> {
         Box::pin(async move {
             let (mut me, mut ended, mut map) = (self.0.node.watch_me(), self.0.node.watch_end(), self.map());
@@ -208,8 +208,8 @@ impl Control {
         self.0.node.watch_end()
     }
 
-    /// Waits until this process is no longer a voter of the raft group, for at most about a second. Call this before
-    /// exiting: if one of two voters exits, the raft group has no majority.
+    /// Waits until this process is no longer a voter of the raft group, for at most about a second. Call this before a
+    /// removed node exits. If it exited while still one of two voters, the other voter would have no majority.
     pub fn farewell(&self) -> Pending<'_, ()> {
         Box::pin(async move {
             let Some(group) = self.0.groups.joined() else { return };
@@ -322,8 +322,8 @@ async fn reopen(shared: &Arc<Shared>, directory: &Path) -> Result<Option<Arc<Gro
         }
         newest = Some(keep);
     }
-    // A raft group without its initial state (the *seed*) is left over from an interrupted founding or join. No other
-    // process waits for this raft member, so its database can be deleted.
+    // Delete a raft group that has not applied the initial cluster state. It is left over from an interrupted attempt
+    // to create or join a cluster, and no other process waits for this raft member.
     if let Some(unfounded) = newest.take_if(|group| !group.is_seeded()) {
         unfounded.retire().await;
     }

@@ -142,8 +142,8 @@ impl Shared {
         }
     }
 
-    /// Sends a request to the process at `address`. The deadline includes the time to connect. After a timeout, a
-    /// search for another path to the process runs in the background.
+    /// Sends a request to the process at `address`. `deadline` applies twice: first to connecting, and then to the wait
+    /// for the answer. After a timeout, a search for another path to the process runs in the background.
     pub(super) async fn ask<A, F>(
         self: &Arc<Self>,
         address: &str,

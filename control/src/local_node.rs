@@ -51,8 +51,8 @@ pub enum End {
     /// The control plane cannot store or read its log. Restart the node when the disk works and has room.
     #[error("the control plane's storage failed: {0}")]
     Storage(String),
-    /// The earlier process with this data directory was replaced, or removed from the cluster. Remove the directory, or
-    /// choose another node name.
+    /// The data directory cannot be used again: its node was removed from the cluster, or another process has taken
+    /// over the node's name. Remove the directory, or choose another node name.
     #[error("{reason}; to start a node here, remove {directory} or choose another --name")]
     Retired {
         /// The data directory.
@@ -69,8 +69,8 @@ impl End {
         Self::Storage(causes.map(ToString::to_string).collect::<Vec<_>>().join(": "))
     }
 
-    /// Whether this process can never return to the cluster, because it was replaced or forgotten. A supervisor must
-    /// not restart it.
+    /// Whether the end is permanent: another process has taken over the node's name, or `broky forget` has removed the
+    /// node. A supervisor must not restart this process then.
     fn is_for_good(&self) -> bool {
         match self {
             Self::Replaced { .. } | Self::Forgotten { .. } | Self::Retired { .. } => true,
@@ -180,7 +180,8 @@ impl LocalNode {
         Ok(is_news)
     }
 
-    /// Ends this process when the map shows that it was replaced or forgotten.
+    /// Ends this process if the map shows that a newer process has taken over its node, or that `broky forget` has
+    /// removed the node.
     pub(super) fn check_standing(&self) {
         let Some(me) = self.me() else { return };
         match standing(&self.map(), me) {
@@ -227,8 +228,8 @@ impl LocalNode {
         });
     }
 
-    /// Handles a peer's `reply` to the hello, the first message on a connection. If the peer reports this process as
-    /// replaced or forgotten, the process ends.
+    /// Handles a peer's `reply` to the hello, the first message on a connection. Ends this process if the peer reports
+    /// that a newer process has taken over this node, or that the node was removed.
     pub(super) fn note_reply(&self, reply: Reply) {
         match reply {
             Reply::Replaced(by) => self.end(End::Replaced { name: self.name.clone(), by }),

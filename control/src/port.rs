@@ -39,7 +39,7 @@ const BACKLOG: i32 = 4096;
 /// Binds a listener to `address`.
 pub fn bind(address: SocketAddr) -> io::Result<std::net::TcpListener> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
-    // Without this option, a node could not be restarted while the system still remembers its old connections.
+    // Without this option, `bind` would fail after a restart while connections of the old process are in `TIME_WAIT`.
     socket.set_reuse_address(true)?;
     socket.set_nonblocking(true)?;
     socket.bind(&address.into())?;
@@ -64,8 +64,8 @@ impl Shares {
     /// Divides `files`, the process's limit of open files, among the ports.
     fn of(files: usize) -> Self {
         let reserved = (files / 4).clamp(FILES_RESERVED_MIN, FILES_RESERVED_MAX);
-        // The peer port may use all reserved descriptors. Stray clients cannot exhaust them, because `UNUSED_PEERS_MAX`
-        // limits the connections that have not identified themselves as a node.
+        // The peer port may use all reserved descriptors, although the admin port needs some of them too. Only nodes
+        // can take that many: `UNUSED_PEERS_MAX` limits the connections that have not identified themselves as a node.
         Self { clients: files.saturating_sub(reserved).max(1), peers: reserved, admin: ADMIN_MAX.min(reserved / 4) }
     }
 }

@@ -58,8 +58,8 @@ impl Quiet {
     /// The time since `last`, the previous run of a periodic task. A large value tells the task that this process was
     /// paused.
     ///
-    /// Tasks sleep on purpose in quiet mode, and that sleep must not count. So if `pulse_due` is later than `last`, the
-    /// time counts from `pulse_due`.
+    /// In quiet mode, tasks sleep on purpose, which must not look like a pause. The pulses show that the process was
+    /// running then. So if the next pulse was due after `last`, the time counts from that moment.
     pub(super) fn elapsed(&self, last: Instant) -> Duration {
         lock(&self.pulse_due).map_or(last, |due| due.max(last)).elapsed()
     }

@@ -5,13 +5,14 @@
 //! each surviving member still has a copy of the cluster state. The survivor with the newest log founds a new group
 //! from its copy.
 //!
-//! This is safe only when the old group can never elect a leader again. So the founder needs an answer for *every* old
-//! voter, not only for a majority. Either the voter itself answers, or a newer process with the same node name answers,
-//! which proves that the voter is dead. These processes and all other answering members join the new group, and thereby
-//! leave the old one. A learner that did not answer leaves the old group later, when it finds the new one.
+//! If the old group could still elect a leader, two groups would control one cluster. To rule that out, the founder
+//! needs an answer for *every* old voter, not only for a majority. Either the voter itself answers, or a newer process
+//! with the same node name answers, which proves that the voter is dead. These processes and all other answering
+//! members join the new group, and thereby leave the old one. A learner that did not answer leaves the old group later,
+//! when it finds the new one.
 //!
-//! Log entries that only dead members had stored are lost. Epochs and incarnations derive from log indices. They stay
-//! unique, because the new group skips every index that the old group can have used.
+//! Raft log entries that only dead members had stored are lost. Leader epochs and process incarnations derive from raft
+//! log indices, and must stay unique. So the new group skips every index that the old group can have used.
 //!
 //! If no survivor was in contact with a raft leader when the majority was lost, the survivors may lack acknowledged
 //! messages ([`super::contact`]). In that case every vbucket begins a new lineage at higher offsets, and readers are
@@ -147,8 +148,8 @@ fn unaccounted<'a>(missing: &[&'a Peer], me: &str, answers: &[Answer]) -> Vec<&'
     names.filter(|name| *name != me && heir(name, answers).is_none()).collect()
 }
 
-/// Introduces this process to every member of the group, every node of the map, and every process of which it has heard
-/// recently. Returns their answers.
+/// Sends a `Meet` request to every raft group member, every node of the cluster map, and every process that was
+/// recently in contact. Returns their answers.
 async fn meet_all(shared: &Arc<Shared>, group: &Arc<Group>) -> Vec<Answer> {
     let metrics = group.metrics();
     let members = metrics.membership_config.membership().nodes().map(|(_, peer)| peer.address.clone());

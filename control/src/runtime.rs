@@ -1,7 +1,7 @@
-//! The async runtime for openraft. It is tokio with one change: raft's ticks coincide with the *pulses*, the heartbeats
-//! of quiet mode ([`super::pulse`]).
+//! The async runtime for openraft. It is tokio with one change: openraft's periodic timer fires at the same moments as
+//! the *pulses*. These are the one-byte heartbeats of a stable cluster ([`super::pulse`]).
 //!
-//! openraft's tick timer keeps running while its ticks are disabled. If the timer fired between the pulses, it would
+//! openraft's timer keeps running even while its ticks are disabled. If the timer fired between the pulses, it would
 //! wake an idle node five more times a second.
 
 use std::time::Duration;

@@ -65,8 +65,8 @@ impl Control for Server {
                 encode(&group.raft.append_entries(decode(&request.payload)?).await.map_err(stopped)?)?
             }
             pb::RaftKind::Vote => {
-                // Without this check, a removed member that does not know of its removal would unseat leaders again and
-                // again.
+                // Reject vote requests from processes outside the raft group. A removed member may not know of its
+                // removal, and keep starting elections. Their higher terms would unseat the leader again and again.
                 if !is_member(&group, RaftId(request.from)) {
                     return refuse(pb::RaftRefusal::UnknownSender);
                 }
@@ -207,8 +207,9 @@ impl Shared {
         let promised = self.groups.promised().map(|promised| promised.group);
         let cluster = group.as_ref().map(|group| group.cluster.0.to_vec()).unwrap_or_default();
         let last = group.as_ref().and_then(|group| group.log.last());
-        // `promised` is a raft group that this process has agreed to help found. Once this process has a log entry of
-        // that group, it must not help to found another one. From then on, report `promised` as this process's group.
+        // Report the raft group to which this process is bound. That is the joined group, if there is one. Otherwise it
+        // is `promised`, a group that this process has agreed to help found. The promise binds only after this process
+        // has stored a log entry of that group.
         let bound = group.clone().or(promised.filter(|group| group.log.has_entries()));
         pb::MeetResponse {
             me: Some(self.process()),

@@ -47,7 +47,7 @@ pub struct ControlConfig {
     pub copies: Copies,
     /// The number of vbuckets in a cluster that this node founds.
     pub vbuckets: VBucketCount,
-    /// The longest message that this node accepts.
+    /// The size of the largest message that this node accepts, in bytes.
     pub message_bytes_max: usize,
     /// The number of shards per node in a cluster that this node founds.
     pub shards: NonZeroU16,
@@ -148,7 +148,8 @@ impl Gate for Shared {
             return Reply::NotMe;
         }
         let Some(from) = hello.from.filter(|_| ours.is_some()) else {
-            // Only registered processes may replicate data, send one-byte heartbeats, or have a connection forwarded.
+            // The sender is not registered, or this node has no cluster yet. Accept only control connections, which
+            // processes need to found or join a cluster.
             return if hello.purpose == Purpose::Control { Reply::Ok } else { Reply::OtherCluster };
         };
         match standing(&map, from) {

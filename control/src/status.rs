@@ -16,8 +16,7 @@ pub struct ClusterStatus {
     pub cluster_id: String,
     /// The version of the cluster map.
     pub map_version: u64,
-    /// Whether this node hears a raft leader. If not, the other fields show the cluster as it was when this node last
-    /// heard a raft leader.
+    /// Whether this node is in contact with a raft leader. If not, the other fields may be outdated.
     pub is_current: bool,
     /// The number of vbuckets in the cluster.
     pub vbuckets: usize,
@@ -37,7 +36,7 @@ pub struct ClusterStatus {
     pub min_isr: u8,
     /// All nodes of the cluster.
     pub nodes: Vec<NodeStatus>,
-    /// The raft group, which decides about the cluster.
+    /// The raft group that manages the cluster's metadata.
     pub raft: RaftStatus,
     /// The reason why this node is not ready. `None` when it is ready.
     pub waiting_for: Option<String>,
@@ -52,7 +51,7 @@ pub struct NodeStatus {
     pub name: String,
     /// Identifies the node's current process.
     pub incarnation: u64,
-    /// The incarnation as text, for programs that read numbers as floats.
+    /// The incarnation as text. Some JSON parsers read all numbers as floats, and would round a large incarnation.
     pub incarnation_text: String,
     /// The node's failure domain.
     pub zone: String,
@@ -140,8 +139,8 @@ impl Control {
             let behind = map.vbuckets().filter(|(_, vb)| lacks(vb)).count();
             return Some(format!("{behind} vbuckets are under-replicated because of this node"));
         }
-        // A rolling restart stops the next node as soon as this node is ready. So this node must not report that it is
-        // ready before it holds its replicas.
+        // Report "not ready" until this node holds its replicas. A rolling restart stops the next node as soon as this
+        // one is ready, and that node's replicas then become unavailable.
         match (self.0.node.has_settled(), map.missing_at(me)) {
             (true, _) => None,
             (false, 0) => Some("this node has been given no copies yet".to_owned()),
@@ -208,7 +207,8 @@ impl Control {
     }
 }
 
-/// The name of a member of the raft group. `None` for a removed member, which may still consider itself the leader.
+/// The node name of the raft group member `id`, or `None` if `id` is not a member. That can happen even for the
+/// leader's id: a removed member may still consider itself the leader.
 fn name_of(membership: &Membership, id: RaftId) -> Option<String> {
     membership.get_node(&id).map(|peer| peer.name.clone())
 }

@@ -53,8 +53,9 @@ struct Steward {
     /// Raft members that belong to no registered process, each with the time when the steward first found it
     /// unregistered.
     unregistered: BTreeMap<RaftId, Instant>,
-    /// The raft ids that this steward has ever seen registered. When such a raft id is not registered any more, its
-    /// process was forgotten or replaced. The steward then removes the raft id from the group at once.
+    /// The raft ids that this steward has seen registered. An id loses its registration when an operator removes its
+    /// node, or when a newer process takes its node name. The steward removes such an id from the raft group at once.
+    /// An id that was never seen registered gets some time to register.
     registered: BTreeSet<RaftId>,
     /// The map version at which the steward last found nothing to move. The steward looks for moves again when the map
     /// is newer.
@@ -86,7 +87,8 @@ impl Steward {
         }
     }
 
-    /// Sleeps until the steward's next round. In quiet mode, a steward without work sleeps longer.
+    /// Sleeps until the steward's next round. A steward without work sleeps longer while the cluster is stable (quiet
+    /// mode).
     async fn rest(&mut self) {
         let is_done =
             !self.group.is_leader() || self.settled == Some(self.version()) && matches!(self.next_step(), Next::Move);
@@ -104,8 +106,9 @@ impl Steward {
             self.group.write(Request::Seed(Box::new(seed.clone()))).await?;
             return Ok(true);
         }
-        // A new raft leader may not have applied every committed entry yet, so it may decide on outdated state. That is
-        // safe, because the state machine validates each command when applying it.
+        // A new raft leader may not have applied every committed entry yet, so it may propose a command that is based
+        // on outdated state. The state machine validates each command against the current state, and rejects a command
+        // that no longer fits.
         match self.next_step() {
             Next::Resign(successors) => {
                 self.shared.resign(&self.group, |id| successors.contains(id)).await;
@@ -182,13 +185,14 @@ impl Steward {
         let moves = self.group.replicated.with(|machine| machine.state().next_moves_around(limits, &unsettled));
         for command in moves {
             self.group.write(Request::Command(command)).await?;
-            // Every node has to process each change of the map. The pause keeps the effect on pushes small.
+            // Pause between moves. Every node has to process each change of the map, so a burst of changes would delay
+            // pushes.
             tokio::time::sleep(timing::MOVE_PACE).await;
         }
         if self.version() == version {
-            // There was nothing to move, or every move was rejected. So skip the planning until the map changes. But
-            // keep planning while `unsettled` lists vbuckets with a new leader: their waiting time ends without a map
-            // change.
+            // There was nothing to move, or every move was rejected. So skip the planning until the map changes, unless
+            // `unsettled` has entries. Those vbuckets have just changed their leader, and may change it again only
+            // after a delay. No map change signals the end of that delay.
             self.settled = unsettled.is_empty().then_some(version);
             return Ok(false);
         }

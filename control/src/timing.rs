@@ -43,10 +43,12 @@ fn round_down(at: Instant, period: Duration) -> Instant {
 
 /// Interval of the heartbeats to the raft leader. It is a multiple of 64 ms to save wake-ups; see [`FIRST_BEAT`].
 pub(crate) const HEARTBEAT: Duration = Duration::from_millis(256);
-/// Interval of the pulses, which replace heartbeats in quiet mode. Like [`HEARTBEAT`], it is a multiple of 64 ms.
+/// Interval of the pulses: the one-byte heartbeats of a stable cluster (quiet mode). Like [`HEARTBEAT`], it is a
+/// multiple of 64 ms.
 ///
-/// A raft follower's last confirmed contact with the raft leader can be two pulses old. So `2 * PULSE` must be well
-/// below [`SILENCE`].
+/// `2 * PULSE` must be well below [`SILENCE`]. A pulse only confirms that the leader received the follower's previous
+/// answer, so the last confirmed contact can be two intervals old. If that age reaches `SILENCE`, a follower that
+/// survives the loss of the majority must assume that its state is outdated.
 pub(crate) const PULSE: Duration = Duration::from_millis(320);
 /// When a pulse or its answer is late by this much, the usual heartbeats resume.
 pub(crate) const PULSE_LATE: Duration = Duration::from_millis(192);
@@ -67,7 +69,7 @@ pub(crate) const ELECTION_STAGGER: Duration = Duration::from_millis(50);
 pub(crate) const CALL: Duration = Duration::from_millis(1000);
 /// Timeout of dialling a peer.
 pub(crate) const DIAL: Duration = Duration::from_millis(1000);
-/// When a direct connection attempt takes longer than this, the process also tries a detour through a third node.
+/// When a direct connection attempt takes longer than this, the process also tries to connect through a third node.
 pub(crate) const HEAD_START: Duration = Duration::from_millis(100);
 /// Timeout of a probe, which finds out whether a process can be reached.
 pub(crate) const PROBE: Duration = Duration::from_millis(300);
@@ -91,8 +93,9 @@ pub(crate) const LEADERLESS: Duration = Duration::from_secs(2);
 pub(crate) const UNREGISTERED: Duration = Duration::from_secs(10);
 /// Pause between two moves of replicas or vbucket leaders.
 pub(crate) const MOVE_PACE: Duration = Duration::from_millis(80);
-/// After a change of leader, a vbucket waits this long before it returns to its preferred leader. So the new leader has
-/// time to remove unreachable followers from the ISR.
+/// After a change of leader, a vbucket waits this long before its leadership returns to the preferred leader. The
+/// preferred leader may have resigned because it cannot reach its followers. The wait lets the new leader remove it
+/// from the ISR, so that the leadership does not alternate between the two.
 pub(crate) const RETURN: Duration = Duration::from_secs(3);
 /// When a node has been dead for this long, the cluster rebuilds its replicas on other nodes.
 pub const DEAD_AFTER: Duration = Duration::from_secs(300);

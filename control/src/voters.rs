@@ -49,7 +49,8 @@ pub(super) struct View<'a> {
     pub(super) membership: &'a Membership,
     /// Members that have all or nearly all of the raft log.
     pub(super) caught_up: &'a BTreeSet<RaftId>,
-    /// Members that are not registered and never will be: they did not register in time, or were forgotten or replaced.
+    /// Raft members that will never be registered under their raft id. Each one missed the deadline to register, lost
+    /// its node name to a newer process, or was removed by `broky forget`.
     pub(super) overdue: &'a BTreeSet<RaftId>,
 }
 
@@ -151,8 +152,8 @@ impl View<'_> {
         }
     }
 
-    /// Whether no process will use this raft id again. The process was replaced or forgotten, or did not register in
-    /// time.
+    /// Whether no process will use this raft id again. Its process missed the deadline to register, lost its node name
+    /// to a newer process, or was removed by `broky forget`.
     fn is_gone(&self, id: RaftId) -> bool {
         if self.wanted.contains_key(&id) {
             return false;

@@ -1,12 +1,13 @@
-//! An index from the offsets of one vbucket to the blocks of a feed.
+//! An index from the offsets of one vbucket to the blocks of a feed, the list of committed blocks that readers follow.
 //!
 //! With many key_partitions, every block has messages of hundreds of vbuckets. One index entry for each block and
 //! vbucket would cost two cache misses per message. So an entry covers consecutive offsets in up to [`BLOCKS_MAX`]
 //! blocks. Most appends and evictions then change only the newest or the oldest entry. The index stores these two
 //! entries inline, which saves the cache misses.
 //!
-//! The price is an inexact search: the result can be up to [`BLOCKS_MAX`] blocks too early. That does no harm. A reader
-//! has one feed position for many vbuckets, so it must skip messages below its offsets anyway.
+//! The price is an inexact search: the result can be up to [`BLOCKS_MAX`] blocks too early. A reader that starts there
+//! still gets no duplicates, because it skips messages below its start offset in each vbucket. It needs that check
+//! anyway, since it has one feed position for many vbuckets.
 
 use broky_proto::id::Offset;
 
@@ -51,9 +52,10 @@ impl BlockIndex {
     /// Records that block `seq` holds the offsets of `run`. Extends the newest entry if possible, and otherwise adds an
     /// entry.
     ///
-    /// The caller must have added every block of the vbucket from block `complete_since` on. An entry that begins
-    /// before that block is never extended, because it could then span a block that the caller left out. Such a block
-    /// can repeat indexed offsets, and its eviction would remove them from the index too early.
+    /// From block `complete_since` on, the caller must have indexed every block of the vbucket. Before that block, the
+    /// feed may hold unindexed blocks with second copies of indexed offsets, such as copies relayed by another node. If
+    /// an entry spanned such a block, evicting the copy would remove the offsets from the index too early. So an entry
+    /// that begins before `complete_since` is never extended.
     #[inline]
     pub(crate) fn append(&mut self, run: &Run, seq: BlockSeq, complete_since: BlockSeq) {
         let is_new_block = std::mem::replace(&mut self.latest, seq) < seq;

@@ -174,9 +174,9 @@ impl Delivery {
         evicted.map(|(kind, block)| on_evicted(kind, &block)).is_some()
     }
 
-    /// Frees memory: ends subscriptions whose transports still hold evicted blocks of a feed. The aim is to release the
-    /// blocks up to and including `through`. Returns the ended subscriptions, starting with the holder of the oldest
-    /// block.
+    /// Frees memory: ends subscriptions whose outgoing streams still refer to evicted blocks of `feed`, and so keep
+    /// these blocks in memory. The aim is to release the blocks up to and including `through`. Returns the ended
+    /// subscriptions, starting with the holder of the oldest block.
     pub fn end_holders_of_evicted(&mut self, feed: FeedId, through: BlockSeq) -> Vec<SubscriptionId> {
         let holders = holders_of_evicted(feed, through, &self.feeds, &self.readers);
         for id in &holders {
@@ -252,8 +252,9 @@ impl Delivery {
         self.readers.end_where(refusal, wake, |_| true);
     }
 
-    /// Returns the interests that this core's subscriptions have added or withdrawn since the previous call, in order.
-    /// The caller reports these changes to other nodes, which relay the matching messages.
+    /// Returns the changes to this core's interests since the previous call, in order. An interest is the patterns and
+    /// key_partitions of a subscription. The caller reports the changes to other nodes, which relay the matching
+    /// messages.
     pub fn take_wants(&mut self) -> Vec<Want> {
         std::mem::take(&mut self.interests.wants)
     }

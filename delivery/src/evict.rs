@@ -23,7 +23,8 @@ use crate::readers::Readers;
 use crate::subscription::{Position, Subscription, SubscriptionId};
 
 /// Prepares the eviction of a feed's oldest block. Marks each reader that would read this block next as overtaken. Then
-/// sets `behind_floor` to the lowest block that any other reader reads next.
+/// stores the position of the slowest remaining reader in `behind_floor`, so that evictions before that block can skip
+/// this function.
 pub(crate) fn overtake(feed: FeedId, feeds: &mut Feeds, readers: &mut Readers, interests: &Interests) {
     let oldest = feeds.oldest(feed);
     let mut floor = feeds.tail(feed);
@@ -40,9 +41,11 @@ pub(crate) fn overtake(feed: FeedId, feeds: &mut Feeds, readers: &mut Readers, i
         let resuming = subscription.resuming.as_deref();
         let history = resuming.and_then(|resuming| Some((resuming, resuming.history_at(feed, oldest)?)));
         let mut from = match history {
-            // This reader is still replaying this node's logs, so its gaps begin at the log start offsets. In a vbucket
-            // whose log was replaced meanwhile, an earlier gap note can mark the start instead. Only gap notes that
-            // reach past the reader's first wanted offset count.
+            // This reader is still replaying messages from before it subscribed, so it cannot use the shared record.
+            // Record the start offset of each local log for it.
+            //
+            // For a vbucket that it does not replay from the current local log, the usual rule of the module header
+            // applies. But ignore gap notes that lie entirely before the reader's start offset.
             Some((resuming, since)) => {
                 feeds.starts(Some(since), |gap| Offset(gap.to) > resuming.start_of(vbucket_of(gap)))
             }
@@ -75,7 +78,8 @@ fn skip_part(
         let stored = slot.block.framed.get(piece.start as usize..(piece.start + piece.len) as usize);
         for (_, message) in stored_messages(stored.unwrap_or_default()).flatten() {
             let Ok(fields) = Fields::scan(message) else { continue };
-            // Another node may have sent this message with a vbucket number that does not exist.
+            // Skip a vbucket number that does not exist. The message may come from another node, so the number is not
+            // trusted.
             let vbucket = u16::try_from(fields.vbucket).map(VBucketId).unwrap_or_default();
             if let Some(from) = from.get_mut(vbucket) {
                 *from = Offset(fields.offset).plus(1);
@@ -84,14 +88,16 @@ fn skip_part(
     }
 }
 
-/// Chooses subscriptions to end, so that their transports release a feed's evicted blocks up to block `through`. The
-/// subscription with the oldest block comes first.
+/// Chooses subscriptions to end, in order to free a feed's evicted blocks up to and including `through`. A
+/// subscription's transport keeps a block in memory until it has sent the block. The subscription with the oldest block
+/// comes first.
 ///
 /// Stalled transports are chosen first. A *waiting* transport is ready for more messages, and releases its blocks by
 /// itself. Waiting transports are chosen only if both of these hold:
 ///
 /// - No stalled transport holds evicted blocks.
-/// - The node has a single shard. Otherwise stalled transports of other shards may hold the same blocks.
+/// - The node has a single shard. Otherwise a stalled transport of another shard may hold the same blocks, and ending
+///   this subscription would free nothing.
 ///
 /// Chooses nothing while a subscription that an earlier call chose still holds evicted blocks. Closing that
 /// subscription may free enough memory.

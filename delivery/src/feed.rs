@@ -146,9 +146,9 @@ pub(crate) struct Feed {
     /// Total size of the cached deliveries. Each is a copy of a block's messages that match one interest. The readers
     /// of that interest share the copy.
     gathered_bytes: usize,
-    /// The end of the feed's *stale* part. Only this part can contain hidden blocks, relayed blocks, blocks of a
-    /// replaced log, or gap notes. A subscription that starts in the past must filter the stale blocks message by
-    /// message.
+    /// The exclusive end of the feed's *stale* part. From here on, every entry is a visible block of this node's
+    /// current logs. Earlier entries may be of other kinds, for example blocks that another node relayed, or blocks of
+    /// a discarded log. A subscription that starts in the past must filter the stale part message by message.
     stale_until: BlockSeq,
     /// No reader still has to read a block before this one. So the feed can evict earlier blocks without checking each
     /// reader. This bound never exceeds [`Feed::tail`].
@@ -166,8 +166,9 @@ const GATHERED_BYTES_MAX: usize = 4 << 20;
 const MATCHED_BLOCKS_MAX: u64 = 256;
 
 impl Feed {
-    /// Whether the feed may hold hidden blocks, relayed blocks, or blocks of a replaced log. A subscription that starts
-    /// in the past must then filter the blocks message by message.
+    /// Whether the feed may hold entries other than visible blocks of this node's current logs. Examples are blocks
+    /// that another node relayed, and blocks of a discarded log. A subscription that starts in the past must then
+    /// filter the blocks message by message.
     pub(crate) fn is_stale(&self) -> bool {
         self.oldest < self.stale_until
     }

@@ -169,8 +169,9 @@ impl Feeds {
         Some((kind, block))
     }
 
-    /// Marks the vbucket's feed as *stale*: its current blocks may differ from this node's logs, because of a relay or
-    /// a replaced log. A subscription that starts at older messages must then filter these blocks.
+    /// Marks the blocks that are now in the vbucket's feed as *stale*. They may include messages outside this node's
+    /// current logs: messages that another node relayed, or those of a discarded log. A subscription that starts in the
+    /// past must filter stale blocks.
     pub(crate) fn note_stale(&mut self, vbucket: VBucketId) {
         self.feeds.at_mut(self.feed_of(vbucket)).note_stale();
     }
@@ -210,7 +211,8 @@ impl Feeds {
             gaps.push(gap(vbucket, lineage, (offset, start), GapReason::Lost));
             offset = start;
         }
-        // The client may have read at another shard or node that was ahead of this shard.
+        // Accept a position slightly beyond the visible messages, unless this is the only shard of the only node. The
+        // client may have read at another shard or node that got the newest messages earlier.
         let ahead_max = if self.count > 1 || self.has_others { LAG_MAX } else { 0 };
         if lineage > seen.lineage() || offset > seen.end().plus(ahead_max) {
             let reason = format!(

@@ -43,8 +43,9 @@ pub struct Range {
 pub struct Filling {
     lacking: BTreeMap<VBucketId, Range>,
     queue: VecDeque<Queued>,
-    /// The start cursors of the subscription, ascending by vbucket. Leaders can supply the offsets, but never change
-    /// the lineages. If a leader has a newer lineage, the client learns of it later, from this node's feed.
+    /// The start cursors of the subscription, ascending by vbucket. When a leader reports its start position, only the
+    /// offset is copied here. The lineage stays as this node knew it when the subscription began. The client learns of
+    /// a newer lineage later, from this node's feed.
     starts: Vec<v1::Cursor>,
     /// Whether the subscription's confirmation waits for leaders to report their start offsets.
     is_unconfirmed: bool,
@@ -97,8 +98,9 @@ impl Filling {
     /// The number of queued deliveries from other nodes. While it is high, the caller pauses the stream from the leader
     /// of `vbuckets`.
     ///
-    /// Returns 0 until that leader has reported its start offsets. The queue cannot drain without these offsets, so a
-    /// pause would never end.
+    /// Returns 0 until that leader has reported its start offsets, so that its stream is not paused. The queue drains
+    /// only after the subscription is confirmed, and the confirmation needs these offsets. A pause would therefore
+    /// never end.
     #[must_use]
     pub fn backlog(&self, vbuckets: &[VBucketId]) -> usize {
         if self.is_unheard(vbuckets) { 0 } else { self.queue.len() }
@@ -250,9 +252,9 @@ fn take(filling: &mut Filling, delivery: Bytes, allowance: u64) -> Option<Taken>
             note(&mut filling.lacking, gap.vbucket, Offset(gap.to));
         }
         for cursor in &mut told.cursors {
-            // Replace the leader's lineage with the one in which the subscription started. The leader may already be in
-            // lineage 2 while this node is in lineage 1. The client would then see 2 here, and 1 again in this node's
-            // next cursor.
+            // Replace the leader's lineage with the one in which the subscription started, so that the client never
+            // sees the lineage decrease. For example, the leader is in lineage 2 while this node is still in lineage 1.
+            // Without this step, the client would see 2 here, and then 1 in this node's next cursor.
             cursor.lineage = start_of(&mut filling.starts, cursor.vbucket).map_or(cursor.lineage, |it| it.lineage);
             note(&mut filling.lacking, cursor.vbucket, Offset(cursor.offset));
         }

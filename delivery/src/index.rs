@@ -1,24 +1,24 @@
-//! An index of patterns. Each pattern has values, such as the ids of interests. For the key of a message, the index
-//! finds the values of all matching patterns.
+//! An index of patterns. Each pattern has values, such as ids that identify its subscribers. For the key of a message,
+//! the index finds the values of all matching patterns.
 //!
 //! A pattern is stored under the literal bytes that a matching key must have. So a lookup checks few patterns that do
 //! not match:
 //! - Exact patterns are in a hash table.
-//! - Patterns with wildcards are in a radix tree, by literal prefix.
+//! - Patterns with wildcards are in a radix tree, by literal prefix. For example, `orders.*` is under `orders.`.
 //! - A *glob* has a wildcard other than a final `*`. Each prefix in the tree has a hash table of its globs, by literal
-//!   suffix. The glob `*.suffix` has the empty prefix.
+//!   suffix. For example, `*.log` is under the empty prefix and the suffix `.log`.
 //!
 //! Globs with the same prefix and suffix differ only in the middle: see `index/bucket.rs`.
 //!
-//! Only patterns that begin with `!system` match a system key. So for a system key, a lookup skips all prefixes that
-//! are shorter than `!system`. All longer prefixes of the key begin with `!system` themselves.
+//! A key that begins with `!system` matches only patterns that also begin with `!system`. For such a key, a lookup
+//! skips the shorter prefixes, and with them patterns such as `*` and `!sys*`.
 //!
 //! **Invariant:** the index keeps no empty entries. A prefix, suffix or glob is removed together with its last value.
 //! The tables are hashed and never iterated, so no answer depends on hash order.
 //!
-//! Rejected: a hash table for prefixes, with one lookup per prefix length in use. With 8,000 prefixes, matching keys
-//! took 81 to 105 ns (tree: 31 to 58 ns). Other keys took 74 ns (tree: 5 ns). With prefixes of a thousand lengths, a
-//! long key cost 25 us.
+//! A hash table for prefixes, with one lookup per prefix length in use, was slower than the tree. With 8,000 prefixes,
+//! matching keys took 81 to 105 ns (tree: 31 to 58 ns). Other keys took 74 ns (tree: 5 ns). With prefixes of a thousand
+//! lengths, a long key cost 25 us.
 
 mod bucket;
 mod prefix_tree;

@@ -99,16 +99,17 @@ pub enum Want {
     Ended(WantId),
 }
 
-/// An interest with at least this many patterns gets its own pattern index. The index speeds up readers that are far
-/// behind, because they match old blocks themselves.
+/// An interest with at least this many patterns gets its own pattern index. A reader that is far behind checks each old
+/// message against its interest. Without the index, that check would try every pattern.
 const OWN_INDEX_PATTERNS_MIN: usize = 16;
 
 #[derive(Debug)]
 pub(crate) struct Interest {
     pub(crate) key: InterestKey,
-    /// Makes this interest's [`WantId`] unique, although an `InterestId` can be reused. The value also changes when the
-    /// last local subscription ends. So a leader's late confirmation of an old relay request matches no current
-    /// `WantId`, and is ignored.
+    /// The upper half of this interest's [`WantId`]. It keeps the `WantId` unique when an `InterestId` is reused.
+    ///
+    /// It changes when the last local subscription ends, which withdraws the request to relay matching messages. If a
+    /// leader confirms that request late, the confirmation carries the old `WantId` and is ignored.
     generation: u32,
     tokens: Vec<Token>,
     /// The vbuckets that can hold wanted messages; `None` when every vbucket can.
@@ -183,7 +184,8 @@ impl Interest {
         !self.is_narrowed() || self.wants_partition(effective_partition(message, fields))
     }
 
-    /// Whether the interest wants a stored message. `scratch` is a buffer that calls can share, to save allocations.
+    /// Whether the interest wants a stored message. `scratch` is temporary space for the index lookup; its contents do
+    /// not matter.
     pub(crate) fn wants(&self, message: &[u8], fields: &Fields, scratch: &mut Vec<()>) -> bool {
         let key = fields.key.of(message);
         if !self.wants_partition_of(message, fields) {

@@ -16,7 +16,8 @@ use crate::retained::Retained;
 
 /// The reader gets retained values in frames of about this size: 64 KiB.
 const FRAME_BYTES: usize = 64 << 10;
-/// One call searches at most this many retained values. Then it returns, so that other readers do not wait.
+/// `Latest::read` examines at most this many retained values per call. A longer search would delay the other readers on
+/// this thread.
 const SEARCHED_MAX: usize = 4_096;
 /// The protobuf tag of the field `Delivery.retained`. Only this tag distinguishes an encoded retained value from an
 /// entry of `Delivery.messages`.
@@ -28,7 +29,7 @@ const HAS_LATEST: [u8; 2] = [7 << 3, 1];
 #[derive(Debug)]
 pub(crate) struct Latest {
     /// By vbucket: the subscription gets the retained values below this offset. Newer values arrive as ordinary
-    /// messages. Zero for a vbucket whose retained values come from another node.
+    /// messages. Zero makes the search skip a vbucket, for example when another node supplies its retained values.
     below: VBucketMap<Offset>,
     /// The search for retained values continues in this vbucket, at offset `next`.
     vbucket: VBucketId,

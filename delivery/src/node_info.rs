@@ -17,8 +17,8 @@ pub struct DeliveryConfig {
     pub vbuckets: VBucketCount,
     /// Number of feeds. Feed `n` carries the vbuckets with a number that is `n` modulo the number of feeds.
     pub feeds: u16,
-    /// After this many bytes of new blocks, a reader that has caught up gets its cursors with the next heartbeat. So a
-    /// client's resume position also advances while no message matches.
+    /// How often heartbeats carry the cursors (next offsets) of a reader that has caught up: once per this many bytes
+    /// of new blocks. These cursors advance the client's resume position while no message matches its subscription.
     pub cursor_interval_bytes: u64,
 }
 

@@ -45,8 +45,8 @@ pub enum Poll {
 
 /// One poll of a reader searches about this many bytes of old blocks: 1 MiB. Then the poll yields to other readers.
 pub(crate) const SCAN_BYTES_MAX: usize = 1 << 20;
-/// For a reader that is behind, deliveries below this size are copied into one frame. The copy costs no extra memory
-/// overall, because each separate frame would have about this many bytes of overhead.
+/// For a reader that is behind, deliveries below this size are copied into one frame. Sent separately, each would need
+/// about this many bytes of overhead in the transport. So the copy uses no more memory than it saves.
 const SMALL_BYTES: usize = 256;
 /// Joined deliveries stay below this size: 16 KiB, the default limit of an HTTP/2 frame.
 const JOINED_BYTES_MAX: usize = 16 << 10;
@@ -138,8 +138,9 @@ impl Reader<'_> {
         let moved = bytes.saturating_sub(heartbeats.cursors_at_bytes);
         let is_due =
             moved >= self.info.config.cursor_interval_bytes || heartbeats.since_cursors >= CURSORS_EVERY_HEARTBEATS;
-        // A heartbeat's cursors are this shard's end offsets, so send them only to a reader that is exactly there. A
-        // slow reader is behind them. A resuming reader can be ahead of them, if it read further at another node.
+        // Omit the cursors unless they are due and the reader is exactly at the end of the readable messages. The
+        // cursors name that end, and the client resumes from them. After a reconnect, a reader that is behind would
+        // skip messages. A reader that has already read further at another node would get duplicates.
         if moved == 0
             || !is_due
             || !self.subscription.is_live()
@@ -226,8 +227,8 @@ impl Reader<'_> {
     /// Copies the small delivery `first` and the small deliveries after it into one frame. Returns the frame and its
     /// number of messages. If no small delivery follows, the frame is that of `first`.
     ///
-    /// A copy keeps no block in memory. So after copying, `transport.holds` returns to `held`, its value from before
-    /// `first` was read.
+    /// `held` is the value of `transport.holds` from before `first` was read. That field names the block that the
+    /// transport may keep in memory.
     fn join_small(
         &mut self,
         feed: FeedId,
@@ -250,8 +251,8 @@ impl Reader<'_> {
         if parts.is_empty() {
             return (first.framed, messages);
         }
-        // The joined delivery is a copy, so it keeps no block in memory. Restore `holds`, which `note_read` has
-        // advanced.
+        // `note_read` may have recorded that the transport holds one of these blocks. Undo that: the transport gets a
+        // copy, which keeps no block in memory.
         self.subscription.transport.holds = held;
         (frame::join(&parts), messages)
     }
@@ -285,8 +286,9 @@ impl Reader<'_> {
     fn read_block(&mut self, feed: FeedId, seq: BlockSeq, skip: u32, looked: &mut usize) -> Option<Part> {
         let (subscription, interest) = (&*self.subscription, &*self.interest);
         let source = self.feeds.at_mut(feed);
-        // `StaleMatches` is a deliberate bug that tests the simulator. The reader then uses cached matches that are
-        // older than its interest, and so misses messages.
+        // Use the block's cached matches only if the interest existed when the block was matched. Otherwise they lack
+        // this interest, and the reader would miss messages. `StaleMatches` plants exactly this bug, to test that the
+        // simulator finds it.
         let is_since = interest.is_since(feed, seq) || Bug::StaleMatches.is_planted();
         let is_matched = is_since && source.remembers_matches(seq);
         let allowance = subscription.allowance();
@@ -295,10 +297,11 @@ impl Reader<'_> {
         let wants = resuming.map(|resuming| resuming.wants_at(feed, seq));
         let is_history = wants.is_some_and(|wants| wants.is_history);
         if let Some(gaps) = &slot.gaps {
-            // Gap notes from before the subscription opened do not concern this reader. It gets older messages from
-            // this node's logs, which have no holes, or directly from the leaders.
+            // This entry of the feed holds gaps instead of messages. Skip it if it was added before the subscription
+            // opened. The gaps were meant for the readers of that time. This reader gets older messages from this
+            // node's logs, which have no holes, or directly from the leaders.
             //
-            // `SkipGap` is a deliberate bug that tests the simulator: readers skip all gap notes.
+            // `SkipGap` is a deliberate bug that tests the simulator: readers skip all such entries.
             if is_history || Bug::SkipGap.is_planted() {
                 return None;
             }

@@ -1,8 +1,9 @@
-//! Relays: other nodes that read vbuckets here for their own clients. Each relay is one reader. It wants every message
-//! that any client of its node wants.
+//! Sends messages to other nodes, which pass them on to their own clients. Here, such a node is called a *relay*. It
+//! counts as one reader, and wants every message that any of its clients wants.
 //!
-//! A relay follows the feeds and pulls, as a subscription does. In addition, it has a position in each vbucket. So it
-//! can go back in a feed to read a newly requested vbucket from an earlier offset, and still receives no message twice.
+//! Like a subscription, a relay has a position in each feed, and pulls one block after the other. It also has a next
+//! offset in each vbucket. When it requests a further vbucket from an older offset, its feed position moves back. The
+//! next offsets then keep it from receiving the messages of its other vbuckets again.
 //!
 //! From each block, a relay receives every message that one of its clients wants, once. If these are all messages of
 //! the block, the relay receives the block's own bytes.
@@ -195,11 +196,11 @@ impl RelayHandler<'_> {
         }
     }
 
-    /// Starts to relay a vbucket at `from`. Without `from`, starts at the end of the log. `watch` is the relay's id for
-    /// this request, and the answer repeats this id.
+    /// Starts to relay a vbucket at `from`. Without `from`, starts after the last committed message. `watch` is the
+    /// relay's id for this request, and the answer repeats this id.
     ///
-    /// If the vbucket is not in sync here, or `from` is ahead of this node, the relay receives [`Relayed::Left`]. The
-    /// relay must then read from the current leader.
+    /// If the vbucket is not in sync here, or `from` is too far ahead of this node, the relay receives
+    /// [`Relayed::Left`]. The relay must then read from the current leader.
     pub fn watch(&mut self, id: RelayId, vbucket: VBucketId, watch: u64, from: Option<(Lineage, Offset)>) {
         let view = self.feeds.view(vbucket);
         let mut gaps = Vec::new();
@@ -382,9 +383,9 @@ impl Relay {
 
     /// Whether the relay still needs the whole block, a part of it, or nothing (`None`).
     ///
-    /// A block has a range of offsets for each of its vbuckets. The relay needs a range only if it contains the relay's
-    /// next offset in that vbucket. This excludes ranges that were already read, ranges of replaced logs, and vbuckets
-    /// that the relay did not request.
+    /// A block has a range of offsets for each of its vbuckets. The relay needs a range only if it requested the
+    /// vbucket, and the range contains its next offset. This excludes ranges that the relay has read, and leftovers
+    /// from an earlier copy of the vbucket on this node.
     fn wanted_runs(&self, block: &Block) -> Option<Wanted> {
         let goes_on = |vbucket, first: Offset, end: Offset| {
             self.watched.at(vbucket).map(|watched| (first <= watched.next && watched.next < end, first == watched.next))
@@ -399,7 +400,7 @@ impl Relay {
     }
 
     fn wants(&self, fields: &Fields, block: &Block) -> bool {
-        // Another node may have sent this message with a vbucket number that does not exist.
+        // Skip a message with an invalid vbucket number instead of panicking. The block may come from a faulty node.
         let Ok(vbucket) = u16::try_from(fields.vbucket).map(VBucketId) else { return false };
         let Some(Some(watched)) = self.watched.get(vbucket) else { return false };
         let run = block.runs.iter().find(|run| run.vbucket == vbucket);

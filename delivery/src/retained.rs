@@ -3,8 +3,8 @@
 //! A value must outlive the eviction of its block, so each value is a copy of the message.
 //!
 //! The values of a vbucket are ordered by offset. Readers and followers get them in portions, and each portion
-//! continues after the last offset sent. If a value is replaced between two portions, the new value has a higher
-//! offset, and arrives through the log.
+//! continues after the last offset sent. A new message may replace a value that was not sent yet. The receiver still
+//! gets that key, because the new message reaches it through the log.
 //!
 //! Expired values are freed when new values arrive, because only then is the memory needed. This needs no timer.
 
@@ -98,8 +98,9 @@ impl Retained {
         let Some(values) = self.vbuckets.at(vbucket) else { return false };
         let known = values.by_identity.get(&Identity::of(message, fields, Bytes::copy_from_slice));
         let Some(old) = known.and_then(|offset| values.by_offset.get(offset)) else { return false };
-        // `old` includes the broker-assigned fields, so add their size to the new message before comparing. Only the
-        // epoch and the vbucket have a variable size. The new epoch is unknown here, so use the epoch of `old`.
+        // `old` includes the broker-assigned fields, so compute the size that the new message will have with them. The
+        // zeros are placeholders for fields of fixed size. The size of the epoch varies, but the new epoch is unknown
+        // here, so assume that of `old`.
         let epoch = Epoch(scan_stored(old).map_or(0, |(_, fields)| fields.epoch));
         stored_len(message.len(), &Stored { crc32: 0, ts_broker: 0, epoch, vbucket, offset: Offset::ZERO }) <= old.len()
     }

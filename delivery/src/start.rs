@@ -47,8 +47,9 @@ impl Begin {
     pub(crate) fn earliest(feeds: &Feeds) -> Self {
         let start = |view: &View| if view.is_relayed() { view.seen().base } else { view.log().start() };
         let from = feeds.per_vbucket(start);
-        // Normally the reader wants all blocks, and needs no filter (`until` is 0). A *stale* feed may also hold
-        // relayed blocks or blocks of replaced logs. To skip those, the reader filters up to the feed's current tail.
+        // Normally the reader can take every block of the feed, so `until` is 0, which turns the filter off. A *stale*
+        // feed may also hold relayed blocks, or blocks from an earlier copy of a vbucket on this node. The reader must
+        // skip those, so it filters all blocks that are now in that feed.
         let until = feeds.per_feed(|feed| if feed.is_stale() { feed.tail() } else { BlockSeq(0) });
         let relayed = feeds.views().filter(|(_, view)| view.is_relayed()).map(|(vbucket, view)| {
             let seen = view.seen();
@@ -118,8 +119,8 @@ impl Begin {
 /// Computes `Resuming::until`: for each feed, the block at which a reader stops filtering by offset. `reach` holds the
 /// subscription's start offsets or its end offsets.
 ///
-/// When a feed already has all messages below `reach`, only its current blocks need the filter, and the result is its
-/// tail. Otherwise the block is not known yet, and the result is [`AWAITED`].
+/// If a feed has received all messages below `reach`, future blocks cannot contain any. The result is then the number
+/// of the next block. Otherwise it is the placeholder [`AWAITED`], which means "not known yet".
 fn until(feeds: &Feeds, reach: &VBucketMap<Offset>) -> FeedMap<BlockSeq> {
     feeds.ids().map(|feed| if feeds.has_reached(feed, reach) { feeds.tail(feed) } else { AWAITED }).collect()
 }

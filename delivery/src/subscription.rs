@@ -55,11 +55,11 @@ pub(crate) struct Resuming {
     pub(crate) to: Option<VBucketMap<Offset>>,
     /// By feed: the first block after the subscription was opened. All earlier blocks are its history.
     opened_at: FeedMap<BlockSeq>,
-    /// By vbucket: the first block from which the subscription may read older messages. This node's current log began
-    /// there, and earlier blocks may belong to a replaced log.
+    /// By vbucket: the block at which this node began its current copy of the vbucket's log. The subscription ignores
+    /// the vbucket's messages in earlier blocks, which may belong to a discarded copy.
     ///
-    /// For a relayed vbucket, the leader sends the older messages. The value is then [`AWAITED`], which excludes all
-    /// older local blocks.
+    /// For a relayed vbucket, the value is the placeholder [`AWAITED`]. It excludes all blocks from before the
+    /// subscription opened, because the leader sends these older messages separately.
     pub(crate) since: VBucketMap<BlockSeq>,
     /// By feed: the block at which the reader stops checking offsets against `from` and `to`. [`AWAITED`] while that
     /// block is unknown. Zero after the reader has reached that block.
@@ -104,8 +104,8 @@ impl Resuming {
         self.to.as_ref().map_or(Offset(u64::MAX), |to| *to.at(vbucket))
     }
 
-    /// Returns the field `since` if the reader treats block `seq` as history. That is the case when the block arrived
-    /// before the subscription opened, and this filter still applies to `feed`.
+    /// If block `seq` arrived before the subscription opened, returns the first block that the reader may use for each
+    /// vbucket. Returns `None` for a newer block, or when this filter no longer applies to `feed`.
     pub(crate) fn history_at(&self, feed: FeedId, seq: BlockSeq) -> Option<&VBucketMap<BlockSeq>> {
         (self.applies(feed) && seq < *self.opened_at.at(feed)).then_some(&self.since)
     }
@@ -129,7 +129,7 @@ impl Resuming {
 
 impl WantsAt<'_> {
     pub(crate) fn wants(&self, fields: &Fields) -> bool {
-        // Another node may have sent this message with a vbucket number that does not exist.
+        // Use a checked lookup, so that an invalid vbucket number from a faulty node causes no panic.
         let vbucket = u16::try_from(fields.vbucket).map(VBucketId).unwrap_or_default();
         let Some(since) = self.resuming.since.get(vbucket) else { return false };
         fields.offset >= self.resuming.start_of(vbucket).0

@@ -16,7 +16,8 @@ use crate::feed::{BlockSeq, Run};
 #[derive(Clone, Debug, Default)]
 pub struct Line {
     lineage: Lineage,
-    /// The first offset of the lineage, or the first offset that this node knows of.
+    /// The offset at which the vbucket's current lineage began or, if that is unknown, the first offset that this node
+    /// knows of. Unlike `start`, it does not advance on eviction.
     pub(crate) base: Offset,
     start: Offset,
     end: Offset,
@@ -124,11 +125,12 @@ pub struct View {
     epoch: Epoch,
     is_ready: bool,
     log: Line,
-    /// The feed's tail at the time when the current `log` began. In earlier blocks, this vbucket's messages come from a
-    /// previous log or from a relay.
+    /// The number of the first block that can belong to `log`. In earlier blocks, this vbucket's messages were relayed,
+    /// or belong to a copy of the log that this node has discarded.
     pub(crate) since: BlockSeq,
     /// The offsets and blocks that readers see, if these differ from `log`. They differ during and after a relay from
-    /// another node, and after the log was replaced. Becomes `None` when the differing blocks are evicted.
+    /// another node. They also differ after this node has discarded its log and begun a new copy. Becomes `None` when
+    /// the differing blocks are evicted.
     relayed: Option<Box<Line>>,
     is_relayed: bool,
     /// From this block on, `log` and `relayed` contain the same blocks.
@@ -198,9 +200,9 @@ impl View {
         if kind != Kind::Log {
             self.differs_until = seq.next();
         }
-        // The indexes may merge consecutive blocks into one entry, but only from block `complete_since` on. Prevent all
-        // merging while `relayed` exists. `evict` drops `relayed` once both indexes start at the same block, and merged
-        // entries would make that test inexact.
+        // An index may merge several blocks into one entry, but only from block `complete_since` on. While `relayed`
+        // exists, pass a future block, which turns merging off. `evict` compares the first blocks of `log` and
+        // `relayed` to decide when to drop `relayed`. A merged entry knows its first block only approximately.
         let complete_since = if self.relayed.is_some() { seq.next() } else { self.differs_until };
         if kind != Kind::Relayed {
             self.log.append(run, seq, complete_since);
@@ -241,8 +243,8 @@ impl View {
             if self.seen().index.is_empty() {
                 self.relayed = None;
             } else {
-                // Slow readers still need the blocks of the previous log. Keep their index in `relayed`, which defines
-                // the blocks that readers see, also without a relay.
+                // Slow readers still need the blocks of the old log, so keep their index in `relayed`. Despite its
+                // name, that field lists the blocks that readers see even when no node relays the vbucket.
                 let seen = self.relayed.get_or_insert_with(|| Box::new(self.log.clone()));
                 seen.continue_in(log.lineage, log.base, log.start);
             }

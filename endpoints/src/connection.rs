@@ -76,8 +76,8 @@ async fn begin(socket: TcpStream, tls: Option<&NodeTls>, port: &Port) -> Option<
             return tls.accept_admin(socket).await.inspect_err(|error| complain(&error.to_string())).ok();
         }
         (None, true) => {
-            // Log no warning for a local client: `broky` commands on the node's machine try TLS first, and then retry
-            // without TLS.
+            // Log no warning for a local client, because this failure is normal there. `broky` commands on the node's
+            // machine try TLS first, and then retry without TLS.
             if !socket.peer_addr().ok()?.ip().is_loopback() {
                 complain("the client uses TLS, and this port does not");
             }

@@ -41,7 +41,7 @@ impl StandardServices {
                     .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
             };
             let routes = Routes::new(checks)
-                // Some clients use the old reflection service, some the new one.
+                // Serve both versions of the reflection protocol, because older clients know only `v1alpha`.
                 .add_service(reflection().build_v1().map_err(io::Error::other)?)
                 .add_service(reflection().build_v1alpha().map_err(io::Error::other)?);
             Ok(Self { routes: routes.prepare(), health })

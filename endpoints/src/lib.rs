@@ -3,8 +3,9 @@
 //! This crate knows URLs, headers and text formats. It turns each request to the admin port into a [`Query`], and the
 //! node answers the query through [`Backend`].
 //!
-//! The public functions return boxed futures, because the compiler generates the code of an `async fn` in the calling
-//! crate. The release profile optimizes `node` but not this crate, so boxing saves compile time.
+//! The public functions return boxed futures to shorten release builds. The code of an `async fn` would be compiled in
+//! the calling crate, `node`, which is optimized and so compiles slowly. The code of a boxed future is compiled in this
+//! crate, without optimization.
 
 #![deny(missing_docs)]
 

@@ -3,8 +3,8 @@
 use axum::http::{HeaderName, header};
 use axum::response::{IntoResponse, Response};
 
-/// The content security policy. Keys and node names on the page come from clients and operators. With this policy, the
-/// browser runs no script that such a text contains.
+/// The content security policy, which lets the browser run only script files from this node. The page shows keys and
+/// node names, which clients and operators choose. The policy blocks any script that is injected through them.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 

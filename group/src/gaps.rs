@@ -6,7 +6,7 @@
 //!
 //! A vbucket has at most one unconfirmed notice. The group merges later losses into one gap, and sends this gap after
 //! the confirmation. When the notified member leaves, joins again or misses the deadline, the group resends the notice
-//! to the next member. The range stays the same, so a late confirmation is still valid.
+//! to the next member. The resent notice has the same offsets, so a late confirmation of the first notice still counts.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -56,8 +56,9 @@ pub struct Stats {
     pub unknown_acks: u64,
     /// The current number of unsettled messages in the group.
     pub messages_held: usize,
-    /// The current number of unsettled messages that the group must read again later, because a failed message blocks
-    /// their `key_partition`. The count may omit messages that an earlier coordinator postponed.
+    /// The current number of unsettled messages that the group has dropped from memory, and must read from the log
+    /// again. They wait behind a failed message with the same `key_partition`. The count may omit messages that an
+    /// earlier coordinator dropped.
     pub messages_postponed: u64,
     /// Bytes of the messages that the group holds in memory.
     pub message_bytes_held: usize,
@@ -66,7 +67,8 @@ pub struct Stats {
 /// One consumer group. The [crate documentation](crate) describes how to run a group.
 pub struct Group {
     pub(crate) options: Options,
-    /// The leader epoch of the vbucket with the group's records. It identifies this coordinator.
+    /// The leader epoch of the vbucket that stores the group's progress. The leader of that vbucket is the group's
+    /// coordinator, so each new coordinator has a higher epoch.
     pub(crate) epoch: Epoch,
     pub(crate) members: Members,
     pub(crate) messages: Pool<Message>,
@@ -77,7 +79,8 @@ pub struct Group {
     /// Gaps (lost messages) that no member has confirmed.
     pub(crate) gaps: Gaps,
     pub(crate) records: Records,
-    /// When to postpone the messages of a blocked `key_partition`.
+    /// Decides when the group drops messages from memory that wait behind a failed message of the same `key_partition`.
+    /// The group reads them from the log again later.
     pub(crate) policy: Policy,
     /// Set after a change of the coordinator, while the group waits for its previous members to rejoin.
     pub(crate) take_over: Option<TakeOver>,
@@ -115,12 +118,15 @@ impl Schedule {
 }
 
 impl Group {
-    /// Creates a group without members. The group's records are in one vbucket, and the leader of that vbucket is the
-    /// coordinator. `epoch` is the leader epoch of that vbucket.
+    /// Creates a group without members. The group stores its progress as records in one vbucket, and the leader of that
+    /// vbucket is the coordinator. `epoch` is the leader epoch of that vbucket.
     ///
     /// Next, call [`Group::handle_cursor`] with the start position of each vbucket, and store the records that the
-    /// first [`Group::flush`] requests. Confirm the first member's join only when [`Group::is_stored`] returns true.
-    /// Otherwise a failover could start the group at a later position.
+    /// first [`Group::flush`] requests.
+    ///
+    /// Confirm the first member's join only when [`Group::is_stored`] returns true. Before that, a failover loses the
+    /// start positions. The next coordinator would choose new ones, and could skip messages that were pushed after the
+    /// join.
     #[must_use]
     pub fn new(epoch: Epoch, options: Options) -> Self {
         Self {

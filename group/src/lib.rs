@@ -1,24 +1,24 @@
 //! One consumer group, as its coordinator runs it. The group hands each message to one member. When that member does
-//! not settle the message, the group hands it to another one.
+//! not acknowledge the message, the group delivers it again.
 //!
 //! The coordinator feeds a [`Group`] with the messages of an ordinary subscription, and with the calls of the members.
 //! These inputs only change the state. After each batch of inputs, the coordinator calls [`Group::flush`]. This call
 //! puts the resulting assignments, dead letters, gap reports and records into the [`Outbox`]. A *record* stores the
 //! group's progress, like an offset commit in Kafka.
 //!
-//! **Invariant:** no stored record skips an unsettled message. The order *settle, store, forget* guarantees it:
+//! **Invariant:** no stored record skips a message that still needs delivery. Three steps, in this order, guarantee it:
 //!
-//! 1. A message leaves the group only when a member acknowledges it, its dead letter is committed, or it is lost and
-//!    counted in a gap.
-//! 2. A record ([`Progress`]) lists the messages that are still in the group. So it can lag behind the settlements, but
-//!    never run ahead of them.
-//! 3. [`Group::stored_floor`] moves when the record is committed. Members remember their latest settlements, and repeat
-//!    them to a new coordinator.
+//! 1. A message is *settled* when a member acknowledges it, or its dead letter is committed. It is also settled when it
+//!    expires, or is lost and counted in a gap.
+//! 2. The group stores a record ([`Progress`]), which lists the unsettled messages. A record can be outdated and still
+//!    list a settled message, but it never shows an unsettled message as settled.
+//! 3. [`Group::stored_floor`] advances only when the record is committed. A failover can come earlier, so members
+//!    remember their latest settlements, and repeat them to a new coordinator.
 //!
-//! **Failover.** The next coordinator continues from the last committed records ([`Group::take_over`]). Living members
-//! report the messages that they hold, and keep them. The group delivers a message twice when its holder died, when its
-//! holder reported after [`REJOIN_MAX`], or when its settlement was not stored yet. At most [`STORE_INTERVAL`] and one
-//! commit pass between a settlement and its record.
+//! **Failover.** The next coordinator continues from the last committed records ([`Group::take_over`]). Members rejoin,
+//! report the messages that they hold, and keep them. The group redelivers a message if its member died, or rejoined
+//! later than [`REJOIN_MAX`]. It can also redeliver a message whose settlement was not stored yet. At most
+//! [`STORE_INTERVAL`] and one commit pass between a settlement and its record.
 
 #![deny(missing_docs)]
 

@@ -1,18 +1,18 @@
 //! The members of a group, their credit, and the choice of the member that gets a message.
 //!
-//! **Turns.** This is stride scheduling (Waldspurger and Weihl, 1995). Each member has a counter, its *pass*. A
+//! **Round robin** uses stride scheduling (Waldspurger and Weihl, 1995). Each member has a counter, its *pass*. A
 //! delivery raises the pass by an amount that is inversely proportional to the member's weight. The member with the
 //! lowest pass is next, so shares are exact to one message. A member that returns after a pause does not make up for
 //! its missed turns.
 //!
-//! Under load, the member with the highest weight can run out of credit. If the others took its turns, a canary with 5%
-//! of the total weight would get far more than 5% of the messages. So members with lower weights wait for it. That
-//! member may hang, so the wait is limited to twice the length of its previous stall.
+//! When the member with the highest weight runs out of credit, members with lower weights wait instead of taking its
+//! turns. Otherwise, under load, a canary with 5% of the total weight would get far more than 5% of the messages. The
+//! wait has a limit, in case the awaited member hangs: twice as long as its previous stall.
 //!
-//! **Owners.** This is weighted rendezvous hashing. Each member has a score for each key_partition, and the member with
-//! the highest score owns it. The score depends only on the key_partition's token, the member's id and its weight. So
-//! the next coordinator chooses the same owner. A key_partition moves only when its owner leaves or falls silent, or
-//! another member outranks the owner.
+//! **Key affinity** uses weighted rendezvous hashing. Each member has a score for each key_partition, and the member
+//! with the highest score owns it. The score depends only on the key_partition's token, the member's id and its weight.
+//! So the next coordinator chooses the same owner. A key_partition moves only when its owner leaves or seems to hang,
+//! or another member gets a higher score.
 //!
 //! **Silent members.** A member that misses an ack deadline is *silent* until it settles a message or extends a
 //! deadline. While other members are active, a silent member receives nothing. So a member that hangs cannot collect
@@ -89,8 +89,10 @@ pub(crate) struct Member {
     /// Those key_partitions of this member that have a message to deliver.
     pub(crate) ready: List<Partition>,
     presence: Presence,
-    /// The virtual time of this member's next turn. The member with the lowest pass receives the next message. The
-    /// scheduler raises a pass to at least [`Members::pass`], so that a member gets no burst of messages after a pause.
+    /// The virtual time of this member's next turn. The member with the lowest pass receives the next message.
+    ///
+    /// A value below [`Members::pass`] counts as equal to it. Otherwise a member that has paused would have by far the
+    /// lowest pass, and would get all messages for a while.
     pass: u128,
     /// The group's delivery count ([`Members::served`]) at the latest delivery to this member. It breaks ties: of
     /// members with equal `pass`, the one that has waited longest is next.

@@ -21,8 +21,8 @@ pub enum DeadReason {
 /// depend on it.
 #[derive(Clone, Copy)]
 pub(crate) enum State {
-    /// This coordinator has not read the message from the log yet. Either the stored progress lists the message, or a
-    /// member claims to hold it.
+    /// This coordinator has not read the message from the log yet. It knows of the message from the group's stored
+    /// progress, or from a member that received it before a failover.
     Unread,
     /// The message waits for a member.
     Queued,
@@ -51,8 +51,8 @@ pub(crate) struct Message {
     /// The member that held the message in its latest failed delivery. An ack from this member after that failure
     /// counts towards the statistic `late_acks`.
     pub(crate) last_holder: Option<MemberId>,
-    /// Why the message becomes a dead letter. `None` if it does not. The coordinator may still have to read the message
-    /// from the log before it can push the dead letter.
+    /// Why the group has made this message a dead letter. `None` for all other messages. The reason can be set while
+    /// `body` is still `None`; the coordinator then reads the message from the log before it pushes the dead letter.
     pub(crate) dead: Option<DeadReason>,
     /// The entry of the message's `key_partition` in `Partitions`. Used only in the mode `key_affinity`. `None` until
     /// the coordinator knows which key_partition the message has.

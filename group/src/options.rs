@@ -1,8 +1,8 @@
 //! The options of a consumer group, and its name.
 //!
-//! All members of a group must have the same options. The coordinator compares and stores the options as pairs of name
-//! and text. The command line uses the same names and texts. The patterns and key_partitions are bytes, so they are
-//! separate from these pairs.
+//! All members of a group must have the same options. The coordinator compares and stores each option as a pair of
+//! strings, such as `("mode", "exclusive")`. The command line uses the same names and values. Patterns and
+//! key_partitions are bytes, not strings, so they have their own lists.
 
 use std::fmt;
 use std::time::Duration;

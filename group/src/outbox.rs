@@ -63,8 +63,8 @@ pub struct DeadLetter {
 pub struct Gap {
     /// The first lost offset.
     pub from: Offset,
-    /// The offset after the last lost message. The range `from..to` can also include messages that were not lost,
-    /// because members received them.
+    /// The offset after the last lost message. Not every message in `from..to` need be lost: members may have received
+    /// some of them.
     pub to: Offset,
     /// The number of lost offsets, including those of messages that do not match the group's patterns. A value of
     /// [`COUNTED_GAP_MAX`](broky_proto::limits::COUNTED_GAP_MAX) or more means that the number is unknown.

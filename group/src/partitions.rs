@@ -1,18 +1,21 @@
-//! The `key_partition`s (below: partitions) with unsettled messages, for the mode `key_affinity`.
+//! Keeps the messages of each `key_partition` in order, for consumer groups in the mode `key_affinity`. In this module,
+//! a `Partition` is one key_partition with unsettled messages, comparable to a record key in Kafka.
 //!
-//! Each partition has one owner: the member that receives its messages, in order. The owner may hold several messages
-//! at a time. A partition gets a new owner only while no member holds a message of it.
+//! Each key_partition has one owner: the member that receives its messages. The owner may hold several messages at a
+//! time. The owner changes only while it holds no message of the key_partition.
 //!
-//! A member that is stuck at one message cannot settle the later messages of that partition. If they used all its
-//! credit, its other partitions would stop too. So one partition gets only a part of the credit ([`CREDIT_PARTS`]).
+//! A member's credit limits how many messages it receives. One key_partition gets only a part of that credit
+//! ([`CREDIT_PARTS`]). Otherwise, the messages behind one stuck message could use all the credit, and stop the member's
+//! other key_partitions too.
 //!
-//! When a delivery fails, the group redelivers that message first, and holds back the new messages of the partition
-//! until that message is settled. While a message waits for a delay or for its dead letter, the whole partition waits.
+//! When a delivery fails, the group redelivers that message first. New messages of its key_partition wait until the
+//! failed message is settled. While a redelivery is delayed, or a dead letter is not yet committed, the group delivers
+//! nothing of that key_partition.
 //!
-//! The group keeps only the first messages that wait behind a failed one. It reads the others again later
-//! ([`crate::postponed`]), so that a blocked partition cannot use up the group's memory.
+//! The group keeps only the first messages that wait behind a failed one, so that they cannot use up its memory. It
+//! rereads the others from the log later ([`crate::postponed`]).
 //!
-//! Two partitions with the same token (hash) count as one. They keep their order, but also wait for each other.
+//! Two key_partitions with the same token (hash) count as one. Each keeps its order, but a failure in one blocks both.
 
 use std::time::Duration;
 
@@ -42,9 +45,9 @@ pub(crate) struct Partition {
     unsettled: usize,
     /// The number of messages with this key_partition that the member `owner` has received and still holds.
     outstanding: usize,
-    /// The maximum for `outstanding`: at this limit, new messages of the key_partition wait. Each delivery sets the
-    /// limit to an eighth of the messages that the owner can hold. The limit can fall only when the owner holds no
-    /// other message of this key_partition.
+    /// The limit for `outstanding`, at which new messages of the key_partition wait. Each delivery recomputes the limit
+    /// as an eighth of the messages that the owner can hold. If the owner already holds messages of this key_partition,
+    /// a delivery can raise the limit, but not lower it.
     outstanding_max: usize,
     /// The number of unsettled messages that a member gave back for redelivery, or did not settle in time. Until these
     /// messages are settled, new messages of the key_partition wait.
@@ -65,8 +68,9 @@ impl Partition {
     }
 
     fn next(&self) -> Option<Key<Message>> {
-        // Redeliveries get twice the limit. The member may be at the normal limit with messages that follow the failed
-        // one. If it processes in order, it cannot settle any of them until it gets the failed message again.
+        // Double the limit for redeliveries, to avoid a deadlock. Messages that follow the failed one may already fill
+        // the normal limit. A member that processes in order cannot settle these messages until it receives the failed
+        // one again.
         let (next, outstanding_max) = match self.retries {
             0 => (self.queue.first(), self.outstanding_max),
             _ => (self.queue.first_again(), 2 * self.outstanding_max),
@@ -190,8 +194,9 @@ impl Partitions {
         });
     }
 
-    /// Reassigns the key_partitions of a member that leaves, seems to hang, or rejoins, perhaps with another weight. A
-    /// key_partition cannot move while the member still holds one of its messages.
+    /// Chooses the owner again for the key_partitions of `member`. The group calls this when the member leaves or seems
+    /// to hang. It also calls this when the member rejoins, because the member's weight may have changed. A
+    /// key_partition cannot move while the member holds one of its messages.
     pub(crate) fn handle_left(&mut self, member: Key<Member>, members: &mut Members) {
         self.move_free(members, |partition, _| partition.owner == Some(member));
     }
@@ -213,10 +218,11 @@ impl Partitions {
         moving.into_iter().for_each(|key| self.place(key, members, true));
     }
 
-    /// Updates the owner's `ready` list: the key_partition belongs in that list only while it has a message to deliver.
+    /// Adds a key_partition to its owner's `ready` list if it has a message to deliver. Otherwise removes it from that
+    /// list.
     ///
-    /// When a key_partition enters a list while no member holds its messages, the group chooses its owner again. With
-    /// `is_free`, a key_partition that is already listed leaves the list first, so that it can also get a new owner.
+    /// Before adding the key_partition, chooses its owner again, unless a member holds one of its messages. A
+    /// key_partition that is already in the list keeps its owner and position, unless `is_free` is true.
     fn place(&mut self, key: Key<Partition>, members: &mut Members, is_free: bool) {
         let has_next = self.all[key].next().is_some();
         if is_free || !has_next {

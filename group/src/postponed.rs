@@ -1,9 +1,9 @@
-//! Postponed `key_partition`s: the group does not keep their new messages, because a failed message blocks them.
+//! Lets a group drop waiting messages from memory, and reread them from the log later. Such messages are *postponed*.
 //!
-//! In the mode `key_affinity`, new messages of a key_partition wait behind a failed one. If the group kept all of them,
-//! one blocked key_partition could fill the group, and the coordinator would stop reading for all others. So when a
-//! key_partition stays blocked, the group keeps only its first messages, and the offset of the next one. When the
-//! failed message is settled, the coordinator reads the vbucket again from that offset.
+//! In the mode `key_affinity`, new messages of a key_partition wait behind a message whose delivery failed. If the
+//! group kept all of them, they could fill its memory, and the coordinator would stop reading for all key_partitions.
+//! So when a key_partition stays blocked, the group keeps only its first messages, and the offset of the next one. When
+//! the failed message is settled, the coordinator reads the vbucket again from that offset.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,7 +15,8 @@ use crate::group::{Group, MESSAGE_BYTES_HELD_MAX, MESSAGES_HELD_MAX};
 use crate::options::Mode;
 use crate::outbox::Outbox;
 
-/// While the group is at least half full, it keeps at most this many messages of each blocked key_partition.
+/// How many messages of a blocked key_partition the group keeps in memory when it is crowded. The group is crowded when
+/// it has reached half of its message limit or byte limit.
 const WAITING_MAX_CROWDED: usize = 64;
 /// While the group has no room for more messages, it looks for messages to postpone at this interval.
 const SHED_PERIOD: Duration = Duration::from_millis(100);
@@ -92,9 +93,9 @@ impl Postponed {
         let free: Vec<_> = self.blocked.extract_if(.., |token, _| is_free(*token)).collect();
         let messages = free.iter().map(|(_, blocked)| blocked.messages).sum();
         let first = free.iter().map(|(_, blocked)| blocked.from).min();
-        // Other key_partitions may be in the middle of their own reread, which has reached `next`. The read position is
-        // about to move back. Let these key_partitions continue at `next` at the earliest, so that the group takes no
-        // message twice.
+        // The caller is about to rewind the vbucket. Key_partitions that were unblocked earlier have already got back
+        // their messages below `next`. Raise their start offsets to `next`, so that the rewind does not deliver these
+        // messages twice.
         self.returning.values_mut().for_each(|from| *from = next.max(*from));
         self.returning.extend(free.into_iter().map(|(token, blocked)| (token, blocked.from)));
         first.map(|first| (first, messages))

@@ -9,9 +9,11 @@ use crate::options::Mode;
 use crate::outbox::Gap;
 use crate::vbucket::Known;
 
-/// When the read position advances only over messages that do not match, the group stores it once per this many
-/// offsets. The group stores its position as a message in the log, and that message advances the read position again.
-/// So storing every advance would loop forever.
+/// While the group reads only messages that do not match its patterns, it stores its read position once per this many
+/// offsets.
+///
+/// Storing every advance would loop forever. Each stored position is itself a message in the log, and skipping that
+/// message advances the position again.
 const CURSOR_STEP: u64 = 4_096;
 /// A message that matches the group's patterns.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -50,9 +52,11 @@ impl Group {
         let vbucket = self.vbuckets.at(id);
         vbucket.forget(offset);
         vbucket.push(offset, key);
-        // Decide whether the message counts as a redelivery. Normally it does if a member has received this offset or a
-        // later one. Postponed messages are the exception, because the group skipped them on purpose. They count only
-        // below `claimed`, where an earlier coordinator may have delivered them.
+        // Treat the message as a redelivery if a member may have received it before. That is possible if the group has
+        // delivered this offset or a later one.
+        //
+        // A postponed message is an exception: the group skipped it on purpose, so later deliveries prove nothing. Such
+        // a message is a redelivery only below `claimed`, where an earlier coordinator may have delivered it.
         let was_passed = vbucket.was_passed(offset) && (!is_returning || offset < vbucket.claimed);
         self.stats.message_bytes_held += body.len();
         let message = &mut self.messages[key];
@@ -81,8 +85,8 @@ impl Group {
         }
     }
 
-    /// Takes a cursor of the subscription: the coordinator has read the vbucket up to `offset`. In a new group, the
-    /// first cursor also sets the start position in its vbucket.
+    /// Handles a cursor from the group's subscription: advances the vbucket's read position to `offset`, the next
+    /// offset to read. In a new group, the first cursor also sets the start position in its vbucket.
     pub fn handle_cursor(&mut self, id: VBucketId, lineage: Lineage, offset: Offset) {
         self.skip_to(id, offset);
         let vbucket = self.vbuckets.at(id);
@@ -98,9 +102,9 @@ impl Group {
     fn skip_to(&mut self, id: VBucketId, end: Offset) {
         while let Some((offset, message)) = self.vbuckets.at(id).pop_expected(end) {
             let Some(key) = message else {
-                // A member settled this message before this coordinator read it. Progress records cover only offsets
-                // that the group has read, so the stored record may lack this settlement. Store a new record, now that
-                // the read position passes the message.
+                // A member settled this message before this coordinator read it. Store the progress again, because the
+                // last record may lack this settlement. A record covers only the offsets that the group had read at the
+                // time.
                 self.mark_dirty(id);
                 continue;
             };
@@ -112,8 +116,8 @@ impl Group {
         let vbucket = self.vbuckets.at(id);
         let was_returning = vbucket.postponed.has_returning();
         vbucket.move_to(end);
-        // The coordinator has reread all postponed messages. Store the progress now: there may be no further
-        // acknowledgement that would store it.
+        // If this step finished rereading the postponed messages, store the progress, so that it no longer lists them
+        // as postponed. The next ack would also store the progress, but there may be no further ack.
         if was_returning && !vbucket.postponed.has_returning() {
             self.mark_dirty(id);
         }

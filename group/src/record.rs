@@ -21,7 +21,7 @@ pub const UNSETTLED_MAX: u64 = 1 << 20;
 /// The position of a group in one vbucket.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Progress {
-    /// The lineage of the vbucket.
+    /// The vbucket's lineage: a number that identifies the unbroken log history to which this record's offsets refer.
     pub lineage: Lineage,
     /// Below this offset, each message is settled unless `unsettled` or `postponed` contains it. No message at or after
     /// this offset is settled.
@@ -49,7 +49,7 @@ pub struct UnsettledRun {
     pub attempts: u32,
 }
 
-/// The options of a group, and its members. After a failover, the next coordinator waits for these members.
+/// The options of a group, and its members. After a failover, the next coordinator waits for these members to rejoin.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Roster {
     /// The group's options.

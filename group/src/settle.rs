@@ -18,8 +18,8 @@ use crate::vbucket::Known;
 pub struct Session {
     /// The member that sends the settlement.
     pub member: MemberId,
-    /// The epoch of the coordinator that the member joined ([`Group::epoch`]). The group ignores a delayed settlement
-    /// for an earlier coordinator.
+    /// The epoch of the coordinator that the member joined ([`Group::epoch`]). The group ignores an ack or nack with
+    /// another epoch, such as one that the member sent before a failover.
     pub epoch: Epoch,
 }
 
@@ -130,8 +130,9 @@ impl Group {
             Known::Unsettled(key) => key,
             Known::Settled => {
                 self.stats.duplicate_acks += 1;
-                // Even a duplicate ack marks the member as active again. A member that missed the deadline has lost its
-                // messages to other members, so it may have only duplicate acks to send.
+                // Even a duplicate ack shows that the member does not hang, so mark the member as active. After a
+                // missed ack deadline, other members may have settled all its messages. Duplicate acks are then its
+                // only sign of life.
                 self.hear(member);
                 return None;
             }

@@ -46,8 +46,8 @@ pub(crate) struct VBucket {
     pub(crate) lineage: Lineage,
     /// The read position: the next offset that this coordinator reads.
     pub(crate) next: Offset,
-    /// This coordinator or an earlier one has already read the log up to this offset. Each message below the offset is
-    /// settled, unless `expected` or `postponed` contains it.
+    /// The offset at which a reread ends, exclusive. The group had read this far before the last failover or rewind.
+    /// Each message below this offset is settled, unless `read`, `expected` or `postponed` lists it as unsettled.
     pub(crate) recorded: Offset,
     /// The offset after the last message that a member has received, as far as this coordinator knows.
     pub(crate) delivered: Offset,
@@ -161,11 +161,10 @@ impl VBucket {
         Some(messages)
     }
 
-    /// Whether this message was postponed, and the group must now take it because its key_partition is no longer
-    /// blocked.
+    /// Whether this message was postponed, and is now due because no failed message blocks its key_partition any more.
     ///
-    /// On a reread, the coordinator normally skips messages that the group does not have in memory, because they count
-    /// as settled. Postponed messages are not in memory either, so this check tells the two apart.
+    /// During a reread, a message that is not in the group's memory normally counts as settled, and is skipped. A
+    /// postponed message is not in memory either. This check keeps the group from skipping it.
     pub(crate) fn is_returning(&self, token: Token, offset: Offset) -> bool {
         self.postponed.is_returning(token, offset) && !self.expected.contains_key(&offset)
     }
@@ -190,9 +189,10 @@ impl VBucket {
         self.expected.insert(offset, Some(key));
     }
 
-    /// Discards the state that the group recorded for an offset before reading it (`expected`). Call this once the
-    /// group has read the message. Also call this after dropping a message for a later read, so that the message does
-    /// not count as settled.
+    /// Removes the entry for `offset` from `expected`. Call this after reading the message from the log.
+    ///
+    /// Also call this after postponing a message that was in memory. The group frees such a message with `settle`,
+    /// which can mark it as settled in `expected`. The reread would then skip the message.
     pub(crate) fn forget(&mut self, offset: Offset) {
         self.expected.remove(&offset);
     }
@@ -244,8 +244,9 @@ impl VBucket {
 
     /// Creates the progress record to store for this vbucket.
     ///
-    /// The record covers the offsets that the group has read, except for the undelivered tail. That tail begins with
-    /// the first waiting message after the last delivered one. The next coordinator reads the tail as new messages.
+    /// The record ends before any trailing messages that the group has read but never delivered. For example, if the
+    /// group has read offsets 0 to 9 and delivered 0 to 5, the record's `end` is 6. After a failover, the next
+    /// coordinator reads 6 to 9 as new messages.
     pub(crate) fn progress(&self, messages: &Pool<Message>, gap: Option<Gap>) -> Progress {
         let mut end = self.next.max(self.recorded);
         let mut unsettled = Vec::<UnsettledRun>::new();

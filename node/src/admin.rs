@@ -86,7 +86,8 @@ impl Backend for Admin {
         }
     }
 
-    /// Accepts any IP address, `localhost`, this machine's name, and the advertised name.
+    /// Whether the value of a `Host` header names this node. True for any IP address, `localhost`, this machine's name,
+    /// and the advertised name.
     fn is_own_host(&self, host: &str) -> bool {
         let (host, _) = split(host);
         let bare = host.trim_start_matches('[').trim_end_matches(']');

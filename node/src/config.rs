@@ -58,17 +58,19 @@ pub struct NodeConfig {
     /// The node's zone: a failure domain, such as a rack. The cluster spreads the replicas of a vbucket over as many
     /// zones as possible. Default: an empty name.
     pub zone: String,
-    /// The directory of the control log, which holds the decisions about the cluster. Default: `None`, which keeps the
-    /// log in memory. With the log in memory, a cluster that loses a majority of its nodes at once makes no decisions
-    /// until all dead nodes have restarted.
+    /// The directory of the control log: the raft log with the cluster's metadata. Default: `None`, which keeps the log
+    /// in memory.
+    ///
+    /// A log in memory is lost when its node dies. If a majority of the nodes then dies at once, the metadata cannot
+    /// change until all dead nodes have restarted.
     pub data_dir: Option<PathBuf>,
     /// How long a node must be dead before the cluster rebuilds its replicas on other nodes. Default: 5 minutes. With a
     /// longer time, the vbuckets of a dead node lack a replica for longer. With a shorter time, a mere restart may move
     /// much data.
     pub dead_after: Duration,
-    /// The number of worker threads of every node, in a cluster that this node founds. Each worker has a shard. A node
-    /// that joins a cluster has as many workers as the other nodes. Default: one less than there are cores, at most 64,
-    /// and only as many as the memory allows.
+    /// The number of worker threads per node. Each worker has one shard. Applies only when this node founds the
+    /// cluster; a joining node adopts the cluster's number. Default: the number of cores minus one, at most 64, and
+    /// only as many as the memory allows.
     pub workers: Option<NonZeroU16>,
     /// The node deletes a consumer group after this time without members. Default: 7 days. With a shorter time, a group
     /// can lose its position while its consumers are stopped.

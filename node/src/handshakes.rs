@@ -1,9 +1,10 @@
-//! Limits how many TLS handshakes of clients are open at the same time.
+//! Limits how many TLS handshakes of clients are in progress at the same time. This bounds memory: a handshake takes
+//! about 10 KiB, and thousands of clients can leave theirs unfinished.
 //!
-//! An open handshake takes about 10 KiB, and thousands of clients can abandon their handshakes. At the limit, the node
-//! does not read from new connections yet, and slow handshakes time out early. Closing the oldest handshake at once
-//! would be simpler. But when many clients reconnect together, each new client would then abort the handshake of an
-//! earlier client.
+//! At the limit, new connections wait, and the node aborts slow handshakes to make room.
+//!
+//! Aborting the oldest handshake for each new connection would be simpler. But when many clients reconnect together,
+//! they would abort one another's handshakes before these can finish.
 
 use std::time::Duration;
 

@@ -1,9 +1,9 @@
-//! The shell of a broky node: threads, sockets, the clock, gRPC, admin HTTP and metrics around the pure shards.
+//! The I/O layer of a broky node: threads, sockets, the clock, gRPC, admin HTTP and metrics. The crates `ring` and
+//! `shard` make the decisions, and do no I/O. This crate moves bytes and calls those crates.
 //!
-//! There is one worker thread for each core but one. Each worker owns a shard and serves its share of the client
-//! connections, without a lock. On the last core, the control thread takes part in the cluster's control plane, accepts
-//! connections and serves the admin HTTP. The crates `ring` and `shard` make the decisions. This crate moves bytes and
-//! calls those crates.
+//! By default, a node has one worker thread fewer than it has cores. Each worker owns a shard, which holds a subset of
+//! the vbuckets. A worker also serves its share of the client connections, without a lock. One further thread, the
+//! control thread, runs the control plane, accepts connections and serves the admin HTTP.
 
 #![deny(missing_docs)]
 

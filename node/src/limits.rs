@@ -50,8 +50,8 @@ impl MemoryLimit {
     }
 }
 
-/// The node subtracts this margin from `ulimit -v`, because that limit also applies to reserved but unused address
-/// space. A node on two cores has 300 MiB of such space.
+/// The margin that the node subtracts from `ulimit -v` to get its usable memory. That limit also counts address space
+/// that is reserved but never used. A node on two cores reserves 300 MiB in this way.
 const UNUSED_ADDRESS_BYTES: u64 = 350 << 20;
 /// How much memory a busy node uses at most in addition to `--memory`. Measured with a `--memory` of 512 MiB, 32
 /// publishers of 1 MiB messages, one fast subscriber and one stalled subscriber. With one publisher, the extra memory
@@ -65,13 +65,15 @@ const BUSY_BYTES: u64 = 150 << 20;
 const FULL_BYTES: u64 = 16 << 20;
 
 impl MemoryLimit {
-    /// Estimates the largest `--memory` with which a busy node stays below this limit. Subtracts 150 MiB for the node's
-    /// overhead. For a small limit that is too much, because a small node has less overhead. So the result is at least
-    /// a third of the limit.
+    /// Estimates the largest `--memory`, in bytes, with which a busy node stays below this limit.
+    ///
+    /// The estimate is the limit minus the node's overhead: 150 MiB, or more for limits above about 2 GiB. A small node
+    /// has less overhead, so the estimate is never below a third of the limit.
     #[must_use]
     pub fn most_for_messages(self) -> usize {
         let share = self.bytes.saturating_sub(BUSY_BYTES);
-        // Above 2 GiB, the overhead of a full log exceeds 150 MiB. This line is the inverse of `has_room_for`.
+        // The largest `--memory` that `has_room_for` accepts: solve `memory * 17 / 16 + FULL_BYTES = limit`. For limits
+        // above about 2 GiB, the result is smaller than `share`.
         let fitting = self.bytes.saturating_sub(FULL_BYTES) / 17 * 16;
         let share = share.min(fitting).max(self.bytes / 3);
         usize::try_from(share).unwrap_or(usize::MAX)

@@ -1,8 +1,8 @@
 //! A running node: starts its threads and stops them.
 //!
-//! The control thread starts first. It takes part in the cluster's control plane and answers operators. The shards
-//! start when the process is registered, because only then does it know its cluster and its member id. Then the node
-//! serves clients.
+//! The control thread starts first. It runs the control plane and the admin HTTP server. The worker threads start after
+//! a cluster has registered this process, because their shards need the cluster's id and the node's identity. Then the
+//! node serves clients.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, LazyLock, OnceLock};
@@ -30,8 +30,8 @@ use crate::report::Journal;
 use crate::topology::topology;
 use crate::worker::{self, FromWorker, Inbox, ToWorker, WorkerConfig};
 
-/// How long the node waits until every vbucket has a leader. After that it serves clients anyway, because in a large
-/// cluster some vbuckets may have to wait for other nodes.
+/// How long a starting node waits for every vbucket to get a leader. After that time, the node serves clients anyway,
+/// because some vbuckets may stay leaderless until more nodes have started.
 const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the remaining tasks of the control thread may take when the node stops.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(100);
@@ -94,7 +94,8 @@ impl Node {
             peer: advertised(config.advertise.as_deref(), peer_address, false),
             admin: advertised(config.advertise.as_deref(), admin_address, false),
         };
-        // This channel carries accepted connections. It needs no bound, because the peer port limits their number.
+        // This channel carries the data connections that other nodes open to this node. It needs no bound, because the
+        // peer listener already limits the number of open connections.
         let (data, data_connections) = mpsc::unbounded_channel();
         let audit = config.audit.as_deref().map(|path| Audit::begin(path, &config.name));
         let audit = audit.transpose().map_err(system("the audit"))?;
@@ -336,7 +337,7 @@ impl Shell {
         let inboxes = self.inboxes.get().map(Vec::as_slice).unwrap_or_default();
         match inboxes.get(usize::from(hello.shard)) {
             Some(inbox) => drop(inbox.send(ToWorker::Peer(connection))),
-            // The workers of this node have not started yet. The other node dials again.
+            // Close the connection, because this node's workers have not started yet. The other node will reconnect.
             None if inboxes.is_empty() => {}
             None => tracing::warn!(from = ?hello.from, shard = hello.shard, "a link to a shard that no node has"),
         }

@@ -1,8 +1,8 @@
 //! Ports for test nodes that are killed and started again at the same address.
 //!
-//! These ports lie below the range from which the system takes ports for outgoing connections. While a test node is
-//! dead, the system could give a port in that range to another process. It could even give it to a peer that dials the
-//! dead node, and the peer would then connect to itself. In both cases the dead node would seem to live.
+//! These ports lie below the kernel's ephemeral port range. While a test node is dead, the kernel could reassign its
+//! port if it were ephemeral. Another process could get the port. Or a peer that dials the dead node could get it as
+//! its source port, and connect to itself. In both cases, the dead node would seem alive.
 
 use std::io;
 use std::iter::Chain;

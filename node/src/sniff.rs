@@ -27,7 +27,8 @@ const TLS_REQUIRED: &[u8] = b"\0\0\x1e\x07\0\0\0\0\0\0\0\0\0\0\0\0\x0cthis port 
 /// arrives after grpcio has sent its call. Without the pause, grpcio reconnects at once, a thousand times a second.
 const REFUSAL_DELAY: Duration = Duration::from_millis(100);
 
-/// The answer to an HTTP/1.1 client. `words` is the protocol of this port.
+/// The error response for an HTTP/1.1 client. `words` names the protocol of this port, for example "gRPC (HTTP/2 with
+/// TLS)".
 fn http1_answer(words: &str) -> String {
     let body = format!("This port speaks {words}. Metrics and status are on the admin port over HTTP.\n");
     let head = "HTTP/1.1 505 HTTP Version Not Supported\r\ncontent-type: text/plain\r\nconnection: close";
@@ -39,7 +40,7 @@ fn http1_answer(words: &str) -> String {
 pub(crate) enum Sniffed {
     /// The connection uses HTTP/2. Reading the stream returns the preface again, because the HTTP/2 server expects it.
     Http2(Replayed),
-    /// The connection uses another protocol. If that is HTTP/1, the client has got an answer.
+    /// The connection uses another protocol. If that is HTTP/1, the node has already sent an error response.
     Other,
     /// The client closed the connection before it sent a whole preface.
     Silent,
@@ -54,8 +55,8 @@ pub(crate) enum Sniffed {
 /// With `tls`, the client must begin with TLS.
 pub(crate) async fn sniff(socket: TcpStream, tls: Option<&NodeTls>, handshakes: &Handshakes) -> Sniffed {
     let Ok(has_begun_tls) = begins_with_tls(&socket).await else { return Sniffed::Silent };
-    // The boxes keep the state of a TLS handshake out of this future. So a connection that has sent nothing yet takes
-    // little memory.
+    // `Box::pin` allocates the large state of a TLS handshake only now that the client has sent data. Without it, that
+    // state would be part of this future, and every silent connection would occupy the memory.
     if tls.is_none() || !has_begun_tls {
         return Box::pin(begin(socket, tls, has_begun_tls)).await;
     }
@@ -107,7 +108,7 @@ async fn dismiss(stream: &mut Stream, answer: &[u8]) {
         while stream.read(&mut unread).await? > 0 {}
         io::Result::Ok(())
     };
-    // This fails when the client is gone, which does no harm.
+    // Ignore errors and the timeout, because the node closes this connection in any case.
     let _ = tokio::time::timeout(DISMISS_TIMEOUT, dismissed).await;
 }
 

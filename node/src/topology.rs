@@ -57,8 +57,8 @@ fn groups(map: &ClusterMap) -> Vec<u32> {
     let group = |(leader, copies): &(Option<NodeId>, Option<Vec<NodeId>>)| {
         let Some(copies) = copies else { return MOVING };
         let bytes: Vec<u8> = copies.iter().flat_map(|node| node.0.to_be_bytes()).collect();
-        // Derive the group number from a hash of the replicas' node ids, because this hash does not depend on the map
-        // version.
+        // The group number is a hash of the replicas' node ids. So a replica set keeps its number from one map to the
+        // next, and clients can keep using the same stream for it.
         let number = crc32fast::hash(&bytes);
         let is_few = sets.get(leader).is_none_or(|sets| sets.len() <= GROUPS_MAX);
         if is_few { number.max(1) } else { 1 + number % u32::try_from(GROUPS_MAX).unwrap_or(1) }

@@ -8,9 +8,10 @@ use anyhow::{Context as _, anyhow};
 use broky_command::connect::{tls, token};
 use broky_tls::{ClientTls, explain_certificate, is_without_tls};
 
-/// Timeout of a request. A drain or a similar change takes longest, because a majority of the nodes must agree to it.
+/// Timeout of a request. It must cover the slowest requests: cluster changes such as a drain, which wait for a raft
+/// commit.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum size of an answer. No node sends a larger answer.
+/// The command reads at most this many bytes of an answer (16 MiB), and ignores the rest.
 const ANSWER_BYTES_MAX: u64 = 16 << 20;
 const NO_ADMIN: &str = "this is not the admin port of a node";
 

@@ -1,9 +1,10 @@
-//! The commands of operators: they run a node, inspect and change a cluster, and make certificates and tokens.
+//! The commands for operators: they run a node, inspect and change a cluster, and make certificates and tokens.
 //!
-//! The error of a command has its exit code ([`broky_command::exit::Failure`]).
+//! When a command fails, its error carries the exit code ([`broky_command::exit::Failure`]).
 //!
-//! **Invariant:** no code here runs per message, so a build need not optimize this crate. No public function is generic
-//! or async, because the calling crate would compile and optimize such a function.
+//! **Invariant:** no code here runs per message, so a build can save time by not optimizing this crate. No public
+//! function is generic or async. Rust compiles such a function as part of the calling crate, which is optimized, so the
+//! saving would be lost.
 
 pub mod admin;
 pub mod cert;

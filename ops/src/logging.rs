@@ -1,7 +1,7 @@
-//! Starts the log of a node, with the filter from `--log` or `BROKY_LOG`.
+//! Sets up a node's logging, with the filter from `--log` or `BROKY_LOG`.
 //!
-//! A wrong filter does not stop the node. The node reports the mistake directly on stderr, because the filter could
-//! hide a log line.
+//! A wrong filter does not stop the node. The node prints its warning about the filter directly on stderr, because that
+//! same filter could suppress a logged warning.
 //!
 //! While a majority of the nodes is down, openraft logs the same errors many times a second. The node logs each of
 //! these errors only once a minute, so that the node's own lines can be found.
@@ -27,14 +27,14 @@ const LIBRARY: &str = "openraft";
 /// Each log statement in openraft's code writes at most one line in this time.
 const REPEATED_EVERY: Duration = Duration::from_secs(60);
 
-/// Starts the log. Uses the default filter if `filter` is `None` or invalid.
+/// Starts logging. Uses the default filter if `filter` is `None` or invalid.
 pub(crate) fn start(filter: Option<&str>) {
     let parsed = filter.map(parse).transpose();
     if let (Err(error), Some(filter)) = (&parsed, filter) {
         say!("broky: --log {filter:?} (BROKY_LOG) is no log filter: {error}; the default applies: {DEFAULT}");
     }
     let chosen = parsed.ok().flatten().unwrap_or_else(|| EnvFilter::new(DEFAULT));
-    // If the filter names openraft, the user wants all of its lines.
+    // If the filter names openraft, the user wants all of openraft's lines. So do not suppress repeated lines then.
     let wants_library = filter.is_some_and(|filter| filter.contains(LIBRARY));
     let lines = fmt::layer().with_writer(|| LogWriter).with_ansi(std::io::stderr().is_terminal());
     registry().with(lines.with_filter(chosen.and(Repeats::new(!wants_library)))).init();

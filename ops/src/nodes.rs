@@ -1,4 +1,4 @@
-//! `broky drain` moves all copies away from a node, and `broky forget` removes a node from the cluster.
+//! `broky drain` moves all replicas away from a node, and `broky forget` removes a node from the cluster.
 
 use std::time::{Duration, Instant};
 
@@ -19,7 +19,7 @@ const TELL_EVERY: Duration = Duration::from_secs(1);
 /// When the node at `--admin` does not answer for this long, the command ends with an error.
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(10);
 
-/// Requests that the cluster moves all copies away from a node, and waits until the node is empty.
+/// Requests that the cluster moves all replicas away from a node, and waits until the node is empty.
 pub fn drain(args: &DrainArgs) -> anyhow::Result<()> {
     let force = if args.force { "?force=true" } else { "" };
     let path = format!("/nodes/{}/drain{force}", encode(&args.node));

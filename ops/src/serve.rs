@@ -33,7 +33,7 @@ const NAME_BYTES_MAX: usize = 255;
 const FILES_RESERVED: u64 = 128;
 /// The node logs a warning when the limit of open files allows fewer client connections than this.
 const CLIENTS_FEW: u64 = 64;
-/// Upper limit for `--workers`. No machine has more cores.
+/// The highest allowed value of `--workers`.
 const WORKERS_MAX: u16 = 1024;
 /// How often a node logs a warning when other hosts can reach it without encryption and authentication.
 const INSECURE_REMINDER: Duration = Duration::from_secs(60);
@@ -52,7 +52,8 @@ pub fn run(args: &ServeArgs, tls: &TlsArgs) -> anyhow::Result<()> {
     let is_exposed = |(_, address): &(_, SocketAddr)| config.tls.is_none() && !address.ip().is_loopback();
     let exposed: Vec<_> = listeners(args).into_iter().filter(is_exposed).collect();
     let (name, memory) = (config.name.clone(), config.memory_bytes);
-    // Install the handlers before other processes can see the node and signal it.
+    // Install the signal handlers before the node opens its ports. A supervisor may send SIGTERM as soon as it sees the
+    // node. Without a handler, that would kill the process without a clean stop.
     let mut end = runtime.block_on(async { StopRequest::new(exposed) })?;
     if args.stop_with_stdin {
         stop_with_stdin(end.stdin_ended.clone())?;
@@ -112,8 +113,8 @@ fn code_of_end(end: &End) -> u8 {
 
 /// Reads the node's certificate. `None` without TLS.
 fn node_tls(args: &ServeArgs, given: &TlsArgs, name: &str) -> anyhow::Result<Option<Arc<NodeTls>>> {
-    // `--tls-ca`, `--tls-cert` and `--tls-key` each override one file in the `--tls` folder. Their environment
-    // variables do not: with `--tls`, `broky_args::read` drops them.
+    // The flags `--tls-ca`, `--tls-cert` and `--tls-key` each override one file in the `--tls` folder. The equivalent
+    // environment variables override nothing, because `broky_args::read` ignores them when `--tls` is set.
     let file = |given: &Option<PathBuf>, name: &str| {
         given.clone().or_else(|| args.tls.as_ref().map(|folder| folder.join(name)))
     };
@@ -263,10 +264,10 @@ fn warn_of_limits(memory: usize) {
 }
 
 /// Stops the node when stdin ends, so that the node does not outlive its parent process. The parent holds the other end
-/// of the stdin pipe, which closes even after `kill -9`.
+/// of the stdin pipe, which closes even when `kill -9` ends the parent.
 ///
-/// Linux's `PR_SET_PDEATHSIG` is no alternative. The parent would need unsafe code to set it for the child. If the node
-/// set it after starting, the parent could already be dead.
+/// Linux can also signal a process when its parent dies (`PR_SET_PDEATHSIG`), but the parent would need unsafe code to
+/// set that up. If the node set it up after starting, the parent could already be dead, and no signal would come.
 fn stop_with_stdin(ended: Arc<Notify>) -> io::Result<()> {
     let watch = move || {
         // Treat a read error like the end of stdin.

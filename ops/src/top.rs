@@ -23,7 +23,8 @@ const TIMEOUT: Duration = Duration::from_secs(4);
 const EVERY: Duration = Duration::from_secs(1);
 /// Columns and lines to assume when the size of the terminal is unknown.
 const SIZE: (usize, usize) = (80, 24);
-/// `ENTER` switches to the terminal's alternate screen, and `LEAVE` back. So the user's earlier output stays.
+/// `ENTER` switches to the terminal's alternate screen and hides the cursor. `LEAVE` undoes both, so the user sees the
+/// terminal's earlier content again.
 const ENTER: &str = "\x1b[?1049h\x1b[?25l";
 const LEAVE: &str = "\x1b[?25h\x1b[?1049l";
 /// Terminal codes. `HOME` moves to the first line. `CLEAR_LINE` clears the rest of a line and ends it. `CLEAR_REST`
@@ -129,7 +130,7 @@ impl Overview {
     /// Formats the overview. Rates come from the difference to the previous overview, `before`.
     fn show(&self, before: Option<&Self>, width: usize) -> String {
         let Cluster { is_current, leaderless, frozen, under_replicated, moving, misplaced, raft, .. } = &self.cluster;
-        // Writing to a string cannot fail.
+        // The results of `writeln!` are ignored below, because writing to a string cannot fail.
         let mut text = String::new();
         let leader = raft.leader.as_deref().unwrap_or("none");
         let _ = writeln!(text, "broky, as {} sees it; raft leader: {leader}", self.node);

@@ -1,8 +1,10 @@
-//! Forwarded pushes: the node that receives a request sends parts of it to the leaders of their vbuckets.
+//! Forwarded pushes: the node that receives a push request sends each message to the leader of the message's vbucket.
 //!
-//! The bytes of the messages are copied once, into a new request. The leader scans the new request again, because a
-//! node trusts another node no more than a client. Each message keeps its index in the original request. The sequence
-//! of a message is the first sequence of the original request plus this index.
+//! The node copies the messages for one leader into a new request, without encoding them again. The leader validates
+//! (*scans*) this request too, because a node trusts another node no more than a client.
+//!
+//! Each message carries its index in the client's request. The leader needs the index for deduplication: a message's
+//! sequence is the first sequence of the client's request plus the index.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message as _;
@@ -26,9 +28,11 @@ pub enum ForwardError {
     /// The request in the frame is rejected as a whole.
     #[error(transparent)]
     Refused(#[from] Refusal),
-    /// The frame's messages do not fit its lists of indices and epochs, or one of the messages is invalid. Each message
-    /// needs its index in the client's request, and the indices must ascend. The list of epochs must be empty or have
-    /// one entry per message.
+    /// A forwarded message is invalid, or the frame breaks one of these rules:
+    ///
+    /// - `indices` has one entry per message, in strictly ascending order. An entry is the message's index in the
+    ///   client's request.
+    /// - `epochs` is empty, or has one leader epoch per message.
     #[error("numbers that do not fit the messages")]
     Indices,
 }

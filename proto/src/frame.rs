@@ -55,11 +55,17 @@ pub fn encode(message: &impl prost::Message) -> Bytes {
     out.freeze()
 }
 
-/// Encodes the part of a gRPC message that precedes a payload of `len` bytes. The caller sends the payload directly
-/// after the result, so the payload is never copied. The result begins with the gRPC prefix.
+/// Encodes the header of a gRPC message that ends with a payload of `len` bytes. The caller sends the payload directly
+/// after the header, so the payload is never copied.
 ///
-/// The complete message is `outer { fields of meta, inner: payload }`, so a decoder sees the payload as one more field
-/// of `meta`. `outer` and `inner` must be one-byte protobuf tags of length-delimited fields.
+/// The header consists of:
+///
+/// 1. the gRPC prefix
+/// 2. the tag `outer` and a length, which start a nested message
+/// 3. the fields of `meta`, inside the nested message
+/// 4. the tag `inner` and `len`, which start the last field of the nested message: the payload
+///
+/// `outer` and `inner` must be one-byte protobuf tags of length-delimited fields.
 #[must_use]
 pub fn encode_head(outer: u8, meta: &impl prost::Message, inner: u8, len: usize) -> Bytes {
     let meta_len = meta.encoded_len();
@@ -76,10 +82,10 @@ pub fn encode_head(outer: u8, meta: &impl prost::Message, inner: u8, len: usize)
     out.freeze()
 }
 
-/// Merges messages into one that holds all elements of their repeated fields, in order. Concatenated protobuf messages
-/// decode as one merged message, so this function only joins their bytes.
+/// Merges several encoded messages into one. For example, two `Delivery` messages with the entries `[a, b]` and `[c]`
+/// become one with `[a, b, c]`. No decoding is necessary, because protobuf decoders read concatenated messages as one.
 ///
-/// Each item of `framed` is one message with its prefix.
+/// Each item of `framed` is one message with its gRPC prefix, and so is the result.
 #[must_use]
 pub fn join(framed: &[Bytes]) -> Bytes {
     let bodies = || framed.iter().map(|message| message.get(PREFIX_LEN..).unwrap_or_default());
@@ -103,7 +109,7 @@ const FILLER_TAG: [u8; 2] = [0xfa, 0x7f];
 pub fn fill_up(framed: Bytes, len: usize) -> Bytes {
     let missing = len.saturating_sub(framed.len());
     let Some(filler) = missing.checked_sub(FILLER_TAG.len() + 1) else { return framed };
-    // From 128 bytes on, the filler's length field needs a second byte.
+    // A filler of 128 bytes or more needs a two-byte length field. Shorten the filler by one byte to stay within `len`.
     let filler = if filler < 0x80 { filler } else { filler - 1 };
     let (before, last) = framed.split_at(last_message(&framed));
     let body = last.get(PREFIX_LEN..).unwrap_or_default();

@@ -70,8 +70,8 @@ number! {
     Sequence(u64)
 }
 number! {
-    /// Epoch of a producer. The producer raises it before resending messages that have no outcome yet, and when
-    /// switching to another node.
+    /// Epoch of a producer. When a leader has seen an epoch, it rejects delayed messages from the producer's older
+    /// epochs. The producer raises the epoch before it resends unacknowledged messages or switches to another node.
     ProducerEpoch(u32)
 }
 
@@ -86,8 +86,10 @@ pub struct Numbered {
     pub sequence: Sequence,
 }
 
-/// One process lifetime of one node. A replica belongs to a process, because a node loses all messages when it
-/// restarts. A node id alone only says where a replica should be.
+/// Identifies one process of a node, from its start to its exit.
+///
+/// Messages live only in memory, so a node loses its replicas when it restarts. Therefore a `Member` names the process
+/// that holds a replica, while a `NodeId` names the node that should hold it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct Member {
     /// The node.
@@ -162,7 +164,7 @@ impl VBucketCount {
         self.0
     }
 
-    /// The count as a length.
+    /// The count as a `usize`.
     #[must_use]
     pub fn len(self) -> usize {
         usize::from(self.0)

@@ -7,10 +7,11 @@ pub const MESSAGE_BYTES_MAX: usize = 1 << 20;
 pub const MESSAGE_BYTES_HARD_MAX: usize = BATCH_BYTES_MAX - 1024;
 /// Maximum size of one encoded `PushRequest`: 4 MiB.
 pub const BATCH_BYTES_MAX: usize = 4 << 20;
-/// Maximum size of one encoded `Delivery`: 2 MiB. Only a delivery with a single, larger message exceeds it. The limit
-/// exists because standard gRPC clients reject responses above 4 MiB by default.
+/// Maximum size of one encoded `Delivery`: 2 MiB. A larger message is sent alone, in a delivery that exceeds this
+/// limit. The value stays well below 4 MiB, the largest response that standard gRPC clients accept by default.
 pub const DELIVERY_BYTES_MAX: usize = 2 << 20;
-/// The most messages in one `PushRequest`. Without this limit, a batch could hold two million empty messages.
+/// The most messages in one `PushRequest`. The size limit alone is too weak: an empty message takes two bytes, so two
+/// million fit into 4 MiB.
 pub const BATCH_MESSAGES_MAX: usize = 65_536;
 /// Maximum size of one encoded `SubscribeRequest`: 4 MiB.
 pub const SUBSCRIBE_REQUEST_BYTES_MAX: usize = 4 << 20;

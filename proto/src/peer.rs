@@ -1,13 +1,13 @@
 //! The greeting between nodes: every connection between two nodes starts with a hello and its reply.
 //!
-//! A peer connection carries HTTP/2. Before the HTTP/2 preface, both sides identify themselves. The dialing node sends
-//! a [`Hello`] of [`HELLO_BYTES`] bytes, and the listener answers with a [`Reply`] of [`REPLY_BYTES`] bytes. So the
-//! listener detects nodes of another cluster, replaced processes and other programs before it parses anything complex.
-//! It also learns the [`Purpose`] of the connection without reading HTTP/2.
+//! The dialing node sends a [`Hello`] of [`HELLO_BYTES`] bytes, and the listener answers with a [`Reply`] of
+//! [`REPLY_BYTES`] bytes. Only then does the main protocol start, usually HTTP/2. So the listener learns the
+//! [`Purpose`] of the connection before it parses anything complex. It can also reject wrong peers early: other
+//! programs, nodes of another cluster, and the old process of a restarted node.
 //!
-//! Both messages have a fixed size. So neither side reads a byte too many, and an unknown peer cannot make the listener
-//! allocate memory. All numbers are big-endian. The last four bytes are the CRC-32 of the bytes before them. The
-//! checksum detects errors, not attacks.
+//! Both messages have a fixed size. So neither side consumes bytes of the protocol that follows, and an unknown peer
+//! cannot make the listener allocate memory. All numbers are big-endian. The last four bytes are the CRC-32 of the
+//! bytes before them. The checksum detects errors, not attacks.
 
 use thiserror::Error;
 
@@ -32,8 +32,8 @@ pub enum Purpose {
     Control,
     /// Replication, forwarded pushes and relayed deliveries. A shard's thread serves the connection.
     Data,
-    /// The dialing node cannot reach the process [`Hello::to`] directly. After the greeting, the listener relays all
-    /// bytes between the dialing node and that process.
+    /// The listener acts as a proxy, because the dialing node cannot reach the process [`Hello::to`] directly. After
+    /// the greeting, the listener forwards all bytes between the two.
     Detour,
     /// The connection carries the raft leader's one-byte heartbeats. They replace the gRPC heartbeats while the cluster
     /// is stable. The connection does not use HTTP/2.
@@ -75,7 +75,8 @@ pub enum Reply {
     Malformed,
     /// Too many connections to the listener have not sent their [`Hello`] yet. Dial again later.
     Busy,
-    /// The listener requires TLS. The settings of one of the two nodes are wrong.
+    /// The listener requires TLS, but the dialing node connected without it. The settings of one of the two nodes are
+    /// wrong.
     Encrypted,
 }
 
@@ -206,8 +207,8 @@ impl Purpose {
     }
 }
 
-/// Encodes `None` in [`Hello::from`] and [`Hello::to`]. No process has these values: node ids start at 1, and
-/// incarnations are log indices above 0.
+/// The placeholder that stands for `None` in an encoded [`Hello::from`] or [`Hello::to`]. No real process has these
+/// values, because node ids and incarnations are always above 0.
 const NOBODY: Member = Member { node: NodeId(0), incarnation: Incarnation(0) };
 
 const CHECKSUM_BYTES: usize = 4;

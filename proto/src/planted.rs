@@ -1,8 +1,9 @@
 //! Deliberate bugs. Tests switch them on (*plant* them), to prove that the simulator's rules and the history checker
 //! detect them.
 //!
-//! A pure crate asks [`Bug::is_planted`] at the place of the bug. Only the simulator plants bugs, one per process, with
-//! `sim --plant NAME`. The switch is a global variable, so that production functions need no extra parameter for it.
+//! Each bug is a branch in the broker's code that runs only if [`Bug::is_planted`] returns true. Only the simulator
+//! plants bugs, one per process, with `sim --plant NAME`. The switch is a global variable, so that production functions
+//! need no extra parameter for it.
 //!
 //! **Invariant:** a build without debug assertions contains no planted bug. There [`Bug::is_planted`] is the constant
 //! `false`, and the compiler removes the branch.
@@ -34,7 +35,7 @@ pub enum Bug {
     StaleMatches,
     /// Followers deliver messages that are not committed.
     ServePastHw,
-    /// A new lineage starts at offset 0.
+    /// A vbucket that lost all replicas starts again at offset 0, and so reuses offsets.
     ResetOffsetAfterLoss,
     /// After a leader change, a node that receives relayed messages does not tell the new leader where to continue.
     RelayWithoutPosition,
@@ -44,7 +45,7 @@ pub enum Bug {
     MoveHeldPartition,
 }
 
-/// This build has no debug assertions, so it contains no planted bug. Nothing was changed.
+/// The bug was not planted, because only builds with debug assertions contain the deliberate bugs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 #[error("a build without debug assertions contains no planted bugs")]
 pub struct NotInThisBuild;

@@ -1,8 +1,9 @@
-//! The frames of relayed deliveries. The *owner* of a vbucket is its leader. The *relay* is a node that has subscribers
-//! to the vbucket, but no in-sync copy of it.
+//! The frames of relayed deliveries. A node can have subscribers for a vbucket without holding an in-sync replica of
+//! it. The vbucket's leader then sends the messages to this node. Here the leader is called the *owner*, and the
+//! receiving node the *relay*.
 //!
-//! As in replication, a block is sent with the same bytes as in memory, behind a header ([`encode_relayed`]). The
-//! receiver validates each frame once, here.
+//! As in replication, the leader sends a header ([`encode_relayed`]) and then a block's bytes, unchanged. The receiver
+//! validates each frame once, in this module.
 
 use bytes::Bytes;
 use prost::Message as _;

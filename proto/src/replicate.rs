@@ -2,7 +2,8 @@
 //!
 //! The leader sends a block's bytes directly from memory, without a copy or a new encoding. So [`encode_block`] returns
 //! only the frame's header. The receiver validates each frame once, in this module: it checks list lengths, vbucket
-//! numbers and the checksum. The replica decides whether the messages fit its log.
+//! numbers and the checksum. This module does not check whether the offsets and epochs continue the follower's log. The
+//! follower does that when it appends the messages.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -11,8 +12,8 @@ use thiserror::Error;
 use crate::data_v1::{Replicated, ToFollower, ToLeader, to_follower, to_leader};
 use crate::id::{Epoch, Offset, ProducerId, Sequence, VBucketCount, VBucketId};
 
-/// The maximum length of a frame, in bytes. It must fit a block with the largest push request, plus the frame's header.
-/// It must also fit the blocks that a follower receives to catch up.
+/// The maximum length of a frame, in bytes. It must leave room for a header and the largest block. That is a block with
+/// the largest push request, or a block that helps a follower catch up.
 pub const FRAME_BYTES_MAX: usize = 16 << 20;
 
 /// Why a frame from a peer is rejected. Close the link: the peer is faulty, or it is not a node of this cluster.
@@ -44,7 +45,8 @@ pub struct ReplicatedRun {
     pub vbucket: VBucketId,
     /// The epoch of the leader that sends the messages.
     pub leader_epoch: Epoch,
-    /// The epoch in which the messages were stored.
+    /// The leader epoch in which the messages were first appended. It is below `leader_epoch` when a follower catches
+    /// up on messages from an earlier epoch.
     pub epoch: Epoch,
     /// Offset of the first message.
     pub first: Offset,

@@ -1,4 +1,5 @@
-//! Time in the pure crates: the caller passes it in, so that they need no clock.
+//! The time type for crates that must not read a clock, such as `shard`. Their callers pass the current time as an
+//! argument.
 
 use std::time::Duration;
 

@@ -1,17 +1,17 @@
-//! Deduplication: the messages of each producer that a vbucket already holds.
+//! Deduplication: remembers which messages of each producer a vbucket already holds.
 //!
 //! A producer numbers its messages and sends those of a vbucket in ascending order, over one stream at a time. When the
 //! stream breaks, the producer raises its producer epoch and resends all unanswered messages in order. So a message
 //! with a sequence above the last stored one is new. Any other message is a duplicate, or a delayed message that its
-//! producer has given up.
+//! producer no longer retries.
 //!
 //! After a message is rejected, later messages of its producer are rejected too, until the producer retries it
-//! ([`Row`]). Rejections are not replicated. A new leader does not need them, because the client or node that resends
-//! the messages knows which were rejected.
+//! ([`Row`]). Rejections are not replicated. After a failover, the sender keeps the order: the client or forwarding
+//! node knows which messages to resend first.
 //!
-//! A replica keeps the latest stored sequences of each producer as ranges, called *runs* ([`SequenceRun`]). For
-//! example, it keeps 1-3 and 6-9 if messages 4 and 5 went to other vbuckets. Each run has its first offset, so the
-//! replica can report the offset of a duplicate.
+//! Unlike in Kafka, a producer uses one sequence counter for all vbuckets. So a replica keeps the latest stored
+//! sequences of each producer as ranges, called *runs* ([`SequenceRun`]). For example, it keeps 1-3 and 6-9 if messages
+//! 4 and 5 went to other vbuckets. Each run has its first offset, so the replica can report the offset of a duplicate.
 //!
 //! Runs also protect messages when two processes use the same producer id by mistake. If the second process sends
 //! sequence 4 in the example, the replica knows that it never stored 4, and rejects the message. With only the last
@@ -50,9 +50,10 @@ pub enum Verdict {
     Duplicate(Option<Offset>),
     /// The message is certainly not stored. It follows a rejected message, or it has an old producer epoch.
     OutOfSequence,
-    /// The message is certainly not stored, and each retry gets this verdict too. A message with a higher sequence is
-    /// already stored, so storing this message would break the order. This happens when all replicas are lost, and the
-    /// new log gets a later message of the producer first.
+    /// The message is not stored, and no retry can succeed. A higher sequence of its producer is already stored, so
+    /// storing this message would break the order.
+    ///
+    /// For example, a vbucket loses all replicas, and its new log receives sequence 7 before the retry of sequence 5.
     TooLow,
     /// The replica cannot tell whether the message is stored. The message's sequence is below all remembered sequences,
     /// and the replica may have evicted earlier state of this producer.
@@ -170,10 +171,10 @@ impl Dedup {
         }
     }
 
-    /// Records that a retry arrived, although it is not appended, for example because it is a duplicate.
+    /// Records the retry of a message that the leader does not append, for example because it is a duplicate.
     ///
-    /// A rejected message blocks its producer's later messages until its retry arrives. After this call, `message` no
-    /// longer blocks them.
+    /// If the leader has rejected `message` before, it has been rejecting the producer's later messages too, to wait
+    /// for this retry. This call ends the wait for `message`.
     pub fn came_again(&mut self, message: Numbered) {
         if let Some(known) = self.producers.get_mut(message.producer) {
             known.row.pass(message.epoch, message.sequence);
@@ -183,7 +184,8 @@ impl Dedup {
     /// Records a message that this node rejected before it became the leader. Until the producer retries the message,
     /// this replica rejects the producer's later messages.
     ///
-    /// Unlike `refused`, this method also waits for the retry of a message that is already in the log.
+    /// This applies even if the log already holds the message, from an attempt at the previous leader. `refused`
+    /// ignores such a message.
     pub fn refused_before(&mut self, message: Numbered, log_end: Offset) {
         self.update(message.producer, log_end, |known| known.row.refuse(message.epoch, message.sequence));
     }
@@ -262,8 +264,8 @@ impl Dedup {
         is_known
     }
 
-    /// Applies `change` to the state of a producer. An unknown producer is added first, and `log_end` sets its place in
-    /// the eviction order.
+    /// Applies `change` to the state of a producer. An unknown producer is added first, and counts as last used at the
+    /// offset `log_end`.
     #[inline]
     fn update(&mut self, producer: ProducerId, log_end: Offset, change: impl FnOnce(&mut Producer)) {
         match self.producers.get_mut(producer) {
@@ -284,9 +286,11 @@ impl Dedup {
 impl Producer {
     #[inline(always)]
     fn note_run(&mut self, run: SequenceRun, committed: Offset) {
-        // Reading an element of `runs` usually misses the CPU cache. Two cheap tests often avoid that read:
-        // - If `may_continue` is false, sequences were skipped, so `run` cannot extend the newest element.
-        // - If `is_all_committed` is true, `drop_oldest` need not check the offsets of the elements.
+        // These two flags are an optimization. They often avoid reading an element of `runs`, which usually misses the
+        // CPU cache.
+        // - `may_continue` is false if `run` skips sequences. Then `run` cannot be merged with the newest element.
+        // - `is_all_committed` is true if the producer's previous message is committed. Then all elements are committed
+        //   too.
         let may_continue = run.first <= self.last.plus(1);
         let is_all_committed = self.used < committed;
         self.used = Offset(run.offset_end().0.saturating_sub(1));
@@ -302,8 +306,9 @@ impl Producer {
 
     /// Drops the oldest sequence ranges from `runs`, to make room for a new one.
     ///
-    /// A range is dropped only if the next range is committed. So even if a log truncation removes all uncommitted
-    /// messages, the replica still knows the last stored sequence, and recognises retries.
+    /// The newest fully committed range always stays: a range is dropped only if the next range is committed. A log
+    /// truncation can remove all uncommitted ranges. The replica then needs the committed range to know the last stored
+    /// sequence and to recognise retries.
     #[inline]
     fn drop_oldest(&mut self, is_committed: impl Fn(&SequenceRun) -> bool) {
         while self.runs.len() >= RUNS_MAX && self.runs.get(1).is_some_and(&is_committed) {
@@ -341,7 +346,7 @@ impl Producer {
             }
         }
         match self.runs.front() {
-            // The replica knows all stored sequences from `oldest` on, and this sequence is not among them.
+            // The sequence lies between two remembered ranges, such as 4 between 1-3 and 6-9. So it was never stored.
             Some(oldest) if sequence > oldest.first => Verdict::TooLow,
             _ if self.has_dropped => Verdict::Duplicate(None),
             _ if has_forgotten => Verdict::Forgotten,

@@ -1,10 +1,12 @@
-//! A follower's side of its vbucket: the leader it follows, and the point up to which both logs agree.
+//! A follower's state for one vbucket, and the types with which it aligns its log with the leader's log.
 //!
 //! A follower accepts messages only from the leader of the newest epoch it knows. These messages must start exactly
-//! where the follower's log ends (raft's consistency check). Before the first message, the leader compares the epochs
-//! of both logs, and the follower removes the messages that the leader lacks. The epochs decide where the follower's
-//! log is truncated. Its high watermark does not, because it may be stale. But the follower rejects a truncation below
-//! its high watermark.
+//! where the follower's log ends (raft's consistency check).
+//!
+//! Before the first message, the leader compares the epochs of both logs to find where they diverge. The follower
+//! truncates its log there, and is then *attached*. It does not simply truncate to its own high watermark: that value
+//! may be stale, so committed messages could be lost. As a safety check, the follower rejects a truncation below its
+//! high watermark.
 //!
 //! Sources: KIP-101 and KIP-279 (Kafka); the log matching property of raft.
 
@@ -65,7 +67,7 @@ impl Attachment {
 /// Why a follower cannot continue its log at the offset that the leader chose. Nothing changed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub enum AttachError {
-    /// This replica follows another epoch. Wait until both nodes have the newest map.
+    /// The follower and the leader disagree on the leader epoch. Wait until both nodes have the newest cluster map.
     #[error("epoch {asked} where {known} is followed")]
     OtherEpoch {
         /// The leader's epoch.
@@ -73,7 +75,8 @@ pub enum AttachError {
         /// The epoch that this replica follows. Zero when it follows none.
         known: Epoch,
     },
-    /// This replica has another lineage. Wait until both nodes have the newest map.
+    /// The follower and the leader disagree on the vbucket's lineage, which changes when all replicas are lost. Wait
+    /// until both nodes have the newest cluster map.
     #[error("lineage {asked} where {known} is held")]
     OtherLineage {
         /// The leader's lineage.
@@ -104,8 +107,8 @@ pub enum AttachError {
 /// Why a follower did not accept messages. Nothing changed; the leader must compare both logs again.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub enum AcceptError {
-    /// This replica does not follow the leader of the sender's epoch. Or that leader has not yet told it where its log
-    /// continues (`Replica::attach`).
+    /// Either this replica is not a follower in the sender's epoch, or it has not yet aligned its log with the sender's
+    /// (`Replica::attach`).
     #[error("epoch {asked} is not attached")]
     NotAttached {
         /// The sender's epoch.

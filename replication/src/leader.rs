@@ -60,11 +60,12 @@ pub struct Leader {
     isr: Isr,
     /// The ISR that the leader has proposed, until the control plane decides.
     proposed: Option<Vec<Member>>,
-    /// Followers that are about to join the ISR. Commits already wait for their acknowledgements. Otherwise, under
-    /// constant load, they might never reach the high watermark, which they must do to join.
+    /// Followers that are about to join the ISR. Commits already wait for their acknowledgements. A follower must reach
+    /// the high watermark to join, and under constant load the high watermark could otherwise always stay ahead.
     awaited: Vec<Member>,
     peers: Vec<Peer>,
-    /// The leader may assign only offsets below this one. The control plane has reserved them for the current lineage.
+    /// The end of the offsets that the control plane has reserved for this log, exclusive. If all replicas are lost,
+    /// the new log starts after the reserved offsets, so no offset is used twice.
     limit: Offset,
 }
 
@@ -105,7 +106,8 @@ impl Leader {
         self.isr.members.len() < self.isr.min
     }
 
-    /// Sets the end of the offsets that the control plane has reserved for this lineage. The log cannot grow beyond it.
+    /// Sets the end of the offsets that the control plane has reserved for the vbucket's log. The leader assigns only
+    /// offsets below `limit`.
     pub fn set_limit(&mut self, limit: Offset) {
         self.limit = limit;
     }
@@ -223,8 +225,10 @@ impl Leader {
     /// another proposal is pending.
     ///
     /// While the proposal is pending, commits wait for all members of the old and the new ISR. It stays pending until
-    /// [`Leader::handle_isr`] gets a newer ISR version. That holds even if the control plane rejects it, because a
-    /// resent copy may still be accepted.
+    /// [`Leader::handle_isr`] gets a newer ISR version.
+    ///
+    /// A rejection by the control plane does not end this wait. The proposal may have been sent twice, and the second
+    /// request can succeed until the ISR version changes.
     pub fn propose(&mut self, joins: &[Member], leaves: &[Member]) -> Option<Proposal> {
         if self.proposed.is_some() {
             return None;

@@ -1,15 +1,16 @@
-//! A map from the producers of one vbucket to their state.
+//! A map from the producers of one vbucket to their state, optimized for a single busy producer.
 //!
-//! With many key_partitions, consecutive messages go to different vbuckets. A lookup in a vbucket's hash map then
-//! misses the processor's cache twice. Most vbuckets have one busy producer. So the map stores one producer *inline*:
-//! in a field of [`ProducerMap`], outside the hash table.
+//! The map stores one producer *inline*: in a field of [`ProducerMap`], outside the hash table. Most vbuckets have only
+//! one busy producer, so most lookups skip the table.
+//!
+//! That matters when consecutive messages go to different vbuckets. Each message would then read a different hash
+//! table, at the cost of two CPU cache misses.
 
 use broky_proto::id::ProducerId;
 use rustc_hash::FxHashMap;
 
-/// The map stores one producer *inline*, outside the hash table. After this many consecutive updates of other
-/// producers, the next updated producer becomes the inline one. Swapping at once would slow down producers that take
-/// turns.
+/// Number of consecutive updates in the hash table after which the next updated producer moves to the faster field
+/// `inline`. Without this delay, two alternating producers would swap places on every update.
 const MISSES_MAX: u8 = 16;
 
 /// A value for each producer. The order of iteration is unspecified.

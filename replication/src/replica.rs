@@ -103,8 +103,9 @@ impl Replica {
         if follower.lineage != self.log.lineage() {
             return Attachment::Restart { start };
         }
-        // If the logs have no epoch in common, continue at `follower.start`. The follower has evicted all earlier
-        // messages, so they were committed, and cannot differ from this leader's messages.
+        // If the logs have no epoch in common, assume that they agree only below `follower.start`. The follower has
+        // evicted the messages below that offset. Only committed messages are evicted, and those are the same on all
+        // replicas.
         let common = self.epochs.common_end(self.log.end(), &follower.epochs, follower.end).or(Some(follower.start));
         match common {
             Some(to) if to >= start && to >= follower.start && to <= self.log.end() => Attachment::Keep { to },
@@ -146,8 +147,8 @@ impl Replica {
                 self.log.truncate(if Bug::TruncateByHw.is_planted() { high_watermark } else { to });
                 self.epochs.truncate(self.log.end());
             }
-            // The leader's log starts right after this follower's committed messages. The follower can keep them,
-            // because no offsets are missing in between.
+            // The leader's log starts exactly at this follower's high watermark. So the follower drops only its
+            // uncommitted messages: the leader's messages continue the committed ones without a hole.
             Attachment::Restart { start } if start == high_watermark => {
                 self.log.truncate(high_watermark);
                 self.epochs.truncate(high_watermark);
@@ -343,8 +344,8 @@ impl Replica {
     #[inline]
     #[must_use]
     pub fn epoch(&self) -> Epoch {
-        // At a leader, both sources give the same epoch. Prefer `Leader`, because reading `epochs` would miss the CPU
-        // cache.
+        // At a leader, `Leader::epoch` equals `epochs.latest()`. Try the former first, because reading `epochs` would
+        // miss the CPU cache.
         self.leader().map(Leader::epoch).or_else(|| self.epochs.latest()).unwrap_or_default()
     }
 

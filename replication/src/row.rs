@@ -1,23 +1,24 @@
 //! Keeps a producer's messages for a vbucket in order, despite rejections and resends.
 //!
-//! When a producer resends, it raises its epoch, and starts with its oldest unanswered message. So within one epoch, it
-//! sends its messages in order and omits none. The messages of one epoch are called a *row*. Two rules keep the stored
-//! messages in order:
+//! When a producer resends, it raises its producer epoch, and starts with its oldest unanswered message. So within one
+//! epoch, it sends its messages in order and omits none. The messages of one epoch are called a *row*. Two rules keep
+//! the stored messages in order:
 //! - After a message is rejected, no later message of the same epoch is stored until the rejected one is retried.
 //! - Once a message of a newer epoch has arrived, no message of an older epoch is stored.
 //!
-//! Two senders resend without a new epoch. A forwarding node does so after a rejection or a broken link. A client that
-//! does not use epochs does so on the same stream.
+//! A resend can also keep its epoch. A node that forwards pushes resends this way after a rejection or a broken link.
+//! So does a client that does not use epochs, on the same stream.
 //!
-//! For example, messages 5, 7 and 9 were rejected. The resend must start with 5. Only the bounds 5 and 9 are
-//! remembered, so after 5, any message up to 9 is accepted. Messages above 9 are rejected until 9 is accepted.
+//! For such resends, only the lowest and the highest rejected sequence are remembered. For example, 5, 7 and 9 were
+//! rejected. The resend must start with 5. After 5, any message up to 9 is accepted. Messages above 9 are rejected
+//! until 9 is accepted.
 //!
-//! This is safe only if one sender resends at a time. A client fences its old streams with a new epoch. When a
-//! forwarding node opens a new link, the receiver stops reading the old link.
+//! The two bounds alone would let a delayed 9 from an old stream overtake the resent 7. So old streams must be shut
+//! out. A client raises its epoch when it opens a new stream. When a forwarding node opens a new link, the receiver
+//! stops reading the old link.
 //!
-//! Two simpler designs fail:
-//! - Remember the two bounds, but use no epochs. A delayed 9 from an old stream could then overtake the resent 7.
-//! - Remember all rejected requests. This fails when the producer batches the messages differently in its resend.
+//! Remembering all rejected requests is no alternative, because the producer may batch the messages differently in its
+//! resend.
 //!
 //! Source: the producer epochs of Kafka (KIP-98, KIP-360).
 
@@ -46,12 +47,12 @@ pub struct Row {
 
 /// The rejected sequences of a producer that await a retry, from `first` to `last` inclusive.
 ///
-/// While `has_begun` is false, sequences above `first` are rejected. An accepted retry sets `has_begun`, which allows
-/// all sequences up to `last`. A rejected retry clears it.
+/// `has_begun` says whether the resend has begun. Until the retry of `first` is accepted, it is false, and higher
+/// sequences are rejected. Afterwards all sequences up to `last` are allowed. If one of them is rejected again, it
+/// becomes `first`, and `has_begun` is false again.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Break {
-    /// The lower bound of the sequences that still await a retry. For example, an accepted retry of sequence 5 sets it
-    /// to 6.
+    /// The lowest sequence that may still await a retry. For example, an accepted retry of sequence 5 sets it to 6.
     first: Sequence,
     has_begun: bool,
     last: Sequence,

@@ -1,8 +1,9 @@
 //! Commands to the cluster state, and their outcomes.
 //!
-//! A command is one entry of the control log, the raft log that all nodes apply. Any command is legal in any state. The
-//! state rejects a stale, malformed or repeated command with a reason and changes nothing. So a node can propose a
-//! command without a lock, and from an outdated state. Of two conflicting commands, the first in the log wins.
+//! A command is one entry of the control log, the raft log that all nodes apply. The state validates each command when
+//! it applies it. It rejects a stale, malformed or repeated command with a reason and changes nothing. So a node can
+//! propose any command without a lock, even if its view of the cluster is outdated. Of two conflicting commands, the
+//! first in the log wins.
 
 use std::num::NonZeroU16;
 
@@ -59,8 +60,9 @@ pub enum Command {
         /// The process.
         member: Member,
     },
-    /// Ends a fence, because the process answers again. As a follower, the process must catch up before it returns to
-    /// an ISR. If the process holds all committed messages of a leaderless vbucket, it can become the leader at once.
+    /// Declares a process alive again after a `Fence`, because it answers again. As a follower, the process must catch
+    /// up before it returns to an ISR. If the process holds all committed messages of a leaderless vbucket, it can
+    /// become the leader at once.
     Unfence {
         /// The process.
         member: Member,
@@ -109,12 +111,13 @@ pub enum Command {
     ExtendLineage {
         /// The leader that needs the offsets.
         leader: Member,
-        /// The vbucket that needs more offsets in its lineage.
+        /// The vbucket that needs more offsets.
         vbucket: VBucketId,
         /// The epoch in which the proposer leads the vbucket.
         epoch: Epoch,
-        /// The new limit of the reserved offsets, in units of 2^40. The leader may assign offsets below `end << 40`,
-        /// where the lineage `end` would start. See [`crate::lineage`].
+        /// The new end of the reserved offsets, exclusive, in units of 2^40. With `end` = 3, the leader may assign
+        /// offsets below `3 << 40`. The type is `Lineage`, because lineage number 3 would start at that offset. See
+        /// [`crate::lineage`].
         end: Lineage,
     },
     /// Sets the *target* of vbuckets: the nodes that should hold their copies. Later `Move` commands move the copies
@@ -201,7 +204,8 @@ pub enum Effect {
 /// [`Command::Found`]. Each other variant belongs to specific commands.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Outcome {
-    /// The entry is not newer than the last applied one: a bug of the caller. Nothing changed.
+    /// The command's index in the raft log is not above the last applied index. This is a bug of the caller. Nothing
+    /// changed.
     StaleIndex {
         /// The index of the newest applied entry.
         applied: LogIndex,

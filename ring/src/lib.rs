@@ -9,7 +9,7 @@
 //! - [`map`] is the view that every node and client reads.
 //! - [`placement`] decides which nodes should hold copies.
 //! - [`ring`] gives the order in which nodes are candidates for a vbucket.
-//! - [`lineage`] maps each history of a vbucket to its range of offsets.
+//! - [`lineage`] keeps offsets unique when a vbucket loses all its copies and starts a new log.
 //! - [`gossip`] decides when nodes compare their maps.
 
 #![deny(missing_docs)]

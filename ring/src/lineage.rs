@@ -1,20 +1,21 @@
-//! Lineages: each history of a vbucket has its own range of offsets.
+//! Keeps the offsets of a vbucket unique, even after the vbucket has lost all its data.
 //!
-//! When every copy of a vbucket is lost, its log starts again. If it started at 0, an old resume token (offset 5000)
-//! would point to unrelated messages (KIP-320). So each history starts above all offsets that clients can have seen in
-//! the previous history.
+//! When every copy of a vbucket is lost, the vbucket starts a new, empty log. Each of these successive logs is a
+//! *lineage*. If a new lineage started at offset 0, an old resume token (offset 5000) would point to unrelated messages
+//! (KIP-320). So it starts above all offsets that clients can have seen.
 //!
-//! No surviving node knows the last offset of a lost history, and the raft log cannot carry an entry per message. So
-//! leaders reserve offsets in advance, in ranges of 2^40 (*stretches*). When half of the last stretch is left, the
-//! leader reserves one more (`Command::ExtendLineage`). That is early enough: at a million messages a second into one
-//! vbucket, a stretch lasts twelve days.
+//! No surviving node knows the last offset of the lost log, and the raft log cannot carry an entry per message. So
+//! leaders reserve offsets in advance through raft, and a new lineage starts at the first unreserved offset.
+//!
+//! A leader reserves 2^40 offsets at a time, a *stretch*. When half of the last stretch is left, the leader reserves
+//! one more (`Command::ExtendLineage`). That is early enough: at a million messages a second into one vbucket, a
+//! stretch lasts twelve days.
 //!
 //! A lineage has the number of its first stretch: lineage `n` starts at offset `n << 40`. A new vbucket has lineage 0,
 //! with stretch 0 reserved. If it also reserves stretch 1 and then loses all copies, its next lineage is 2. The
 //! vbucket's `lineage_end` is the number of its first unreserved stretch.
 //!
-//! **Invariant:** a leader assigns offsets below `lineage_base(lineage_end)` only. Hence a new lineage starts above
-//! every offset of its predecessors.
+//! **Invariant:** a leader assigns offsets below `lineage_base(lineage_end)` only.
 //!
 //! A rejected alternative is to start each lineage at `index << 40`, with the index of the raft entry that creates the
 //! lineage. This overflows after 16 million entries. Also, a log of more than 2^40 messages could overlap the next
@@ -25,8 +26,9 @@ use broky_proto::id::{Lineage, Offset};
 /// A leader reserves offsets in ranges (*stretches*) of 2^40.
 pub const STRETCH_BITS: u32 = 40;
 
-/// The exclusive upper bound of lineage numbers: the offsets of this lineage would not fit into 64 bits. A vbucket runs
-/// out of lineages after losing all its copies about 16 million times. It then stays without a leader.
+/// The exclusive upper bound of lineage numbers, 2^24. A lineage with this number would start at offset 2^64, which
+/// does not fit into a `u64`. A vbucket runs out of lineages after losing all its copies about 16 million times. It
+/// then stays without a leader.
 pub const LINEAGE_END: Lineage = Lineage(1 << (u64::BITS - STRETCH_BITS));
 
 /// The first offset of a lineage. The log of the previous lineage ends below it.

@@ -1,11 +1,13 @@
 //! Arenas: the large buffers that hold blocks.
 //!
 //! The shard writes blocks one after another into a large buffer, and shares them as slices of it. So a block needs no
-//! allocation. When the last block of a buffer is evicted and no transport holds a slice any more, the shard reuses the
-//! buffer. So the memory of the process stays constant.
+//! allocation. A *transport* (a connection to a client or another node) holds such slices until it has sent them. When
+//! all blocks of a buffer are evicted and no transport holds a slice, the shard reuses the buffer. So the memory of the
+//! process stays constant.
 //!
-//! The first byte of each buffer is never part of a block. The shard keeps a handle to this byte. The handle shows
-//! whether any other reference to the buffer exists.
+//! To detect that all slices are gone, the shard keeps a slice of its own, `sentinel`: the buffer's first byte, which
+//! no block uses. All slices of a buffer share one reference count, so the buffer is free when `sentinel` is the only
+//! reference.
 
 use std::collections::VecDeque;
 
@@ -22,7 +24,8 @@ struct Arena {
     blocks: usize,
     /// Whether the shard still writes blocks to this buffer.
     is_open: bool,
-    /// The feed position of this buffer's newest readable block. `None` until one of its blocks enters the feed.
+    /// The position of this buffer's newest committed block in the feed, the sequence of blocks that subscribers read.
+    /// `None` until one of its blocks enters the feed.
     last: Option<BlockSeq>,
 }
 

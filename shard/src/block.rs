@@ -1,9 +1,10 @@
-//! Parts of blocks: copies of some of a block's messages.
+//! Copies selected messages of a block into a new block, a *part*, which has its own buffer.
 //!
-//! A block holds vbuckets with the same replicas, so in steady state it commits and is sent as a whole. But while the
-//! ISRs of its vbuckets differ, only some messages may commit. And when a follower truncates one vbucket's log, only
-//! some messages remain. In both cases, the shard copies the committed or remaining messages into a *part*, which has
-//! its own buffer.
+//! A block holds messages of several vbuckets that have the same replicas. Normally all these messages commit together,
+//! and the shard handles the block as a whole. Two typical cases need a part:
+//! - The vbuckets have different ISRs, so the messages of one vbucket can commit before those of another. The part
+//!   holds the committed messages.
+//! - A follower truncates the log of one vbucket. The part holds the remaining messages.
 
 use broky_delivery::{ArenaId, Block, Entry, Run, is_system_key};
 use broky_proto::frame::{PREFIX_LEN, prefix};
@@ -93,9 +94,11 @@ pub(crate) fn stored_of(encoded: &[u8]) -> impl Iterator<Item = StoredMessage<'_
     })
 }
 
-/// Computes the [`Origin`]s for a new block that holds only some messages of an old block. `origins` belongs to the old
-/// block. `numbers` has the old indices of the selected messages, ascending. For example, with `numbers` = `[2, 5]`,
-/// these messages get the indices 0 and 1.
+/// Computes the [`Origin`]s, which name the producer and the request of each message, for a new block with some
+/// messages of an old block.
+///
+/// `origins` belongs to the old block. `numbers` has the old indices of the selected messages, ascending. For example,
+/// with `numbers` = `[2, 5]`, these messages get the indices 0 and 1.
 pub(crate) fn origins_of(origins: &[Origin], numbers: &[u32]) -> Vec<Origin> {
     let mut kept = Vec::new();
     let mut at = 0;

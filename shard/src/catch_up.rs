@@ -4,17 +4,17 @@
 //! pass starts at the oldest block with such a message. One pass serves all lagging vbuckets, so the leader reads each
 //! block only once.
 //!
-//! At the end of the pass, one step sends the uncommitted messages and makes the vbuckets *live*: from then on, the
-//! follower gets each new block. No new message can arrive during this step, so none is missed. The step also sends the
-//! state of the producers, which no block contains. With the last sequence of each producer, the follower recognises
+//! At the end of the pass, `finish` sends the uncommitted messages. From then on, the vbuckets are *live*: the follower
+//! gets each new block. No message is missed at this switch, because the shard is single-threaded and stores no push
+//! while `finish` runs. `finish` also sends the last sequence number of each producer, so that the follower recognises
 //! retries if it becomes the leader.
 //!
-//! A vbucket that lacks no committed message does not wait for a pass: it gets the uncommitted messages at once. After
-//! a leader change, nearly all vbuckets are in this state. They must not wait until learners on the same link have
-//! copied their data.
+//! If the follower lacks no committed message of a vbucket, that vbucket skips the pass, and becomes live at once.
+//! After a leader change, this is true of nearly all vbuckets. Otherwise their commits would stall while a long pass
+//! copies other vbuckets to the same node.
 //!
-//! Pushes may be faster than a pass, and evict blocks before the pass reads them. Then the follower's log restarts at
-//! the current start of the leader's log.
+//! Under heavy load, the leader may evict blocks before the pass reads them. Then the follower's log restarts at the
+//! current start of the leader's log.
 
 use broky_delivery::{Block, BlockSeq};
 use broky_proto::data_v1::{ProducerState, Replicated, Synced, SyncedVBucket, to_follower};
@@ -41,8 +41,8 @@ const IN_FLIGHT_BYTES_MAX: usize = 1 << 20;
 /// The bytes that the catch-up rate limit charges for each message, in addition to its length. Reading, sending and
 /// storing a message takes about as long as copying this many bytes.
 const MESSAGE_WORK: usize = 512;
-/// Cost of skipping a block that the follower does not need, in the unit of [`MESSAGE_WORK`]. The cost is low, because
-/// the leader checks only the block's offset ranges.
+/// The bytes that the catch-up rate limit charges for skipping a block that the follower does not need. The cost is
+/// low, because the leader checks only the block's offset ranges.
 const SKIPPED: usize = 64;
 
 /// The leader sends the deduplication state of its vbuckets in frames of about this size: 1 MiB.
@@ -74,8 +74,10 @@ impl SyncedChunk {
         self.vbuckets.push(vbucket);
     }
 
-    /// Sends the collected deduplication state, if there is any. Send no other frame on the link between `add` and this
-    /// call. The caller has recorded in [`Stage::Live`] that the link's next frame carries this state.
+    /// Sends the collected deduplication state, if there is any.
+    ///
+    /// Send no other frame on the link between `add` and this call. The caller has already stored the link's next frame
+    /// number in [`Stage::Live`], as the number of the frame with this state. Another frame would take that number.
     fn send(&mut self, session: &mut Session, id: SessionId, now: Timestamp, out: &mut Outbox) {
         let Self { vbuckets, bytes } = std::mem::take(self);
         if !vbuckets.is_empty() {
@@ -116,9 +118,9 @@ impl Shard {
             };
             let feed = self.feed();
             if pass.at >= self.delivery.feeds().tail(feed) {
-                // The follower was sent all committed blocks. `finish` sends the uncommitted ones, but only if they are
-                // sealed, so flush first. The flush can also commit blocks, and `finish` would miss those. So check the
-                // end of the feed again.
+                // The pass has sent all committed blocks, and `finish` will send the uncommitted ones. It sends only
+                // sealed blocks, so flush first to seal the open ones. If the flush commits more blocks, the pass must
+                // send those before `finish` runs. So check the end of the feed again.
                 self.flush(out);
                 if pass.at >= self.delivery.feeds().tail(feed) {
                     if let Some(session) = self.leading.sessions.get_mut(&id) {
@@ -254,7 +256,8 @@ impl Shard {
             }
             let Some(replica) = self.replicas.at(vbucket) else { continue };
             if next != replica.log().end() {
-                // The shard evicted some messages before it could send them. Repeat the catch-up of this vbucket.
+                // The follower still lacks messages, because the shard evicted them before it could send them. The next
+                // pass restarts the follower's log at the leader's log start.
                 session.set_stage(vbucket, Stage::Behind { begun, next, turn: Turn::Waits });
                 continue;
             }
@@ -275,7 +278,7 @@ impl Shard {
     }
 }
 
-/// Cost of scanning a block and sending its messages, in the unit of [`MESSAGE_WORK`].
+/// The bytes that the catch-up rate limit charges for scanning a block and sending its messages.
 fn work_of(block: &Block) -> usize {
     block.framed.len() + block.messages as usize * MESSAGE_WORK
 }

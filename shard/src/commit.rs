@@ -19,8 +19,8 @@ use crate::writers::SetId;
 impl Shard {
     /// Seals the open blocks, sends them to followers, and delivers all committed messages.
     ///
-    /// Call this when all tasks that are ready to push have run. Then blocks grow under load, and an idle shard sends
-    /// each message at once.
+    /// Call this when all tasks that are ready to push have run. Under load, many tasks are ready, so their messages
+    /// share one large block. On an idle shard, a single message is sent at once.
     pub fn flush(&mut self, out: &mut Outbox) {
         self.seal_blocks(out);
         self.advance(out);
@@ -190,8 +190,9 @@ impl Shard {
         self.settle_subscriptions(out);
     }
 
-    /// Acts on opened and closed subscriptions. Notifies all shards of this node of the added and removed interests.
-    /// For subscriptions that start in the past, requests the older messages from other nodes.
+    /// Acts on opened and closed subscriptions. Notifies all shards of this node of the added and removed interests
+    /// (subscription filters). If a subscription starts in the past and this node lacks the older messages, requests
+    /// them from other nodes.
     pub(crate) fn settle_subscriptions(&mut self, out: &mut Outbox) {
         let wants = self.delivery.take_wants();
         if !wants.is_empty() {

@@ -24,7 +24,8 @@ pub struct ShardConfig {
     /// [`ShardConfig::MEMORY_BYTES_MIN`]. With a larger budget, slow or resuming readers lose fewer messages.
     pub memory_bytes: usize,
     /// Maximum size of a block in bytes. A block exceeds it only to hold a single request that is larger. Larger blocks
-    /// cost less CPU time per message. But they cost more CPU time for a reader that wants only a part of a block.
+    /// need less CPU time per message to store and send. But a reader that wants only a part of a block has more
+    /// messages to scan.
     pub block_bytes_max: usize,
 }
 

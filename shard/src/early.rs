@@ -1,10 +1,13 @@
-//! Remembers messages that arrived before this node knew that it leads their vbucket.
+//! Keeps each producer's messages in order when they reach a new leader before it knows that it leads.
 //!
-//! Another node may learn of a new leader before the leader itself does. That node forwards messages, the leader
-//! rejects them, and the node resends them. Meanwhile, later messages of the same producers may arrive. If the leader
-//! has just learned of its role, it would store them before the resent ones.
+//! Another node may learn of an election before the new leader does. Without this module, messages could then be
+//! reordered:
+//! 1. The other node forwards message 1 of a producer. The new leader does not know its role yet, and rejects the
+//!    message.
+//! 2. The leader learns of its role. Message 2 arrives, and the leader stores it.
+//! 3. The other node resends message 1, which is now too late.
 //!
-//! So the leader remembers the rejected messages. When it begins to lead, it rejects later messages of each producer
+//! So the shard remembers the rejected messages. When it begins to lead, it rejects later messages of each producer
 //! until the first rejected one arrives again ([`Row`](broky_replication::Row)).
 
 use std::collections::BTreeMap;

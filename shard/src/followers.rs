@@ -17,8 +17,8 @@ pub(crate) const PROPOSE_AGAIN: Duration = Duration::from_secs(1);
 /// Minimum time between two proposals that add followers to an ISR. Each accepted proposal sends a new cluster map to
 /// every node. With this pause, one proposal adds all followers that catch up at nearly the same time.
 const JOIN_PACE: Duration = Duration::from_millis(250);
-/// When the periodic check (tick) is this late, the worker itself was stalled. Acknowledgements of followers may then
-/// be unread, so the followers must not time out.
+/// When the periodic check (tick) is this late, the leader's own worker thread was stalled. The leader then restarts
+/// the followers' timeouts, because their acknowledgements may have arrived but still be unread.
 const STALLED: Duration = Duration::from_millis(500);
 
 /// A follower that is disconnected or still catching up. It counts as out of sync when [`LAG_MAX`] has passed after
@@ -43,7 +43,7 @@ pub(crate) struct Round {
 /// The leader's state about its followers. It outlives the links to them.
 #[derive(Debug, Default)]
 pub(crate) struct Followers {
-    /// Followers without a link that keeps them in sync.
+    /// Followers that are disconnected or still catching up.
     absent: BTreeMap<Member, Absent>,
     /// Nodes that may not enter an ISR, because they are dead or being drained.
     barred: Vec<NodeId>,
@@ -59,12 +59,15 @@ pub(crate) struct Followers {
 }
 
 impl Followers {
-    /// Records a periodic check (tick) that was due at `due`. Returns true if the tick is so late that the worker
-    /// itself was stalled. In that case, restarts the timeouts of absent followers, because their frames may still be
-    /// unread.
+    /// Records a periodic check (tick) that was due at `due`. Returns true if the tick is so late that the leader's own
+    /// worker thread was stalled.
+    ///
+    /// In that case, restarts the timeouts of the followers that seem disconnected or behind. They may have answered
+    /// during the stall, and the leader has not read the answers yet.
     pub(crate) fn handle_tick(&mut self, now: Timestamp, due: Timestamp) -> bool {
-        // After a long idle pause, a tick can be on time although the timeouts are outdated. So also treat a long time
-        // since the previous tick as a stall.
+        // Also treat a long time since the previous tick as a stall. An idle shard plans its ticks far apart, so such a
+        // tick is not late. But the leader has not checked its followers meanwhile, so that time must not count towards
+        // their timeouts.
         let stood_still = now.since(due) >= STALLED || now.since(self.ticked_at) >= PING_PERIOD + STALLED;
         self.ticked_at = now;
         if stood_still {

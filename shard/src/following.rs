@@ -1,13 +1,15 @@
 //! The follower's side of replication: storing the blocks that leaders send.
 //!
-//! When a frame does not continue the logs, the follower closes the link, and both sides compare the logs again. But
-//! the follower's map may be newer than the leader's, and name another leader for a vbucket. Then the follower
-//! *detaches* only this vbucket: it ignores the vbucket's messages, and stores the rest of the frame. It notifies the
-//! leader before it acknowledges the frame, so the leader does not count the acknowledgement for this vbucket. Without
-//! this, each planned leader change would delay all vbuckets that two nodes share.
+//! One link from a leader carries many vbuckets, and so can one frame. The follower acknowledges all received frames
+//! together at the next [`Shard::flush`]. Messages become readable when the leader reports their commit.
 //!
-//! The follower acknowledges all frames together at the next [`Shard::flush`]. Messages become readable when the leader
-//! reports their commit.
+//! When a frame's messages do not start at the follower's log end, the follower closes the link. On the next link, both
+//! sides compare their logs again.
+//!
+//! When the follower's cluster map already names a new leader for one vbucket, the link stays open. Closing it at each
+//! planned leader change would delay all other vbuckets on the link. Instead the follower *detaches* that vbucket: it
+//! ignores the vbucket's messages, and stores the rest of the frame. It reports this before it acknowledges the frame,
+//! so the old leader does not count the ignored messages as replicated.
 
 mod attach;
 
@@ -43,7 +45,8 @@ pub enum InboundError {
         /// Why the replica rejected the messages.
         source: broky_replication::AcceptError,
     },
-    /// The leader chose an offset below the follower's high watermark. Continuing there would lose committed messages.
+    /// The leader told the follower to continue its log at an offset below the follower's high watermark. That would
+    /// discard committed messages.
     #[error("vbucket {vbucket}: {source}")]
     Attach {
         /// The vbucket for which the leader chose the offset.
@@ -78,8 +81,9 @@ pub(crate) struct FromLeaders {
     links: BTreeMap<InboundId, Inbound>,
     /// Whether a leader sent a frame since the last flush.
     pub(crate) is_turn_due: bool,
-    /// Vbuckets for which the leader still has to send older retained values. The leader had evicted the messages with
-    /// these values before this follower copied the log.
+    /// Vbuckets whose retained values (the last `retain` message of each key) are incomplete at this follower. Its copy
+    /// of the log starts after messages that the leader had already evicted. So the leader still has to send their
+    /// retained values separately.
     pub(crate) lacks_values: BTreeSet<VBucketId>,
 }
 

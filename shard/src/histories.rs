@@ -99,12 +99,12 @@ impl Shard {
         open.is_some_and(|(id, vbuckets)| self.delivery.filling(*id).is_some_and(|it| it.is_unheard(vbuckets)))
     }
 
-    /// The number of deliveries that are queued for the subscriber that requested older messages as `name`. `None` when
-    /// the subscription no longer needs these messages.
+    /// The length of the delivery queue of the subscription for which the request `name` fetches older messages. `None`
+    /// when the subscription no longer needs these messages.
     ///
-    /// The caller stops reading from the leader while this number is high. But the caller must not stop before the
-    /// leader's start offsets arrive, because the subscription cannot begin without them. So the result is 0 until
-    /// then.
+    /// The caller applies backpressure: it stops reading from the leader while the result is high. The result is 0
+    /// until the leader has reported the offsets at which these messages start. The subscription cannot begin without
+    /// those offsets, so an earlier stop would leave the queue full for ever.
     #[must_use]
     pub fn history_backlog(&self, name: HistoryId) -> Option<usize> {
         let (id, vbuckets) = self.upstreams.histories.open.get(&name)?;

@@ -1,26 +1,26 @@
 //! Decides when a leader proposes that a follower leaves or joins an ISR.
 //!
-//! A follower is out of sync in each of these cases:
-//!
+//! **Leaving.** A follower is out of sync, for all vbuckets on its link, in each of these cases:
 //! - It has not acknowledged a frame for a second. A link without messages carries pings instead.
 //! - Nothing listens at its address any more. This case has no grace period.
 //! - The bytes that it has not acknowledged exceed half of the memory budget, or 8 MiB if that is more. This case has
 //!   no grace period either.
 //! - It is in an ISR, but has been disconnected or catching up for a second. A reconnect does not restart this timeout.
 //!
-//! A follower is in sync or out of sync for all vbuckets on its link. To join an ISR, it must hold all committed
-//! messages, and all messages that the leader had at the start of its epoch. It must also hold the deduplication state,
-//! so that it can recognise retries if it becomes the leader.
+//! **Joining.** A follower must hold all committed messages, and all messages that the leader had at the start of its
+//! epoch. It must also hold the deduplication state, so that it can recognise retries if it becomes the leader.
 //!
-//! Under constant load, a follower outside the ISR could trail the high watermark for ever. So when the follower lacks
-//! only blocks in flight, commits wait for it until the leader next reviews the ISR.
+//! Commits normally wait only for the ISR. Under constant load, a follower outside the ISR could thus always lack the
+//! newest commit, and never join. So when it lacks only blocks in flight, commits also wait for it, until the leader
+//! next reviews the ISR.
 //!
-//! A leader never proposes an ISR below `min_isr`, but offers to resign instead. Otherwise it could end up alone and
-//! unable to commit, although the other replicas may reach one another.
+//! **Resigning.** A leader never shrinks the ISR below `min_isr`, but offers to resign instead. The leader itself may
+//! be the isolated node, and then the other replicas can still commit under a new leader.
 //!
 //! The leader can still end up alone in the ISR, because the control plane removes followers that it declares dead. If
-//! these followers return, but the leader cannot reach them, it offers to resign in favour of one of them. Nothing was
-//! committed while the ISR was below `min_isr`, so such a follower still holds all committed messages.
+//! these followers return, but the leader cannot reach them, it also offers to resign. Its successor is a follower
+//! whose removal left the ISR below `min_isr`. No message was committed after that, so this follower holds all
+//! committed messages.
 
 use std::time::Duration;
 
@@ -44,19 +44,21 @@ pub const IDLE_PERIOD: Duration = Duration::from_secs(8);
 /// The shortest pause between two calls of [`Shard::handle_tick`]. It applies, for example, while a follower is slow or
 /// out of sync.
 pub const TICK: Duration = Duration::from_millis(50);
-/// How often this shard tells each relay which offsets were skipped because no subscription matched. So the positions
-/// at the other node advance even without messages.
+/// How often this shard reports skipped offsets to the nodes to which it relays messages. It skips the messages that no
+/// subscription at the other node matches. With the report, the subscribers' positions advance even when they receive
+/// no message.
 const PASS_PERIOD: Duration = Duration::from_secs(1);
-/// How many bytes a link may copy per [`TICK`] to a follower that catches up. Applies while vbuckets have too few
-/// in-sync replicas. Each message is charged its length plus 512 bytes (`MESSAGE_WORK`).
+/// How many bytes a link may copy per [`TICK`] to a follower that catches up. Applies while one of the copied vbuckets
+/// is under-replicated: a replica is outside its ISR. Each message is charged its length plus 512 bytes
+/// (`MESSAGE_WORK`).
 ///
 /// That allows about 400 MiB/s with messages of 1 KiB, or 140 MiB/s with messages of 128 B. Copying at this rate takes
 /// a third of a core, at both the leader and the follower. With half this limit, a restarted follower would need more
 /// than ten seconds for 512 MiB of small messages.
 const CATCH_UP_PER_TICK: usize = 32 << 20;
-/// How many bytes a link may copy per tick when replicas only move to the follower's node. This limit replaces
-/// [`CATCH_UP_PER_TICK`] while all existing replicas of the copied vbuckets are in sync. A move is not urgent, and
-/// faster copying would delay pushes.
+/// How many bytes a link may copy per tick for rebalancing. This limit replaces [`CATCH_UP_PER_TICK`] while all
+/// existing replicas of the copied vbuckets are in sync. No redundancy is missing then, and faster copying would delay
+/// pushes.
 const MOVE_PER_TICK: usize = 1 << 20;
 
 /// A leader without a link to any other replica waits at least this long before it offers to resign. The wait gives new
@@ -92,8 +94,9 @@ impl Shard {
 
     /// Advances the shard's clock. An idle shard ticks only once per [`IDLE_PERIOD`], so its clock falls behind.
     ///
-    /// While the shard is idle, call this before any method that changes the shard. A push does not need this call,
-    /// because the next tick restarts the timeouts of the sent blocks.
+    /// While the shard is idle, call this before any method that changes the shard. Otherwise a timeout could start in
+    /// the past, and expire too early. A push does not need this call, because the next tick restarts the timeouts of
+    /// the sent blocks.
     pub fn handle_time(&mut self, now: Timestamp) {
         self.now = self.now.max(now);
     }
@@ -131,9 +134,10 @@ impl Shard {
             self.periodic.busy_at = self.now;
         }
         let is_idle = self.now.since(self.periodic.busy_at) >= IDLE_AFTER;
-        // Restart the followers' timeouts if this worker was stalled or idle. After a stall, acknowledgements may be
-        // unread. An idle shard's clock is behind, and a push does not advance it. So the first block gets an old send
-        // time, and would time out too early.
+        // Restart the followers' timeouts in two cases, in which a healthy follower could seem late:
+        // - This worker was stalled, so acknowledgements may have arrived but still be unread.
+        // - The shard was idle, so its clock was up to `IDLE_PERIOD` behind. A push does not advance the clock, so a
+        //   block that was just sent can seem seconds old.
         if self.leading.followers.handle_tick(self.now, due) || self.periodic.is_idle {
             self.leading.sessions.values_mut().for_each(|session| session.restart_timeouts(self.now));
         }
@@ -185,7 +189,8 @@ impl Shard {
         session.is_synced_throughout() || !session.stages().any(lacks)
     }
 
-    /// Whether the follower on this link is catching up in a vbucket that has too few in-sync replicas.
+    /// Whether the follower on this link is catching up in an under-replicated vbucket: one with a replica outside its
+    /// ISR.
     fn lacks_copies(&self, id: SessionId) -> bool {
         let Some(session) = self.leading.sessions.get(&id).filter(|session| !session.is_settled()) else {
             return false;
@@ -233,8 +238,9 @@ impl Shard {
         for vbucket in led {
             self.propose_one(vbucket, &round, &sessions, &mut findings, out);
         }
-        // Advance the high watermarks only after the ISR proposals. Otherwise a high watermark could pass a follower
-        // that is about to be proposed. After the proposal, the high watermark waits for that follower.
+        // Advance the high watermarks only after the ISR proposals are made. A follower may join the ISR only if it
+        // holds all committed messages. An earlier advance could commit messages that a joining follower lacks. Once
+        // the follower is in a proposal, the high watermark waits for it.
         for vbucket in findings.released {
             if let Some(replica) = self.replica_mut(vbucket) {
                 replica.advance_high_watermark();

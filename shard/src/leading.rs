@@ -25,7 +25,8 @@ use crate::sessions::{Ends, Session, Stage, Turn};
 use crate::shard::Shard;
 use crate::writers::SetId;
 
-/// The number of bytes that a frame without messages adds to a link's unacknowledged bytes.
+/// The nominal size of a frame without messages, such as a ping. The leader uses it when it counts a link's
+/// unacknowledged bytes.
 const FRAME_OVERHEAD: usize = 64;
 /// Maximum delay before the leader notifies a follower of a commit, when the follower's node has no subscribers.
 pub const NOTICE_DELAY: Duration = Duration::from_millis(2);
@@ -48,8 +49,8 @@ impl Shard {
         self.now = self.now.max(now);
         let Some(session) = self.leading.sessions.remove(&id) else { return };
         if session.has_joiners {
-            // The high watermark also waits for followers that are about to join the ISR. This follower can no longer
-            // acknowledge, so review the ISRs at the next tick to end the wait.
+            // This follower was about to join an ISR, so the high watermark may already wait for its acknowledgements.
+            // None can arrive now. Review the ISRs at the next tick, so that commits stop waiting for this follower.
             self.leading.followers.request_round();
         }
         self.note_absent(session.member, is_refused);
@@ -122,9 +123,9 @@ impl Shard {
         Ok(())
     }
 
-    /// Handles a follower's notice that it ignores the messages of some vbuckets on this link (it *detached* these
-    /// vbuckets). Most likely the follower has a newer map. At the next tick, the leader asks again for the follower's
-    /// log ends.
+    /// Handles a follower's notice that it now ignores this leader's messages for some vbuckets. Most likely, the
+    /// follower's cluster map already has a newer leader epoch for them. The leader stops sending these vbuckets. At
+    /// the next tick, it asks again for the follower's log ends.
     fn handle_detached(&mut self, id: SessionId, detached: &Detached) -> Result<(), PeerError> {
         if detached.vbuckets.len() != detached.epochs.len() {
             return Err(PeerError::Lengths);

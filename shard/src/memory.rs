@@ -23,14 +23,14 @@ use crate::producers::ProducerCounts;
 use crate::shard::Shard;
 use crate::writers::SetId;
 
-/// The buffer for blocks from other nodes.
+/// The buffer into which the shard copies blocks from other nodes, and the arena of that buffer.
 #[derive(Debug, Default)]
 pub(crate) struct Received {
     pub(crate) arena: Option<ArenaId>,
     pub(crate) buffer: BytesMut,
 }
 
-/// The memory of a shard.
+/// A shard's arenas, and the counters for its memory budget.
 #[derive(Debug)]
 pub(crate) struct Memory {
     pub(crate) arenas: Arenas,
@@ -140,12 +140,12 @@ impl Shard {
         }
     }
 
-    /// Frees spare arenas, then evicts blocks, until the memory in use fits the budget. If `need` is given, an arena
+    /// Frees unused arenas, then evicts blocks, until the memory in use fits the budget. If `need` is given, an arena
     /// for `need` more bytes has to fit as well.
     ///
-    /// With several shards, an evicted arena stays allocated until the other shards have dropped its blocks too. This
-    /// call counts the arenas that it evicts as free anyway. Otherwise the memory in use would not fall, and the call
-    /// would evict all blocks. The next call counts these arenas again if they are still allocated.
+    /// With several shards, eviction does not free an arena at once, because the other shards drop its blocks later. A
+    /// loop that waited for the memory in use to fall would therefore evict every block. So this call treats the arenas
+    /// that it has emptied as free. If they are still allocated at the next call, they count as used again.
     ///
     /// Returns false when the budget is still exceeded, and no further eviction can free an arena.
     fn free(&mut self, need: Option<usize>, out: &mut Outbox) -> bool {
@@ -187,8 +187,9 @@ impl Shard {
         if !evicted {
             return false;
         }
-        // Take each log's new start from `self.delivery`, not from the evicted block. This node may have discarded the
-        // log and copied it again. Then a newer block can still hold the evicted offsets.
+        // Advance the start of each affected log to the oldest offset that `self.delivery` still holds. The end of the
+        // evicted block could be too high. If this node discarded the log and replicated it again, a newer block can
+        // hold the same offsets.
         for run in runs.iter().flat_map(|runs| runs.iter()) {
             let start = self.delivery.feeds().view(run.vbucket).log().start();
             if let Some(replica) = self.replica_mut(run.vbucket) {

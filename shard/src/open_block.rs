@@ -52,8 +52,8 @@ pub(crate) struct Waiter {
     pub(crate) reply: ReplyKey,
     /// The reason why the reply waits for this block:
     /// - `None`: the block holds messages of the request. [`Origin::index`] identifies them.
-    /// - `Some(index)`: the request's message at `index` is a duplicate. Its original is in this block or an earlier
-    ///   one, so this block's commit proves that the original is committed.
+    /// - `Some(index)`: the request's message at `index` is a retry of an already stored message, which may be
+    ///   uncommitted. That message is in this block or an earlier one, so it is committed once this block is.
     pub(crate) duplicate: Option<u32>,
 }
 
@@ -67,7 +67,8 @@ pub(crate) struct Sealed {
     pub(crate) origins: Vec<Origin>,
     /// Replies that wait until the block is committed.
     pub(crate) waiting: Vec<Waiter>,
-    /// The followers that were sent the block, each with the number of the frame.
+    /// The links on which the leader sent this block to followers, each with the sequence number of the frame that
+    /// carried it.
     pub(crate) sent: Vec<(SessionId, u64)>,
 }
 
@@ -77,8 +78,8 @@ pub(crate) struct OpenBlock {
     buffer: BytesMut,
     entries: Vec<Entry>,
     runs: Vec<Run>,
-    /// Finds each vbucket's entry in `runs`. The value is the entry's index plus one, or 0 when the block has no
-    /// message of the vbucket.
+    /// For each vbucket, the index of its entry in `runs`, plus one. 0 means that the block has no message of the
+    /// vbucket.
     run_of: VBucketMap<u32>,
     has_system: bool,
     /// Whether a message in the block may set or remove a retained value.

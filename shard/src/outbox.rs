@@ -97,7 +97,8 @@ pub enum Mirror {
         /// The first offset of the lineage.
         base: Offset,
     },
-    /// A new lineage of a vbucket begins. Readers are notified of the lost messages.
+    /// All copies of a vbucket were lost, so its log restarts at `base`, in a new lineage. Readers are notified of the
+    /// lost messages.
     Lineage {
         /// The vbucket.
         vbucket: VBucketId,
@@ -183,8 +184,8 @@ pub enum Mirror {
         /// The interests that were added or dropped.
         wants: Vec<Want>,
     },
-    /// From now on, other nodes relay every message that matches the interest `want`. Waiting subscriptions with that
-    /// interest can begin.
+    /// For the vbuckets of the sending shard, other nodes now relay every message that matches the interest `want`.
+    /// Subscriptions with that interest wait for this notice before they begin.
     Covered {
         /// The shard that has subscriptions with this interest.
         shard: ShardId,
@@ -285,8 +286,7 @@ pub struct Proposals {
     /// Each comes with its leader epoch.
     pub resign: Vec<(VBucketId, Epoch)>,
     /// Requests to reserve more offsets in the cluster state. A leader may assign only reserved offsets
-    /// ([`broky_ring::lineage`]). A request `(vbucket, leader_epoch, Lineage(n))` extends the reservation up to the
-    /// offset `n << 40`.
+    /// ([`broky_ring::lineage`]). A request `(vbucket, leader_epoch, Lineage(n))` reserves the offsets below `n << 40`.
     pub extend: Vec<(VBucketId, Epoch, Lineage)>,
 }
 

@@ -141,8 +141,8 @@ impl Collector {
     }
 }
 
-/// Keeps the positions (vbucket and offset) of committed messages only. A new leader may give the offset of an
-/// uncommitted message to another message.
+/// Keeps the positions (vbucket and offset) of committed messages only. The position of an uncommitted message is not
+/// final: a new leader may give the same offset to another message.
 fn committed_positions(outcomes: &[v1::Outcome], positions: &[v1::Position]) -> Vec<v1::Position> {
     let mut kept = Vec::new();
     for outcome in outcomes.iter().filter(|outcome| outcome.kind() == OutcomeKind::Committed) {

@@ -1,7 +1,8 @@
 //! Blocks that wait to be committed, in the order in which the shard sealed or received them.
 //!
-//! The shard delivers a block when all its messages are committed. The vbuckets of a block have the same replicas, and
-//! usually commit together. To save work, the shard skips a block while the block's first vbucket has not committed.
+//! The shard delivers a block when all its messages are committed. A block holds messages of several vbuckets, which
+//! have the same replicas and usually commit together. To save work, the shard checks the block's first vbucket, and
+//! skips the block if none of that vbucket's messages are committed.
 //!
 //! Vbuckets with different ISRs can commit at different times. The shard then sets `is_uneven`, and checks every
 //! vbucket of each block. It splits a partly committed block, and delivers the committed part. So a vbucket with slow
@@ -120,8 +121,8 @@ impl Pending {
         }
     }
 
-    /// Removes all messages of a vbucket, from the offset `from` on. The caller has already ended the replies that wait
-    /// for them.
+    /// Removes the pending messages of a vbucket, from the offset `from` on. The caller must first give the outcome
+    /// `unknown` to the pushes that wait for these messages.
     pub(crate) fn purge(&mut self, vbucket: VBucketId, from: Offset) {
         let is_cut = |run: &Run| run.vbucket == vbucket && run.end() > from;
         for at in (0..self.blocks.len()).rev() {
@@ -155,9 +156,9 @@ fn split(sealed: Sealed, takes: impl Fn(VBucketId, Offset) -> bool) -> (Option<S
         origins: origins_of(&origins, &part.numbers),
         block: part.block,
         waiting,
-        // `sent` lists the frames that carried the block to the followers. The leader normally announces a commit by
-        // frame number. After a split, followers would then treat both parts as committed. An empty `sent` makes the
-        // leader announce high watermarks instead.
+        // Forget which frames carried the original block to the followers. The leader normally announces a commit as
+        // "frame N is committed". That frame holds both parts, so followers would also deliver the uncommitted part.
+        // With an empty `sent`, the leader announces high watermarks instead.
         sent: Vec::new(),
     };
     match rest {

@@ -31,7 +31,8 @@ impl ProducerCounts {
 
     /// Sets the number of producers that a vbucket remembers.
     pub(crate) fn set(&mut self, vbucket: VBucketId, count: usize) {
-        // A faulty leader may have sent a message of a vbucket that does not exist.
+        // Ignore a vbucket that does not exist. The number can come from a replicated block, and a faulty leader must
+        // not crash this follower.
         let Some(known) = self.counts.get_mut(vbucket) else { return };
         self.sum = self.sum - std::mem::replace(known, count) + count;
     }
@@ -43,8 +44,9 @@ impl ProducerCounts {
     /// Chooses a vbucket that must drop the deduplication state of one producer. `None` while the state of all vbuckets
     /// fits the memory limit.
     ///
-    /// Each call compares [`FORGET_AMONG`] vbuckets that have producers, in round-robin order, and picks the one with
-    /// the most producers. This tends to spare a vbucket's only producer, which may still be active.
+    /// Each call compares the next [`FORGET_AMONG`] vbuckets that have producers, in round-robin order, and picks the
+    /// one with the most producers. Plain round-robin would also pick a vbucket with a single producer, which may still
+    /// be active and need its state for retries.
     pub(crate) fn next_to_forget(&mut self) -> Option<VBucketId> {
         if self.sum <= self.sum_max {
             return None;

@@ -146,9 +146,9 @@ impl Shard {
         }
     }
 
-    /// Remembers a rejected message if its `epoch` is newer than the leader epoch in this shard's cluster map. This
-    /// shard may be the new leader without knowing it yet. As leader, it must reject the producer's later messages
-    /// until the rejected message is resent.
+    /// Remembers a rejected message if it was sent for a leader `epoch` that this shard's cluster map does not have
+    /// yet. The sender has a newer map, in which this shard is the leader. Once this shard leads, it rejects the
+    /// producer's later messages until the remembered message is resent. That keeps the producer's order.
     ///
     /// Returns false only when `self.early` has no room for the message.
     fn note_early(&mut self, push: &Push, entry: &wire::Entry, epoch: Epoch, vbucket: VBucketId) -> bool {
@@ -254,8 +254,8 @@ impl Shard {
         }
     }
 
-    /// Rejects all messages of a request. Until the producer retries them, the shard also rejects the producer's later
-    /// ones.
+    /// Rejects this shard's messages of a request as `Overloaded`. To keep the order, the shard also rejects the
+    /// producer's later messages for the same vbuckets, until the producer retries.
     fn refuse(&mut self, push: &Push, reason: &Arc<str>) -> PartOutcome {
         let mut exceptions = Vec::new();
         for (at, entry) in push.entries.iter().enumerate() {
@@ -312,12 +312,12 @@ impl Storing<'_> {
     }
 }
 
-/// Rejects a message that arrived before this shard learned of its leadership, when [`crate::early`] has no room to
-/// remember the message.
+/// Builds the rejection for a message that was sent for a leader epoch that this shard does not know yet. Used only
+/// when [`crate::early`] has no room to remember the message.
 ///
-/// With the usual code `NotLeader`, the forwarding node would resend the message. But this shard could not stop later
-/// messages from overtaking that resend. So the code is `Overloaded`, which the forwarding node reports to the
-/// producer.
+/// The code is `Overloaded`, so that the forwarding node reports the rejection to the producer. With the usual
+/// `NotLeader`, that node would resend the message itself. This shard has no record of the message, so it could store
+/// the producer's later messages before the resend arrives.
 fn forgotten(entry: &wire::Entry) -> Exception {
     let reason = "the node does not lead yet, and has rejected too many messages to remember them".to_owned();
     Exception { index: entry.index, kind: ExceptionKind::Rejected { code: ErrorCode::Overloaded, reason } }
@@ -342,7 +342,8 @@ fn run_len(push: &Push, at: usize, vbuckets: VBucketCount) -> usize {
     1 + epochs.iter().take(followers).take_while(|next| *next == epoch).count()
 }
 
-/// Whether a block still fits into one delivery after it has taken these messages.
+/// Whether the open block, with these messages added, stays within the maximum size of a delivery. Subscribers can
+/// receive a whole block as one gRPC message.
 #[inline]
 fn fits(run: &[wire::Entry], open: &OpenBlock) -> bool {
     let bytes: usize = run.iter().map(|entry| stored_len_max(entry.message.len as usize)).sum();

@@ -78,8 +78,8 @@ impl Replies {
         let reason = "the vbucket's leader changed before the message was committed";
         let kind = ExceptionKind::Unknown { code: ErrorCode::NotLeader, reason: reason.to_owned() };
         let lost = first..first.saturating_add(count);
-        // Drop earlier outcomes of these messages. The outcome `duplicate` would tell the producer that the message is
-        // committed. But the leader change may have discarded the stored, uncommitted copy.
+        // Replace any earlier outcome of these messages, such as `duplicate`. A producer treats `duplicate` as
+        // committed. But the original message may still be uncommitted, and the new leader may lack it.
         held.reply.outcome.exceptions.retain(|exception| !lost.contains(&exception.index));
         let unknown = lost.map(|index| Exception { index, kind: kind.clone() });
         held.reply.outcome.exceptions.extend(unknown);

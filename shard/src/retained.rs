@@ -35,7 +35,8 @@ impl Shard {
     /// Updates the retained values from a committed block. Only messages with the `retain` flag change a value.
     pub(crate) fn retain(&mut self, encoded: &[u8], out: &mut Outbox) {
         let retained = stored_of(encoded).filter(|stored| stored.is_retained);
-        // Copy each message, because its block will be evicted.
+        // Copy each message, because a retained value must outlive its block. A slice would keep the block's memory
+        // allocated after eviction.
         let values = retained.map(|stored| (stored.vbucket, Bytes::copy_from_slice(stored.bytes)));
         self.keep_values(values.collect(), out);
     }
@@ -49,8 +50,8 @@ impl Shard {
         }
     }
 
-    /// Whether `bytes` more bytes fit into the memory limit for retained values. If an uncommitted block contains a
-    /// retained value, the size of the whole block counts as used memory.
+    /// Whether `bytes` more bytes fit into the memory limit for retained values. Uncommitted values count as used
+    /// memory too. Their size is overestimated as the size of the blocks that contain them.
     pub(crate) fn has_room_for_values(&self, bytes: usize) -> bool {
         let pending = self.pending.iter().filter(|sealed| sealed.block.has_retained);
         let pending: usize = pending.map(|sealed| sealed.block.framed.len()).sum();
@@ -138,7 +139,7 @@ impl Shard {
         Ok(())
     }
 
-    /// Drops the retained values of a vbucket, because this node has dropped or replaced the vbucket's log.
+    /// Drops the retained values of a vbucket. Called when this node discards its log of the vbucket.
     pub(crate) fn drop_values(&mut self, vbucket: VBucketId, out: &mut Outbox) {
         self.from_leaders.lacks_values.remove(&vbucket);
         self.delivery.drop_retained(vbucket, &mut out.wake);

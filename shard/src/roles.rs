@@ -71,7 +71,8 @@ impl Shard {
     /// Makes sure that this shard has a replica of the vbucket in the assigned lineage. Replaces a replica of another
     /// lineage by an empty one.
     fn hold(&mut self, id: VBucketId, assignment: &Assignment, out: &mut Outbox) {
-        // A deliberate bug that tests the simulator: every lineage begins at the same offset.
+        // Tests can enable a deliberate bug here, to prove that the simulator detects it. With the bug, a log that
+        // restarts after the loss of all copies reuses offsets from 0.
         let is_reset = Bug::ResetOffsetAfterLoss.is_planted();
         let base = if is_reset { Offset::ZERO } else { lineage_base(assignment.lineage) };
         let (lineage, epoch) = (assignment.lineage, assignment.epoch);
@@ -126,10 +127,10 @@ impl Shard {
                 if following.epoch == assignment.epoch && following.leader == leader => {}
             (Role::Leader(_) | Role::Follower(_) | Role::Idle, Some(leader)) => {
                 replica.follow(assignment.epoch, leader);
-                // If this node led until now, replies may still wait for uncommitted messages. While the node is in the
-                // ISR, the replies keep waiting: the new leader most likely commits the messages. Messages that the new
-                // leader lacks are truncated later, with the outcome `unknown`. If the node has left the ISR, all
-                // waiting replies report `unknown` now.
+                // If this node was the leader until now, pushes may still wait for their commit:
+                // - Outside the ISR, the node answers them with `unknown` now.
+                // - In the ISR, the node lets them wait, because the new leader most likely commits their messages. If
+                //   the new leader lacks the messages, this node later truncates its log and answers `unknown` then.
                 if !assignment.isr.contains(&me) {
                     self.lose_waiters(id);
                 }
@@ -186,7 +187,8 @@ impl Shard {
     /// Starts or stops the replication of a vbucket on the links to its followers.
     ///
     /// After an ISR change, the leader also asks each learner (a replica that is being added) again where its log ends.
-    /// This shard can miss versions of the cluster map, and a missed version may have made the learner drop its log.
+    /// The learner may have been removed and added again, in versions of the cluster map that this shard never saw. It
+    /// would then have dropped its log.
     fn restage(&mut self, id: VBucketId, former: &Assignment, assignment: &Assignment) {
         let leads = assignment.leader == Some(self.config.me) && assignment.is_held;
         let (epoch_changed, isr_changed) =

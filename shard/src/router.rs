@@ -4,24 +4,24 @@
 //! newest cluster map. After a leader change, the old leader rejects messages, or its link breaks before it answers.
 //! The router resends these messages to the new leader until their deadline.
 //!
-//! **Invariant:** the messages of one vbucket reach its leaders in the order in which they arrived here. The ordering
-//! rule ([`Row`](broky_replication::Row)) says why. Three rules keep the order:
+//! **Invariant:** the messages of one vbucket reach its leaders in the order in which they arrived here. Leaders rely
+//! on this to keep each producer's order ([`Row`](broky_replication::Row)). Three rules ensure it:
 //!
-//! - While a target has unanswered messages of a vbucket, the vbucket is *pinned* to this target and its epoch. A newer
-//!   map does not change that.
+//! - While a leader has not answered all messages of a vbucket, the vbucket is *pinned* to this leader and its epoch.
+//!   New messages go there too, even if a newer map names another leader.
 //! - While messages of a vbucket wait to be resent, later ones wait behind them.
-//! - A target rejects messages for any epoch but its own. Otherwise a node that loses and regains the lead could reject
-//!   an earlier message and store a later one.
+//! - A leader rejects messages that were sent for another leader epoch. Otherwise a node that loses and regains the
+//!   lead could reject an earlier message and store a later one.
 //!
-//! When a message is not committed, the router rejects later messages of its producer until the producer retries it
-//! ([`crate::rows`]).
+//! When a message fails with a retryable error, the router rejects its producer's later messages for that vbucket until
+//! the retry arrives ([`crate::rows`]).
 //!
 //! If a message has no producer id, a leader cannot recognise a duplicate of it. If such a message may have been
 //! stored, the router does not resend it, and reports the outcome `unknown`.
 //!
-//! A lone node leads every vbucket. Its router returns each request undivided ([`Whole`]) and does not track it. A node
-//! that joins cannot break the order: it must copy a vbucket before it leads, and by then the untracked requests are
-//! answered.
+//! A lone node leads every vbucket. Its router passes each request on undivided ([`Whole`]), and does not track or
+//! resend it. No leader change can affect such a request, even when a second node joins. That node must copy a vbucket
+//! before it can lead, and by then the request is answered.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -302,8 +302,9 @@ impl Router {
                 out.outcomes.push(told);
                 continue;
             }
-            // While this batch waited, earlier messages of its producer may have been rejected. This batch must not
-            // overtake them, so check it again.
+            // Repeat the order check. While this batch waited, earlier messages of its producer may have been rejected.
+            // Then this batch's messages for the same vbuckets must be rejected too, or they would overtake the
+            // retries.
             let batch = self.refuse_behind_gaps(batch, out);
             self.dispatch(batch, out, |router, vbucket| {
                 // Wait until earlier messages of the vbucket are answered: the router may have to resend them first.
@@ -331,8 +332,8 @@ impl Router {
         (!self.waiting.is_empty()).then_some(self.resend_at)
     }
 
-    /// Whether a request of this producer can go directly to the shards without overtaking an earlier message. Even on
-    /// a lone node, two kinds of earlier messages can exist:
+    /// Whether a lone node may pass this producer's request directly to the shards. False while the request could
+    /// overtake earlier messages of these kinds:
     /// - Messages that the router still tracks, for example from before the cluster shrank to one node.
     /// - Rejected messages that the producer will retry.
     fn is_clear(&mut self, producer: ProducerId) -> bool {

@@ -7,8 +7,8 @@
 //! retry of 5, sending 7 would overtake 6. So the router also rejects higher sequences that arrived before the retry
 //! (the *fence*). The producer then retries all of them in order.
 //!
-//! The router remembers a row even after the retry, because delayed messages can arrive at any time, even from an older
-//! producer epoch.
+//! The router keeps a row's state even after the retry. A delayed message, for example from an older producer epoch,
+//! can still arrive, and the router needs the state to reject it.
 
 use broky_proto::id::{Numbered, ProducerEpoch, ProducerId, Sequence, VBucketId};
 use broky_replication::Row;

@@ -1,15 +1,16 @@
-//! Links to followers, with the frames that the leader sent on each and the acknowledgements.
+//! Tracks each link to a follower: the frames that the leader has sent, and the follower's acknowledgements.
 //!
 //! There is one link per follower, for all vbuckets that it shares with this shard. The leader numbers its frames. An
 //! acknowledgement covers all frames up to its number. Each vbucket passes three stages on a link:
 //!
 //! 1. *Asked*: the leader asks where the follower's log ends.
-//! 2. *Behind*: the leader has told the follower at which offset the log continues (*attached* it), and sends the
-//!    missing messages.
+//! 2. *Behind*: a `Begin` frame has told the follower at which offset its log continues. The leader sends the missing
+//!    messages.
 //! 3. *Live*: the follower gets every block when it is sealed.
 //!
-//! For each vbucket, the leader ignores acknowledgements of frames that it sent before attaching the log. So messages
-//! that the follower held in an earlier epoch never advance the high watermark.
+//! For each vbucket, the leader ignores acknowledgements of frames that it sent before the latest `Begin`. `Begin` can
+//! truncate the follower's log, so the follower may no longer hold those messages. They must not advance the high
+//! watermark.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -132,8 +133,8 @@ impl InFlight {
     }
 }
 
-/// The leader must still send the retained values at the offsets `[next, below)`. The follower's log starts at `below`,
-/// so the follower cannot get these values from blocks.
+/// The retained values that the leader must still send separately: those at the offsets `[next, below)`. The follower's
+/// log starts at `below`, so no replicated block contains these values.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Lacking {
     pub(crate) next: Offset,
@@ -198,11 +199,12 @@ pub(crate) struct Session {
     /// Whether, since the last tick, the leader has sent a frame that changes the follower's logs.
     pub(crate) has_sent_messages: bool,
     pub(crate) notices: Notices,
-    /// Whether the follower's node has subscribers, which wait for commits.
+    /// Whether the follower's node has subscribers. If so, the leader sends commit notices at once, because the
+    /// follower delivers only committed messages.
     pub(crate) is_read: bool,
     pub(crate) pass: Option<Pass>,
-    /// The rate limit for catch-up: the budget, in bytes, that remains on this link until the next tick. Each block
-    /// that the leader scans uses up a part of the budget.
+    /// The bytes of catch-up work that this link may still do until the next tick. This limits the rate of catch-up.
+    /// Each block that the leader scans for missing messages reduces the value.
     pub(crate) allowance: usize,
     /// Whether the follower may be ready to join the ISR of some vbuckets.
     pub(crate) has_joiners: bool,

@@ -233,9 +233,9 @@ impl Shard {
             replica.check_invariants();
             let (log, readable) = (replica.log(), self.delivery.feeds().view(vbucket).log());
             let (start, end) = (readable.start(), readable.end());
-            // The first readable offset, `start`, may be below `log.start()`. This happens when a follower lacks
-            // messages that its leader has evicted. The follower then restarts its log at a higher offset, but its
-            // older blocks stay readable.
+            // Readers must be able to read the whole log, and may have older messages too. `start` is below
+            // `log.start()` after a follower has fallen behind its leader's log start. The follower then restarts its
+            // log at a higher offset, but its older blocks stay readable.
             assert!(
                 start <= log.start(),
                 "readers of vbucket {vbucket} can read all of its log, from {}, not only from {start} to {end}",

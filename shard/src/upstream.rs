@@ -1,9 +1,13 @@
 //! Receives messages that other nodes relay to this node. A vbucket needs a relay when clients of this node subscribe
 //! to it, but this node has no in-sync copy.
 //!
-//! Each shard handles the vbuckets that it owns. It sends the interests of all the node's clients to the leaders. Then
-//! it sends a *watch* for each vbucket: a request to relay the vbucket. Relayed messages go into the shard's feed,
-//! where readers find them, but into no log.
+//! Each shard arranges the relays for the vbuckets that it owns. It sends two kinds of requests to their leaders:
+//!
+//! 1. The *interests*: the patterns and key_partitions of all subscriptions at this node. Leaders relay only matching
+//!    messages.
+//! 2. A *watch* for each vbucket: the request to start relaying that vbucket.
+//!
+//! The shard keeps relayed messages in memory for its readers, but does not append them to a replica's log.
 //!
 //! The shard repeatedly compares its watches with the cluster map and the interests. When a vbucket gets a new leader,
 //! the shard asks that leader to continue after the last relayed offset. So readers do not notice a failover.
@@ -249,8 +253,11 @@ impl Shard {
                 self.leave_source(vbucket, out);
             }
         }
-        // A subscription waits until the leaders on all links have confirmed its interest. Stop waiting for the closed
-        // link. That is safe, because a new link gets all interests before it relays a message.
+        // A new subscription waits until the leader on each link has confirmed its interest. The closed link can no
+        // longer confirm, so treat it as confirmed.
+        //
+        // The wait ensures that no leader filters out messages that the subscription wants. That cannot happen on a
+        // replacement link either: the shard sends all interests on it before it asks for any vbucket.
         for name in self.upstreams.asked.keys().copied().collect::<Vec<_>>() {
             self.note_answered(name, id, out);
         }
@@ -297,8 +304,9 @@ impl Shard {
                     let name = self.upstreams.next_name;
                     *self.upstreams.sources.at_mut(vbucket) = Source::Asked(link, name);
                     let view = self.delivery.feeds().view(vbucket);
-                    // A deliberate bug that tests the simulator: this node does not tell the new leader at which offset
-                    // to continue. The leader then relays only new messages, and readers can miss earlier ones.
+                    // Tests can enable a deliberate bug here, to prove that the simulator detects it. With the bug,
+                    // this node does not tell the new leader at which offset to continue. The leader then relays only
+                    // new messages, and readers can miss earlier ones.
                     let is_forgotten = Bug::RelayWithoutPosition.is_planted();
                     let has_position = view.is_relayed() && !is_forgotten;
                     let (lineage, offset) = (view.seen().lineage().0, view.seen().end().0);
@@ -444,7 +452,7 @@ impl Shard {
             runs: runs.into(),
             messages: block.count,
             has_system: block.has_system,
-            // This node keeps no retained values of vbuckets that it does not hold.
+            // Relayed messages do not update this node's retained values. Only a replica of the vbucket stores those.
             has_retained: false,
             has_ttl: block.has_ttl,
             arena,

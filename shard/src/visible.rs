@@ -30,8 +30,8 @@ impl Shard {
         self.mirror(Mirror::InSync { vbucket, is_in_sync }, out);
     }
 
-    /// Prepares the switch of readers from relayed messages to this node's log. The log may be ahead of the relay, so
-    /// this function delivers the messages in between.
+    /// Prepares the switch of readers from relayed messages to this node's log. The log may hold committed messages
+    /// that the relay has not delivered yet. This function delivers them from the log, so that readers miss nothing.
     fn return_to_log(&mut self, vbucket: VBucketId, out: &mut Outbox) {
         let Some(log) = self.replica(vbucket).map(|replica| replica.log().clone()) else { return };
         let view = self.delivery.feeds().view(vbucket);
@@ -82,7 +82,7 @@ impl Shard {
     }
 
     /// Whether readers see a committed block ([`Kind::Log`]) or not ([`Kind::Hidden`]). `None` when they see only a
-    /// part of the block.
+    /// part of the block. A message of the log is hidden when a relay supplies it, so that readers do not get it twice.
     pub(crate) fn visibility(&self, block: &Block) -> Option<Kind> {
         let (mut hidden, mut shown) = (false, false);
         for run in block.runs.iter() {

@@ -1,8 +1,8 @@
 //! The open blocks: one for each replica set.
 //!
 //! A replica set is the set of nodes that hold copies of a vbucket. A block never mixes vbuckets of different replica
-//! sets. So a node needs every message of each block that it receives, and in steady state a block commits as a whole.
-//! A single node has one set. A cluster of three nodes with three copies also has one.
+//! sets. So the leader can send the same block to each follower in the set, and the block normally commits as a whole.
+//! A single node has one set. So does a cluster of three nodes with a replication factor of 3.
 
 use broky_delivery::{ArenaId, Entry};
 use broky_proto::id::{NodeId, VBucketCount, VBucketId};
@@ -77,7 +77,8 @@ impl Writers {
                 None => self.writers.push(writer),
             }
         }
-        // The index fits into a `u16`: each replica set in use has at least one vbucket, and unused indexes are reused.
+        // The index fits into a `u16`. There are at most 32,768 vbuckets, each set in use has at least one, and the
+        // indexes of unused sets are reused.
         SetId(u16::try_from(at).unwrap_or(u16::MAX))
     }
 

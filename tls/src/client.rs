@@ -56,7 +56,8 @@ impl ClientTls {
     }
 
     fn load(ca: &Path, identity: &[PathBuf]) -> Result<Self, TlsError> {
-        // The program may change its working directory before a reload.
+        // Store absolute paths, so that a reload finds the files even after the program has changed its working
+        // directory.
         let absolute = |file: &Path| std::path::absolute(file).unwrap_or_else(|_| file.to_owned());
         let files: Arc<[_]> = std::iter::once(ca).chain(identity.iter().map(PathBuf::as_path)).map(absolute).collect();
         let loaded = (versions(&files), read_config(ca, identity)?);
@@ -143,8 +144,8 @@ pub(crate) fn explain(error: io::Error) -> io::Error {
 
 /// Adds an explanation to the error when the two sides use different CAs, or this side's certificate has expired.
 ///
-/// A bad signature is explained as a different CA too. All CAs of `broky cert` have the same name, so rustls can tell
-/// them apart only by their signatures.
+/// A "bad signature" error also gets the explanation "another CA". rustls looks up the issuer by name, and all CAs from
+/// `broky cert` have the same name. So with the wrong CA, the lookup succeeds, and only the signature check fails.
 #[must_use]
 pub fn explain_certificate(error: io::Error) -> io::Error {
     let cause = match error.get_ref().and_then(|inner| inner.downcast_ref()) {

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 
 use thiserror::Error;
 
-/// A path of at least this many base64 characters may be a secret. The shortest private key and an access token both
-/// have this length.
+/// A user may pass a secret by mistake where a file path is expected. So errors hide a nonexistent path that consists
+/// of at least this many base64 characters. The shortest private key and an access token both have this length.
 const SECRET_BYTES_MIN: usize = 64;
 /// Errors show this text instead of a path that may be a secret.
 const HIDDEN: &str = "(hidden: give the name of a file, not its content)";

@@ -56,7 +56,7 @@ pub fn read_text(path: &Path) -> io::Result<String> {
         }
         None => String::from_utf8_lossy(&bytes).into_owned(),
     };
-    // Concatenated files have byte order marks in the middle too.
+    // Remove all byte order marks, not only a leading one: a file made by concatenating PEM files can have several.
     Ok(text.replace('\u{feff}', ""))
 }
 

@@ -1,8 +1,8 @@
 //! Makes a certificate authority (CA), and certificates for nodes and clients.
 //!
-//! `issue` can also add nodes and clients to an existing CA. It signs with the key in `ca.key`, and always names
-//! `CA_NAME` as the issuer. A CA from another tool has another name, so the new certificates would be invalid. To
-//! detect this, `issue` verifies each certificate before writing it.
+//! `issue` can also sign with an existing CA, but only with one that it made itself. It always writes `CA_NAME` as the
+//! issuer, so its certificates would not match a CA with another name. To detect such a CA, `issue` verifies each new
+//! certificate against `ca.pem` before writing it.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -24,7 +24,8 @@ use crate::verify::is_trusted;
 const VALID: Duration = Duration::days(365);
 /// How long the certificate of the CA is valid.
 const CA_VALID: Duration = Duration::days(3_650);
-/// A certificate's validity starts this far in the past, because the clocks of machines differ.
+/// A certificate's validity starts this far in the past, so that a machine whose clock is behind accepts a new
+/// certificate.
 const BACKDATED: Duration = Duration::hours(1);
 /// The name in the certificate of the CA.
 const CA_NAME: &str = "broky CA";

@@ -116,7 +116,8 @@ impl NodeTls {
     /// When the other side shows no certificate of a node of this cluster, or breaks the connection.
     pub async fn connect_peer(&self, stream: Stream) -> io::Result<Stream> {
         let connector = TlsConnector::from(Arc::clone(&self.loaded().dialling));
-        // rustls requires a server name, although nodes do not check it.
+        // "node" is a placeholder. rustls requires a server name, but nodes do not check the names in each other's
+        // certificates.
         let name = ServerName::try_from("node").map_err(io::Error::other)?;
         let stream = connector.connect(name, Socket(Some(stream))).await.map_err(explain)?;
         Ok(Stream::Tls(Box::new(stream.into())))

@@ -1,8 +1,8 @@
 //! Checks the certificates that nodes show each other, and reads fields of certificates.
 //!
-//! The names in a certificate are not compared with the address, because nodes reach each other under many addresses.
-//! The comparison would add no security, because every node already accepts connections from any holder of a node
-//! certificate.
+//! Nodes do not verify each other's host names, because a node can be reached under many addresses. So any holder of a
+//! node certificate can pose as another node. That gives it no further access: every node already accepts connections
+//! from any holder of a node certificate.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -76,7 +76,8 @@ pub(crate) fn is_trusted(certificate: &CertificateDer<'_>, roots: &RootCertStore
         .is_ok_and(|it| it.verify_for_usage(algorithms, &roots.roots, &[], now, usage, None, None).is_ok())
 }
 
-/// Whether a certificate lists its uses (extended key usage). Without the list, TLS libraries allow every use.
+/// Whether a certificate lists its uses (extended key usage). A node's certificate must have this list. Without it, TLS
+/// libraries allow every use, so a client's certificate could pass as a node's.
 fn lists_uses(certificate: &CertificateDer<'_>) -> bool {
     let parsed = Certificate::from_der(certificate);
     let extensions = parsed.ok().and_then(|parsed| parsed.tbs_certificate.extensions).unwrap_or_default();

@@ -24,7 +24,7 @@ use tokio::runtime::Builder;
 pub fn run(tool: &Tool) -> anyhow::Result<()> {
     match tool {
         Tool::Pubmsg(args) => block_on(pubsub::publish(args)),
-        // The main thread is busy copying lines, so the connection needs a second thread.
+        // The main thread is busy copying lines to stdout, so the connection to the cluster runs on a second thread.
         Tool::Submsg(args) => block_on_with(Builder::new_multi_thread().worker_threads(1), pubsub::subscribe(args)),
         Tool::Filebus(args) => filebus::run(args),
         Tool::Lbroker(args) => block_on(lbroker::run(args)),

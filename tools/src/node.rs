@@ -42,7 +42,8 @@ impl LocalNode {
             format!("--peer-listen={peer}"),
             format!("--admin-listen={admin}"),
         ]);
-        // The node stops when its stdin closes (`--stop-with-stdin`). That happens even after `kill -9` of the tool.
+        // Give the node a pipe as stdin, so that it cannot outlive the tool. The pipe closes when the tool ends, even
+        // by `kill -9`, and `--stop-with-stdin` then stops the node.
         let process = command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn();
         let process = process.context("cannot start a node").or_exit(CONFIG)?;
         Ok(Self { process, address: client.to_string() })

@@ -70,9 +70,9 @@ struct Hole {
     count: u32,
 }
 
-/// Limit on how far a new message's sequence number can be ahead of the first missing one. The flow control never
-/// allows so many messages in flight. So a message beyond the limit is from another run, or is a duplicate whose
-/// distance has wrapped around.
+/// A new message's sequence number is less than this far ahead of the first missing one. Flow control never allows so
+/// many messages in flight. A larger distance means a duplicate, or a message of another run. For example, 5 is missing
+/// and 3 arrives again: the distance `3 - 5` wraps around to almost 2^32.
 const AHEAD_MAX: u32 = 1 << 26;
 
 /// Tracks which sequence numbers a consumer group has received, for one pair of publisher and key.

@@ -11,7 +11,8 @@ pub(crate) struct Machine {
     pub(crate) cores: usize,
     pub(crate) memory_mib: u64,
     pub(crate) kernel: String,
-    /// Load average of the last minute before the run. A value near the number of cores makes the results inexact.
+    /// Load average of the last minute before the run. A value near the number of cores means that other programs
+    /// compete for the CPU, and distort the results.
     pub(crate) load_before: f64,
 }
 

@@ -12,8 +12,9 @@ use super::units::{narrow, wide};
 /// Budget for the undelivered bytes of all subscribers together. It limits the memory of a broker that copies each
 /// message for each subscriber.
 ///
-/// The default of `--window` is this budget divided by the number of subscribers, clamped between `WINDOW_BYTES_MIN`
-/// and `WINDOW_BYTES_MAX`. That is far below 64 MiB, the backlog at which nats-server disconnects a subscriber.
+/// `--window` limits how many bytes the publishers may be ahead of a subscriber. Its default is this budget divided by
+/// the number of subscribers, clamped between `WINDOW_BYTES_MIN` and `WINDOW_BYTES_MAX`. So each subscriber's backlog
+/// stays far below 64 MiB, at which nats-server would disconnect it.
 const UNDELIVERED_BYTES: usize = 128 << 20;
 /// Upper bound of the default window. The window is the number of payload bytes that publishers may be ahead of the
 /// slowest subscriber. At this size, publishers and subscribers do not wait for each other. A larger window would not
@@ -151,8 +152,8 @@ impl Plan {
         self.size >= STAMP_BYTES
     }
 
-    /// Whether to record latencies. A throughput run records none, because under full load they mostly depend on
-    /// `--window`.
+    /// Whether to record latencies. A throughput run records none. Under full load, latency is mostly time in queues,
+    /// so it would reflect the size of `--window` rather than the broker.
     pub(crate) fn records_latency(&self) -> bool {
         self.mode != Mode::Throughput
     }

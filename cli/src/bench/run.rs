@@ -159,8 +159,9 @@ pub(crate) fn new_latencies() -> anyhow::Result<Histogram<u64>> {
 struct Reader {
     checker: Checker,
     segments: u64,
-    /// The value of `checker.passed()` at which the subscriber next reports its progress to the flow control
-    /// ([`Window::pass`]). Storing this threshold saves a costly division for each message.
+    /// The message count (`checker.passed()`) at which the subscriber next reports its progress to the flow control
+    /// ([`Window::pass`]). It reports once per *segment*, a fixed number of messages. A comparison with this threshold
+    /// is cheaper than dividing the count by the segment size for each message.
     segment_end: u64,
 }
 

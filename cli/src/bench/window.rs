@@ -105,7 +105,8 @@ impl Window {
         if passed.fetch_add(1, Ordering::AcqRel) + 1 < self.readers {
             return;
         }
-        // A later segment reuses this counter. So reset the counter first, and only then let the publishers send more.
+        // Reset the counter first, and only then let the publishers send more. A later segment reuses this counter, and
+        // a late reset could erase that segment's increments.
         passed.store(0, Ordering::Relaxed);
         self.settled.store((segment + 1) * self.segment, Ordering::Release);
         self.room.notify_waiters();

@@ -63,7 +63,8 @@ const FULL_WITHIN: Duration = Duration::from_secs(30);
 pub(crate) fn run(args: &DemoArgs) -> anyhow::Result<()> {
     let input = Arc::new(Input::open(args)?);
     block_on(async {
-        // Handle signals before the first node starts, so that a signal leaves no node behind.
+        // Install the signal handlers before the first node starts, so that an interrupted demo stops all its nodes
+        // before it exits.
         let mut signals = Signals::of_command()?;
         let teller = Teller::new();
         tokio::select! {
@@ -145,8 +146,8 @@ impl Demo {
         let victim = choosing.await??;
         self.kill(&victim, nodes);
         self.pusher.push(at(percent)..at(RETURN_PERCENT), &mut self.readers).await?;
-        // Wait for all outcomes before reading how long the kill interrupted the acks. With a short input, the pushes
-        // can end before a new leader has acked any of them.
+        // Wait for all outcomes before reading how long the kill interrupted the acks. A pause is recorded only when an
+        // ack ends it. With a short input, all these pushes can be sent before a new leader acks the first one.
         self.pusher.settle(..at(RETURN_PERCENT)).await;
         let interruption = self.pusher.watch(victim.leads.clone());
         teller.say(format_args!(

@@ -26,8 +26,8 @@ pub(super) struct Pusher {
     input: Arc<Input>,
     producer: Producer,
     journal: Arc<Mutex<Journal>>,
-    /// For each key_partition, the channel to the task that awaits its outcomes. The producer limits the number of
-    /// messages without an outcome, which bounds the channels.
+    /// For each key_partition, the channel to the task that awaits its outcomes. The channels need no limit of their
+    /// own, because the producer limits the number of messages without an outcome.
     tickets: Vec<mpsc::UnboundedSender<(u64, Ticket)>>,
     tasks: Vec<JoinHandle<()>>,
 }

@@ -74,8 +74,8 @@ impl Readers {
         }
     }
 
-    /// Waits while a subscriber is so far behind that the nodes would soon evict its unread messages. Stops waiting
-    /// when no message arrives for [`STALL`], because a lost message never arrives.
+    /// Waits while a subscriber is so far behind that the nodes would soon evict its unread messages. Gives up when no
+    /// message arrives for [`STALL`]: the missing messages may be lost, and the wait would never end.
     pub(super) async fn until_near(&mut self) -> anyhow::Result<()> {
         let lag = |reader: &Reader| reader.pushed_bytes.saturating_sub(reader.progress.bytes.load(Ordering::Relaxed));
         if self.wait(|reader| lag(reader) <= LEAD_BYTES_MAX).await? {

@@ -77,7 +77,8 @@ impl FailedFile {
 
 impl Drop for FailedFile {
     fn drop(&mut self) {
-        // An error means that the file was already renamed.
+        // Remove the temporary file, in case `finish` has not renamed it. After the rename this call fails, so ignore
+        // the error.
         let _ = fs::remove_file(&self.temporary);
     }
 }

@@ -17,8 +17,9 @@ use tokio::time::Instant;
 use super::failed::FailedFile;
 use crate::say::say;
 
-/// Bytes added to the queue `Inner::waiting` between two cleanups. A cleanup removes all committed messages. Without
-/// cleanups, messages would leave only at the front, so one retried message would keep all later ones in memory.
+/// Each time this many bytes have been added to the queue `Inner::waiting`, all committed messages are removed from it.
+/// At other times, messages leave only at the front. Without this cleanup, one retried message at the front would keep
+/// all later ones in memory.
 const QUEUED_BYTES_MAX: usize = 32 << 20;
 /// Number of failure lines to show. Consecutive messages that failed for the same reason share a line.
 const SHOWN_MAX: u64 = 10;
@@ -248,8 +249,9 @@ impl Inner {
 
     /// Records that a node has answered since the previous check of the outcomes.
     ///
-    /// The exact time of the answer is unknown, so this method assumes the earliest one: `looked`. With a later time, a
-    /// message could time out before [`Outcomes::unreachable`] reports that no node answers.
+    /// The exact time of the answer is unknown, so this method uses the earliest possible one: `looked`, the time of
+    /// that check. A message pushed right after the answer may later time out. [`Outcomes::unreachable`] must then see
+    /// a whole timeout without an answer. With the current time, the silence would seem too short.
     fn handle_answer(&mut self) {
         self.answered = self.looked;
         self.unanswered = None;

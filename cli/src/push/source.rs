@@ -73,7 +73,7 @@ fn read_block(stdin: &mut Stdin, block_size: usize, bytes_max: usize) -> io::Res
     let mut buffer = vec![0; READ_BYTES.min(block_size)];
     loop {
         let left = u64::try_from(block_size).unwrap_or(u64::MAX) - block.bytes;
-        // Even a read of zero bytes would wait for more input.
+        // The block is full, so return it now. Another read would wait for more input, even with an empty buffer.
         if left == 0 {
             return Ok(block.take());
         }

@@ -20,8 +20,9 @@ pub(super) struct Job {
 
 impl Job {
     /// Runs the command with the payload as its stdin, and returns its stdout. Blocks until the command has ended.
-    /// Reads at most `MESSAGE_BYTES_HARD_MAX` bytes of output. A truncated reply is never sent, because the client
-    /// library rejects a payload of this size.
+    ///
+    /// Longer output is cut off at `MESSAGE_BYTES_HARD_MAX` bytes. Even that is too large for a payload, so the client
+    /// library rejects it instead of sending a truncated reply.
     ///
     /// # Errors
     /// When the command cannot be started, or fails. The error is a text for the requester.
@@ -29,15 +30,17 @@ impl Job {
         let Some((program, arguments)) = self.command.split_first() else { return Err("no command".to_owned()) };
         let mut command = Command::new(program);
         command.args(arguments).env("BROKY_SERVER", self.servers).env("BROKY_KEY", OsString::from_vec(self.key));
-        // In a process group of its own, the command does not get the Ctrl-C that is meant for broky.
+        // Start the command in its own process group, so that Ctrl-C reaches only broky, and the command can finish its
+        // request.
         let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).process_group(0).spawn();
         let mut child = child.map_err(|error| format!("the command cannot be started: {error}"))?;
         let (stdin, stdout) = (child.stdin.take(), child.stdout.take());
         let mut output = Vec::new();
-        // Write and read at the same time, because the command may write before it has read everything.
+        // Write stdin on a second thread while this one reads stdout. The command may fill its stdout pipe before it
+        // has read all input, and a single thread would then deadlock.
         let read = std::thread::scope(|scope| {
             scope.spawn(|| {
-                // An error means that the command does not read all of its input.
+                // Ignore a write error, because the command is free to exit without reading all of its input.
                 let _ = stdin.map(|mut stdin| stdin.write_all(&self.payload));
             });
             let bytes_max = u64::try_from(MESSAGE_BYTES_HARD_MAX).unwrap_or(u64::MAX);

@@ -13,7 +13,7 @@ const SINGLE_MAX: usize = 4;
 #[derive(Debug, Default)]
 pub(crate) struct Gaps {
     by_reason: BTreeMap<String, Vec<Gap>>,
-    /// Whether a new cluster has replaced the old one, so that every vbucket has a gap.
+    /// Whether the cluster has restarted with a new cluster id and without its messages. Every vbucket then has a gap.
     is_cluster_lost: bool,
 }
 
@@ -27,7 +27,7 @@ impl Gaps {
         self.by_reason.entry(reason).or_default().push(gap);
     }
 
-    /// Whether a new cluster has replaced the old one since the last report.
+    /// Whether the cluster has restarted with a new cluster id, and so lost all messages, since the last report.
     pub(super) fn is_cluster_lost(&self) -> bool {
         self.is_cluster_lost
     }

@@ -115,7 +115,8 @@ struct Session<'a> {
     left: Option<u64>,
     /// Whether to read no more messages: `--count` is reached, or the membership has ended.
     is_over: bool,
-    /// Whether to join again, because a new cluster has replaced the old one, or the group has lost its position.
+    /// Whether to join the group again, because the cluster has restarted with a new cluster id, or the group's stored
+    /// position is lost.
     must_rejoin: bool,
     failure: Option<anyhow::Error>,
     gaps: Gaps,
@@ -160,9 +161,11 @@ impl Session<'_> {
             if self.is_over && self.output.is_drained() && (self.failure.is_some() || !is_busy) {
                 break 0;
             }
-            // With `--exclusive`, the membership is a lock that the `--then` command needs. When the membership fails,
-            // leave the loop, so that the caller stops the command. Only `member.next()` returns that failure. So
-            // `is_lock_lost` enables this call even after `--count` is reached, or while the output is full.
+            // With `--exclusive`, the membership acts as a lock: the `--then` command may run only while this process
+            // is the member. When the membership fails, leave the loop, so that the caller stops the command.
+            //
+            // Only `member.next()` reports that failure. Normally the loop skips this call after `--count` is reached,
+            // or while the output is full. `is_lock_lost` forces the call in these cases too.
             let needs_lock = self.args.exclusive && then.is_running();
             if needs_lock && self.failure.is_some() {
                 // Leave the loop without waiting for stdout. A blocked stdout must not keep the `--then` command

@@ -69,7 +69,8 @@ async fn subscribe(args: &SubArgs) -> anyhow::Result<()> {
             (Some(recent), options.start(start))
         }
     };
-    // `--last N` has already read up to the end of the log. With `--until-end`, print those messages and read no more.
+    // `--last N` has already read up to the newest committed message. With `--until-end`, print those N messages and
+    // read no more.
     let is_over = args.until_end && recent.is_some();
     let opened = open(args, async |client| {
         let opener = opener(args, client, &options);
@@ -77,8 +78,9 @@ async fn subscribe(args: &SubArgs) -> anyhow::Result<()> {
         if args.until_end { opener.until_now().await?.await } else { opener.await }
     });
     let (client, mut subscription) = opened.await?;
-    // When a new cluster replaces the old one, the old messages are lost. With a position file, the subscription then
-    // fails, so that the user notices the loss. Without a position file, it continues in the new cluster.
+    // When the whole cluster restarts, it loses its messages and gets a new cluster id. With a position file, the
+    // subscription then fails, so that the user notices the loss. Without a position file, it continues in the new
+    // cluster.
     if file.is_none() {
         subscription.follow_new_clusters();
     }

@@ -51,8 +51,8 @@ impl Connected for GroupMember {
 pub(crate) struct Notices {
     is_quiet: bool,
     names: Names,
-    /// When the connection was lost. Set only for an outage that needs a "reconnected" line: the outage was reported,
-    /// or a new cluster replaced the old one.
+    /// When the connection was lost. Set only if a "reconnected" line must follow: the outage was reported, or the
+    /// cluster has restarted with a new cluster id.
     lost_since: Option<Instant>,
     /// Whether a report of the current outage has named a certificate as the cause.
     has_named_certificate: bool,
@@ -84,8 +84,8 @@ impl Notices {
         }
         match (subscription.outage(), self.lost_since) {
             (Some(outage), reported) if outage.since.elapsed() >= OUTAGE_MIN => {
-                // A certificate error can appear late in an outage, once a node answers again. The user must fix it, so
-                // report the outage a second time.
+                // Report an outage once, and a second time if its cause changes to a certificate error, which the user
+                // must fix. Such an error may appear only late, when a node answers again.
                 let text = show_outage(&outage);
                 let names_certificate = text.to_ascii_lowercase().contains("certificate");
                 if reported.is_none() || (names_certificate && !self.has_named_certificate) {
@@ -103,8 +103,8 @@ impl Notices {
         }
     }
 
-    /// Call this when a new cluster has replaced the old one. The command then reports the reconnect, even after a
-    /// short outage.
+    /// Call this when the cluster has restarted with a new cluster id. The command then reports the reconnect, even
+    /// after a short outage.
     pub(super) fn handle_new_cluster(&mut self, subscription: &impl Connected) {
         let since = subscription.outage().map_or_else(Instant::now, |outage| outage.since);
         self.lost_since.get_or_insert(since);

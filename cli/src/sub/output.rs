@@ -16,8 +16,9 @@ const CHUNK_BYTES: usize = 256 << 10;
 /// the buffer is written. The receipt is a position to store, or messages to acknowledge.
 pub(super) struct Output<R> {
     gathered: Vec<u8>,
-    /// Whether messages wait for the next write. The length of `gathered` does not tell, because a message can produce
-    /// zero bytes of output. [`Output::written`] must report such a message too.
+    /// Whether messages wait for the next write. This can be true while `gathered` is empty, because an empty payload
+    /// may produce no output. The caller still needs the receipt for such a message, to acknowledge it or store its
+    /// position.
     has_messages: bool,
     writer: Writer<Chunk<R>>,
     /// An empty buffer for reuse.

@@ -74,8 +74,8 @@ impl PositionFile {
     }
 }
 
-/// Resolves symbolic links in `name`. The target file need not exist. Saving a position renames a temporary file, and a
-/// rename to the unresolved path would replace the link itself.
+/// Follows symbolic links from `name` to the real file, which need not exist. A position is saved by renaming a
+/// temporary file to this path. A rename to `name` would overwrite the link instead of its target.
 fn target(name: &Path) -> PathBuf {
     let mut path = name.to_owned();
     for _ in 0..LINKS_MAX {

@@ -27,7 +27,8 @@ impl ProcessTree {
 
     pub(super) fn signal(&self, signal: Signal) {
         for process in &self.known {
-            // The call fails when the process has just ended, or belongs to another user.
+            // Ignore a failure, and signal the remaining processes. This one has just ended, or belongs to another
+            // user.
             let _ = kill_process(*process, signal);
         }
     }
@@ -57,7 +58,8 @@ fn living() -> Vec<(Pid, Pid)> {
     let parse = |text: &str| Pid::from_raw(text.parse().ok()?);
     let read = |entry: fs::DirEntry| {
         let process = parse(entry.file_name().to_str()?)?;
-        // The file begins with `PID (NAME) STATE PARENT`. The name can contain any bytes.
+        // The file begins with `PID (NAME) STATE PARENT`. The name can contain any bytes, even spaces and `)`, so split
+        // at the last `)`.
         let stat = fs::read(entry.path().join("stat")).ok()?;
         let stat = String::from_utf8_lossy(&stat);
         let mut fields = stat.rsplit_once(')')?.1.split_whitespace();

@@ -52,7 +52,7 @@ pub(super) struct Session<'a> {
     gaps: Gaps,
     /// When the subscription became active, in nanoseconds since the Unix epoch.
     active_since: i64,
-    /// Whether a new cluster has replaced the old one since the command started.
+    /// Whether the cluster has restarted with a new cluster id, and so lost its messages, while this command ran.
     is_new_cluster: bool,
     /// Whether the subscription continues at a stored position. Then `--from` does not apply.
     is_resumed: bool,
@@ -173,7 +173,8 @@ impl<'a> Session<'a> {
     fn keep(&mut self) -> anyhow::Result<()> {
         let Some(file) = &mut self.file else { return Ok(()) };
         if self.output.is_drained() {
-            // Use the subscription's position, because it also advances when no message matches.
+            // All received messages are written, so the subscription's current position skips none of them. It can be
+            // newer than `written`, because it also advances while no message matches.
             self.written = self.subscription.resume_token();
         }
         self.written.as_ref().map_or(Ok(()), |position| file.keep(position))
@@ -216,8 +217,9 @@ impl<'a> Session<'a> {
 
     /// Whether a message is older than the requested start.
     ///
-    /// When a new cluster replaces the old one, the subscription reads the new cluster from its oldest message, to miss
-    /// nothing. The new cluster may have messages from before this command started. `--from live` must skip those.
+    /// After a reconnect, the subscription may find a cluster with another cluster id. It reads that cluster from the
+    /// oldest message, so that it misses nothing pushed during the outage. This can include messages from before this
+    /// command started, which `--from live` must skip.
     fn is_too_old(&self, message: &Received) -> bool {
         let oldest = match self.args.from {
             Begin::Since(moment) if !self.is_resumed => moment,

@@ -64,7 +64,7 @@ impl Settlements {
     /// Adds a message that needs a decision on stdin. Call this before the message is written to stdout, because the
     /// reader of stdout may answer at once.
     pub(super) fn add(&mut self, message: GroupMessage) {
-        // A redelivered message replaces its earlier, outdated delivery.
+        // If this is a redelivery, the insert replaces the earlier delivery of the same message.
         self.open.insert((message.vbucket(), message.offset()), message);
     }
 

@@ -43,9 +43,10 @@ impl Then {
             let shell = Pid::from_child(&shell.spawn()?);
             let (tell, ended) = oneshot::channel();
             let wait = move || {
-                // An error means that `sub` has already ended.
+                // Ignore a failed send: `sub` is ending, and no longer waits for the exit status.
                 let _ = tell.send(reap_until(shell));
-                // This process can adopt the shell's orphans, which may end later. Reap them too.
+                // With `--exclusive`, this process adopts children that outlive the shell. Wait for them too, so that
+                // they leave no zombies.
                 while retry_on_intr(|| wait(WaitOptions::empty())).is_ok() {}
             };
             std::thread::Builder::new().name("broky-then".to_owned()).spawn(wait)?;
@@ -72,8 +73,8 @@ impl Then {
             Ending::Interrupt => Signal::INT,
             Ending::Terminate => Signal::TERM,
         };
-        // Programs such as `timeout` send one stop request as two signals. The command must still get time to exit
-        // cleanly, so only a third signal causes SIGKILL.
+        // Escalate to SIGKILL only when `sub` gets a third signal. Programs such as `timeout` send two signals for one
+        // stop request. SIGKILL on the second would leave the command no time to exit cleanly.
         for (signal, next) in [(first, "SIGTERM"), (Signal::TERM, "SIGKILL")] {
             if self.is_gone(&mut processes) {
                 return;
@@ -86,7 +87,8 @@ impl Then {
                 }
             }
         }
-        // A process can start a child just before the signal, so repeat the signal.
+        // Repeat SIGKILL until no process is left. One round can miss a child that was started after `processes` was
+        // last refreshed.
         while !self.is_gone(&mut processes) {
             processes.signal(Signal::KILL);
             tokio::time::sleep(CHECK_EVERY).await;

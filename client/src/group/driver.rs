@@ -91,8 +91,8 @@ impl Driver {
             tracing::debug!(%error, group = self.opening.call.join.group, "member lost its stream, joining again");
             self.connection.send_replace(Connection::Lost(Instant::now()));
             let avoid = stream.handle_break(&self.opening.shared.pool, &error);
-            // A node that stopped answering may still consider the stream open. Dropping the stream sends that node an
-            // HTTP/2 reset.
+            // Close the old stream before opening a new one, because a node that stopped answering may still consider
+            // it open. The drop sends that node an HTTP/2 reset.
             drop(stream);
             let opened = tokio::select! {
                 opened = self.opening.clone().reopen(Some(avoid)) => opened?,

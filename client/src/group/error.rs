@@ -37,8 +37,8 @@ pub enum GroupError {
         /// The node's explanation, for people to read.
         reason: String,
     },
-    /// A new cluster has replaced the old one. The messages and the progress of the groups are lost. To work in the new
-    /// cluster, join again.
+    /// The cluster has a new cluster id, for example because all nodes have restarted. The messages and the progress of
+    /// the groups are lost. To work in the new cluster, join again.
     #[error("the cluster was founded anew: its messages and the progress of the group are lost")]
     ClusterLost,
     /// A message arrived damaged. The application does not get this message.

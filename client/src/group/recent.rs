@@ -14,8 +14,10 @@ use super::ledger::MessageId;
 /// that has left the list, the application gets the message a second time.
 const RECENT_MAX: usize = 65_536;
 /// The member assumes that a coordinator stores a settlement within this time after receiving it. For a resent
-/// settlement, the time counts from the member's rejoin. The value is high, because a new coordinator stores nothing
-/// while it waits for the other members to rejoin.
+/// settlement, the time counts from the member's rejoin.
+///
+/// The value covers the 3 s for which a new coordinator may wait for the other members. During that wait it does not
+/// read the log, so it cannot store settlements beyond the previously stored position.
 const STORED_WITHIN: Duration = Duration::from_secs(5);
 
 /// A message that the application has acknowledged or dead-lettered. To repeat the settlement after a rejoin, the
@@ -34,8 +36,8 @@ pub(super) struct Settled {
 #[derive(Default)]
 pub(super) struct Recent {
     all: VecDeque<Settled>,
-    /// The highest settled offset of each vbucket. A message above that offset cannot be in `all`, so most messages
-    /// need no lookup.
+    /// The highest offset of each vbucket that this member has settled. New messages usually have a higher offset, so
+    /// they cannot be in `all` and need no lookup.
     highest: FxHashMap<VBucketId, Offset>,
     /// An index of `all` by message id. `None` until the first lookup, which only happens for a message that may be a
     /// redelivery (see `highest`).
@@ -81,7 +83,8 @@ impl Recent {
 /// Decides which settlements a member must resend when it joins again.
 ///
 /// One resend is not enough, because the next coordinator can also die before it stores the settlement. So the member
-/// resends a settlement at each join, until a coordinator still responds [`STORED_WITHIN`] after receiving it.
+/// resends a settlement at each join, until it counts as stored. That is the case once a coordinator has received it,
+/// and still responds [`STORED_WITHIN`] later.
 #[derive(Default)]
 pub(super) struct Unstored {
     /// Settlements from before this time are stored. `None` while no settlement is certainly stored.

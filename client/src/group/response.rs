@@ -17,8 +17,8 @@ pub(super) struct Response {
     /// Confirms that the member has joined, with the coordinator's epoch and the cluster id. Set only in the first
     /// response of a stream.
     pub(super) joined: Option<(Epoch, ClusterId)>,
-    /// The lineage of the vbucket that stores the group's progress. Only the first response of a stream has it. Nodes
-    /// of older broky versions never send it.
+    /// The lineage of the vbucket that stores the group's progress. This number changes when that vbucket loses all its
+    /// data. Only the first response of a stream has it. Nodes of older broky versions never send it.
     pub(super) lineage: Option<Lineage>,
 }
 

@@ -231,7 +231,8 @@ impl State {
         if let Some((epoch, cluster)) = response.joined {
             self.epoch = Some(epoch);
             if let Some(loss) = self.loss(cluster, response.lineage) {
-                // The group has lost its progress and started anew, so the member's settlements no longer apply.
+                // The group has lost its progress and started anew. Discard the member's settlements, which belong to
+                // the old group, and leave. The application gets the error, and can join again.
                 self.ledger = Ledger::new(0);
                 self.taken_gaps.clear();
                 self.prepare_leave();

@@ -129,8 +129,8 @@ impl Batch {
                 )
             }
             Body::Framed(framed) => {
-                // The transport may still hold the bytes of the previous attempt. Then copy them, because the new epoch
-                // must not change the earlier request.
+                // Write the new epoch into the encoded request. If the transport still holds these bytes from the
+                // previous attempt, work on a copy, so that the previous attempt keeps its epoch.
                 let mut again = framed.try_into_mut().unwrap_or_else(|framed| BytesMut::from(&framed[..]));
                 set_epoch(&mut again, epoch);
                 again.freeze()
@@ -183,8 +183,8 @@ impl Batch {
         }
         match std::mem::replace(&mut self.body, Body::Gone) {
             Body::Open(buffer) => spare.give(buffer, batch_bytes_max),
-            // Usually the transport has dropped its handle, so the buffer can be reused. After a broken stream the
-            // transport may still hold the bytes.
+            // Reuse the buffer unless the transport still holds a reference to it, which can happen after a broken
+            // stream.
             Body::Framed(framed) => {
                 if let Ok(mut buffer) = framed.try_into_mut() {
                     // Clear the buffer first, so that its conversion to a vector copies no content.

@@ -1,20 +1,23 @@
-//! The background task of a lane. A lane is a producer's stream to one node, with its *window* of unsettled messages
-//! (see [`super::router`]). The driver keeps the stream open, passes the answers to the window, and checks the
+//! The driver: a background task that keeps one push stream of a producer open, receives its answers, and checks the
 //! timeouts.
 //!
-//! The window decides which messages to send and resend. The driver decides when to open and leave streams. It is
-//! always in one of three functions: `connect` while there is no stream, `serve` while there is one, and `pause` before
-//! a retry or the next stream. While messages are unsettled, all three check the timeouts regularly
+//! A producer divides its messages into *lanes*, by the node that leads their vbucket (see [`super::router`]). That
+//! node is the lane's *target*. Each lane has one driver. The lane decides which messages to send and resend. The
+//! driver decides when to open and close streams.
+//!
+//! The driver is always in one of three functions: `connect` without a stream, `serve` with one, and `pause` before a
+//! retry or a reconnect. While messages wait for their outcome, all three check the timeouts regularly
 //! ([`Driver::attend`]).
 //!
-//! When the driver cannot reach the lane's node, it connects to any other node, because nodes forward messages. But a
-//! node forwards only to leaders that it can reach. So in two cases the driver connects directly to a leader of the
-//! oldest unsettled messages: after a stream broke, and when the connected node rejects messages that it should
-//! forward.
+//! When the driver cannot reach the target, it connects to any other node, because nodes forward messages to the
+//! leader. But that node may not reach the leader either. So the driver tries a direct connection to a leader of the
+//! oldest waiting messages in two cases:
 //!
-//! While another node serves the stream, the driver probes the lane's own node ([`Driver::look_for_target`]), at
-//! intervals that grow with each failure. Once that node answers and every sent request is answered, the stream moves
-//! there.
+//! - A stream has broken.
+//! - The connected node rejects messages that it should forward.
+//!
+//! While another node serves the stream, the driver probes the target ([`Driver::look_for_target`]), at intervals that
+//! grow with each failure. Once the target answers and every sent request is answered, the stream moves there.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -32,8 +35,9 @@ use crate::transport::{CallError, Connection, Dialing, Lease, Method, Pool, Requ
 
 /// How long the node may take to end a stream that the client has ended.
 const END_WAIT: Duration = Duration::from_secs(1);
-/// After a stream breaks, the driver waits before it probes the lane's target node again. A node can answer probes and
-/// still fail pushes, so each broken stream doubles the wait, from `RETURN_FIRST` to `RETURN_MAX`.
+/// After a stream breaks, the driver waits before it probes the lane's leader in order to move back there. Each broken
+/// stream doubles the wait, from `RETURN_FIRST` to `RETURN_MAX`. Otherwise the driver would keep returning to a node
+/// that answers probes but fails pushes.
 const RETURN_FIRST: Duration = Duration::from_millis(500);
 const RETURN_MAX: Duration = Duration::from_secs(30);
 /// When a stream has lasted this long, the driver resets its probe backoff to `RETURN_FIRST`.
@@ -250,8 +254,9 @@ impl Driver {
                 }
                 self.pause().await?;
                 if !self.lane.handle_retry() {
-                    // Normally a successful answer resets these fields. But nothing is left to resend, so no answer
-                    // will come. Without a reset, a single rejection much later would make the driver leave the node.
+                    // Nothing is left to resend, so end the series of rejections here. Normally the answer to a
+                    // successful resend does that. Otherwise a single rejection much later would continue the old
+                    // series, and the driver would leave the node.
                     self.refused_since = None;
                     self.was_refused = false;
                 }

@@ -15,11 +15,13 @@ use crate::client::Shared;
 /// [`Driver`] checks for timeouts.
 pub(super) fn start(lanes: Arc<Lanes>, shared: Arc<Shared>, patience: Duration) {
     let mut maps = shared.feed.subscribe();
-    // Apply the cluster map before the task starts, so that the first message already goes to its leader.
+    // Apply the current cluster map now, not in the task. The application may push before the task first runs, and that
+    // message should already go to its vbucket's leader.
     if let Some(map) = maps.borrow_and_update().clone() {
         lanes.handle_map(&map);
     }
-    // The task owns `shared`, so new maps arrive even after the application has dropped its `Client`.
+    // Moving `shared` into the task keeps the client's subscription to cluster maps alive, even after the application
+    // has dropped its `Client`.
     tokio::spawn(async move {
         loop {
             for lane in lanes.take_unattended() {
@@ -30,7 +32,8 @@ pub(super) fn start(lanes: Arc<Lanes>, shared: Arc<Shared>, patience: Duration) 
             }
             tokio::select! {
                 () = lanes.keeper.notified() => {}
-                // A closed client receives no more maps. The last map then decides where the remaining messages go.
+                // After the client is closed, `changed` fails, which disables this branch. The producer then routes its
+                // remaining messages by the last map.
                 Ok(()) = maps.changed() => {
                     let Some(map) = maps.borrow_and_update().clone() else { continue };
                     lanes.handle_map(&map);

@@ -21,8 +21,9 @@ use crate::transport::{CallError, Outgoing};
 /// The producer removes a lane (stream to a node) that is idle for this long, unless it is the only lane.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long the driver waits for an answer from a node that leads no vbucket, before it closes the stream. The wait is
-/// short, because a silent node that has lost all its vbuckets is usually dead, or cut off from the other nodes.
+/// The silence timeout for a node that leads no vbucket. When such a node leaves a request unanswered for this long,
+/// the driver closes the stream. The timeout is short, because the node has probably lost its vbuckets by dying or by
+/// being cut off.
 const DESERTED_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// How long a push may be unanswered before the client asks other nodes for the cluster map.
@@ -116,7 +117,8 @@ impl LaneHandle {
             let mut state = self.lanes.lock();
             let port = state.port(self.slot);
             port.heard = Instant::now();
-            // Skip `OUT_OF_SEQUENCE`: it only says that an earlier message of the vbucket was rejected, and not why.
+            // Remember why the node asks for a retry, as the error text for messages that time out later. Skip
+            // `OUT_OF_SEQUENCE`: it only says that an earlier message of the vbucket was rejected, and not why.
             let is_cause = |outcome: &&Outcome| outcome.retry && outcome.code() != ErrorCode::OutOfSequence;
             if let Some(refused) = response.outcomes.iter().find(is_cause) {
                 port.last_error = format!("{}: {}", refused.code().name(), refused.reason);

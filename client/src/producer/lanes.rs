@@ -1,9 +1,10 @@
-//! The state that a producer's tasks share. One lock protects the router, which chooses a lane for each message, and
-//! the wakers of the tasks.
+//! The state that a producer's tasks share, behind one lock. It holds the lanes, and the wakers of the tasks that serve
+//! them. A *lane* is a stream to one node, with its unsettled messages.
 //!
-//! A push takes the lock once. The lock is contended only when a transport takes a batch at the same moment. A push
-//! wakes a transport only when the transport waits and has something to send: at most once per batch. [`super::lane`]
-//! has the methods for a lane's driver and request body.
+//! A push takes the lock once. A lane's HTTP/2 task competes for the lock when it takes a batch to send. A push wakes
+//! that task only if the task is waiting and a batch is ready, so at most once per batch.
+//!
+//! [`super::lane`] has the methods that a lane's tasks call.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::Waker;
@@ -106,9 +107,12 @@ impl Lanes {
         let port = state.port(slot);
         let is_driver_asleep = !std::mem::replace(&mut port.is_ticking, true);
         let is_parked = port.parked.is_some();
-        // Under load, most pushes wake no task: the open batch waits until it is full or the previous request is
-        // answered. `is_driver_asleep` is also true for a new lane, which has no driver yet. `wake_for` then wakes the
-        // task that starts drivers.
+        // Wake a task only in two cases:
+        // - The lane was idle or is new, so a driver must start to check its timeouts.
+        // - The request body is waiting, and a batch is now ready to send.
+        //
+        // Under load, most pushes wake no task, because the open batch waits until it is full or the previous request
+        // is answered.
         if is_driver_asleep || is_parked && state.router.window(slot).has_request() {
             self.wake_for(slot, state, is_driver_asleep);
         }

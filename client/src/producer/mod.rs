@@ -1,16 +1,16 @@
 //! Pushing: [`Producer`], its options, outcomes and errors.
 //!
-//! A *lane* is a stream of push requests to one node, together with the messages that wait for an outcome. A message is
-//! *settled* once its outcome is known. A message takes this path:
+//! A message is *settled* once its push has succeeded or finally failed. A *lane* is a stream of push requests to one
+//! node, together with its unsettled messages. A message takes this path:
 //!
-//! - [`Producer::push`] takes the lock of the [`lanes::Lanes`].
-//! - The [`router::Router`] picks the lane to the node that leads the message's vbucket.
-//! - The message is encoded into the open batch of that lane's [`window::Window`], which holds the lane's unsettled
-//!   messages. The window decides which request is sent next, and how an answer settles messages.
-//! - The transport takes batches from the lane when it can send.
+//! 1. [`Producer::push`] locks the producer's shared state, [`lanes::Lanes`].
+//! 2. The [`router::Router`] picks the lane to the leader of the message's vbucket.
+//! 3. The lane's queue of batches, the [`window::Window`], encodes the message into its open batch.
+//! 4. When the HTTP/2 connection can send, it takes the next batch from the window.
+//! 5. The lane's background task, the [`driver::Driver`], passes the node's answer to the window, which settles the
+//!    message.
 //!
-//! Each lane has a [`driver::Driver`], which keeps its stream open and passes answers to the window. One
-//! [`keeper`] task per producer applies new cluster maps.
+//! The driver also reconnects a broken stream. One [`keeper`] task per producer applies new cluster maps.
 
 mod answer;
 mod batch;
@@ -160,8 +160,8 @@ impl Producer {
         Ok(handle)
     }
 
-    /// Encodes the message into the open batch. This function is not async, for speed. Local variables that live across
-    /// an await are stored in the future, and cannot stay in registers.
+    /// Encodes the message into the open batch. This code is outside the async `push` for speed. There, the encoder
+    /// would live across an await, so the compiler would store it in the future instead of in registers.
     #[inline]
     fn append<T>(
         &self,

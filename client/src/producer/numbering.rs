@@ -1,12 +1,11 @@
-//! Producer id, epochs and sequences of a producer's messages.
+//! The producer id, producer epochs and sequence numbers with which nodes detect duplicate and delayed messages.
 //!
-//! With these numbers, the nodes recognise duplicates and delayed messages. A producer keeps one id. Its windows (one
-//! per stream; see [`super::window`]) share one sequence counter. A batch gets its sequences when it is first sent. The
-//! producer sends the messages of each vbucket in order. So within a vbucket, a later message has a higher sequence,
-//! whichever window sends it.
+//! A producer has one id. Unlike in Kafka, it also has only one sequence counter, for all vbuckets and streams. A batch
+//! gets its sequence numbers when it is first sent. The producer sends the messages of each vbucket in order. So within
+//! a vbucket, a later message has a higher sequence number, even if it takes another stream.
 //!
-//! Each window has its own producer epoch. Before a window resends batches, it takes an epoch above all earlier epochs
-//! of the producer.
+//! Each stream has its own producer epoch; see [`super::window`]. Before a stream resends batches, it takes an epoch
+//! above all earlier epochs of the producer.
 
 use broky_proto::id::{ProducerEpoch, ProducerId, Sequence};
 

@@ -177,7 +177,7 @@ impl Future for Ticket {
             Some(waker) => waker.clone_from(cx.waker()),
             None => {
                 this.waiting_since = inner.wakes;
-                // A batch has at most one ticket per message, so the index fits.
+                // The index fits in a `u32`, because the list has at most one waker per message of the batch.
                 this.waiting_at = u32::try_from(inner.wakers.len()).unwrap_or(u32::MAX);
                 inner.wakers.push(cx.waker().clone());
             }

@@ -110,7 +110,7 @@ fn results(messages: usize, response: PushResponse) -> Result<Results, PushError
         };
         outcomes.settle(outcome.first, outcome.count, messages, &settled);
     }
-    // `check_coverage` has checked that each message has an outcome.
+    // This fallback is never used: `check_coverage` has verified that each message has an outcome.
     let missing = || Err(PushError::Unknown { reason: "no outcome".into() });
     Ok((0..messages).map(|index| Ticket::new(&outcomes, index).outcome().unwrap_or_else(missing)).collect())
 }

@@ -1,31 +1,27 @@
-//! The unsettled messages of one lane (a stream to one node). The window decides which request is sent next, and how
-//! answers, broken streams and timeouts settle messages.
+//! A *window* holds the unsettled messages of one lane, which is a producer's stream to one node. It decides which
+//! request is sent next, and settles messages after answers and timeouts. It does no I/O.
 //!
-//! The window does no I/O: time comes in as an argument, and requests go out as bytes. The state is a queue of batches
-//! in sequence order, a position in it (`next`), and the unanswered requests of the current stream (`awaiting`).
-//! Answers arrive in order. Sending moves `next` forward. When the stream breaks, `next` moves back to the oldest
-//! unsettled batch. So all unanswered batches are resent in order, with the same sequences, before any new one.
+//! **Sending.** The window sends its batches in order, and the answers arrive in the same order. When the stream
+//! breaks, the window *rewinds*: it resends all unsettled batches with their original sequence numbers, before any new
+//! batch.
 //!
-//! When a node rejects a message with `retry`, the window stops sending, because later messages of the vbucket must not
-//! overtake it. The window waits for the outstanding answers, and pauses. Then it sends only the oldest unsettled batch
-//! (`Phase::Probing`). Once an answer asks for no retry, the other batches follow. The window always resends a whole
-//! batch. If the broker has already stored a resent message, it reports a duplicate. A resend never changes the outcome
-//! of a settled message.
+//! **Retries.** After a retryable rejection, the window stops sending, so that later messages cannot overtake the
+//! rejected one. It waits for the outstanding answers, pauses, and rewinds. It resends only the oldest unsettled batch
+//! until an answer asks for no retry. Then the others follow. A batch is always resent whole; the broker reports
+//! already stored messages as duplicates.
 //!
-//! **Invariant:** a message has one outcome. "Rejected" is reported only when every attempt was answered with a
-//! rejection and no attempt follows. When one attempt has no answer, the outcome is "unknown".
+//! **Invariant:** a message has one outcome, which a resend never changes. The outcome is "rejected" only if every
+//! attempt was rejected and none follows. If a message fails and any attempt was unanswered, the outcome is "unknown".
 //!
-//! After a node rejected a message, it rejects all later messages of the vbucket until the message is resent or a
-//! higher producer epoch arrives. But the producer may have given the message up, or resent it to another node. So
-//! whenever `next` moves back, the window raises its epoch, and the nodes accept messages again. Once a vbucket has
-//! stored a message of the new epoch, it stores no delayed message of a lower epoch.
+//! **Epochs.** After rejecting a message, a node rejects all later messages of that vbucket until the rejected one is
+//! resent. That resend may never arrive, because the message can time out or go to another node. A higher producer
+//! epoch also lifts this block, so each rewind raises the epoch. Once a vbucket has stored a message of the new epoch,
+//! it stores no delayed message of a lower epoch.
 //!
-//! In each vbucket, a new producer epoch must start with the oldest unsettled message. A vbucket gets a new producer
-//! epoch in two cases:
-//! - `next` moves back. Then the window continues with its oldest unsettled batch.
-//! - The vbucket moves here from another window, which has settled all its messages of that vbucket. This window must
-//!   then use a higher epoch than the other window. Before it raises its epoch, it waits for all outstanding answers
-//!   ([`Window::go_on_from`]).
+//! Since a new epoch lifts the block, it must begin with each vbucket's oldest unsettled message, or that message could
+//! be overtaken. A rewind ensures this. The window may also raise its epoch to take over a vbucket that another lane
+//! has settled ([`Window::go_on_from`]). It then first waits for all outstanding answers, because one of them could be
+//! a rejection.
 //!
 //! Source: Kafka's idempotent producer (KIP-98), and its recovery after a loss (KIP-360).
 
@@ -104,9 +100,9 @@ pub(crate) struct Window {
     awaiting: VecDeque<u64>,
     /// Whether the node rejected messages with `SHUTTING_DOWN`. The retry then goes to another node.
     is_leave_wanted: bool,
-    /// The latest rejection that states an actual cause, such as `NOT_ENOUGH_REPLICAS`. After such a rejection, the
-    /// node rejects later messages of the vbucket with a retryable `OUT_OF_SEQUENCE`. If these later messages finally
-    /// fail, the application gets `cause` as their error.
+    /// The latest rejection that names a real cause, such as `NOT_ENOUGH_REPLICAS`. The node rejects the vbucket's
+    /// later messages with `OUT_OF_SEQUENCE`, which explains nothing. If these messages finally fail, the application
+    /// gets this error instead.
     cause: Option<PushError>,
     /// Bytes of messages that were settled since the last call of [`Window::take_released`].
     released: usize,
@@ -287,7 +283,8 @@ impl Window {
     /// Handles the end of the wait before a retry: the window resends from the oldest unsettled batch on.
     pub(crate) fn handle_retry(&mut self) {
         if self.phase == Phase::Holding {
-            // There may be nothing to resend: the rejected messages have timed out, or an earlier attempt settled them.
+            // If nothing is left to resend, return to normal sending at once. That happens when the rejected messages
+            // have timed out, or when an earlier attempt had already settled them.
             self.phase = if self.is_empty() { Phase::Sending } else { Phase::Probing };
             self.rewind();
         }
@@ -372,8 +369,9 @@ impl Window {
     pub(crate) fn handle_refusal(&mut self, error: &CallError) {
         let Some(at) = self.awaiting.front().and_then(|number| self.place(*number)) else { return };
         if let Some(batch) = self.queue.get_mut(at) {
-            // A node authenticates the client before it reads the first request. So after `UNAUTHENTICATED`, this
-            // attempt has certainly stored nothing.
+            // Report `UNAUTHENTICATED` as a rejection: the node authenticates the client before it reads any request,
+            // so this attempt stored nothing. After any other error, the node may have stored the batch, so the outcome
+            // is unknown.
             let is_unread = error.code() == ErrorCode::Unauthenticated;
             if let CallError::Refused { code, message, .. } = error
                 && is_unread

@@ -65,8 +65,8 @@ enum Step {
     /// The producer receives the oldest answer.
     Answer,
     Retry,
-    /// The stream breaks. The broker has handled this many requests, and their answers are lost. The other requests are
-    /// still on their way.
+    /// The stream breaks. The broker first handles this many pending requests, but their answers are lost. The other
+    /// requests stay in transit, and can arrive later (`Step::Stray`).
     Break(usize),
     /// The broker handles the oldest request of a broken stream. The first field selects the stream. The second is a
     /// bit mask of vbuckets: the broker rejects their messages.

@@ -37,8 +37,8 @@ impl Inbox {
     /// Subscribes to a new inbox key. Returns once a node has confirmed the subscription.
     pub(super) async fn open(client: &Client) -> Result<Self, SubscribeError> {
         let key = format!("{PREFIX}{:016x}", random());
-        // Replies have no key_partition, so their key selects the vbucket. Passing the key as the key_partition lets
-        // the node read only this vbucket.
+        // Restrict the subscription to the one vbucket that receives the replies. Replies have no key_partition, so
+        // their key is hashed in its place. A filter with the key as the key_partition therefore selects that vbucket.
         let options = SubscribeOptions::new([key.clone()]).key_partitions([key.clone()]);
         let mut subscription = client.subscribe(options).await?;
         subscription.follow_new_clusters();

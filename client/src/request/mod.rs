@@ -110,7 +110,8 @@ impl Request {
                 reply = expected.reply() => return reply,
                 outcome = &mut push, if pushed.is_none() => match outcome {
                     Err(error) if !error.is_unknown() => return Err(RequestError::Push(error)),
-                    // After an unknown outcome, the request may be stored, and a reply may follow.
+                    // Keep waiting for the reply, even if the push's outcome is unknown: the request may have been
+                    // stored.
                     outcome => pushed = Some(outcome),
                 },
                 () = &mut is_late => return Err(match pushed {

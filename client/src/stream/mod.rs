@@ -45,8 +45,8 @@ impl OpenStream {
             self.is_waiting = false;
             return Poll::Ready(response);
         }
-        // Start the silence timeout now, not at the last response. Otherwise an application that polls rarely could
-        // time out a healthy stream.
+        // Start the silence timeout when the application begins to wait, not at the last response. Time that the
+        // application spends between polls must not count as the node's silence, or a healthy stream could time out.
         if !self.is_waiting {
             self.is_waiting = true;
             self.silence.as_mut().reset(Instant::now() + self.silence_timeout);

@@ -30,8 +30,9 @@ pub(crate) trait Call: Send + Sync + 'static {
 pub(crate) struct Opened {
     pub(crate) stream: OpenStream,
     pub(crate) first: Bytes,
-    /// Computes the wait before the next reconnect. The wait grows with each failure. The caller must reset it at the
-    /// stream's second response, not at the first. The wait then keeps growing when streams break right after opening.
+    /// The reconnect backoff, which grows with each failure. The caller must reset it only when a second response
+    /// arrives. With a reset at the first response, a stream that always breaks right after opening would never back
+    /// off.
     pub(crate) backoff: Backoff,
 }
 
@@ -151,9 +152,12 @@ impl<C: Call> Opening<C> {
         }
     }
 
-    /// Whether to try another node after `node` has rejected the resume position with `ForeignCluster`. That node may
-    /// have founded a new cluster on its own, while other nodes still serve the old cluster. `foreign` lists the
-    /// addresses that have rejected the position. A second rejection from the same address is final.
+    /// Whether to try another node after `node` has rejected the stream with `ForeignCluster`. That error means that
+    /// the resume position belongs to another cluster than the node's. But `node` may have founded a new cluster on its
+    /// own, while other nodes still serve the old one.
+    ///
+    /// `foreign` collects the addresses that have returned this error. Returns false when an address returns it twice,
+    /// or when the client knows no other node.
     fn may_be_known_elsewhere(&self, error: &CallError, node: &Option<Arc<str>>, foreign: &mut Vec<Arc<str>>) -> bool {
         let Some(address) = node.clone().filter(|_| error.code() == ErrorCode::ForeignCluster) else {
             return false;

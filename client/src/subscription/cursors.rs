@@ -1,16 +1,17 @@
-//! The position of a subscription in each vbucket (partition). It shows which messages are duplicates and which are
-//! missing.
+//! Tracks a subscription's position in each vbucket (partition), to drop duplicates and to resume after a reconnect.
+//! This module does no I/O.
 //!
-//! This module does no I/O. The position in a vbucket is a [`Slot`]: the offset that the application gets next, with
-//! its epoch and lineage. After a resume a node may repeat messages, so a message below that offset is dropped as a
-//! duplicate. Any other message moves the position to the offset after it. Two more items of a delivery move the
-//! position: a gap moves it past lost messages, and a cursor moves it past messages that do not match the subscription.
+//! A position, or [`Slot`], is the next offset that the application needs. After a resume, a node may repeat messages,
+//! so the client drops messages below the position. Three items from a node advance the position:
+//! - A new message moves it past that message.
+//! - A *gap* moves it past lost messages.
+//! - A *cursor* moves it past messages that do not match the subscription.
 //!
-//! Offsets never go back, even when a vbucket loses its history: a new lineage begins above all earlier offsets. So the
-//! offset alone shows whether a message is new, and a cursor below the position has no effect.
+//! Offsets never go back. Even when a vbucket loses all its messages, its new history (*lineage*) begins above all
+//! earlier offsets. So the offset alone shows whether a message is new, and a cursor below the position has no effect.
 //!
-//! **Invariant:** the position that a client resumes at is after every message that the application has received. It is
-//! before every message that the application has neither received nor seen in a gap.
+//! **Invariant:** a resume repeats no message that the application has received. It skips no matching message either,
+//! unless the application has received a gap for that message.
 
 use broky_proto::id::{ClusterId, Lineage, Offset, Token, VBucketCount, VBucketId};
 use broky_proto::limits::COUNTED_GAP_MAX;
@@ -157,11 +158,12 @@ impl Cursors {
         gaps
     }
 
-    /// Where the next stream starts: at the known positions, or at `wanted` while no position is known.
+    /// Where the next stream starts: at the known positions. Until there is something to resume, returns `wanted`, the
+    /// start that the application requested.
     ///
-    /// A stream can break before the node has sent the positions of all vbuckets. When a resume request omits a
-    /// vbucket, the node skips that vbucket's old messages. So if `wanted` is `Earliest`, the request names offset 0
-    /// for each vbucket without a position.
+    /// A stream can break while some vbuckets still have no position. If the resume request omitted such a vbucket, the
+    /// node would send only its new messages. That is wrong for `Earliest`, so in that case the request names offset 0
+    /// for each such vbucket.
     pub(super) fn start(&self, wanted: v1::start::Start) -> v1::Start {
         let Some(cluster) = self.cluster else { return v1::Start { start: Some(wanted) } };
         let is_earliest = matches!(wanted, v1::start::Start::Earliest(_));
@@ -173,10 +175,12 @@ impl Cursors {
         v1::Start { start: Some(v1::start::Start::Resume(resume)) }
     }
 
-    /// The positions for a resume token. `None` until a node has confirmed the subscription.
+    /// The positions for a resume token. `None` until a node has confirmed the subscription, unless the positions were
+    /// restored from a token.
     ///
-    /// The token must not skip messages that still wait in the client's buffer. So each entry of `before` moves a
-    /// vbucket's position back to such a message. The last entry for a vbucket wins.
+    /// The stored positions are already past messages that wait in the client's buffer, unread by the application. The
+    /// token must not skip these messages, so each entry of `before` replaces a vbucket's position with an earlier one.
+    /// The last entry for a vbucket wins.
     pub(super) fn positions(&self, before: impl Iterator<Item = (VBucketId, Slot)>) -> Option<v1::Resume> {
         let mut slots = self.slots.clone();
         for (vbucket, slot) in before {
@@ -259,8 +263,8 @@ impl Cursors {
         let slot = self.slots.get_mut(gap.vbucket as usize)?;
         let before = *slot;
         let is_same_lineage = gap.lineage == 0 || gap.lineage == slot.lineage;
-        // Drop a gap that the subscription has already passed, except for a `Lost` gap. The application must always
-        // learn that the vbucket lost all its replicas.
+        // Drop a gap that ends at or before the position, because the application misses nothing. Still report a `Lost`
+        // gap, or a gap in another lineage: the application must learn that the vbucket's history was lost.
         let is_lost = gap.reason() == GapReason::Lost;
         if slot.is_known && is_same_lineage && !is_lost && gap.to <= slot.next {
             return None;

@@ -161,7 +161,7 @@ impl<'a> MessageView<'a> {
         if self.fields.headers == 0 {
             return HashMap::new();
         }
-        // The scan of the delivery has already rejected messages that do not decode.
+        // Decoding cannot fail here, because the client validated the message when the delivery arrived.
         v1::Message::decode(self.message).map(|message| message.headers).unwrap_or_default()
     }
 
@@ -195,7 +195,7 @@ impl<'a> MessageView<'a> {
     #[inline]
     #[must_use]
     pub fn vbucket(&self) -> VBucketId {
-        // The client accepts only vbuckets that exist, so the number fits.
+        // The conversion cannot fail: the client has rejected deliveries with a vbucket number that is out of range.
         VBucketId(u16::try_from(self.fields.vbucket).unwrap_or(u16::MAX))
     }
 

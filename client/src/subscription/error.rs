@@ -34,9 +34,9 @@ pub enum SubscribeError {
     /// automatically after a replacement, call `Subscription::follow_new_clusters` in advance.
     #[error("the position belongs to another cluster: {0}")]
     ForeignCluster(String),
-    /// The resume position is beyond the end of the node's log. The node may only lag behind the cluster, so a later
-    /// retry can succeed. If the error persists, call `Subscription::restart` with a new `Start`, or subscribe with
-    /// `Start::Earliest`.
+    /// The resume position is ahead of the committed messages that the node has. The node may simply be lagging behind
+    /// the cluster, so a later retry can succeed. If the error persists, call `Subscription::restart` with a new
+    /// `Start`, or subscribe with `Start::Earliest`.
     #[error("the position lies ahead of the cluster: {0}")]
     PositionAhead(String),
     /// The subscription was too slow, and its options ask for `OnSlow::Disconnect`. Subscribe again with the resume

@@ -1,8 +1,10 @@
-//! Turns the bytes of a delivery into a [`Batch`]: scans and checks them, and drops duplicates.
+//! Turns the bytes of a delivery into a [`Batch`]: scans and checks them, and drops duplicates. This module does no
+//! I/O.
 //!
-//! This module does no I/O. A delivery contains messages, gaps (lost messages) and cursors (the node's positions), in
-//! any order. The client must apply the gaps first, then the messages, then the cursors. So a single scan first
-//! collects the messages, and the client compares them with its positions ([`super::cursors`]) afterwards.
+//! A delivery contains messages, gaps (lost messages) and cursors (the node's read positions), encoded in any order.
+//! All three advance the subscription's positions ([`super::cursors`]). The client must apply the gaps first, then the
+//! messages, then the cursors. For example, a cursor that was applied first would make the messages look like
+//! duplicates. So the client scans the whole delivery before it applies anything.
 //!
 //! **Invariant:** a message with a wrong checksum ends the subscription. The application gets the messages before it,
 //! but neither the damaged message nor any later one. A resume starts with the damaged message.
@@ -72,7 +74,8 @@ impl Intake {
     pub(super) fn handle_delivery(&mut self, bytes: Bytes) -> Result<Taken, SubscribeError> {
         let mut entries = self.spare.take();
         let mut damaged = None;
-        // Each new hasher detects the CPU's features. So create one, and clone it for each message.
+        // Create one hasher, and clone it for each message. That is faster than `Hasher::new`, which detects the CPU's
+        // features on every call.
         let fresh = crc32fast::Hasher::new();
         let rest = scan_delivery(&bytes, |message, content, fields, part| {
             if damaged.is_none() {
@@ -145,8 +148,9 @@ impl Intake {
         let gaps = left.iter().flat_map(|(batch, gap, _)| batch.gaps.iter().skip(*gap).rev());
         let gaps = gaps.map(|(gap, before)| (gap.vbucket, *before));
         let messages = left.iter().flat_map(|(batch, _, message)| batch.entries.iter().skip(*message).rev());
-        // Each vbucket must resume at its first unread gap or message. `Cursors::positions` keeps the last position
-        // that it gets for a vbucket. So pass the unread items in reverse order: first the messages, then the gaps.
+        // Each vbucket must resume at its first unread gap or message. In `Cursors::positions`, the last entry for a
+        // vbucket wins, so pass the unread items from last to first. The application reads a batch's gaps before its
+        // messages, so here the gaps come last.
         self.cursors.positions(messages.filter_map(|entry| self.before(entry)).chain(gaps))
     }
 

@@ -1,9 +1,11 @@
 //! Receiving: [`Subscription`], its options, batches and errors.
 //!
 //! A subscription has no background task. Each poll by the application reads from the stream and checks the deliveries
-//! ([`intake`]). When the stream breaks or goes silent, the next poll opens another one ([`crate::stream`]), at the
-//! position that the application has reached ([`cursors`]). So the client buffers no more than the HTTP/2 windows hold.
-//! When the application stops reading, flow control stops the node.
+//! ([`intake`]). So the client buffers no more than the HTTP/2 windows hold. When the application stops polling, flow
+//! control stops the node.
+//!
+//! When the stream breaks or goes silent, the next poll opens another stream ([`crate::stream`]). That stream starts at
+//! the position that the application has reached ([`cursors`]).
 
 mod cursors;
 mod delivery;
@@ -273,8 +275,8 @@ impl Subscription {
         }
     }
 
-    /// Records that `messages` more messages have used up credit. Once half of the credit is used, grants the used
-    /// amount to the node again.
+    /// Counts `messages` more messages against `options.credit`, the prefetch limit. When the count reaches half of
+    /// that limit, allows the node to send as many further messages, and resets the count.
     fn give_credit(&mut self, messages: u64) {
         if self.options.credit == 0 {
             return;

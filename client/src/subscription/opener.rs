@@ -65,8 +65,8 @@ impl Opener {
         self
     }
 
-    /// Makes the subscription end at the current end of the log, so it delivers only messages that are already
-    /// committed. If none of them matches, the subscription ends without a message.
+    /// Makes the subscription end at the current high watermark of each vbucket. It then delivers only messages that
+    /// are already committed. If none of them matches, the subscription ends without a message.
     pub async fn until_now(self) -> Result<Self, SubscribeError> {
         let options = self.options.clone().start(Start::Live).credit(1);
         let live =

@@ -91,8 +91,8 @@ impl Subscription {
         self.options.start = Start::Earliest;
         self.intake.awaits_latest = false;
         let lost = self.intake.abandon();
-        // If `until` is set, it is a position in the old cluster. All messages before it are lost, so the subscription
-        // ends.
+        // End the subscription if it has an end position (`until`). That position belongs to the old cluster, so all
+        // messages that the subscription still wanted are lost.
         self.state = match self.until {
             Some(_) => State::Ended,
             None => State::Opening(Box::pin(self.opening().run(None, None))),
@@ -133,9 +133,9 @@ impl Subscription {
                             if let Some(batch) = self.handle_delivery(delivery) {
                                 return Poll::Ready(Some(Ok(batch)));
                             }
-                            // The delivery had nothing for the application, for example because it was a heartbeat.
-                            // Report progress anyway. Otherwise the node might never learn that the application took
-                            // the last messages.
+                            // The delivery had nothing for the application; it may be a heartbeat. Report progress
+                            // anyway. Reports are rate-limited, so the report for the last messages may have been
+                            // skipped. On an idle stream, nothing else would send it.
                             self.report_progress();
                         }
                         Some(Err(error)) => self.handle_break(error),

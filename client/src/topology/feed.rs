@@ -1,13 +1,13 @@
-//! Receives the cluster map, over one stream per client to any node that has the map. When the stream ends, the client
-//! opens another one.
+//! Keeps the client's cluster map current. The client has one stream of maps, to any node. When that stream ends, the
+//! client opens another one.
 //!
-//! The hard case is a node that sends nothing for a moment. It may be dead, or it may be alive and waiting for another,
-//! dead node. So the client asks the other nodes for the map, and meanwhile keeps the stream to the silent node. It
-//! drops that stream only when another node has sent a map.
+//! The hard case is when this node is late to answer a push. The node may be dead, and will then never send the next
+//! map. Or it may be healthy, and only waiting for another node that is dead. So the client keeps the stream, but also
+//! asks the other nodes for the map. It switches streams only when another node has sent a map.
 //!
-//! **Invariant:** map versions never go back. A node may lag behind another. When it sends an older map than the client
-//! has, the client moves to another node. The exception is a map with another cluster id. Then a new cluster has
-//! replaced the old one, and its versions are not comparable with the old ones.
+//! **Invariant:** the client's map version never goes back. When a lagging node sends an older map than the client has,
+//! the client moves to another node. The exception is a map with another cluster id. Then a new cluster has replaced
+//! the old one, and its versions are not comparable with the old ones.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};

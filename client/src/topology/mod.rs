@@ -51,8 +51,8 @@ pub struct Topology {
     vbuckets: VBucketCount,
     /// For each vbucket: the index of its leader in `nodes`, and the leader epoch.
     leaders: VBucketMap<(Option<usize>, Epoch)>,
-    /// For each vbucket: the id of its replica set. Vbuckets with the same leader and the same id have the same
-    /// followers.
+    /// For each vbucket: a number for its replica set. Vbuckets with the same leader and the same number usually have
+    /// the same followers.
     groups: VBucketMap<u32>,
     message_bytes_max: Option<usize>,
 }
@@ -76,7 +76,8 @@ impl Topology {
         let leader = |(index, epoch): (u32, u64)| ((index as usize).checked_sub(1), Epoch(epoch));
         let mut leaders = response.leaders.into_iter().zip(response.epochs).map(leader);
         let leaders = VBucketMap::new(vbuckets, |_| leaders.next().unwrap_or_default());
-        // Nodes of older broky versions do not send the numbers of the replica sets. Then every vbucket gets number 0.
+        // Nodes of older broky versions send no `groups`. Then every vbucket gets the placeholder 0, as if all had the
+        // same replica set.
         let mut groups = response.groups.into_iter();
         let groups = VBucketMap::new(vbuckets, |_| groups.next().unwrap_or_default());
         let map_version = MapVersion(response.map_version);
@@ -122,8 +123,11 @@ impl Topology {
         self.vbuckets.vbucket_of(Token::of(key_partition, key))
     }
 
-    /// The id of a vbucket's replica set. Vbuckets with the same leader and the same id have the same followers. The
-    /// producer uses one stream per replica set, so that a slow follower does not delay other sets.
+    /// A number for the vbucket's replica set. The producer uses one stream per leader and number, so that a slow
+    /// follower does not delay other replica sets.
+    ///
+    /// Different replica sets can share a number: when their leader has very many sets, or when their vbuckets are
+    /// about to change leaders.
     pub(crate) fn group(&self, vbucket: VBucketId) -> u32 {
         *self.groups.at(vbucket)
     }

@@ -1,10 +1,12 @@
-//! The known addresses of nodes, and the order to try them in.
+//! The known addresses of nodes, and the order to try them in. This module does no I/O.
 //!
-//! This module does no I/O. Some addresses come from the application, others from the cluster map. An address from the
-//! map may not be reachable for this client, such as a container's host name. So a failed address moves to the end of
-//! the order, for a time that doubles with each failure. The client still tries the address, because it may be the only
-//! reachable one. Only an answer to a call resets the time. An open connection proves nothing, because a paused node
-//! still completes TCP handshakes.
+//! Some addresses come from the application, others from the cluster map. An address from the map, such as a
+//! container's host name, may be unreachable for this client. So a failed address moves to the end of the order, for a
+//! backoff time that doubles with each failure. The client still tries it last, because all other addresses may fail
+//! too.
+//!
+//! Only an answer to a call resets the backoff. A successful connect is not enough, because the kernel completes TCP
+//! handshakes even for a paused node.
 
 use std::sync::Arc;
 use std::time::Duration;

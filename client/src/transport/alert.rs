@@ -1,7 +1,8 @@
-//! Keeps the TLS error that ended a connection.
+//! Records the TLS error that ended a connection, so that a failed call can report the real cause.
 //!
-//! With TLS 1.3, a node rejects a certificate after the client has completed its handshake. The node's alert then
-//! races with the first call, and hyper often reports only "connection closed" or "broken pipe".
+//! With TLS 1.3, a node rejects a client certificate only after the client has completed its handshake. The node sends
+//! the reason in a TLS *alert* while the client already sends its first call. hyper then often reports only "connection
+//! closed" or "broken pipe".
 
 use std::io;
 use std::pin::Pin;

@@ -28,9 +28,9 @@ const MESSAGE_BYTES_MAX: usize = 64 << 20;
 const WINDOW_BYTES_MAX: u32 = (1 << 31) - 1;
 /// Minimum flow-control window of a connection.
 ///
-/// When too many tiny frames are unread, the h2 crate assumes an attack and closes the connection. A larger connection
-/// window raises this limit. With 64 MiB, even a stream full of tiny frames stays below the limit. The stream windows
-/// still bound the unread data.
+/// When too many tiny frames are unread, the h2 crate assumes an attack and closes the connection. The number that h2
+/// tolerates grows with the connection window. With 64 MiB, it tolerates a whole stream window of tiny frames. The
+/// large window does not let more data pile up, because each stream's own window still applies.
 const CONNECTION_WINDOW_BYTES_MIN: u32 = 64 << 20;
 
 /// Error texts that indicate wrong TLS settings. When a connection error contains one of them, a retry cannot help.
@@ -114,7 +114,7 @@ impl fmt::Display for Attempt {
 #[error("this is no token: it is empty, or has characters that no token has")]
 pub struct InvalidToken;
 
-/// The value of the header `authorization`. It is marked as sensitive, so that no library shows it.
+/// The value of the header `authorization`. It is marked as sensitive, so that `Debug` output hides the token.
 #[derive(Clone, Debug)]
 pub(crate) struct Token(HeaderValue);
 

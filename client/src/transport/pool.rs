@@ -54,8 +54,9 @@ struct Kept {
 const DIALING_WAIT: Duration = Duration::from_millis(100);
 /// How long an attempt to connect runs before the client also tries the next address.
 const STAGGER: Duration = Duration::from_millis(250);
-/// Capacity of the channel `Pool::silent`, which announces nodes that are late to answer a push. A receiver that falls
-/// further behind loses announcements. It then assumes that the node that it watches was late.
+/// Capacity of the channel `Pool::silent`, which announces nodes that are late to answer a push. Each receiver watches
+/// one node. A receiver that falls further behind loses announcements. One of them may have named its node, so it
+/// treats that node as late.
 const SILENCES_MAX: usize = 64;
 
 /// Notifies a task each time the node at one address is late with its answer to a push.
@@ -254,8 +255,8 @@ impl Pool {
 
     /// Announces that the node at this address is late with its answer to a push. The node may be slow, or dead.
     pub(crate) fn handle_silence(&self, address: &Arc<str>) {
-        // The only receiver is the task that follows the cluster map. When that task does not listen, the send fails
-        // and does no harm.
+        // The send fails when there is no receiver, and then no task needs the announcement. Only the task that follows
+        // the cluster map ever listens.
         let _ = self.silent.send(Arc::clone(address));
     }
 

@@ -32,7 +32,7 @@ impl Pool {
                 // This user has too many connections to the node, so the node would also reject later calls. Fail the
                 // probe, because another node may accept the user.
                 Err(error) if error.code() == ErrorCode::Overloaded => Err(error.to_string()),
-                // A node that rejects the call with another error status is alive too.
+                // Any other error status proves that the node is alive, so the probe succeeds.
                 Err(CallError::Refused { .. }) => Ok((connection, None)),
                 Err(error) => Err(error.to_string()),
             }

@@ -108,7 +108,8 @@ pub(super) fn from_headers(headers: &HeaderMap) -> Option<Result<(), CallError>>
     let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let code = ErrorCode::from_name(text(CODE_METADATA));
     let mut message = percent_decode(text("grpc-message"));
-    // Remove the code's name. Nodes put it before the reason, for clients that show only `grpc-message`.
+    // Remove a prefix such as "DENIED: ", because `CallError` prints the code itself. Nodes add this prefix for clients
+    // that show only `grpc-message`.
     if let Some(reason) = message.strip_prefix(code.name()).and_then(|rest| rest.strip_prefix(": ")) {
         message = reason.to_owned();
     }

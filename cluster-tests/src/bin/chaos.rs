@@ -42,8 +42,8 @@ struct Args {
     /// Seed of all random choices.
     #[arg(long, value_name = "S", default_value_t = 1)]
     seed: u64,
-    /// Do not fail a scenario because of long durations; only report them. Use this option on a machine with other
-    /// load. The cluster must still recover within a minute.
+    /// Only report measured times, such as the time of a failover; do not fail a scenario because of them. Use this
+    /// option on a machine with other load. The cluster must still recover within a minute.
     #[arg(long)]
     untimed: bool,
     /// Use TLS on all connections. Not with --containers.
@@ -151,8 +151,8 @@ fn chosen(args: &Args) -> Result<Vec<&'static Scenario>, String> {
 fn alone<T>(work: impl Future<Output = T>) -> Result<T, String> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let runtime = runtime.map_err(|error| error.to_string())?;
-    // The kernel kills the nodes when the thread that started them ends. So run `work` with `block_on` on the main
-    // thread, which lives until the program ends.
+    // Each node has a parent-death signal, so the kernel kills the node when the thread that started it ends.
+    // `block_on` runs `work` on the main thread, which lives until the program ends.
     let done = runtime.block_on(work);
     runtime.shutdown_timeout(LEFTOVERS_LIMIT);
     Ok(done)

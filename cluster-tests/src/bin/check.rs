@@ -109,8 +109,8 @@ fn write_history(args: &Args, records: u64) -> Result<(), String> {
     let [folder] = args.paths.as_slice() else { return Err("give one folder".to_owned()) };
     let vbuckets = VBucketCount::new(args.generate_vbuckets).ok_or("vbuckets are a power of two")?;
     let (readers, filtered) = (2, 2);
-    // Each push makes 5.5 records: the push, its outcome, and 3.5 deliveries. Three readers get every message: two
-    // normal readers, and a final reader that reads the whole log at the end. Two filtered readers get a quarter each.
+    // On average, each push yields 5.5 records, so divide by 11/2. They are the push, its outcome, and 3.5 deliveries.
+    // Two normal readers and the final reader get every message (3), and two filtered readers get a quarter each (0.5).
     let pushes = records * 2 / 11;
     let options =
         Generate { pushes, vbuckets, producers: 8, readers, filtered, slow: 0, kills: 5, total_losses: 0, seed: 1 };

@@ -73,8 +73,8 @@ fn main() -> ExitCode {
     }
     let args = args;
     std::panic::set_hook(Box::new(|panic| {
-        // The simulator catches a panic and reports it as a failed run. If the panic ends the process instead, this
-        // line is the only output about the failure.
+        // Print the seed with each panic. Normally the simulator catches the panic, and the run's report names the
+        // seed. If the panic ends the process instead, only this line shows which seed to repeat.
         let seed = sim::current_seed().map(|seed| format!("seed {seed}: ")).unwrap_or_default();
         eprintln!("{seed}{panic}");
     }));
@@ -151,7 +151,7 @@ fn run(options: &Options, args: &Args) -> Report {
     if args.judge != Judge::Rules && report.failure.is_none() {
         report.failure = sim::judge(&report.history);
     }
-    // Drop the history: reports of many runs wait in memory until they are printed.
+    // Drop the large history to save memory, because the reports of many runs are kept until they are printed.
     report.history = Vec::new();
     if args.twice && report.failure.is_none() {
         let again = sim::run(options, How::default());

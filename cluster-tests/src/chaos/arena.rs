@@ -26,10 +26,11 @@ use crate::supervisor::{Lifetime, Supervisor};
 
 /// Time limit for a new cluster to form.
 const FOUNDED_LIMIT: Duration = Duration::from_secs(60);
-/// After the kill of a node, the clients receive the last replies of the node within this time.
+/// Replies that a node sent before it was killed reach the clients within this time. So a later acknowledgement must
+/// come from another node.
 const LAST_WORDS: Duration = Duration::from_millis(20);
-/// After the last fault, every vbucket must have a leader and all its copies in sync within this time. A scenario can
-/// set a longer limit, but not a shorter one.
+/// How long the harness waits, after the last fault, until every vbucket has a leader and all its replicas are in sync.
+/// A scenario can set a longer limit, but not a shorter one.
 const REST_LIMIT: Duration = Duration::from_secs(120);
 
 /// A running cluster with its clients. Scenarios call the methods of this type to inject faults.
@@ -211,8 +212,8 @@ impl Arena {
     /// When the wait takes longer than `limit`.
     pub async fn until_settled(&mut self, limit: Duration) -> Result<Duration, HarnessError> {
         let (since, audits) = (Instant::now(), self.audits()?);
-        // At first, a new node has no copies, and the map looks settled because the cluster has not planned any moves.
-        // So also wait until every node has copies.
+        // Also wait until every node holds replicas. Right after a node joins, the cluster has not planned any moves to
+        // it yet, so `is_settled` alone would succeed too early.
         let have_copies = |map: &ClusterMap| map.nodes().all(|(id, _)| map.copies_at(id) > 0);
         let is_there = |map: &ClusterMap| {
             map.nodes().count() == audits.len() && has_all(map, &audits) && have_copies(map) && is_settled(map)
@@ -258,8 +259,8 @@ impl Arena {
         self.verdict.never("moment at which no further node could be lost", &faults);
     }
 
-    /// Paths of the running nodes' audit files. In its audit file, a node process records its member id and the
-    /// decisions of the control log.
+    /// Paths of the running nodes' audit files. In its audit file, a process records its node id, its incarnation, and
+    /// the decisions of the control plane.
     fn audits(&self) -> Result<Vec<PathBuf>, HarnessError> {
         self.cluster.running().map(|(at, _)| self.cluster.audit(at)).collect()
     }
@@ -344,7 +345,7 @@ impl Arena {
         Ok(count)
     }
 
-    /// Counts the ISR changes that the control log refused because a proposed ISR member had restarted or died.
+    /// Counts the ISR changes that the control plane rejected because a proposed ISR member had restarted or died.
     pub fn came_too_late(&self) -> usize {
         super::audits::came_too_late(self.cluster.lifetimes())
     }
@@ -373,8 +374,9 @@ impl Arena {
         self.log.journal.flush();
         let (folder, lifetimes) = (self.crowd.folder().clone(), self.cluster.lifetimes().to_vec());
         let faults = self.log.installed();
-        // Report how many connections came from an unidentified process. The proxy treats them as client connections,
-        // and does not block them in a network partition. If a node opened one, the partition may have been incomplete.
+        // Report how many connections the fault proxy could not attribute to a process. The proxy treats them as client
+        // connections, and does not block them in a network partition. If one of them came from a node, traffic may
+        // have crossed the partition.
         let strangers = self.cluster.proxy().map_or(0, Proxy::strangers);
         if strangers > 0 {
             self.verdict.figure("connections of nobody known", strangers);
@@ -387,7 +389,7 @@ impl Arena {
 }
 
 /// Whether the cluster map lists the current node processes as alive. `audits` are the audit files of these processes,
-/// which contain their member ids. An earlier process of the same node does not count.
+/// which contain their node ids and incarnations. An earlier process of the same node does not count.
 pub(super) fn has_all(map: &ClusterMap, audits: &[PathBuf]) -> bool {
     audits.iter().all(|audit| registered(audit).is_some_and(|member| map.is_alive(member)))
 }

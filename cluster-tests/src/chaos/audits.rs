@@ -1,5 +1,5 @@
-//! Converts the nodes' audit files to history records. With `--audit`, a node writes its member id and the decisions of
-//! the control log to such a file.
+//! Converts the nodes' audit files to records for the history checker. With `--audit`, a node writes its node id, its
+//! incarnation, and the decisions of the control plane to such a file.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -43,7 +43,7 @@ pub(super) fn registered(path: &Path) -> Option<Member> {
     members.last()
 }
 
-/// Counts the ISR changes that the control log refused because a proposed ISR member had restarted or was declared
+/// Counts the ISR changes that the control plane rejected because a proposed ISR member had restarted or was declared
 /// dead.
 pub(super) fn came_too_late(lifetimes: &[Lifetime]) -> usize {
     let lines = lifetimes.iter().filter_map(|lifetime| Some(BufReader::new(File::open(&lifetime.audit).ok()?).lines()));
@@ -69,7 +69,7 @@ fn convert(lifetime: &Lifetime, ended: Nanos, journal: &Journal) -> Result<(), H
         let line = line.map_err(HarnessError::io(format!("read {}", path.display())))?;
         let record: AuditRecord = match serde_json::from_str(&line) {
             Ok(record) => record,
-            // The process was killed while it wrote this line, so ignore the incomplete line.
+            // Ignore an invalid last line. The process may have been killed while it wrote that line.
             Err(_) if lines.peek().is_none() => break,
             Err(error) => return Err(HarnessError::answer(format!("read {}", path.display()), error)),
         };
@@ -113,8 +113,8 @@ impl Whose {
 fn note(node: &str, at: Nanos, diff: MapDiff, journal: &Journal) {
     let cluster = diff.cluster.to_string();
     for (vbucket, vb) in diff.vbuckets {
-        // Skip the initial state of a vbucket. The vbucket has no replicas, because the cluster has not decided
-        // anything about it.
+        // Skip a vbucket that the cluster has not assigned to any node yet. This initial state is no decision that the
+        // checker could verify.
         if vb.leader.is_none() && vb.isr.is_empty() && vb.replicas.is_empty() {
             continue;
         }

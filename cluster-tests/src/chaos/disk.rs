@@ -1,4 +1,4 @@
-//! Damage to the files that a node keeps on disk.
+//! Damages a node's *control log*: the raft log with the cluster metadata, which the node keeps on disk.
 
 use std::fs::{File, OpenOptions};
 use std::io::{Read as _, Seek as _, SeekFrom, Write as _};

@@ -34,7 +34,7 @@ const RECORDS: &str = "!system/group/chaos";
 const ACK_DEADLINE: Duration = Duration::from_secs(10);
 /// The longest time that a member works on a message.
 const WORK_MAX: Duration = Duration::from_millis(20);
-/// The number of messages that a member can hold.
+/// The most unsettled messages that a member can have at a time.
 const CREDIT: u64 = 32;
 /// The pause after a failed attempt to join the group.
 const REJOIN_PAUSE: Duration = Duration::from_millis(100);
@@ -165,11 +165,11 @@ impl Seat {
                 return;
             }
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-            // Building a runtime fails only while the process is out of file descriptors. Retry until one is free.
+            // Building a runtime can fail while the process is out of file descriptors. Retry until one is free.
             let Ok(runtime) = runtime else { continue };
             let name = format!("member-{}-{life}", self.number);
-            // After `block_on` returns, the client's tasks no longer run. Dropping the runtime then closes the client's
-            // connections.
+            // The end of `block_on` simulates the end of the member's process: the client's tasks no longer run.
+            // Dropping the runtime then closes the client's connections.
             runtime.block_on(self.live(&name));
         }
     }

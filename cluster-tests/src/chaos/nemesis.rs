@@ -82,8 +82,8 @@ impl Arena {
         self.cluster.kill_together(nodes)?;
         victims.iter().for_each(|(name, pid)| self.log.exited(name, *pid, Some(SIGKILL)));
         if !self.setup.is_durable && self.cluster.running().next().is_none() {
-            // All nodes are dead, and they have no raft log on disk. So after a restart, they may form a new cluster
-            // with a new id. `until_full` reads the new id.
+            // Forget the cluster id. All nodes are dead and have no raft log on disk, so they may form a cluster with a
+            // new id when they restart. `until_full` then reads that id.
             self.crowd.workload.set_cluster(None);
         }
         Ok(())

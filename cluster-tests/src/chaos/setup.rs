@@ -13,7 +13,8 @@ pub struct Setup {
     /// Number of nodes that form the cluster. Default 3. Each vbucket has three copies, and needs at least two of them
     /// in sync to accept pushes.
     pub nodes: usize,
-    /// Whether nodes keep the control log on disk. Default: no.
+    /// Whether nodes keep the raft log with the cluster metadata on disk. Messages are always in memory only. Default:
+    /// no.
     pub is_durable: bool,
     /// Whether nodes and clients connect directly, without the proxy that injects network faults. Default: no. Set this
     /// in a scenario that measures interruptions of pushes and needs no network faults.

@@ -149,8 +149,9 @@ impl Reading {
                 Some(Err(error)) => {
                     self.close(reason_of(&error));
                     self.subscribe();
-                    // The client library normally ends a subscription only when a new cluster has replaced the old
-                    // cluster. The new cluster does not accept the old positions, so restart at the oldest message.
+                    // The client library reconnects by itself, so an error normally means that all nodes died and
+                    // formed a new cluster. The new cluster rejects the old positions, so restart at the oldest
+                    // message.
                     if subscription.restart(Start::Earliest).await.is_err() {
                         break;
                     }

@@ -59,10 +59,11 @@ async fn keep_looking(shared: Arc<Mutex<Seen>>, peer: SocketAddr, admin: SocketA
         let (Ok(map), Ok(status), Ok(later)) = (pull_map(peer).await, status(admin).await, pull_map(peer).await) else {
             continue;
         };
-        // The voters come from the node's raft log, but the map can arrive earlier by gossip. Skip this check while the
-        // log is behind the map, because the list of voters may be outdated.
+        // The check needs the voters and the map from the same moment. The voters come from the node's raft log, but a
+        // newer map can arrive earlier by gossip. `applied` tells whether the raft log has caught up with the map.
         let applied = status.pointer("/cluster/raft/last_applied").and_then(Value::as_u64).unwrap_or_default();
-        // The raft entry with the index N produces the map version N + 1.
+        // Skip this check if the map changed while the voters were read, or if the raft log is behind the map. The `+
+        // 1` is there because raft entry N produces map version N + 1.
         if later.version() != map.version() || applied + 1 < map.version().0 {
             continue;
         }

@@ -51,8 +51,8 @@ fn judge_offset(entries: &[Entry], findings: &mut Findings) {
     let Some((dump, seen)) = entries.iter().find_map(|entry| Some((entry, dumped(entry)?))) else { return };
     let is_known = |entry: &Entry| entry.place.is_some_and(|place| place.acked.is_some() || place.seen.is_some());
     let others = entries.iter().filter(|entry| entry.message != dump.message);
-    // Find a message that conflicts with the dumped one. Skip conflicts that only repeat a finding of
-    // [`super::offsets`]: two messages that clients both recorded at this offset.
+    // Find a different message at this offset, in another dump or in a client's record. If no dump has that other
+    // message, and clients recorded both messages, skip it: [`super::offsets`] already reports that conflict.
     let Some(other) = others
         .filter(|other| dumped(other).is_some() || is_known(other) && !is_known(dump))
         .min_by_key(|it| it.message)

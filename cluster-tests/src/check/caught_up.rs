@@ -1,13 +1,13 @@
 //! Invariant I12: when the faults are over, readers catch up.
 //!
-//! A reader must *pass* each acknowledged message that matches its filter within a time limit. The reader passes a
-//! message when it gets the message, or a gap notice for it. It also passes the message when its position moves beyond
-//! the message without a delivery or a notice. The clock starts at the acknowledgement or at the end of the faults,
-//! whichever is later. The clock keeps running while the reader is between two subscriptions.
+//! For each acknowledged message that matches a reader's filter, the reader's position must move past the message
+//! within a time limit. Any way of moving counts: a delivery, a gap notice, or a plain update of the position. The
+//! clock starts at the acknowledgement or at the end of the faults, whichever is later. It keeps running while the
+//! reader is between two subscriptions.
 //!
 //! The checker does not judge readers that are slow on purpose. It also ignores a message if the reader stopped before
-//! the time limit for this message. A final reader, which reads the whole log after the faults, must instead read to
-//! the end of the log.
+//! that message's time limit. A final reader, which reads the whole log after the faults, has no time limit. It must
+//! not give up before the last acknowledged message.
 
 use broky_proto::id::{Lineage, Offset};
 

@@ -65,11 +65,11 @@ pub(super) fn judge_isr(entries: &[Entry], acts: &[Act], facts: &Facts, findings
     }
 }
 
-/// For each replica: its log end offset over time, as pairs of a time and the offset from then on. `u64::MAX` means
-/// that the offset is unknown.
+/// For each replica: its log end offset over time, as pairs of a time and the offset from then on. The placeholder
+/// `u64::MAX` means that the offset is unknown. Such a replica never counts as lacking a message.
 ///
-/// Before a replica's first record, the offset is known only if that record is an append: it is the first appended
-/// offset.
+/// The first pair covers the time before the replica's first record. For example, if that record is an append from
+/// offset 5, the log ended at 5 before. If it is no append, the earlier offset is unknown.
 type Ends = BTreeMap<(ClusterNo, Member), Vec<(Nanos, Offset)>>;
 
 fn log_ends(acts: &[Act]) -> Ends {
@@ -80,8 +80,8 @@ fn log_ends(acts: &[Act]) -> Ends {
             ActKind::Truncate { from, .. } => (Offset(u64::MAX), from),
             // The node dropped its copy. The end of the node's log is unknown until the next append.
             ActKind::Role { role: Role::Absent, .. } => (Offset(u64::MAX), Offset(u64::MAX)),
-            // A replica can skip missing offsets, and continue its log at a higher offset. The node records no append
-            // for that, but its high watermark then shows the new end of the log.
+            // A high watermark above the known log end becomes the new log end. This happens when a replica skips
+            // missing offsets and continues at a higher offset, because the node records no append for that.
             ActKind::Hw { hw, .. } => {
                 let known = ends.get(&(act.cluster, act.member)).and_then(|ends: &Vec<_>| ends.last().copied());
                 match known {

@@ -1,13 +1,13 @@
-//! Compact forms of the records: only the fields that the checker judges, as numbers.
+//! Compact forms of the history's records: only the fields that the checker judges, as numbers.
 //!
-//! There are four streams:
-//! - [`Trace`]s are grouped by message: its pushes, outcomes and deliveries, from all files.
-//! - [`Step`]s are grouped by vbucket and reader: the events of one reader in one vbucket, in order.
-//! - [`GroupStep`]s are grouped by vbucket and consumer group: the events of the group's members in one vbucket.
-//! - [`Act`]s are grouped by vbucket: the records of nodes about their replicas.
+//! The checker reads the history, and sorts the records into four lists, each with its own type:
+//! - A [`Trace`] is a push, a push's outcome, or a delivery. Traces are grouped by message.
+//! - A [`Step`] is an event of a subscriber, such as a delivery or a gap. Steps are grouped by vbucket and reader.
+//! - A [`GroupStep`] is an event of a consumer group's member. These events are grouped by vbucket and consumer group.
+//! - An [`Act`] is an event of a replica, such as an append. Acts are grouped by vbucket.
 //!
-//! The checker's second pass turns the traces into a fifth stream, grouped by vbucket. This stream has one [`Entry`]
-//! for each log position at which a message appeared.
+//! Then the checker reconstructs each vbucket's log from the traces. That log has one [`Entry`] for each message and
+//! each position at which the message appeared.
 
 use broky_proto::id::{Epoch, Lineage, Member, Offset, ProducerId, Sequence, Token, VBucketId};
 use serde::{Deserialize, Serialize};

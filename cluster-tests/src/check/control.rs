@@ -1,12 +1,13 @@
-//! The entries of the control log for each vbucket. From these entries, the checker finds the moments at which no
-//! living process had all committed messages.
+//! Tracks each vbucket's leader and ISR over time, from the recorded entries of the control plane's raft log (the
+//! *control log*). The checker uses this to decide whether the loss of a message was unavoidable.
 //!
-//! The *holders* of a vbucket are the processes that have every committed message: the ISR, and the eligible members.
-//! An eligible member has left the ISR, but nothing was committed afterwards, because the ISR stayed below `min_isr`.
-//! The checker excuses a lost message if, at some moment after its push, all holders of its vbucket were dead.
+//! The *holders* of a vbucket are the processes that have every committed message: the ISR, and the eligible leader
+//! replicas (KIP-966). An eligible replica has left the ISR, but it missed no commit, because the ISR has been below
+//! `min_isr` since then. A lost message is no violation if, at some moment after its push, all holders of its vbucket
+//! were dead.
 //!
-//! If an entry names no holders, the holders of the previous entry still count, because they still have the messages.
-//! So an empty ISR in the control log alone does not excuse a loss.
+//! If an entry names no holders, the holders of the previous entry still count, because they keep the messages until
+//! they die. So an empty ISR alone does not justify a loss.
 //!
 //! Several nodes can record the same entry. Their records must be equal, and the checker uses the earliest recorded
 //! time. An entry describes the vbucket until the next entry.
@@ -145,11 +146,11 @@ impl ControlLog {
         now.checked_sub(1).and_then(|now| versions.get(now))
     }
 
-    /// The times at which a lineage lost its last complete replica: every process that had all committed messages was
-    /// dead.
+    /// The times at which a vbucket lost its last complete replica: every process that had all committed messages was
+    /// dead. Considers only `lineage`, which identifies one unbroken history of the vbucket's log.
     ///
-    /// Normally, this happens at most once. It happens again only if the control plane wrongly lists another replica as
-    /// complete after the loss.
+    /// A new lineage normally begins after such a loss, so there is at most one time. There are more only if the
+    /// control plane wrongly lists another replica as complete in the old lineage.
     pub(crate) fn voids(&self, cluster: ClusterNo, vbucket: VBucketId, lineage: Lineage, lives: &Lives) -> Vec<Nanos> {
         let versions = self.versions(cluster, vbucket);
         let mut holders: Vec<Member> = Vec::new();
@@ -174,8 +175,8 @@ impl ControlLog {
         voids
     }
 
-    /// Whether this lineage ever had an in-sync replica or an eligible leader replica (KIP-966), according to the
-    /// control log.
+    /// Whether the control log ever listed an in-sync replica or an eligible leader replica (KIP-966) for the vbucket
+    /// in the given `lineage`.
     pub(crate) fn was_held(&self, cluster: ClusterNo, vbucket: VBucketId, lineage: Lineage) -> bool {
         let mut versions = self.versions(cluster, vbucket).iter();
         versions.any(|version| version.meta.lineage == lineage && version.holders().next().is_some())

@@ -53,7 +53,7 @@ impl Judge<'_> {
         let late = match whole {
             Some(version) if version.at <= due => return,
             Some(version) => version,
-            // The run ended before the time limit, so there is no violation.
+            // The vbucket has not recovered, but the run ended before the time limit. So there is no violation.
             None if self.facts.end <= due => return,
             None => last,
         };

@@ -18,8 +18,8 @@ use super::kind::Kind;
 use super::vbucket::Log;
 use crate::history::Nanos;
 
-/// After the faults, a final reader reads the whole log. The reader must get this percentage of the acknowledged
-/// messages.
+/// After the faults, a final reader reads the whole log. The run is invalid if it gets less than this percentage of the
+/// acknowledged messages that it is expected to get.
 const READ_PERCENT_MIN: u64 = 99;
 
 #[derive(Default, Debug)]

@@ -96,7 +96,7 @@ pub enum Fault {
     Range {
         /// The first offset of the range.
         from: u64,
-        /// The end of the range.
+        /// The end of the range, exclusive.
         to: u64,
     },
     /// The session has two `subscribe` records.

@@ -1,5 +1,7 @@
-//! Facts about a whole run. The checker collects them while it reads the records. The facts are small compared to the
-//! records, so they stay in memory.
+//! Facts about a whole test run, which the checker collects while it reads the recorded history.
+//!
+//! The facts are small, so they stay in memory. The records themselves can be too many for that. So the checker divides
+//! them into *partitions*, and later loads one at a time. These partitions exist only in the checker.
 
 use std::hash::{Hash as _, Hasher as _};
 
@@ -22,11 +24,10 @@ use super::sessions::{DoneFinal, Sessions};
 use super::spool::{Scratch, Spool};
 use crate::history::{Nanos, Run};
 
-/// Number of partitions into which the checker divides the records about messages. The message's hash selects the
-/// partition.
+/// Number of subsets into which the checker divides the records of pushes and deliveries, to load one subset at a time.
+/// The hash of the message's id selects the subset.
 pub(crate) const MESSAGE_PARTITIONS: usize = 64;
-/// Number of partitions into which the checker divides the records about vbuckets. Several vbuckets can share a
-/// partition.
+/// Number of subsets into which the checker divides the vbuckets, to load the records of one subset at a time.
 pub(crate) const VBUCKET_PARTITIONS: usize = 32;
 /// Number of subsets into which the checker divides the readers, by reader number. To limit memory, it loads the
 /// records of one subset at a time.
@@ -84,7 +85,8 @@ impl Facts {
         self.clusters_since.get(usize::from(cluster.0)).map_or(Nanos(u64::MAX), |(since, _)| *since)
     }
 
-    /// Whether a newer cluster replaced `cluster`: another cluster id first appears in the records later than this one.
+    /// Whether a newly founded cluster took the place of `cluster` during the run. That is the case if any other
+    /// cluster id has its first record after the first record of `cluster`.
     pub(crate) fn is_replaced(&self, cluster: ClusterNo) -> bool {
         let since = self.since(cluster);
         self.clusters_since.iter().any(|(other, _)| *other > since)
@@ -108,8 +110,8 @@ impl Facts {
         Report { run, verdict, judgements, interruptions, groups, counts: self.counts }
     }
 
-    /// Whether a consumer group stores its progress in this vbucket. The group's coordinator pushes the progress as
-    /// messages. So the vbucket has offsets that no recorded push explains.
+    /// Whether a consumer group stores its progress in this vbucket. The broker itself writes the progress as messages,
+    /// so some offsets of such a vbucket belong to no client's push.
     pub(crate) fn has_group_records(&self, vbucket: VBucketId) -> bool {
         self.groups.all().any(|(_, group)| self.vbuckets.vbucket_of(group.records) == vbucket)
     }

@@ -10,13 +10,13 @@
 //! A group may deliver a message again. For each repetition, the checker looks for the reason ([`Repeat`]). Without a
 //! reason, the repetition is a violation.
 //!
-//! The death of a coordinator alone must cause no repetition: the members keep their messages, and resend their latest
-//! settlements to the new coordinator. So this death counts as a reason only if some member also died or left during
-//! the run.
+//! When only the coordinator dies, no message may repeat: the members keep their messages, and resend their latest
+//! settlements to the new coordinator. A member that is gone cannot do that. So a coordinator's death counts as a
+//! reason only if some member also died or left during the run.
 //!
 //! The hard case is a lost settlement: the member or the coordinator died before the coordinator stored the settlement.
-//! A death explains a repetition only within [`STORED_WITHIN`] after the settlement. After this time, the coordinator
-//! must have stored the settlement.
+//! Storing takes at most [`STORED_WITHIN`]. So a death that comes later than that after the settlement does not explain
+//! a repetition.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -33,7 +33,8 @@ use super::vbucket::Log;
 use crate::history::{Decision, GroupStart, LeaveReason, Nanos};
 use crate::percentile::show;
 
-/// A coordinator stores a settlement within this time, even when a failover takes long on a busy machine.
+/// The checker assumes that a coordinator stores a member's ack or rejection within this time. The value allows for a
+/// slow failover on a busy machine.
 const STORED_WITHIN: Duration = Duration::from_secs(20);
 
 /// Why a group delivered a message again.
@@ -41,10 +42,10 @@ const STORED_WITHIN: Duration = Duration::from_secs(20);
 pub enum Repeat {
     /// The member returned the message to the group with a nack.
     Returned,
-    /// The member died, or the broker ended its call with an error. The coordinator may not have stored the message as
-    /// settled by then.
+    /// The member died, or the broker ended its call with an error. The member still held the message, or its
+    /// settlement was possibly not stored yet.
     MemberDied,
-    /// The member left the group. The coordinator may not have stored the message as settled by then.
+    /// The member left the group. It still held the message, or its settlement was possibly not stored yet.
     MemberLeft,
     /// The member did not settle the message before the deadline.
     Deadline,
@@ -203,9 +204,9 @@ impl Judge<'_> {
             Some((_, LeaveReason::Left | LeaveReason::Done)) => return Repeat::MemberLeft,
             None => {}
         }
-        // The ack deadline starts when the coordinator sends the message. The message then waits in the client for an
-        // unrecorded time, until the application gets it. So assume that the deadline has passed when the application
-        // held the message for half of the deadline.
+        // Treat the ack deadline as missed if the application held the message for half of the deadline. The other half
+        // allows for time that the history does not record. The deadline starts when the coordinator sends the message,
+        // which can then wait in the client library.
         if settled.unwrap_or(again.at).since(before.at) >= self.group.ack_deadline / 2 {
             return Repeat::Deadline;
         }
@@ -216,8 +217,9 @@ impl Judge<'_> {
         {
             return Repeat::NewCoordinator;
         }
-        // Also count nodes that died shortly before `before.at`, the time at which the application got the message. The
-        // client library may have received the message earlier, through such a node.
+        // Look for a node that died between the two deliveries, or up to `STORED_WITHIN` before the first. The margin
+        // is necessary because `before.at` is when the application got the message. The client library may have
+        // received it earlier, from a node that then died.
         let is_near = |exit: Nanos| before.at <= exit.plus(STORED_WITHIN) && exit <= again.at;
         let has_exit = self.facts.lives.exits().any(|exit| is_near(exit) && is_unstored(exit));
         if has_exit { Repeat::NodeDied } else { Repeat::Unexplained }

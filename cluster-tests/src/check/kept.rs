@@ -1,25 +1,27 @@
 //! Invariant I1: an acknowledged message is not lost while a process that holds the message lives.
 //!
-//! A message is missing if no reader got it, and no dump shows it. A dump lists the messages in one node's copy of the
-//! log. A final reader reads the whole log after the faults. If the run has a final reader, only this reader and dumps
-//! from after the faults count.
+//! The checker asks three questions about each acknowledged message.
 //!
-//! A missing message is not always lost: perhaps no reader has read up to its offset. The message is *lost* if one of
-//! these signs shows that the message is gone:
+//! **Did it survive?** Yes, if the *final reader* got it. This reader reads the whole log after the faults. A *dump*
+//! from after the faults counts too: it lists the messages in one node's log. In a run without a final reader, a
+//! delivery to any reader counts.
+//!
+//! **If not, is it certainly gone?** Perhaps no reader has read up to its offset. So the checker needs one of these
+//! proofs:
 //! - A reader skipped the message, or got a gap notice for it.
 //! - A final reader read to the end of the log and did not get it.
-//! - The log now begins above the message's offset, or another cluster replaced the message's cluster.
+//! - The log now begins above the message's offset, or a newly founded cluster took the place of the message's cluster.
 //!
-//! The *holders* of a message are the node processes that certainly had it. A loss is *excused* if all holders were
-//! dead at the same moment after the push ([`ControlLog::voids`]). Without records of the control log, the checker does
-//! not know the holders. Then it excuses a loss only if all of these are true:
-//! - The run's header allows a total loss.
-//! - A later lineage or another cluster follows.
-//! - Every reader that continued in the later lineage or cluster got a gap notice.
+//! **Is the loss allowed?** An eviction is allowed if the run's header says so. A loss is also allowed (*excused*) if,
+//! at some moment after the push, every replica with all committed messages was dead ([`ControlLog::voids`]). The
+//! recorded ISR changes identify these replicas. Without these records, a loss is excused only if all of these are
+//! true:
+//! - The run's header allows the loss of all replicas.
+//! - The vbucket started again with an empty log, in a new lineage or a new cluster.
+//! - Every reader that continued in the new log got a gap notice.
 //!
-//! If the run's header allows evictions, an evicted message is not lost.
-//!
-//! It is also a violation if a lineage ends while one of its holders lives, even if no message is lost.
+//! A vbucket must not start a new lineage while a process with all its committed messages lives. That is a violation
+//! even if no message is lost.
 //!
 //! [`ControlLog::voids`]: super::control::ControlLog::voids
 
@@ -41,7 +43,7 @@ use crate::history::Nanos;
 /// The fate of an acknowledged message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Fate {
-    /// A reader got the message, or a dump shows it. A dump lists the messages in one node's copy of the log.
+    /// The message survived: a reader got it, or a node's log still held it after the faults.
     Kept,
     /// The message was evicted, and the run's settings allow evictions.
     Trimmed,
@@ -64,7 +66,8 @@ enum Sign {
     ToldLost,
     /// A gap notice reports the message as evicted, or as missed by a slow reader.
     ToldTrimmed,
-    /// Another cluster replaced the cluster that had the message.
+    /// The message's cluster no longer exists: after the faults, the nodes belong to a newly founded cluster with
+    /// another id.
     Replaced,
 }
 
@@ -166,8 +169,8 @@ impl<'a> Judge<'a> {
     /// The proof that a message is gone. `None` if there is no proof.
     fn sign(&self, entry: &Entry, place: &Place) -> Option<Sign> {
         if entry.is_present {
-            // A reader got the message, so skips and gap notices of other readers do not prove a loss. The message
-            // counts as gone only if it is missing when the whole log is read after the faults.
+            // A reader got the message. So a skip or a gap notice proves only that another reader missed it. Only the
+            // read of the whole log after the faults can prove that the message is gone.
             return self.sign_of_finals(entry, place);
         }
         if self.told.passed.contains(place.offset) {
@@ -224,7 +227,8 @@ impl<'a> Judge<'a> {
         voids.iter().any(|void| entry.invoked.is_some_and(|invoked| invoked <= *void))
     }
 
-    /// Computes the [`Spans`] of the acknowledged messages.
+    /// Computes the lowest and highest sequence number of the acknowledged messages that survived, per lineage and
+    /// producer ([`Spans`]).
     fn kept_spans(&mut self) -> Spans {
         let mut spans = Spans::new();
         for entry in self.entries {
@@ -266,8 +270,8 @@ impl<'a> Judge<'a> {
 type Spans = BTreeMap<(Lineage, ProducerId), (Sequence, Sequence)>;
 
 fn sign_of_final(span: &FinalSpan, entry: &Entry, place: &Place) -> Option<Sign> {
-    // The final reader need not get messages that were acknowledged after the reader subscribed. The broker may have
-    // stored these messages after the reader reached the end of the log.
+    // The final read of the log proves a loss only if it finished, and began after the message was acknowledged. A
+    // later message may have been stored after the reader had finished.
     if !span.is_done || entry.settled > Some(span.subscribed) {
         return None;
     }
@@ -312,8 +316,9 @@ fn judge_unplaced(log: &Log<'_>, facts: &Facts, coverage: &mut Coverage, finding
     }
 }
 
-/// Reports a violation when a lineage or a cluster ended although a process with all committed messages was alive. The
-/// control log shows which processes had these messages.
+/// Reports a violation when a vbucket started again with an empty log, although a process with all committed messages
+/// was alive. The empty log can belong to a new lineage or a new cluster. The recorded ISR changes show which processes
+/// had the messages.
 pub(super) fn judge_changes(facts: &Facts, findings: &mut Findings) {
     for (cluster, vbucket, versions) in facts.control.vbuckets() {
         let is_void = |lineage| {

@@ -108,7 +108,8 @@ impl fmt::Display for Invariant {
 pub enum Kind {
     /// An acknowledged message is gone, although a process that held the message lived.
     Lost,
-    /// A new lineage or a new cluster replaced the old one, although a process with the old messages lived.
+    /// A vbucket started again with an empty log, in a new lineage or cluster, although a process with its messages
+    /// lived.
     UnsignalledLineageChange,
     /// Messages of one key_partition were stored or delivered in the wrong order, or a message is in the wrong vbucket.
     Reorder,
@@ -116,8 +117,10 @@ pub enum Kind {
     Phantom,
     /// A reader got a message with other content than the producer pushed.
     Corrupt,
-    /// Two messages have the same offset, or one message has two epochs at its offset. Or an offset is outside the
-    /// range of its lineage.
+    /// One of these happened:
+    /// - Two messages have the same offset.
+    /// - Records name different leader epochs for the same message at the same offset.
+    /// - An offset is outside the range of offsets that belongs to its lineage.
     InconsistentOffset,
     /// One message has two offsets.
     Duplicate,
@@ -135,7 +138,7 @@ pub enum Kind {
     NotSettled,
     /// A consumer group delivered a message again without a reason.
     DeliveredTwice,
-    /// A leader acknowledged a message after a newer epoch had begun.
+    /// An old leader acknowledged a message at an offset that belongs to a newer leader epoch.
     AckAfterFence,
     /// Two processes led the same vbucket in the same epoch.
     TwoLeaders,

@@ -1,8 +1,9 @@
-//! Invariant I8: in each epoch, only one leader acknowledges messages. This leader acknowledges no message after the
-//! next epoch has begun.
+//! Invariant I8: in each epoch, only one leader acknowledges messages. This leader acknowledges no offset that belongs
+//! to a later epoch.
 //!
-//! An acknowledgement names the epoch and the offset of its message. If the log has a message of a later epoch at this
-//! offset or before it, the acknowledgement came from a replaced leader. This check needs only the records of clients.
+//! An acknowledgement names the epoch and the offset of its message. For example, offset 100 holds a message of epoch
+//! 5. An acknowledgement of offset 100 or above in epoch 4 then came from a stale leader. This check needs only the
+//! records of clients.
 //!
 //! If nodes recorded their roles, acknowledgements and appends, the checker also takes the leaders and the first offset
 //! of each epoch from these records.
@@ -21,14 +22,15 @@ use super::names::ClusterNo;
 use super::vbucket::Log;
 use crate::history::{Nanos, Role};
 
-/// Checks one vbucket for acknowledgements from a replaced leader. Uses only the records of clients.
+/// Checks that each epoch of one vbucket has one leader, and that no leader acknowledged an offset of a later epoch.
+/// Uses only the records of clients.
 pub(super) fn judge_log(log: &Log<'_>, facts: &Facts, findings: &mut Findings) {
     for (cluster, entries) in log.clusters() {
         let mut newest: Option<(Epoch, &Entry)> = None;
         for entry in entries {
             let Some(place) = entry.place else { continue };
-            // Find the highest epoch that any client saw at this offset, in an acknowledgement or in a delivery. An
-            // acknowledgement with a lower epoch, at this offset or above, came from a replaced leader.
+            // `newest` tracks the highest epoch that clients saw up to this offset, in acknowledgements or deliveries.
+            // Epochs never fall along a log, so an acknowledgement with a lower epoch came from a stale leader.
             let here = place.acked.into_iter().chain(place.seen.map(|seen| seen.epoch_max)).max();
             if here > newest.map(|(epoch, _)| epoch) {
                 newest = here.map(|epoch| (epoch, entry));
@@ -116,8 +118,8 @@ pub(super) fn judge_acts(acts: &[Act], facts: &Facts, findings: &mut Findings) {
     judge_begins(acts, &begins, facts, findings);
 }
 
-/// Reports each acknowledgement from a replaced leader. Such an acknowledgement has an offset at or above the first
-/// offset of a later epoch. `begins` holds the first offset of each epoch.
+/// Reports each acknowledgement from a stale leader: one whose offset is at or above the first offset of a later epoch.
+/// `begins` holds the first offset of each epoch.
 fn judge_begins(
     acts: &[Act],
     begins: &BTreeMap<ClusterNo, BTreeMap<Epoch, (Offset, Origin)>>,

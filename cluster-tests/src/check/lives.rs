@@ -1,9 +1,9 @@
-//! The start, pauses and exit of each node process, and the member id of the process in its cluster. The times come
-//! from the records of the supervisor, which starts and stops all processes.
+//! The start, pauses and exit of each node process, and the process's identity in its cluster (`Member`). The times
+//! come from the records of the supervisor, which starts and stops all processes.
 //!
-//! A process is dead only if the supervisor recorded its exit. A paused, isolated, fenced or silent process lives and
-//! keeps its messages. If the process of a member is unknown, the member counts as alive: only a proven death excuses a
-//! loss.
+//! The checker allows the loss of a message only if the processes that held it have provably died. So a process counts
+//! as dead only if the supervisor recorded its exit. A paused, isolated, fenced or silent process lives and keeps its
+//! messages. A `Member` that no record maps to a process does not count as dead either.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -145,8 +145,8 @@ impl Lives {
     }
 }
 
-/// A change of a node's state. A node's changes with equal timestamps apply in the order of these variants, so `Runs`
-/// wins.
+/// A change of a node's state. Changes with equal timestamps apply in the order of these variants. So a node that exits
+/// and restarts at the same timestamp counts as running.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Change {
     /// The process ended by itself, so the node leaves the cluster.

@@ -113,7 +113,7 @@ impl Groups {
         }
     }
 
-    /// Notes that a member got a message from this coordinator.
+    /// Notes that a member got a message at the time `at`, from the coordinator with the epoch `coordinator`.
     pub(crate) fn see_coordinator(&mut self, group: GroupNo, coordinator: Epoch, at: Nanos) {
         if let Some(group) = self.group_mut(group) {
             let first = group.coordinators.entry(coordinator).or_insert(at);
@@ -147,7 +147,8 @@ impl Groups {
 }
 
 impl Group {
-    /// When the coordinator after this one delivered its first message. `None` if there was no later coordinator.
+    /// The time of the first delivery by the next coordinator after the epoch `coordinator`. `None` if no later
+    /// coordinator delivered a message.
     pub(crate) fn next_coordinator(&self, coordinator: Epoch) -> Option<Nanos> {
         self.coordinators.range(coordinator..).find(|(epoch, _)| **epoch > coordinator).map(|(_, at)| *at)
     }

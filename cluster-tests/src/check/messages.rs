@@ -1,14 +1,13 @@
-//! The first half of the checker's second pass. For each message, it gathers all history records. From them it
-//! determines the message's outcome, and the offsets at which the message is stored.
+//! Checks each message on its own, after the checker has read the whole history.
 //!
-//! The records are the message's pushes, outcomes and deliveries. This file judges the rules that need no other
-//! records:
+//! The records of a message are its pushes, their outcomes, and its deliveries. They give the message's final outcome,
+//! and the offsets at which it is stored. This file judges the rules that need no other records:
 //! - The message was pushed, and its content is unchanged.
 //! - The message has only one offset, in the right vbucket.
 //! - No reader got the message after the broker rejected it.
 //!
-//! All other rules concern a whole vbucket. For these rules, this pass writes an [`Entry`] for each position at which
-//! the message is stored. [`super::spool`] groups these entries by vbucket.
+//! All other rules concern a whole vbucket, and are checked later. For them, this file writes an [`Entry`] for each
+//! offset at which the message is stored. [`super::spool`] groups these entries by vbucket.
 
 use broky_proto::id::{Epoch, Member};
 
@@ -119,7 +118,7 @@ fn gather<'a>(traces: &'a [Trace], facts: &Facts) -> Result<Message<'a>, CheckEr
         message.outcome = Outcome::Failed;
     }
     if message.outcome == Outcome::Unknown && answers < invocations {
-        // A push of this message still has no outcome, so the outcome of the message is not final.
+        // An attempt to push this message is still unanswered. It may yet succeed, so the message has no final outcome.
         message.settled = None;
     }
     Ok(message)

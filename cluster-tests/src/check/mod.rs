@@ -5,18 +5,20 @@
 //! I5, `signalled` I6, `groups` I7, `leaders` I8, `converged` I9, `agreed` I10, `available` I11, `caught_up` I12,
 //! `monotonic` I13, `coverage` I14.
 //!
-//! The checker makes two passes. The first pass (`intake`) reads each record once. It keeps data about the whole run,
-//! such as the faults, in memory (`facts`). It reduces the other records to the fields that it checks (`compact`). It
-//! divides these records into partitions (`spool`), on disk if there are many.
+//! A history can be larger than the memory, so the checker makes two passes:
 //!
-//! The second pass takes one partition at a time. It first determines the outcome and the offset of each message
-//! (`messages`). Then it judges each vbucket (`vbucket`), by the records of readers (`walk`) and of nodes.
+//! 1. It reads each record once (`intake`). Rare records, such as faults, sessions and ISR changes, stay in memory
+//!    (`facts`). Frequent records, such as deliveries, are reduced to the necessary fields (`compact`). They are
+//!    divided into subsets, called *partitions*, which overflow to disk (`spool`).
+//! 2. It loads one partition at a time. It first determines the outcome and the offset of each message (`messages`).
+//!    Then it judges each vbucket (`vbucket`), by the records of readers (`walk`) and of nodes.
 //!
-//! **Memory**: the checker holds the records that it gathers before a write to disk
-//! ([`CheckOptions::gathered_bytes_max`]), and one partition. A partition has a 32nd of the vbuckets, and takes about
-//! 300 bytes for each message in them. The checker loads the deliveries to a quarter of the readers at a time, and each
-//! of these deliveries takes 100 bytes more. A vbucket is never split, so a run with few vbuckets needs more memory
-//! than one with many. Sessions, faults, the control log and the processes stay in memory as a whole.
+//! **Memory**: besides the rare records, the checker holds:
+//! - its write buffers ([`CheckOptions::gathered_bytes_max`])
+//! - the messages of a 32nd of the vbuckets, at about 300 bytes each
+//! - the deliveries of these messages to a quarter of the readers, at about 100 bytes each
+//!
+//! A vbucket is never split, so a run with few vbuckets needs more memory than one with many.
 //!
 //! **Invariant**: the verdict depends on the records only, not on the order of files or on partitions.
 //!
@@ -24,8 +26,8 @@
 //! histories prove that the checker can fail a run.
 //!
 //! Sources:
-//! - Jepsen's checker for Kafka (`tests/kafka.clj`): the three outcomes of a push, the final reader that reads the
-//!   whole log after the faults, and the rule that an unread message is not lost.
+//! - Jepsen's checker for Kafka (`tests/kafka.clj`): the three outcomes of a push, and the final read of the whole log.
+//!   Also the rule that an unread message is not lost.
 //! - KIP-101, KIP-903 and KIP-966: which copies still hold all committed messages after restarts and leader changes.
 
 mod agreed;

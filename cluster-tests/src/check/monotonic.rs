@@ -1,10 +1,11 @@
-//! Invariant I13: values that may only grow never go back.
+//! Invariant I13: high watermarks, leader epochs and versions of the cluster map never decrease.
 //!
 //! This file judges the records of nodes about their replicas. A high watermark must not fall, and a log must not be
-//! truncated below it. Other files judge the values that sessions of readers see: [`super::intake`] judges map
-//! versions, and [`super::walk`] judges epochs and high watermarks.
+//! truncated below it. Other files judge the values that readers see: [`super::intake`] judges map versions, and
+//! [`super::walk`] judges epochs and high watermarks.
 //!
-//! The comparison starts again for each lineage and each process, and after a replica was removed.
+//! A replica that starts again empty is not compared with its earlier state. That happens when its node restarts, when
+//! the replica was removed, or when the vbucket starts a new lineage.
 
 use std::collections::BTreeMap;
 

@@ -3,15 +3,16 @@
 //! Acknowledgements and deliveries state the offset of a message. The violations are:
 //! - Two messages have one offset.
 //! - One message has two offsets.
-//! - A message's offset is below the first offset of its lineage (see `broky_ring::lineage`).
+//! - A message's offset is below the first offset of its lineage. A vbucket that loses all replicas starts a new
+//!   lineage: an empty log at a higher offset (see `broky_ring::lineage`).
 //! - A message of a later lineage has a lower offset than a message of an earlier one.
 //!
 //! The hard case is a hole: an offset that holds no message. An offset can look empty although it holds a message. For
 //! example, the acknowledgement was lost, and no reader read that offset.
 //!
 //! But every stored message comes from a push. So the checker counts the offsets that look empty, and the pushed
-//! messages that could be stored there. If there are more offsets than messages, some offsets must be holes. A message
-//! can count several times: after a lineage is lost, the broker can store a retry again.
+//! messages that could be stored there. If there are more offsets than messages, some offsets must be holes. The count
+//! allows for retried messages that were stored once in each lineage.
 
 use std::collections::BTreeMap;
 
@@ -28,8 +29,8 @@ use crate::history::Nanos;
 
 /// Reports a message with two offsets.
 ///
-/// Offsets in two lineages are no violation. A new lineage does not know the messages of the lost one, so the broker
-/// may store a retried message again.
+/// One offset per lineage is no violation. When a vbucket loses all replicas, its new lineage starts without
+/// deduplication state. So the broker may store a retried message again.
 pub(super) fn judge_duplicate(message: &Message<'_>, findings: &mut Findings) {
     if message.is_plain() {
         return;
@@ -173,11 +174,11 @@ pub(super) fn judge_holes(log: &Log<'_>, told: &Told, findings: &mut Findings) -
     true
 }
 
-/// An upper bound for the extra offsets that retried messages occupy.
+/// The maximum number of offsets that can hold unrecorded earlier copies of retried messages.
 ///
-/// Deduplication does not work across lineages. For example, a message in the third lineage may be a retry that the two
-/// lost lineages also stored. It counts as two extra offsets if its first push came before any message appeared in the
-/// third lineage.
+/// When a vbucket loses all replicas, it starts a new lineage, which stores retries again. So a message in the third
+/// lineage may also have had an offset in each of the two lost ones, and counts as 2. It counts as 0 if its first push
+/// came after the third lineage was known to hold a message.
 fn retried(log: &Log<'_>) -> u64 {
     let lineage = |entry: &Entry| entry.place.map(|place| (place.cluster, place.lineage));
     let lineages = log.entries.chunk_by(|one, other| lineage(one) == lineage(other));

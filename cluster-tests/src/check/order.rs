@@ -7,11 +7,11 @@
 //! [`super::walk`] checks a third rule: within one subscription stream, a reader gets the offsets of a vbucket in
 //! rising order.
 //!
-//! The checker compares offsets only within a lineage. For example, a lineage stores messages 1 and 2, and is then
-//! lost. A retry of message 1 goes into the next lineage, at a higher offset than message 2.
-//!
-//! The first rule does not apply to messages that were pushed without deduplication, because the broker can store a
-//! retry late.
+//! The first rule has two exceptions:
+//! - It holds only within a lineage. For example, a vbucket stores messages 1 and 2, and then loses all replicas. A
+//!   retry of message 1 goes into the next lineage, at a higher offset than message 2.
+//! - It does not apply to messages without deduplication. The broker does not know their order, so it may store a retry
+//!   of message 1 after message 2.
 
 use super::compact::{Entry, Spot};
 use super::facts::Facts;

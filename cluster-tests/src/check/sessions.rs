@@ -20,7 +20,7 @@ pub(crate) const READERS_MAX: usize = 1 << 24;
 /// The start position of a session.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Begin {
-    /// At the end of the log, or at the oldest message.
+    /// The session does not resume an earlier one. It starts with new messages only, or with the oldest message.
     Anew,
     /// At the position at which the reader's previous session ended.
     Resume,

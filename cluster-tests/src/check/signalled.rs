@@ -3,11 +3,12 @@
 //! [`super::walk`] finds the offsets that readers skipped without a gap notice. Such a skip is a violation in three
 //! cases:
 //! - A known message at these offsets matches the reader's filter.
-//! - The reader skipped from one lineage into a later one.
+//! - The skip leads into a later lineage, so the reader was not notified that the vbucket lost all replicas.
 //! - No message is known at these offsets, but the reader subscribed to all messages.
 //!
-//! The last case does not apply to a vbucket in which [`super::offsets`] found empty offsets, or in which a consumer
-//! group stores its progress.
+//! The last case has two exceptions. If [`super::offsets`] found holes in the vbucket, it has already reported these
+//! offsets. If a consumer group stores its progress in the vbucket, the offsets may hold that progress, which readers
+//! do not get.
 //!
 //! A gap notice can also report too much. The notice is false if it reports messages as *lost*, and a later session
 //! still got one of these messages. A false notice is only a warning, because no reader misses a message without
@@ -23,11 +24,11 @@ use super::told::{Pass, Told, ToldOf};
 use super::vbucket::Log;
 use crate::history::Nanos;
 
-/// `judge_lost` searches the log in chunks of this many entries. It looks for a message that a gap notice reported as
-/// lost, but that a later session received.
+/// Number of log entries per chunk in the search for false gap notices. A notice is false if it reports a message as
+/// lost, but a subscription opened after the notice received it.
 ///
-/// The search skips chunks that no later session has read from. Otherwise, many gap notices could each scan the same
-/// million entries.
+/// The search skips each chunk that no such subscription has read from. Otherwise, it could scan the same million
+/// entries once per notice.
 const BLOCK: usize = 256;
 
 /// Checks one vbucket for false gap notices, and for offsets that readers skipped without a notice.

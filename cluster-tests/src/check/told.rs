@@ -10,8 +10,8 @@ use super::finding::Origin;
 use super::names::ClusterNo;
 use crate::history::{GapReason, Nanos};
 
-/// Maximum length of [`ToldOf::passes`] and of [`ToldOf::unknown`]. The checker drops further ranges, because they
-/// would not change the verdict.
+/// Maximum number of skipped offset ranges in [`ToldOf::passes`], and in [`ToldOf::unknown`]. Further ranges are
+/// dropped to limit memory. They would only add more findings to a run that has already failed.
 const PASSES_MAX: usize = 1 << 16;
 
 /// The gap notices and skipped offsets of all readers of one vbucket, by cluster.
@@ -29,8 +29,9 @@ pub(super) struct ToldOf {
     /// Offset ranges that a subscriber to all keys skipped without a gap notice. The recorded history shows no message
     /// at these offsets.
     pub(super) unknown: Vec<Pass>,
-    /// The offsets that readers wrongly skipped, as one set. Unlike `passes`, this set has no size limit
-    /// ([`PASSES_MAX`]). It covers real subscriptions only, whereas `passes` also covers dumps of a node's log.
+    /// The offsets of the ranges in `passes`, merged into one set, with two differences. The set includes the ranges
+    /// that `passes` drops at its size limit ([`PASSES_MAX`]). It excludes offsets that are missing only from a dump of
+    /// a node's log.
     pub(super) passed: Ranges,
     /// Offset ranges that gap notices report as lost, each with the time and the record of its first notice.
     lost: BTreeMap<(Offset, Offset), (Nanos, Origin)>,
@@ -39,7 +40,7 @@ pub(super) struct ToldOf {
     pub(super) trimmed: Ranges,
     /// The ranges that final readers covered. These readers read the whole log after the faults.
     pub(super) finals: Vec<FinalSpan>,
-    /// Whether a reader moved into a later lineage without a gap notice for the lost lineage.
+    /// Whether a reader continued after a loss of all replicas, in the vbucket's new lineage, without a gap notice.
     pub(super) is_change_untold: bool,
     /// The oldest and the newest lineage in the records of readers. `None` if there are no records.
     pub(super) lineages: Option<(Lineage, Lineage)>,

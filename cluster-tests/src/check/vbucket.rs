@@ -1,12 +1,12 @@
-//! The second half of the checker's second pass: it checks one vbucket after the other.
+//! Runs the checks that concern a whole vbucket, after the checks of single messages.
 //!
-//! Readers produce many records. To limit memory, this pass loads the records of only a quarter of the readers at a
+//! Readers produce many records. To limit memory, this module loads the records of only a quarter of the readers at a
 //! time. From them it builds one summary per vbucket ([`Told`]):
 //! - the gap notices
 //! - the offsets that readers skipped without a gap notice
 //! - the offsets that *final readers* covered; these readers read the whole log after the faults
 //!
-//! Then this pass checks the vbucket's messages against the summary.
+//! Then it checks the vbucket's messages against the summary.
 
 use std::collections::BTreeMap;
 
@@ -87,7 +87,8 @@ pub(super) fn judge(facts: &Facts, spools: &mut Spools, findings: &mut Findings)
             let told = told.remove(vbucket).unwrap_or_default();
             judge_log(log, &told, facts, &mut coverage, findings);
         }
-        // The remaining vbuckets have no known message, but readers can have skipped offsets there.
+        // `told` now holds only vbuckets without any known message. Check them too, because readers can have skipped
+        // offsets there.
         for (vbucket, told) in &told {
             judge_log(&Log { vbucket: *vbucket, entries: &[] }, told, facts, &mut coverage, findings);
         }
@@ -117,8 +118,8 @@ fn walk_all(
     }
 }
 
-/// Judges the deliveries of consumer groups. It is enough to visit the vbuckets in `logs`, because `logs` contains
-/// every delivered message.
+/// Judges the deliveries of consumer groups in each vbucket of `logs`. Other vbuckets need no check: every delivered
+/// message has an entry in `logs`, so they had no deliveries.
 fn judge_groups(
     steps: &[GroupStep],
     logs: &BTreeMap<VBucketId, Log<'_>>,

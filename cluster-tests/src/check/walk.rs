@@ -1,15 +1,17 @@
-//! Follows one reader through one vbucket, session by session, and finds the offsets that it skipped.
+//! Follows one reader through one vbucket, session by session, and finds the offsets that it skipped. A *session* is
+//! one subscription stream.
 //!
-//! A reader has a position: its next offset. Deliveries, gap notices and cursors move the position. If the position
-//! moves over offsets without a delivery or a gap notice, the reader *passes* these offsets. Whether this is a
+//! A reader has a position: its next offset. Deliveries, gap notices and the broker's position reports move it. If the
+//! position moves over offsets without a delivery or a gap notice, the reader *passes* these offsets. Whether this is a
 //! violation depends on the messages at these offsets.
 //!
 //! A session that resumes continues at the reader's position, so the checker also notices a loss between two sessions.
 //! A session that does not resume begins without a position.
 //!
-//! The hard case is the confirmation of a resumed session. Its cursors can be ahead of the reader's position. The gap
-//! notices for the difference can be recorded before or after the confirmation. So the confirmed position only takes
-//! effect at the next record that is not a gap notice.
+//! The hard case is a resumed session that starts later than requested. For example, a reader resumes at offset 10, and
+//! the broker confirms the session at 50. The gap notice for 10 to 49 can be recorded before or after the confirmation.
+//! To avoid reporting a false skip, the checker applies the confirmed offset only at the next record that is not a gap
+//! notice.
 
 use broky_proto::id::{Epoch, Lineage, Offset};
 use broky_ring::lineage::lineage_base;
@@ -57,8 +59,8 @@ struct Walk<'a> {
     findings: &'a mut Findings,
     /// The reader's position. `None` while the position is unknown.
     stand: Option<Stand<'a>>,
-    /// The offset at which the broker confirmed a resumed session, if it is ahead of the reader's position. The gap
-    /// notices for the difference may still follow. So the checker moves the position there only after these notices.
+    /// The start offset that the broker confirmed for a resumed session, if it is ahead of the reader's position. The
+    /// checker delays moving the position there, because gap notices for the offsets in between may still follow.
     claim: Option<(Step, Offset)>,
     views: Views,
 }
@@ -97,8 +99,8 @@ impl<'a> Walk<'a> {
         match step.what {
             StepKind::Resume(offset) => {
                 self.move_to(session, step, offset);
-                // A reader can lose messages that it got, for example in a crash of its process. So the reader may
-                // resume at an earlier offset.
+                // Also move the position backward, which `move_to` never does. A reader may resume at an earlier
+                // offset, for example when it crashed before it saved its position.
                 if let Some(stand) = &mut self.stand {
                     stand.next = offset;
                 }
@@ -175,8 +177,8 @@ impl<'a> Walk<'a> {
         let mut unknown = Unknown { next: from, ranges: Ranges::default() };
         for entry in self.between(from, to) {
             unknown.skip_to(entry);
-            // Some messages appear only in a dump, which lists the messages in one node's copy of the log. Nothing
-            // proves that such a message is committed, so a reader may skip it.
+            // Count a skipped message only if an acknowledgement or a delivery proves that it was committed. A message
+            // that appears only in a dump of a node's log may be uncommitted, so a reader may skip it.
             let is_committed = entry.place.is_some_and(|place| place.acked.is_some() || place.seen.is_some());
             let (filters, keys) = (&self.facts.sessions.filters, &self.facts.keys);
             if is_committed && self.matches.wants(filters, keys, session.filter, entry) {

@@ -1,10 +1,12 @@
-//! Records about nodes: their registration, their logs and roles, and the entries of the control log.
+//! Records about nodes: their registration, their logs and roles, and the entries of the control plane's raft log (the
+//! *control log*).
 //!
 //! In a test with real processes, the harness makes these records from the nodes' audit files (`broky serve --audit`).
 //! The files contain only registrations and the control log. The simulator records everything.
 //!
-//! A record names a process as the cluster does: by its node and its incarnation ([`Member`]). [`IncarnationStart`]
-//! maps this name to a process of the operating system, so that the supervisor's records apply to it.
+//! These records identify a process by its node and its incarnation ([`Member`]). The records of process starts and
+//! exits use the operating system's process id instead. [`IncarnationStart`] has both, so the checker can tell when a
+//! `Member` died.
 
 use broky_proto::id::{Epoch, IsrVersion, Lineage, MapVersion, Member, Offset, VBucketId};
 use serde::{Deserialize, Serialize};
@@ -15,7 +17,7 @@ use super::unit::{Hash64, Pid};
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct IncarnationStart {
-    /// The node's name, as in the supervisor's records.
+    /// The node's name, as in the `Spawn` and `Exit` records of its process.
     pub node: String,
     /// The id of the process in the operating system.
     pub pid: Pid,
@@ -52,7 +54,7 @@ pub struct Meta {
     pub eligible: Vec<Member>,
     /// The number of copies that must be in sync before a message is committed.
     pub min_isr: u8,
-    /// The number of the vbucket's history. When all copies are lost, a new history with a higher number begins.
+    /// Identifies the vbucket's log. When all replicas are lost, an empty log with a higher lineage begins.
     pub lineage: Lineage,
 }
 
@@ -66,7 +68,7 @@ pub struct Append {
     pub member: Member,
     /// The vbucket that the replica belongs to.
     pub vbucket: VBucketId,
-    /// The number of the vbucket's history. When all copies are lost, a new history with a higher number begins.
+    /// Identifies the vbucket's log. When all replicas are lost, an empty log with a higher lineage begins.
     pub lineage: Lineage,
     /// The epoch in which the messages were first stored.
     pub epoch: Epoch,
@@ -86,7 +88,7 @@ pub struct HwAdvance {
     pub member: Member,
     /// The vbucket that the replica belongs to.
     pub vbucket: VBucketId,
-    /// The number of the vbucket's history. When all copies are lost, a new history with a higher number begins.
+    /// Identifies the vbucket's log. When all replicas are lost, an empty log with a higher lineage begins.
     pub lineage: Lineage,
     /// The first uncommitted offset.
     pub hw: Offset,
@@ -102,7 +104,7 @@ pub struct Truncate {
     pub member: Member,
     /// The vbucket that the replica belongs to.
     pub vbucket: VBucketId,
-    /// The number of the vbucket's history. When all copies are lost, a new history with a higher number begins.
+    /// Identifies the vbucket's log. When all replicas are lost, an empty log with a higher lineage begins.
     pub lineage: Lineage,
     /// The first removed offset, and the new end of the log.
     pub from: Offset,
@@ -122,7 +124,7 @@ pub struct AckSent {
     pub member: Member,
     /// The vbucket of the message.
     pub vbucket: VBucketId,
-    /// The number of the vbucket's history. When all copies are lost, a new history with a higher number begins.
+    /// Identifies the vbucket's log. When all replicas are lost, an empty log with a higher lineage begins.
     pub lineage: Lineage,
     /// The leader's epoch.
     pub epoch: Epoch,
@@ -172,7 +174,7 @@ pub struct ChainHash {
     pub member: Member,
     /// The vbucket that the replica belongs to.
     pub vbucket: VBucketId,
-    /// The number of the vbucket's history. When all copies are lost, a new history with a higher number begins.
+    /// Identifies the vbucket's log. When all replicas are lost, an empty log with a higher lineage begins.
     pub lineage: Lineage,
     /// The last offset that the hash covers. The message at this offset is committed.
     pub offset: Offset,

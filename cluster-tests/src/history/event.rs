@@ -1,8 +1,8 @@
-//! A record: a moment, an event's name, and the fields of that event.
+//! A record of the history: one JSON line with a time, an event's name, and the fields of that event.
 //!
-//! `t_ns` (the moment) and `event` (the event's name) come first in a line. Hence the other fields can be read directly
-//! into the event's own type, in one pass. Serde's internally tagged enums and flattened fields would first copy them
-//! into a map. Flattened fields also cannot reject unknown fields.
+//! A line must begin with `t_ns` (the time) and `event` (the name). The hand-written deserializer then knows the
+//! event's type before the other fields arrive, and reads them in one pass. A derived deserializer, with serde's `tag`
+//! and `flatten`, would first copy the fields into a map. With `flatten`, it also could not reject unknown fields.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -77,7 +77,8 @@ events! {
     Confirmed(Confirmed),
     /// A reader got a message.
     Deliver(Deliver<'a>),
-    /// A reader's position moved, and the reader got neither a message nor a gap notice.
+    /// The broker moved a reader's position forward without a delivery or a gap notice, for example past messages that
+    /// do not match.
     Advance(Advance<'a>),
     /// A reader got a gap notice.
     Gap(Gap<'a>),

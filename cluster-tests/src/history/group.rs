@@ -34,7 +34,7 @@ pub struct GroupJoin {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum GroupStart {
-    /// At the end of the log.
+    /// With the messages that are committed after the group's creation.
     Live,
     /// At the oldest message.
     Earliest,
@@ -49,7 +49,7 @@ pub struct GroupDeliver<'a> {
     pub member: Cow<'a, str>,
     /// The vbucket that the message is in.
     pub vbucket: VBucketId,
-    /// The number of the vbucket's history. When all copies are lost, a new history with a higher number begins.
+    /// Identifies the vbucket's log. When all replicas are lost, an empty log with a higher lineage begins.
     pub lineage: Lineage,
     /// The epoch in which the message was stored.
     pub epoch: Epoch,

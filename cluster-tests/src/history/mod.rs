@@ -1,19 +1,21 @@
-//! Histories: records of the actions and observations of all processes in one run, as readable JSON lines.
+//! The format of a *history*: the actions and observations of all processes in one test run, as readable JSON lines.
+//! [`crate::check`] judges the history.
+//!
+//! The format follows Jepsen: operations have an invocation and one of three outcomes, and readers record their
+//! observations without any correction.
 //!
 //! A history can have several files, for example one for the producers, one for each reader, and one for each process
-//! of a node. Another file has the records of the *supervisor*, which starts and stops the nodes, and of the *nemesis*,
-//! which injects the faults. All files use one clock (`CLOCK_MONOTONIC`, or the simulator's), so their records can be
-//! compared. The first record of a file names its run, so the checker notices a file that belongs to another run. One
-//! file begins with the [`Run`] header, and each other file with a [`FileHead`].
+//! of a node. Another file records the starts and stops of nodes, and the injected faults. All files use one clock
+//! (`CLOCK_MONOTONIC`, or the simulator's), so their records can be compared.
+//!
+//! One file begins with the [`Run`] header, and each other file with a [`FileHead`]. Both name the run, so the checker
+//! notices a file that belongs to another run.
 //!
 //! A line begins with `t_ns` and `event`, in this order. Then the fields of the event follow. An unknown field is an
 //! error: a checker that ignores it could pass a broken run.
 //!
-//! The records of one reader can be ordered without a trusted clock. One process records a whole session, in the order
-//! of its events. Each further subscription of the reader is another session, with a higher number.
-//!
-//! The format follows Jepsen: operations have an invocation and one of three outcomes, and readers record their
-//! observations without any correction. [`crate::check`] judges the history.
+//! The order of one reader's records does not depend on the clock. The reader's subscriptions (*sessions*) have rising
+//! numbers, and one process writes all records of a session, in the order of the events.
 
 mod audit;
 mod error;

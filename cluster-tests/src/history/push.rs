@@ -95,9 +95,10 @@ pub struct Position<'a> {
     pub cluster: Cow<'a, str>,
     /// The vbucket that the message is in.
     pub vbucket: VBucketId,
-    /// The number of the vbucket's history. When all copies are lost, a new history with a higher number begins.
+    /// The number that identifies the vbucket's log. When all copies are lost, a new, empty log with a higher number
+    /// begins.
     pub lineage: Lineage,
-    /// The epoch in which the message was stored.
+    /// The leader epoch in which the message was stored.
     pub epoch: Epoch,
     /// The offset of the message.
     pub offset: Offset,

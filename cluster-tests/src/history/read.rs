@@ -38,7 +38,7 @@ pub struct Subscribe {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Start {
-    /// At the end of the log.
+    /// At the high watermark: the reader gets only messages that commit from now on.
     Live,
     /// At the oldest message.
     Earliest,
@@ -46,7 +46,7 @@ pub enum Start {
     Resume {
         /// The id of the cluster that the positions belong to.
         cluster: String,
-        /// The resume positions. In a vbucket without a position, the session starts at the end of the log.
+        /// The resume positions. In a vbucket without a position, the session starts at the high watermark.
         cursors: Vec<Cursor>,
     },
 }
@@ -57,9 +57,10 @@ pub enum Start {
 pub struct Cursor {
     /// The vbucket that the position is in.
     pub vbucket: VBucketId,
-    /// The number of the vbucket's history. When all copies are lost, a new history with a higher number begins.
+    /// The number that identifies the vbucket's log. When all copies are lost, a new, empty log with a higher number
+    /// begins.
     pub lineage: Lineage,
-    /// The last epoch that the reader knows.
+    /// The newest leader epoch of the vbucket that the reader knows.
     pub epoch: Epoch,
     /// The next offset to read.
     pub offset: Offset,
@@ -109,9 +110,10 @@ pub struct Deliver<'a> {
     pub session: SessionNumber,
     /// The vbucket that the message is in.
     pub vbucket: VBucketId,
-    /// The number of the vbucket's history. When all copies are lost, a new history with a higher number begins.
+    /// The number that identifies the vbucket's log. When all copies are lost, a new, empty log with a higher number
+    /// begins.
     pub lineage: Lineage,
-    /// The epoch in which the message was stored.
+    /// The leader epoch in which the message was stored.
     pub epoch: Epoch,
     /// The offset of the message.
     pub offset: Offset,
@@ -144,9 +146,10 @@ pub struct Advance<'a> {
     pub session: SessionNumber,
     /// The vbucket that the offsets belong to.
     pub vbucket: VBucketId,
-    /// The number of the vbucket's history. When all copies are lost, a new history with a higher number begins.
+    /// The number that identifies the vbucket's log. When all copies are lost, a new, empty log with a higher number
+    /// begins.
     pub lineage: Lineage,
-    /// The last epoch that the reader knows.
+    /// The newest leader epoch of the vbucket that the reader knows.
     pub epoch: Epoch,
     /// The next offset to read.
     pub offset: Offset,
@@ -163,7 +166,8 @@ pub struct Gap<'a> {
     pub session: SessionNumber,
     /// The vbucket that the offsets belong to.
     pub vbucket: VBucketId,
-    /// The lineage in the gap notice. After the loss of all copies, this can be the lost lineage or its successor.
+    /// The lineage (the number that identifies the vbucket's log) in the gap notice. After the loss of all copies, this
+    /// can be the number of the lost log or of the new one.
     pub lineage: Lineage,
     /// The first missed offset.
     pub from: Offset,
@@ -224,7 +228,7 @@ pub struct Close {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CloseReason {
-    /// The reader waited at the end of the log until no more messages arrived.
+    /// The reader kept reading until no more messages arrived.
     Done,
     /// The reader was stopped, and may have left messages unread.
     Stopped,

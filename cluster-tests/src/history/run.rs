@@ -45,11 +45,11 @@ pub struct Expectations {
     /// Whether the run is valid only if at least one vbucket changes its leader. Set this when the faults target
     /// leaders.
     pub leader_change: bool,
-    /// Whether the run may lose all copies of a vbucket. If `true`, the checker accepts a new lineage or cluster,
-    /// provided that readers are notified of the loss.
+    /// Whether the run may lose all copies of a vbucket. If `true`, the checker accepts that a vbucket or the whole
+    /// cluster starts again empty, provided that readers are notified of the loss.
     ///
-    /// This applies only to a history without records of the control plane. With such records, the checker requires
-    /// proof that all nodes with the messages were dead.
+    /// The flag matters only when the history has no records of the control plane. With such records, the checker
+    /// accepts a loss only if the history proves that all nodes with the messages were dead.
     pub total_loss: bool,
     /// Whether nodes may evict messages before all readers got them. If `false`, the checker reports a missing message
     /// as lost, even when an eviction explains its absence.

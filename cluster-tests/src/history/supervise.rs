@@ -1,6 +1,8 @@
 //! Records about processes and faults. The supervisor starts and stops the processes, and the nemesis injects the
-//! faults. Only these records prove to the checker that a process was alive or dead. The opinion of other nodes proves
-//! nothing.
+//! faults.
+//!
+//! The checker uses only these records to decide whether a process was alive or dead. It does not trust the cluster's
+//! failure detection, which can take a paused process for a dead one.
 
 use serde::{Deserialize, Serialize};
 

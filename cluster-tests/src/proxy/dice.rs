@@ -1,15 +1,16 @@
-//! Random decisions of the proxy. Each kind of fault has its own stream of random numbers. So when a test adds a kind
-//! of fault, the decisions about the other kinds stay the same.
+//! Draws the random delays that the proxy adds to each *chunk*, the data from one socket read.
 //!
-//! Each connection also has its own streams. With shared streams, the decisions would depend on the order in which the
-//! kernel serves the connections. A stream is seeded by the master seed, the link, and the number of earlier
-//! connections on the link.
+//! The same seed should give the same delays, as far as possible. Three rules serve this:
+//! - Each kind of fault has its own random number generator. So when a test adds a kind of fault, the decisions about
+//!   the other kinds stay the same.
+//! - Each connection has its own generators, seeded by the proxy's seed, the link, and the number of earlier
+//!   connections on the link. With shared generators, the decisions would depend on the order in which the kernel
+//!   serves the connections.
+//! - A fault that is not active draws no random numbers. Otherwise its later decisions would depend on the amount of
+//!   traffic before its start, which varies between runs.
 //!
-//! A *chunk* is the data from one read. The same seed gives the same decisions for the same sequence of chunks. But two
-//! runs can divide the data into different chunks, because the division depends on the time of each read.
-//!
-//! A fault that is not active draws no random numbers. So the decisions about this fault do not depend on the amount of
-//! traffic before its start. That amount varies between runs.
+//! Two runs with the same seed can still differ, because the timing of the reads decides how the data is divided into
+//! chunks.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;

@@ -78,7 +78,8 @@ impl Door {
     /// Closes the socket. After this call, the kernel refuses new connections.
     pub(super) fn close(&self) {
         if let State::Open(listener) = std::mem::replace(&mut *self.lock(), State::Closed) {
-            // Other tasks may hold the listener too. `shutdown` also stops it for these tasks.
+            // Dropping this handle may leave the socket open, because the accepting task holds one too. `shutdown`
+            // stops the listening at once.
             let _ = SockRef::from(&*listener).shutdown(Shutdown::Both);
         }
     }

@@ -55,7 +55,8 @@ impl Link {
 
     /// Waits until the link is not cut.
     pub(super) async fn until_open(&self) {
-        // `wait_for` fails only when the sender is dropped, and `self` holds the sender.
+        // Ignore the result: `wait_for` fails only when the watch channel's sender is dropped, and `self.faults` is
+        // that sender.
         let _ = self.watch().wait_for(|faults| !faults.is_cut).await;
     }
 

@@ -1,13 +1,13 @@
-//! Forwards one connection and applies the faults of its link to the bytes and to the end of the connection.
+//! Forwards one connection, and applies the faults of its link to the bytes and to the final EOF or reset.
 //!
 //! A [`Pump`] forwards one direction, from a sender to a receiver. It reads while its queue ([`Held`]) has room, and
-//! writes the data that is due. After the last byte, it also forwards the end: an EOF or a reset. When a write to the
-//! receiver fails, the receiver is gone, and the sender gets a reset. While the link is cut, bytes, EOFs and resets
-//! wait in the queue.
+//! writes each entry when its delay has passed. The EOF or reset follows the last byte. When a write to the receiver
+//! fails, the receiver is gone, and the sender gets a reset. While the link is cut, bytes, EOFs and resets wait in the
+//! queue.
 //!
-//! The hard case is a sender whose process has ended. The kernel has then closed the connection, so the last bytes and
-//! the end are ready to be read. The pump reads them first. It resets the connection only when neither an EOF nor a
-//! reset arrives within [`REST_LIMIT`].
+//! When the sender's process ends, the pump does not reset the connection at once. That would lose the process's last
+//! bytes, which a direct connection would deliver. The pump keeps reading until the kernel reports an EOF or a reset.
+//! Only when a read waits longer than [`REST_LIMIT`] does the pump reset the connection itself.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -124,8 +124,9 @@ impl Connection {
             first = &mut back => (first, back_unless_reset(first, forth).await, &self.back),
         };
         if second == Stopped::ReceiverGone {
-            // Side A sent an EOF, and then a write to A failed. The caller now resets side B. A real reset could not
-            // cross a cut link, so wait until the link from A to B is open.
+            // One side, A, sent an EOF, and a later write to A failed. On a real network, A would answer that write
+            // with a reset to the other side, B. Such a reset cannot cross a cut link. So wait until the link from A to
+            // B is open, before the caller resets B.
             opposite.until_open().await;
         }
         (first, second) == (Stopped::Eof, Stopped::Eof)

@@ -1,8 +1,10 @@
 //! Finds the process that opened a connection on this machine.
 //!
 //! All nodes connect from 127.0.0.1, so the address does not identify the node. /proc/net/tcp lists the inode of each
-//! socket. The process that has this inode among its file descriptors opened the connection. One read of /proc answers
-//! all waiting requests, so a thousand new clients do not cost a thousand reads.
+//! socket. The process that has this inode among its file descriptors opened the connection.
+//!
+//! Lookups are batched: one read of /proc answers all waiting lookups, so a thousand new clients do not cost a thousand
+//! reads.
 
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
@@ -70,7 +72,7 @@ async fn answer(mut asks: mpsc::Receiver<Ask>, pids: impl Fn() -> Vec<u32>) {
         let (ends, pids) = (asked.iter().map(|ask| ask.ends).collect::<Vec<_>>(), pids());
         let found = tokio::task::spawn_blocking(move || look_up(&ends, &pids)).await.unwrap_or_default();
         for (at, ask) in asked.into_iter().enumerate() {
-            // `send` fails when the task that asked has ended.
+            // Ignore a failure: the task that asked has ended, and no longer needs the answer.
             let _ = ask.answer.send(found.get(at).copied().unwrap_or(Source::Unknown));
         }
     }
@@ -93,8 +95,8 @@ fn look_up(ends: &[Ends], pids: &[u32]) -> Vec<Source> {
     found.into_iter().map(|found| found.unwrap_or(Source::Unknown)).collect()
 }
 
-/// Whether a process listens at this address. The function reads /proc/net/tcp, because the process would notice a
-/// probing connection.
+/// Whether a process listens at this address. Reads /proc/net/tcp instead of connecting, so that the process under test
+/// gets no extra connection.
 pub(super) fn is_listening(address: SocketAddr) -> bool {
     const LISTEN: &str = "0A";
     let local = written(address);
@@ -125,7 +127,7 @@ fn key(ends: &Ends) -> (String, String) {
 fn written(address: SocketAddr) -> String {
     let octets = match address {
         SocketAddr::V4(address) => address.ip().octets(),
-        // The proxy does not use IPv6.
+        // A placeholder: the proxy never uses IPv6 addresses.
         SocketAddr::V6(_) => [0; 4],
     };
     format!("{:08X}:{:04X}", u32::from_ne_bytes(octets), address.port())

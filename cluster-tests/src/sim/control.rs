@@ -231,8 +231,8 @@ impl World {
     /// Merges changes into a node's cluster map, and passes the new map to the node's shard and router.
     pub(super) fn learn(&mut self, at: usize, diff: &Arc<MapDiff>) {
         let Some(process) = &mut self.nodes[at].process else { return };
-        // The merge fails if the node lacks earlier changes. The answer to the node's next heartbeat contains the
-        // missing changes.
+        // Ignore changes that bring nothing new, or that build on changes that this node has missed. In the second
+        // case, the answer to its next heartbeat contains all missing changes.
         if !process.map.merge(MapDiff::clone(diff)).unwrap_or(false) {
             return;
         }

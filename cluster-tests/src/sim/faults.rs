@@ -19,7 +19,7 @@ pub(super) enum Fault {
     Pause,
     Resume(usize),
     Cut,
-    /// No frames pass from the first party to the second.
+    /// A one-way network partition: no frames pass from the first `Place` to the second.
     CutWay(Place, Place),
     Isolate,
     Clog,
@@ -231,8 +231,8 @@ impl World {
         match self.nemesis.rng.below(4) {
             0 if self.nodes.len() < NODES_MAX => self.add_node(),
             1 => self.metadata.undrain(),
-            // The control plane considers this node dead, but its process still runs. `tidy` would now remove the node
-            // for good (`Forget`), and lose its messages. No operator would do that to a running node.
+            // Skip a node that the control plane considers dead, but whose process still runs. `tidy` would remove the
+            // node for good (`Forget`), and lose its messages. No operator would do that to a running node.
             _ if self.is_evicted_alive(id) => {}
             _ => self.metadata.tidy(id),
         }

@@ -60,8 +60,8 @@ impl World {
             }
             (Kind::Relay { relay: Some(relay), .. }, Side::Listener) => {
                 let frame = decode_to_owner(message).unwrap();
-                // Schedule a poll of the relay, in case it is new. The shard reports new messages to a relay only after
-                // a poll has found none. So without a first poll, a new relay would never send anything.
+                // Schedule a poll of the relay, in case it is new. The shard wakes a relay for new messages only after
+                // a poll of that relay has returned nothing. Without a first poll, a new relay would never be woken.
                 self.schedule.after(Duration::ZERO, Event::Pump(id));
                 self.act(at, |shard, out, _| shard.handle_to_owner(relay, frame, out)).unwrap().is_ok()
             }
@@ -87,7 +87,8 @@ impl World {
     }
 
     /// Passes a replication frame from a leader to the follower at node `at`. Returns false if the follower rejects the
-    /// frame, which closes the connection. The run does not fail, because a former leader can send such frames.
+    /// frame, and the caller then closes the connection. A rejection does not fail the run: a former leader keeps
+    /// sending frames until it learns of the leader change.
     fn take_block(&mut self, at: usize, inbound: InboundId, message: Bytes) -> bool {
         let frame = decode_to_follower(message).unwrap();
         self.act(at, |shard, out, now| shard.handle_to_follower(now, inbound, frame, out)).unwrap().is_ok()

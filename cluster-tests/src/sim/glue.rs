@@ -1,5 +1,5 @@
-//! The work around a node's shard and router: timers, effects and pushes. In a real node, a worker thread does this
-//! work.
+//! Drives a simulated node's shard and router: fires their timers, passes pushes to them, and carries out the actions
+//! that they request. In a real node, a worker thread does this work.
 
 use std::time::Duration;
 

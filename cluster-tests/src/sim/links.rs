@@ -1,5 +1,5 @@
-//! Simulated connections: how they open, carry data and close, and which links the nodes keep open. [`super::frames`]
-//! handles the frames that arrive.
+//! Simulated connections: how they open, carry data and close, and which links the nodes keep open. The *dialler* opens
+//! a connection, and the *listener* accepts it. [`super::frames`] handles the frames that arrive.
 
 use std::collections::btree_map::Entry;
 use std::time::Duration;
@@ -328,7 +328,7 @@ impl World {
         self.end(id, side);
     }
 
-    /// Closes all connections of a dead party. The party's kernel notifies the opposite side of each connection.
+    /// Closes all connections of a process that has died, and notifies the opposite side of each, as the kernel would.
     pub(super) fn hang_up(&mut self, place: Place) {
         for (id, side) in self.streams.at(place) {
             let is_reset = self.rng.chance(500);
@@ -436,7 +436,8 @@ impl World {
         let Some(to) = to else { return self.link_again(at, purpose, member) };
         let kind = match purpose {
             // The leader identifies a link by a `SessionId`, and the follower by an `InboundId`. In a real cluster,
-            // each node chooses its own id. Here the leader chooses both.
+            // each node chooses its own id. Here the leader chooses both. It puts its node index into the `InboundId`,
+            // so that ids from different leaders do not collide at the follower.
             Purpose::Replicate => {
                 let inbound = InboundId((at as u64) << 32 | name);
                 Kind::Replicate { member, session: SessionId(session), inbound }

@@ -45,7 +45,8 @@ impl MessageId {
     pub(super) fn of(payload: &[u8]) -> Option<Self> {
         let word = |at: usize| payload.get(at..at + 8)?.try_into().ok().map(u64::from_be_bytes);
         let id = Self { producer: word(0)?, sequence: word(8)? };
-        // Simulated payloads can be large. `fold` has no early exit, so the compiler can compare many bytes at once.
+        // Check that every padding byte equals `id.fill()`. For large payloads, `fold` is faster than `all`: it has no
+        // early exit, so the compiler can compare many bytes at once.
         let differences = payload.get(NAME_BYTES..)?.iter().fold(0, |all, byte| all | (byte ^ id.fill()));
         (differences == 0).then_some(id)
     }

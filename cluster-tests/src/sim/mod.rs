@@ -3,13 +3,13 @@
 //! The simulator runs the real shards, routers and cluster state, and their frames pass through the real codecs. It
 //! leaves out sockets, threads, and raft itself ([`metadata`]).
 //!
-//! One seed is one run, bit for bit. All randomness comes from the seed, with one stream per concern, and nothing else
-//! influences a run. So a seed is enough to repeat a failure.
+//! The same seed always gives the same run, so a seed is enough to repeat a failure. All randomness comes from the
+//! seed. Each part, such as the network or the faults, has its own random number generator.
 //!
-//! A run has two phases. In the first phase, faults occur, and the simulator checks its rules ([`checks`]) after every
-//! event. In the second phase, there are no faults, and the cluster must come to rest within a time limit. Only the
-//! second phase shows a cluster that is stuck: during the first phase, the next restart or reconnect can free the
-//! cluster by accident.
+//! A run has two phases. In the first phase, faults occur, and the simulator checks its invariants (the *rules*,
+//! [`checks`]) after every event. In the second phase, there are no faults, and the cluster must finish all work within
+//! a time limit. Only the second phase can detect a stuck cluster. In the first phase, the next restart or reconnect
+//! can hide that the cluster was stuck.
 //!
 //! A run can record the history of its clients, nodes, processes and faults ([`record`]). Then [`crate::check`] judges
 //! the run from these records alone. With [`How::is_ruled`] off, a run continues after a broken rule, so that the

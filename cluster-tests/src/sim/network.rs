@@ -1,7 +1,9 @@
-//! The directed links between parties: their delays, and the network partitions (*cuts*) that block them.
+//! The simulated network between nodes, clients and the control plane. Each direction of a link has its own delay, and
+//! a network partition (*cut*) can block it.
 //!
 //! Connections behave like TCP: within one connection, frames are neither lost, duplicated nor reordered. A lost packet
-//! only adds delay. On a blocked link, frames wait until one side closes the connection after a timeout.
+//! only adds delay. On a blocked link, frames wait until the partition ends, or until one side closes the connection
+//! after a timeout.
 //!
 //! Duplicates and reordering come from higher layers. Clients repeat requests on another connection. Messages to and
 //! from the control plane can be lost or arrive twice.

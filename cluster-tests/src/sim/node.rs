@@ -1,7 +1,7 @@
-//! A node: a process that dies, pauses and restarts, with the real shard and router in it.
+//! A simulated node: a process that dies, pauses and restarts, with the real shard and router in it.
 //!
-//! The simulator does the work of a real node's worker thread (`node::worker`), but without sockets. Simulator and
-//! worker thread only carry out the decisions of the shard and the router.
+//! The simulator replaces a real node's worker thread (`node::worker`) and its sockets. The protocol logic is still the
+//! real one, because a worker thread only carries out the decisions of the shard and the router.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;

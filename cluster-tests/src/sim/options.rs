@@ -1,7 +1,8 @@
 //! The options of a run. The simulator draws the options from the seed of the run, so each seed tries another mixture.
 //!
-//! Most faults are off in most runs. If all of them were always on, a cluster would never reach the states in which
-//! bugs hide ("swarm testing", Groce et al., 2012).
+//! Each run enables only some kinds of faults ("swarm testing", Groce et al., 2012). With all kinds always on, one
+//! fault could hide the bugs that another exposes. For example, frequent kills can prevent a long backlog from ever
+//! building up.
 
 use std::fmt;
 use std::time::Duration;

@@ -1,11 +1,12 @@
-//! Producers. Each producer pushes messages like the client library, until the outcomes are known.
+//! Simulated producers. Like the client library, each producer retries its messages until their outcomes are known.
 //!
 //! A producer resends uncommitted messages under their old sequences, in order, and before any new message. Before it
-//! resends them, it waits for the answers to all its open requests, and then uses the next producer epoch. The new
-//! requests may divide the messages in another way.
+//! resends them, it waits for the answers to all its open requests, and then raises its producer epoch. The resend may
+//! batch the messages differently.
 //!
-//! After a timeout the producer gives up a message, and reports its outcome as far as it is known. If the message
-//! reaches the broker late, the broker must not store it after newer messages of the producer.
+//! After a timeout, the producer gives up a message. It reports `unknown` if the broker may have stored the message,
+//! and otherwise a rejection. If the message reaches the broker late, the broker must not store it after newer messages
+//! of the producer.
 
 use std::collections::VecDeque;
 use std::time::Duration;

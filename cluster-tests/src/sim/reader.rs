@@ -245,8 +245,8 @@ impl World {
     /// Whether a reader has read a vbucket up to the offset `end`.
     pub(super) fn has_read_all(&self, at: usize, vbucket: VBucketId, end: u64) -> bool {
         let this = &self.readers[at];
-        // A reader gets neither the messages outside its filter nor the records of consumer groups. When the log ends
-        // with such messages, the reader's position can stay below `end`.
+        // A reader below `end` has also read everything, if no remaining message is meant for it. A reader gets neither
+        // the messages outside its filter nor the stored state of consumer groups.
         let may_skip = this.tag.is_some() || self.options.groups > 0;
         this.cursors.get(&vbucket.0).is_some_and(|cursor| {
             let sight = Sight { reader: at, tag: this.tag, vbucket };

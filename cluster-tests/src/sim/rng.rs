@@ -1,5 +1,5 @@
-//! Random numbers from a seed. Each concern, such as the network, has its own stream. So an additional random number
-//! for one concern does not change the numbers of another concern.
+//! Random numbers from a seed. Each part of the simulator (*concern*), such as the network, has its own stream of
+//! numbers. So when a code change makes one part draw more numbers, the other parts still get the same ones.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ impl Rng {
     pub(super) fn stream(seed: u64, concern: &str) -> Self {
         let hash = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
         let mut rng = Self(concern.bytes().fold(seed ^ 0xcbf2_9ce4_8422_2325, hash));
-        // Without this step, seeds that differ in one bit would give similar first numbers.
+        // Discard the first number. Removing this step would change the run of every seed.
         rng.next();
         rng
     }
@@ -49,7 +49,8 @@ impl Rng {
 
     /// A random duration that averages about `mean`. Short durations are frequent, and none exceeds 3.5 times `mean`.
     ///
-    /// The function uses only integers, because floats can differ between machines.
+    /// The function uses only integers. Floating-point results can differ between machines, and a seed must give the
+    /// same run everywhere.
     pub(super) fn around(&mut self, mean: Duration) -> Duration {
         let nanos = u64::try_from(mean.as_nanos()).unwrap_or(u64::MAX);
         let tosses = u64::from((self.next() | 1 << 5).trailing_zeros());

@@ -1,8 +1,9 @@
-//! Connections between the parties of the simulation: nodes, clients and the control plane. Frames arrive in order in
-//! both directions. When one side closes the connection, the opposite side notices this later.
+//! Simulated connections between nodes, and between clients and nodes. Frames arrive in order in both directions. When
+//! one side closes the connection, the opposite side notices this later.
 //!
-//! The kernel of a paused party still accepts connections and bytes. The party handles them when it continues. A dead
-//! party refuses connections. During a network partition nothing arrives, not even the end of the connection.
+//! New connections and frames for a paused node wait, as in its kernel, until the node continues. A dead node refuses
+//! connections. During a network partition nothing arrives, not even the notice that the other side has closed the
+//! connection.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -31,7 +31,7 @@ pub struct ClusterOptions {
     pub directory: PathBuf,
     /// Number of nodes that form the cluster.
     pub nodes: usize,
-    /// Whether nodes keep the control log on disk (`--data-dir`). Containers always keep the control log on disk.
+    /// Whether nodes keep the control plane's raft log on disk (`--data-dir`). Containers always do.
     pub is_durable: bool,
     /// Number of vbuckets (`--vbuckets`).
     pub vbuckets: u32,

@@ -32,8 +32,8 @@ impl Process {
     /// # Errors
     /// When the process cannot be created. A missing `binary` causes no error here, but the process ends early.
     pub(super) fn start(binary: &Path, arguments: &[String], log: File) -> io::Result<Self> {
-        // Start a copy of the harness, which becomes the node (see `leash`). Use `/proc/self/exe`, because a new build
-        // may have replaced the harness's file.
+        // Start a copy of the harness, which becomes the node (see `leash`). `/proc/self/exe` always refers to the
+        // running executable, even if a new build has replaced the file at its original path.
         let mut command = Command::new("/proc/self/exe");
         command.arg(LEASH).arg(std::process::id().to_string()).arg(binary).args(arguments);
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
@@ -55,7 +55,8 @@ impl Life for Process {
         };
         let pid = i32::try_from(self.child.id()).ok().and_then(Pid::from_raw);
         if let Some(pid) = pid {
-            // The kernel does not reuse the pid before `wait`, so the signal cannot hit another process.
+            // Even if the child has already exited, the signal cannot hit another process. The kernel keeps a child's
+            // pid reserved until the parent has collected its exit status.
             let _ = kill_process(pid, signal);
         }
         Ok(())

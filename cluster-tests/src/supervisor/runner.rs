@@ -3,9 +3,8 @@
 //! The supervisor keeps the name, the addresses and the number of starts of each node. A [`Runner`] assigns addresses,
 //! starts nodes, and cuts the network between them. A [`Life`] is one process of a node, from its start to its end.
 //!
-//! The pid on this machine identifies a process, even a process in a container. So all records of the harness use the
-//! same number for a process. A process counts as ended when the kernel reports its end, not when the harness sends the
-//! signal.
+//! All records of the harness identify a process by its pid on the host, never by its pid inside a container. A process
+//! counts as ended when the kernel reports its end, not when the harness sends the signal.
 
 use std::fmt::Debug;
 use std::path::PathBuf;

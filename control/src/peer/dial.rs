@@ -16,8 +16,8 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tonic::body::Body;
 
-/// Interval of the HTTP/2 pings that find a dead connection. Most requests have shorter timeouts, so the pings matter
-/// only for long snapshots.
+/// Interval of the HTTP/2 pings that detect a dead connection. The pings are only a fallback, because requests have
+/// their own, shorter timeouts.
 const KEEP_ALIVE: Duration = Duration::from_secs(20);
 const WINDOW_BYTES: u32 = 4 << 20;
 
@@ -138,8 +138,8 @@ pub(crate) async fn dial_through(
     tls: Option<&NodeTls>,
 ) -> Option<Link> {
     let dialling = async {
-        // With TLS, a second session to the peer runs inside the session to `via`. So the process at `via` cannot
-        // decrypt the bytes that it forwards.
+        // `encrypt` starts a second TLS session, with the peer, inside the session with `via`. So `via` cannot decrypt
+        // the bytes that it forwards. Without TLS, `encrypt` does nothing.
         let mut stream = encrypt(greet(via, detour, tls).await?, tls).await?;
         greet_over(&mut stream, hello).await?;
         begin(stream).await

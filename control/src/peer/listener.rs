@@ -44,8 +44,8 @@ pub struct PeerStats {
     pub accepted: AtomicU64,
     /// Connections that sent no valid hello in time, or that this node closed because of the port's connection limit.
     pub bad: AtomicU64,
-    /// Connections rejected after a valid hello: from another cluster, from a replaced process, or meant for another
-    /// process.
+    /// Connections rejected after a valid hello. For example, the sender is in another cluster, is an outdated
+    /// incarnation of its node, or wants to reach another process.
     pub refused: AtomicU64,
     /// Detours: connections that this node carries between two nodes that do not reach each other.
     pub carried: AtomicU64,
@@ -140,8 +140,10 @@ pub(crate) async fn accept_peers<G, S>(
     }
 }
 
-/// Answers a connection that is about to be closed because the port is full. Without an answer, the dialling node would
-/// report this process as dead. A peer that uses TLS cannot read the answer, but it sees that a process lives here.
+/// Answers `Busy` on a connection that is about to be closed, because the port is full or the hello came too late.
+///
+/// The dialling node treats a close without an answer like a refused connection, and would report this process as dead.
+/// A node that uses TLS cannot decode the unencrypted answer, but its TLS error also shows that this process is alive.
 fn turn_away(socket: io::Result<OwnedFd>) {
     let Ok(mut socket) = socket.map(std::net::TcpStream::from) else { return };
     // Read first: if a socket is closed with unread bytes, the system resets the connection, and the answer is lost.
@@ -158,8 +160,8 @@ async fn greet(
     gate: &impl Gate,
     stats: &PeerStats,
 ) -> Option<(Stream, Hello)> {
-    // Duplicate the socket, because the `greeting` future consumes it. When a full port cancels that future, this node
-    // still needs a socket to answer `Busy`.
+    // Duplicate the socket, because the `greeting` future owns the original. That future is dropped on a timeout, or
+    // when the port needs room for a new connection. The duplicate then carries the answer `Busy`.
     let spare = socket.as_fd().try_clone_to_owned();
     let greeting = async {
         let has_begun_tls = begins_with_tls(&socket).await?;

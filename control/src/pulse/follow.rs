@@ -1,5 +1,5 @@
-//! A raft follower answers the leader's pulses (one-byte heartbeats). The follower stays in quiet mode while the pulses
-//! arrive in time.
+//! A raft follower answers the leader's pulses (one-byte heartbeats). While the pulses arrive in time, the follower
+//! stays in *quiet mode*: raft's timer and the periodic tasks sleep.
 
 use std::io;
 use std::sync::Arc;
@@ -36,8 +36,11 @@ pub(crate) async fn answer_pulses(shared: Arc<Shared>, mut stream: Stream) {
     };
     tracing::debug!(%error, "the pulses of the raft leader have ended");
     drop(stream);
-    // Raft has seen no heartbeat during quiet mode, and would begin an election at once. So pass the last pulse to raft
-    // as a heartbeat. This is as safe as a delayed heartbeat: raft rejects one from an old term.
+    // Pass raft a heartbeat on behalf of the leader, in place of the last pulse. Raft does not see pulses, so its
+    // election timeout has expired, and it would begin an election at once.
+    //
+    // This cannot bring back a deposed leader. To raft it looks like a delayed heartbeat, and raft rejects it if a
+    // newer term has begun.
     let (vote, last) = (offer.vote, Some(offer.last));
     let heartbeat = AppendEntriesRequest { vote, prev_log_id: last, entries: Vec::new(), leader_commit: last };
     // This fails only when raft has stopped.
@@ -59,9 +62,9 @@ async fn exchange(shared: &Arc<Shared>, group: &Group, offer: &Offer, stream: &m
         }
         return Err(io::ErrorKind::TimedOut.into());
     };
-    // The pulse's byte is the duration of the previous round in milliseconds: from the leader's send until the last
-    // follower's answer. All followers answered within that round, this one at `answered`. So the leader still had a
-    // quorum at `answered` minus that duration.
+    // Record when the leader certainly still had a quorum: at the start of the previous round of pulses, which all
+    // followers answered. The pulse's byte is the duration of that round in milliseconds. This process answered during
+    // that round, at `answered`. So if the byte is 3, the round started at most 3 ms before `answered`.
     group.note_answer(answered, u64::from(pulse?), offer.map);
     group.note_led();
     Ok(Instant::now())

@@ -1,4 +1,5 @@
-//! The raft leader's side of pulses: it decides when quiet mode begins, and sends the pulses.
+//! The raft leader's side of pulses, the one-byte heartbeats of a stable cluster. The leader sends the pulses, and
+//! decides when *quiet mode* begins. In that mode, raft's timer and the periodic tasks sleep.
 
 use std::convert::Infallible;
 use std::io;
@@ -42,8 +43,8 @@ pub(crate) async fn keep_pulsing(shared: Arc<Shared>, group: Arc<Group>) {
         };
         let (begun, mut metrics) = (Instant::now(), group.raft.metrics());
         pause = tokio::select! {
-            // A pulse tells followers that the raft state in `offer` is unchanged. So poll for a change first, before
-            // another pulse is sent.
+            // `biased` checks for a change of the raft state before the next pulse can be sent. A pulse after a change
+            // would wrongly tell the followers that `offer` is still current.
             biased;
             _ = metrics.wait_for(|metrics| !offer.matches(metrics)) => STABLE,
             Err(error) = pulse(&shared, &group, offer) => {
@@ -69,7 +70,8 @@ fn offer(shared: &Shared, group: &Group) -> Option<Offer> {
     };
     let is_whole =
         logs.len() == map.nodes().count() && map.nodes().all(|(id, _)| map.alive(id).is_some() && has_log(id));
-    // A raft leader that is no longer a voter must step down. That needs raft's timer, which quiet mode stops.
+    // Do not enter quiet mode if this leader is no longer a voter. It must step down, which raft does on its timer, and
+    // quiet mode stops that timer.
     let is_voter = group.voters().contains(&group.raft_id);
     (is_whole && is_voter && shared.node.me().is_some() && offer.matches(&metrics)).then_some(offer)
 }
@@ -109,7 +111,8 @@ async fn connect(shared: &Shared) -> io::Result<Vec<Follower>> {
 
 /// Sends `bytes` to all followers, and waits for all answers. Each answer counts as a heartbeat.
 async fn exchange(shared: &Arc<Shared>, followers: &mut [Follower], bytes: &[u8], now: Instant) -> io::Result<()> {
-    // These writes cannot block: the follower has read all earlier bytes.
+    // These writes need no timeout. Each follower has answered the previous message, so the socket's buffer is empty
+    // and the write does not block.
     for follower in followers.iter_mut() {
         send(&mut follower.stream, bytes).await?;
     }

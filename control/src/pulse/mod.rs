@@ -73,8 +73,8 @@ async fn send(stream: &mut Stream, bytes: &[u8]) -> io::Result<()> {
 
 /// Reads a pulse or an answer. Each is one byte, and both sides take turns.
 async fn receive(stream: &mut Stream) -> io::Result<u8> {
-    // Read into two bytes, although only one is expected. A short read tells tokio that the socket is empty, which
-    // saves a system call at the next read.
+    // Use a buffer of two bytes, although only one is expected. A read that does not fill its buffer tells tokio that
+    // the socket is empty. That saves a system call at the next read.
     let mut bytes = [0; 2];
     match stream.read(&mut bytes).await? {
         0 => Err(io::ErrorKind::UnexpectedEof.into()),

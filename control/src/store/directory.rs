@@ -4,11 +4,11 @@
 //!
 //! - Only one process uses a directory at a time. The lock file ensures that.
 //! - Every database file is complete. An unfinished file has another name, and the next start deletes it.
-//! - A process that was replaced or forgotten does not return by itself. It leaves a mark in the directory, and the
-//!   next start fails.
+//! - A process does not rejoin after a newer process has taken its node name, or after `broky forget` has removed its
+//!   node. It leaves a marker file in the directory, and the next start fails.
 //!
-//! Some supervisors ignore exit codes and restart every process. Without the mark, the restarted process would evict
-//! its replacement from the cluster.
+//! Some supervisors ignore exit codes and restart every process. Without the marker file, the restarted process would
+//! take its node name back, and so evict the newer process from the cluster.
 //!
 //! A start also needs some free space. Otherwise a node on a full disk would join the cluster and fail at its next
 //! write, again after each restart.
@@ -21,7 +21,8 @@ use super::{StoreError, files};
 
 /// A process locks this file while it uses the data directory.
 const LOCK: &str = "control.lock";
-/// This file exists when the process that used the directory was replaced, or was removed from the cluster.
+/// The marker file that prevents a restart. A process writes it when a newer process has taken its node name, or when
+/// its node was removed from the cluster.
 const MARK: &str = "control.ended";
 /// The error text to show at startup if the file [`MARK`] is empty. A full disk can leave the file empty.
 const UNKNOWN: &str = "the last process of this node was replaced or forgotten";

@@ -18,8 +18,8 @@ const VOTE: &str = "vote";
 const COMMITTED: &str = "committed";
 const PURGED: &str = "purged";
 
-/// How long a purge waits until a snapshot from the raft leader is stored. After this time, the purge fails with a
-/// storage error.
+/// How long a purge of log entries waits for the leader's snapshot, which replaces them, to be stored. After this time,
+/// the purge fails with a storage error.
 const INSTALL_MAX: Duration = Duration::from_secs(30);
 /// How many bytes of log entries raft reads at once, to send them to a member of the raft group that is behind.
 const READ_BYTES_MAX: usize = 4 << 20;
@@ -124,7 +124,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
-        // This write is not synced, because a restart with an older commit position is still correct.
+        // Do not sync this write. If a crash loses it, the process restarts with an older commit position, and learns
+        // the current one from the raft leader.
         self.store.put_meta(COMMITTED, &committed, Durability::None).await.map_err(|error| writing(&error))
     }
 
@@ -153,8 +154,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn truncate(&mut self, since: LogId) -> Result<(), StorageError> {
-        // Raft will fail the proposals of the deleted entries, although another voter may still commit these entries.
-        // Increment the counter first, so that each proposer sees the truncation and reports an unknown outcome.
+        // Count the truncation before deleting the entries. openraft will report their proposals as failed, but another
+        // voter may have the entries and still commit them. A proposer that sees the counter change therefore reports
+        // "outcome unknown" instead of a failure.
         self.truncations.fetch_add(1, Ordering::Relaxed);
         let truncated = self.store.write_aside(Durability::Immediate, move |write| {
             Ok(write.open_table(LOG)?.retain_in(since.index.., |_, _| false)?)

@@ -70,7 +70,7 @@ impl Replicated {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Reads the state. `look` must be short, because raft waits for it.
+    /// Calls `look` with the state locked. `look` must return quickly, because raft cannot apply entries meanwhile.
     pub(crate) fn with<T>(&self, look: impl FnOnce(&Machine) -> T) -> T {
         look(&self.lock().machine)
     }
@@ -240,9 +240,9 @@ impl MachineStore {
         Stored { meta, data: seal(&machine) }
     }
 
-    /// Stores a snapshot, unless a newer one is stored. While openraft builds a snapshot in the background, a newer
-    /// snapshot can arrive from the leader. The older snapshot is then useless, because the log entries between the two
-    /// are purged.
+    /// Stores a snapshot, unless a newer one is stored. While openraft builds a snapshot in the background, a newer one
+    /// can arrive from the leader. The log is then purged up to the newer snapshot, so a restart could not recover from
+    /// the older one.
     async fn keep(&self, snapshot: &Stored) -> Result<(), StoreError> {
         let (last, sealed) = (snapshot.meta.last_log_id, seal(snapshot));
         let kept = self.store.write_aside(Durability::Immediate, move |write| {

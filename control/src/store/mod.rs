@@ -45,7 +45,8 @@ const HEADER: &str = "header";
 /// The version of the stored format. Databases of another version are rejected.
 const VERSION: u16 = 1;
 const MAGIC: [u8; 8] = *b"brokyctl";
-/// A small cache is enough: the control log is small, and few of its entries are read again.
+/// The size of redb's page cache. A small cache is enough: the raft log is small, and few of its entries are read
+/// again.
 const CACHE_BYTES: usize = 1 << 20;
 const CHECKSUM_BYTES: usize = 4;
 
@@ -84,7 +85,8 @@ pub(crate) enum StoreError {
     /// The database belongs to a node with another name. Give every node its own directory.
     #[error("{path} belongs to node {theirs:?}, this is {ours:?}")]
     OtherNode { path: PathBuf, ours: String, theirs: String },
-    /// The process that used the directory was replaced or forgotten. Remove the directory, or choose another name.
+    /// The process that used this directory must not rejoin: a newer process took its node name, or `broky forget`
+    /// removed its node. Remove the directory, or choose another node name.
     #[error("{reason}; to start a node here, remove {path} or choose another --name")]
     Retired { path: PathBuf, reason: String },
     /// The database has rejected an operation.

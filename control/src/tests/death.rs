@@ -94,8 +94,9 @@ fn paused_raft_leader_is_replaced_and_returns_as_a_follower() {
         println!("elected after {elected:?}, fenced after {fenced:?}");
         until("it is back", || paused.map().is_alive(me).then_some(()));
         assert_eq!(paused.ended(), None);
-        // Check two limits. The fencing must follow the election within `timing::SILENCE`, and both together must take
-        // less than 3 s. Returning a total of 3 s or more makes `until_in_time` repeat the attempt.
+        // Check two limits with one return value, which `until_in_time` requires to be below `timing::SILENCE`.
+        // Normally, return the time from the election to the fencing. If the total time is 3 s or more, return that
+        // total instead, so that the attempt fails.
         if fenced < Duration::from_secs(3) { fenced - elected } else { fenced }
     });
 }

@@ -131,7 +131,7 @@ fn six_nodes_found_a_cluster_and_five_remain_voters() {
     });
 }
 
-/// Waits until every node reports these words as its reason to wait.
+/// Waits until every node reports that it is not ready, with a reason that contains all of `words`.
 #[track_caller]
 fn until_waiting(instances: &[Instance], words: &[&str]) {
     for node in instances {

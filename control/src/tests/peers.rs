@@ -40,7 +40,8 @@ fn peer_port_rejects_foreign_replaced_and_forgotten_processes() {
         (Hello { to: Some(old), ..hello }, Reply::NotMe),
         (Hello { from: Some(old), ..hello }, Reply::Replaced(me.incarnation)),
         (Hello { from: Some(stranger), ..hello }, Reply::Forgotten),
-        // `newcomer` registered after this map was made, so its absence from the map does not mean that it was removed.
+        // `newcomer` is missing from the map too. But its high incarnation means that it registered after the map was
+        // made, so the node does not treat it as removed.
         (Hello { from: Some(newcomer), ..hello }, Reply::Ok),
         (data, Reply::Ok),
         (Hello { from: None, ..data }, Reply::OtherCluster),
@@ -95,7 +96,8 @@ fn detour_leads_to_the_named_process() {
         Reply::decode(&reply).unwrap()
     };
     assert_eq!(say(hello(Purpose::Detour, Some(far.me()))), Reply::Ok);
-    // Only `far` accepts this hello, so the connection leads to `far`.
+    // This second hello is addressed to `far`, and any other node would reject it. So `Ok` proves that `via` forwards
+    // the connection to `far`.
     assert_eq!(say(hello(Purpose::Control, Some(far.me()))), Reply::Ok);
     assert_eq!(via.control().peers().carried.load(Ordering::Relaxed), 1);
 }

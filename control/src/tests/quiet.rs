@@ -1,4 +1,5 @@
-//! Decisions and failures while the cluster is in quiet mode.
+//! Tests of proposals and node failures in quiet mode. In this mode, a stable cluster replaces its heartbeats with
+//! one-byte *pulses*.
 
 use super::quorum::lineages;
 use super::*;
@@ -43,7 +44,8 @@ fn keeps_lineages(survivor: Instance, others: Vec<Instance>) -> bool {
 #[test]
 fn decision_after_a_long_quiet_time_causes_no_election_and_no_death() {
     let instances = quiet_three();
-    // Wait for the leader's lease plus the election timeout. Outside quiet mode, such a silence causes an election.
+    // Stay in quiet mode, without raft heartbeats, for the leader's lease plus the election timeout. Outside quiet
+    // mode, the followers would start an election by then.
     until_quiet_for(&instances, timing::RAFT_ELECTION_MAX * 2);
     assert!(instances.iter().all(|instance| group(instance).living_leader().is_some()));
     let state = || (group(&instances[1]).metrics().vote, instances[1].map().version());

@@ -110,8 +110,9 @@ fn two_survivors_of_five_re_found_once() {
         instances.extend(dead.iter().map(Spec::start));
         assert_eq!(until_formed(&instances), cluster);
         until_settled(&instances);
-        // A vbucket keeps its lineage if a surviving node held a replica of it. This test copies no replicas to
-        // restarted nodes. Both survivors of the second round may be such nodes, and then every lineage changes.
+        // After the first round, some vbucket must keep its lineage, because a survivor holds its replica. The second
+        // round is exempt: both survivors may have restarted in the first round. This test copies no replicas to
+        // restarted nodes, so every lineage may then change.
         let now = lineages(&instances[0]);
         let is_kept = now.iter().zip(&before).any(|(now, before)| now == before);
         assert!(is_kept || is_second, "{before:?} {now:?}");

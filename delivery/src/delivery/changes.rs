@@ -26,8 +26,8 @@ impl Delivery {
         self.end_readers_of_history(vbucket, wake);
         let since = self.feeds.tail(self.feeds.feed_of(vbucket));
         self.feeds.view_mut(vbucket).begin_log(lineage, epoch, base, since);
-        // The feed may still hold blocks of this node's previous replica. Subscriptions that start in the past must
-        // skip that replica's messages.
+        // If this node held the vbucket before, the feed may still contain blocks of that earlier copy. Mark the feed,
+        // so that subscriptions that start in the past skip the messages of the earlier copy.
         self.feeds.note_stale(vbucket);
     }
 
@@ -113,9 +113,9 @@ impl Delivery {
     /// Restarts this node's log of a vbucket at `next`, because the leader no longer has the messages before this
     /// offset.
     pub fn skip_to(&mut self, vbucket: VBucketId, next: Offset, wake: &mut Vec<SubscriptionId>) {
-        // Replace the log with an empty one that starts at `next`. Keeping the old messages would leave a hole in the
-        // log. A later subscription that replays the log would skip this hole silently, because it ignores gap notes
-        // from before it opened.
+        // Replace the log with an empty one that starts at `next`. Keeping the old messages would leave a hole between
+        // them and `next`. A later subscription that replays the log would not be notified of the hole: it ignores gaps
+        // that were recorded before it opened.
         let log = self.feeds.view(vbucket).log().anew_at(next);
         self.replace_log(vbucket, log, GapReason::Evicted, wake);
     }

@@ -3,7 +3,7 @@
 //! The node searches only three kinds of deliveries for expired messages:
 //! - deliveries from a block that has a message with a time to live;
 //! - retained values;
-//! - history from other nodes.
+//! - past messages that another node has sent for a subscription.
 
 use std::collections::BTreeMap;
 

@@ -139,8 +139,8 @@ impl Delivery {
         let Begin { positions, mut resuming, mut gaps, from, mut elsewhere } = begin;
         let Some(subscription) = self.readers.get_mut(id) else { return Ok(()) };
         let interest = self.interests.at(subscription.interest);
-        // The resume position may come from a subscription with a wider interest. Drop gaps in vbuckets that cannot
-        // hold messages for this subscription.
+        // Drop gaps in vbuckets that cannot hold messages for this subscription. Such gaps occur when the client took
+        // its resume position from a subscription that read more vbuckets.
         gaps.retain(|gap| interest.may_want_vbucket(vbucket_of(gap)));
         subscription.progress.missed_messages += self.stats.count_gaps(&gaps);
         elsewhere.retain(|(vbucket, _)| interest.may_want_vbucket(*vbucket));

@@ -1,16 +1,21 @@
-//! Globs with the same literal prefix and the same literal suffix. They differ only in the middle. A lookup matches the
-//! middle with the *text*: the part of the key between prefix and suffix.
+//! A bucket holds globs that have the same literal prefix and the same literal suffix, and finds those that match a
+//! key.
 //!
-//! Usually there are few such globs, and a lookup tries one after the other. When there are many (`*.0007.*`,
-//! `*.0008.*`), each further glob is stored under a *gram*: four consecutive literal bytes of its middle. Of these
-//! globs, a lookup tries only those whose gram occurs in the text. A glob with several grams is stored under the one
-//! with the fewest globs so far. Otherwise a common gram would collect most globs.
+//! For example, `a.*.0007.*.z` has the prefix `a.`, the suffix `.z`, and the *middle* `*.0007.*`. The caller removes
+//! the prefix and the suffix from the key. The bucket compares the rest of the key with the middles.
 //!
-//! **Invariant:** a glob is in one place. That place depends on the globs that were present when it was added. So
-//! insert and remove check every possible place: the list `few`, and each gram of the glob.
+//! Usually a bucket has few globs, and a lookup tries each of them. Once the list `few` is full, a new glob goes into a
+//! hash table. Its table key is a *gram*: four consecutive literal bytes of its middle, such as `0007`. A lookup tries
+//! such a glob only if the message key contains its gram.
 //!
-//! A 64-bit filter rejects most candidates first. A glob sets one bit for each pair of consecutive literal bytes, and a
-//! text must have all these bits.
+//! A glob with several grams is stored under the one with the fewest globs so far. Otherwise a common gram, such as
+//! `.000`, would collect most globs.
+//!
+//! Before the full comparison, a 64-bit Bloom filter rejects most globs that cannot match. It checks that each pair of
+//! consecutive literal bytes of the middle may occur in the key.
+//!
+//! **Invariant:** each glob is stored once, either in `few` or under one of its grams. The choice depends on the globs
+//! that were present when it was added. So insert and remove check all these places.
 
 use rustc_hash::FxHashMap;
 use smallvec::SmallVec;

@@ -3,8 +3,10 @@
 //! One walk from the root finds them all. The walk ends as soon as the text differs from all entries. Most keys without
 //! a match already differ in their first byte. A walk never takes more steps than the text has bytes.
 //!
-//! **Invariant:** every knot (tree node) except the root has a slot that is not empty, or several knots below it. So
-//! the tree has fewer than two knots per entry, and the path to an entry is not longer than its text.
+//! A tree node is called a *knot*. It keeps its values in a *slot*.
+//!
+//! **Invariant:** every knot except the root has values, or at least two children. So the tree has fewer than two knots
+//! per entry. The depth of an entry is at most its length in bytes.
 
 use super::text_map::Slot;
 

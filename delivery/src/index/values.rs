@@ -71,8 +71,9 @@ impl<'a, V: Copy + Ord> Hits<'a, V> {
     pub(super) fn add(&mut self, values: &Values<V>) {
         let count = values.0.len();
         self.out.extend_from_slice(&values.0);
-        // `finish` need not sort the first list in the result, so a long list should come first. Move the new list to
-        // the front only if it is at least twice as long as the list there. This limits the moves to O(log n).
+        // `finish` sorts all values except those of the first list, so it is fastest when a long list comes first. But
+        // moving a list to the front shifts all values. So move the new list only if it is at least twice as long as
+        // the first one. That happens O(log n) times.
         if count / 2 >= self.sorted.max(1) || self.sorted == 0 {
             self.sorted = count;
             self.found().rotate_right(count);

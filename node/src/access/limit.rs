@@ -1,11 +1,13 @@
 //! Limits of a user: how fast it may push, and how many connections it may have.
 //!
-//! All connections of a user to this node share one [`Meter`]. For the rate, the meter keeps a single time: when the
-//! user would finish sending all its pushed bytes at exactly the allowed rate. Each push request moves this time
-//! forward. The gRPC call that carried the request waits until the new time before it reads its next request. Later
-//! requests of other calls do not prolong the wait, so the calls of a user take turns.
+//! All connections of a user to this node share one [`Meter`]. The meter tracks when the user would finish sending its
+//! pushed bytes at exactly the allowed rate. For example, at 10 MiB/s, a request of 5 MiB moves that finish time
+//! forward by 0.5 s.
 //!
-//! The wait is at most [`WAIT_MAX`], because clients consider a silent node dead after some seconds. As a result, a
+//! After each push request, the gRPC call pauses its reading until shortly before the new finish time. A later request
+//! on another call gets a later finish time, so the calls of a user take turns.
+//!
+//! The pause is at most [`WAIT_MAX`], because clients consider a silent node dead after some seconds. As a result, a
 //! user with many calls and large requests can exceed a low rate.
 //!
 //! Source: the generic cell rate algorithm, <https://en.wikipedia.org/wiki/Generic_cell_rate_algorithm>.
@@ -91,7 +93,7 @@ impl Meter {
         let cost_ns = nanoseconds(bytes as u128 * 1_000_000_000 / rate.get() as u128);
         let latest_ns = now_ns.saturating_add(nanoseconds((AHEAD_MAX + WAIT_MAX).as_nanos()));
         let add = |sent_at_ns: u64| sent_at_ns.max(now_ns).saturating_add(cost_ns).min(latest_ns);
-        // `fetch_update` fails only when the closure returns `None`.
+        // The closure always returns `Some`, so `Err` never occurs. Matching both variants avoids an `unwrap`.
         let (Ok(before) | Err(before)) =
             self.sent_at_ns.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |before| Some(add(before)));
         Duration::from_nanos(add(before) - now_ns).saturating_sub(AHEAD_MAX)
@@ -152,7 +154,7 @@ mod tests {
                 return pushed;
             }
             pushed[call] += request_bytes;
-            // Timers have a resolution of a millisecond.
+            // Round the wait up to whole milliseconds, as a real timer does.
             let wait = meter.note_pushed(now, request_bytes).as_micros().div_ceil(1_000);
             due[call] = now + Duration::from_millis(u64::try_from(wait).unwrap()) + Duration::from_micros(1);
         }

@@ -141,7 +141,8 @@ impl Access {
         if !user.may_join(&join.group) {
             return Err(self.deny(user, "join", format!("{} may not join the group {:?}", user.name, join.group)));
         }
-        // Check the key for dead letters now, because the group's coordinator later pushes to it without a check.
+        // Check now that the user may push to the dead letter key. The group's coordinator later pushes dead letters
+        // without checking permissions.
         match join.options.get(DEAD_LETTER).filter(|key| !user.may_push(key.as_bytes())) {
             Some(key) => Err(self.deny(user, "push", format!("{} may not push dead letters to {key:?}", user.name))),
             None => Ok(()),

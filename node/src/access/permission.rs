@@ -3,8 +3,11 @@
 use broky_delivery::is_system_key;
 use broky_proto::SYSTEM_PREFIX;
 
-/// The prefix of the keys for replies to requests. Every user may subscribe to an exact reply key. That is safe because
-/// the rest of the key is random: only the sender and the readers of the request know it.
+/// The prefix of reply keys, on which a client receives the replies to its requests. Subscribing to one exact reply key
+/// needs no permission.
+///
+/// Other users cannot guess the key to read the replies, because the rest of the key is random. Only the sender and the
+/// readers of the request know it.
 const INBOX: &[u8] = b"!system/inbox/";
 
 /// The message keys or consumer group names that a user may use.
@@ -26,8 +29,8 @@ impl Permission {
             _ => Err(format!("{text:?} is neither a key nor a prefix that ends with *")),
         };
         let parsed = entries.iter().map(entry).collect::<Result<_, _>>().map(Self)?;
-        // `*` excludes the broker's own keys, which all begin with `!system/`. So a list with both `*` and `!system/*`
-        // allows every key.
+        // Treat a list with both `*` and `!system/*` as the permission for all keys. `*` covers the ordinary keys, and
+        // `!system/*` covers the broker's own keys.
         let is_all = parsed.has_prefix(b"") && parsed.has_prefix(b"!system/");
         Ok(if is_all { Self::all() } else { parsed })
     }
@@ -66,9 +69,11 @@ impl Permission {
     }
 }
 
-/// Whether a permission for `prefix` includes `key`. System keys are included only if `prefix` begins with
-/// [`SYSTEM_PREFIX`]. Subscription patterns treat system keys the same way, so an allowed pattern matches only allowed
-/// keys.
+/// Whether a permission for `prefix` includes `key`. A system key is included only if `prefix` itself begins with
+/// [`SYSTEM_PREFIX`].
+///
+/// For example, the permission `*` excludes `!system/events/node`. A subscription to `*` does not match that key
+/// either, so allowing this subscription exposes no system key.
 fn covers(prefix: &[u8], key: &[u8]) -> bool {
     key.starts_with(prefix) && (!is_system_key(key) || is_system_key(prefix))
 }

@@ -212,8 +212,8 @@ impl Rules {
         Self { without_file, file_hash: NO_FILE.to_owned(), ..Self::default() }
     }
 
-    /// Reads the rules from a file. `earlier` are the rules before the reload. A user with an unchanged limit keeps its
-    /// [`Meter`] from `earlier`, because the meter counts the user's open connections.
+    /// Reads the rules from a file. `earlier` holds the rules from before this reload. A user with an unchanged limit
+    /// keeps its [`Meter`] from `earlier`, so that its open connections still count towards the limit.
     pub(super) fn read(path: &Path, earlier: &Self) -> Result<Self, AccessError> {
         let text = std::fs::read_to_string(path);
         let text = text.map_err(|error| AccessError::File { path: path.to_owned(), error })?;
@@ -228,7 +228,8 @@ impl Rules {
         let content = text.trim_start_matches('\u{feff}');
         let file: File = toml::from_str(content).map_err(|error| explain(content, &error))?;
         if file.users.is_empty() && file.anonymous.is_none() {
-            // Reject a file without users: it would lock out all clients. A file can be empty while it is being copied.
+            // Reject a file without users, because it would lock out all clients. A reload can find the file empty
+            // while an operator is overwriting it.
             return Err("this file names no user".to_owned());
         }
         let file_hash =
@@ -297,8 +298,9 @@ impl Rules {
     }
 }
 
-/// Hides each long run of letters and digits in an error text, because the run may be a token or its hash. An error can
-/// quote a token that is in a wrong place of the file, for example in the name of a field.
+/// Replaces possible tokens and token hashes in an error text with `...`. These are runs of 16 or more letters and
+/// digits, with at least one digit. If an operator puts a token in the wrong place, such as a field name, the error
+/// would otherwise quote it.
 fn without_secrets(text: &str) -> String {
     const SECRET_MIN: usize = 16;
     let is_secret = |run: &str| run.len() >= SECRET_MIN && run.bytes().any(|byte| byte.is_ascii_digit());

@@ -1,8 +1,10 @@
-//! When a member of a consumer group connects to a node that does not coordinate the group, the node relays the
-//! member's `Consume` call. This module has the format of the relayed stream, and the coordinator's end of it.
+//! The stream that relays the `Consume` call of a consumer group's member to the group's coordinator. A node opens this
+//! stream when the member has connected to it, but another node is the coordinator. This module has the stream's
+//! format, and the coordinator's end.
 //!
-//! The relaying node passes on the client's requests. Each response begins with one byte. [`RESPONSE`] precedes a
-//! `ConsumeResponse` with its gRPC prefix. [`REFUSAL`] precedes the error code and the text that end the call.
+//! The relaying node passes on the client's requests. Each response begins with a type byte:
+//! - [`RESPONSE`]: a `ConsumeResponse` follows, with its gRPC length prefix.
+//! - [`REFUSAL`]: an error code and a text follow, and the call ends.
 
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
@@ -67,7 +69,8 @@ impl MemberBody {
                     () = requests.closed() => return,
                 };
                 let Some(Ok(message)) = message else { return };
-                // The send fails when the call has ended.
+                // Ignore a failed send. It means that the call has ended, and `requests.closed()` above then ends this
+                // loop.
                 let _ = requests.send(message).await;
             }
         });

@@ -88,9 +88,11 @@ async fn follow(worker: Rc<Worker>, leader: Member, mut body: Incoming, queue: F
     queue.close();
 }
 
-/// Stores forwarded pushes until the stream ends, a frame is invalid, or the sender has opened a newer stream. On the
-/// newer stream, the sender first repeats its unanswered pushes. If this node still read the old stream, it could store
-/// a later push before these repeated ones.
+/// Stores the pushes that another node forwards on one stream. Stops when the stream ends, a frame is invalid, or the
+/// sender has opened a newer stream.
+///
+/// The last condition keeps the pushes in order. The sender resends its unanswered pushes on the newer stream. A later
+/// push that is still in transit on the old stream must not be stored before them.
 async fn take_forwards(worker: Rc<Worker>, link: ForwardLink, mut body: Incoming, queue: FrameQueue) {
     let mut deframer = Deframer::new(FORWARD_BYTES_MAX);
     while worker.forwards.is_newest(link)

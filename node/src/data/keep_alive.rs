@@ -1,8 +1,10 @@
 //! The HTTP/2 pings that find dead links between nodes.
 //!
-//! On links for pushes and relayed deliveries, only these pings show that the peer lives. On a replication link, the
-//! leader detects a dead follower by missing acknowledgements. There the pings only close abandoned connections, so
-//! they can be rare. Frequent pings would wake an idle node.
+//! Links for forwarded pushes and relayed deliveries ping often, because they have no other way to detect a silent
+//! peer.
+//!
+//! Replication links ping rarely, so that an idle node can sleep. Their pings serve only to close abandoned
+//! connections, because the leader detects a dead follower by missing acknowledgements.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -18,9 +20,11 @@ use super::Method;
 pub(super) const KEEP_ALIVE: Duration = Duration::from_secs(1);
 /// When a ping has no answer for this long, the link ends.
 pub(super) const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Interval and timeout of the pings that a node sends on connections that other nodes opened. When a ping times out,
-/// the node closes the connection, and so drops forwarded pushes that are still in transit. By then, the forwarding
-/// node has most likely stopped waiting for their outcome.
+/// The ping interval on connections that this node has accepted from other nodes. The next constant is the timeout of
+/// these pings.
+///
+/// When a ping times out, this node closes the connection. That discards any forwarded pushes that are still in
+/// transit. After so long a silence, their sender has most likely given up on them already.
 pub(super) const SERVED_KEEP_ALIVE: Duration = Duration::from_secs(2);
 pub(super) const SERVED_KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// On a replication link, the interval and the timeout of HTTP/2 pings are longer by this time.

@@ -60,8 +60,8 @@ impl Method {
     }
 }
 
-/// The header with a stream's serial number. A later stream of the same worker has a higher number. So the receiver
-/// knows the newest stream, even when streams arrive in another order.
+/// The HTTP header with a stream's serial number. Each stream that a worker opens gets a higher number than the
+/// previous one. So the receiver can identify the newest stream, even when streams arrive out of order.
 const SERIAL: &str = "broky-serial";
 
 /// The largest HTTP/2 frame. When a gRPC message fits into one frame, the receiver need not reassemble the message.

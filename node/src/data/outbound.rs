@@ -153,8 +153,8 @@ mod tests {
             let limit = Duration::from_secs(60);
             let mut link = open(&address, &hello, (Method::Relay, 1), &queue, limit, None).await.unwrap();
             fall_silent.send(()).unwrap();
-            // This limit is well above the keep-alive timeout of this crate, and below hyper's default. So the test
-            // fails if the code does not set its own timeout.
+            // With our ping settings, the link ends after about 3 s. With hyper's default ping timeout, it would take
+            // longer than 15 s. So this test fails if `open` does not set its own timeout.
             let ended = tokio::time::timeout(Duration::from_secs(15), link.next()).await;
             assert!(matches!(ended, Ok(None)), "{ended:?}");
             assert!(!peer.is_finished(), "the peer has closed nothing");

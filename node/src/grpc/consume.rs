@@ -24,8 +24,10 @@ use crate::worker::{MemberCall, ResponseReceiver, StopWatch, Worker, group_name}
 /// A client must send its first request within this time.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The response body of a `Consume` call. A separate task reads the requests, because the transport does not poll this
-/// response body while the client leaves messages unread.
+/// The response body of a `Consume` call.
+///
+/// A separate task reads the client's requests. When the client reads slowly, flow control keeps hyper from polling
+/// this body. The client's acks must still reach the coordinator during that time.
 pub(crate) struct Consume {
     stop: StopWatch,
     responses: ResponseReceiver,
@@ -71,7 +73,7 @@ async fn read(
         let Some(first) = first else { return Err(violation("the stream ended without joining a group")) };
         join(&worker, &user, first, &agent, call, &requests).await?;
         while let Some(request) = next(&mut messages).await? {
-            // The send fails when the coordinator has ended the call.
+            // Ignore a failed send: it means that the coordinator has already ended the call.
             let _ = requests.send(request).await;
         }
         Ok(())
@@ -104,7 +106,8 @@ async fn join(
     } else {
         first
     };
-    // The queue is empty, so this does not wait.
+    // Queue the join request for the coordinator. No task reads the channel yet, but the send cannot block, because the
+    // channel is still empty.
     let _ = requests.send(first).await;
     worker.consume(&group, call)
 }

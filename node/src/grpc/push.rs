@@ -52,7 +52,8 @@ pub(crate) struct PushStream {
     /// The requests without a response, oldest first. Each has its size in bytes.
     in_flight: VecDeque<(PushTicket, usize)>,
     in_flight_bytes: usize,
-    /// How the stream ends when all requests have their responses. `None` while the client may send more requests.
+    /// The status with which the call will end, once all requests in flight are answered. `None` while the node still
+    /// accepts requests on this stream.
     end: Option<Result<(), Refusal>>,
 }
 
@@ -98,11 +99,11 @@ impl PushStream {
         Poll::Pending
     }
 
-    /// Whether the stream may read its next request. Checks two kinds of limits for requests in flight: the stream's
-    /// own, and the byte limit of the whole worker.
+    /// Whether the stream may read its next request. The requests in flight must be below this stream's limits, and
+    /// below the byte limit of the whole worker.
     ///
-    /// A stream with no request in flight ignores the worker's limit. Only the outcome of its own request wakes a
-    /// paused stream, so such a stream would never resume.
+    /// A stream with no request in flight ignores the worker's limit. A paused stream resumes only when one of its own
+    /// requests completes. If it paused without any request, it would never resume.
     fn has_room(&self) -> bool {
         let is_short = self.in_flight.len() < IN_FLIGHT_MAX && self.in_flight_bytes < IN_FLIGHT_BYTES_MAX;
         is_short && (self.in_flight.is_empty() || self.worker.pushes.bytes.may_read())

@@ -1,13 +1,15 @@
-//! Pads small HTTP/2 frames, so that a client can leave many of them unread.
+//! Pads small HTTP/2 frames, so that a slow client does not close its connection.
 //!
-//! h2, the HTTP/2 library of hyper and tonic, treats many small frames as an attack. Each unread frame of n < 256 bytes
-//! adds a *penalty* of 256 - n. When the total penalty exceeds half of the connection's window, h2 closes the
-//! connection. So a paused subscriber of tiny messages would lose its connection before flow control stops the node.
-//! The node cannot see how many frames are unread, because h2 sends a window update only after half of the window was
-//! read.
+//! Many clients use h2, the HTTP/2 library of hyper and tonic. It treats many small frames as an attack. Each frame of
+//! n < 256 bytes adds a *penalty* of 256 - n until the application reads the frame. When the total exceeds half of the
+//! connection's flow-control window, h2 closes the connection. A paused subscriber of tiny messages would reach that
+//! limit before flow control stops the node.
 //!
-//! Therefore a connection sends small frames unchanged only until their penalties reach half of h2's smallest limit.
-//! Each further small frame is padded to 255 bytes, so its penalty is only 1. Unread frames then fill the client's
+//! The node cannot track the penalty, because h2 reports its progress only after half of the window was read. So the
+//! node assumes that all frames stay unread. It sends small frames unchanged until their penalties reach
+//! `ALLOWANCE_BYTES`, which is half of the lowest limit that h2 uses.
+//!
+//! The node pads each further small frame to 255 bytes, for a penalty of only 1. Unread frames then fill the client's
 //! window long before the penalty reaches the limit, and flow control stops the node.
 //!
 //! Source: `proto/streams/counts.rs` of h2 0.4.20.
@@ -18,15 +20,13 @@ use std::rc::Rc;
 use broky_proto::frame;
 use bytes::Bytes;
 
-/// Small frames are padded to this size. The client's HTTP/2 library, h2, counts a penalty of 256 - n for each unread
-/// frame of n < 256 bytes. A padded frame thus costs only 1. More padding would be slower, because h2 writes each
-/// longer frame with a separate system call.
+/// Small frames are padded to this size, at which their penalty is only 1. A frame of 256 bytes would have no penalty,
+/// but is slower to send: h2 writes each such frame with a separate system call.
 const FILLED_BYTES: usize = 255;
-/// Total bytes of padding that a connection may omit before it starts to pad small frames. For example, an unpadded
-/// frame of 55 bytes uses 200.
+/// The penalty that a connection may accumulate before the node starts to pad its small frames. The node counts the
+/// bytes by which each frame is shorter than `FILLED_BYTES`: a frame of 55 bytes counts as 200.
 ///
-/// The client's HTTP/2 library, h2, keeps about the same count for unread frames. It may close the connection when its
-/// count reaches twice this number.
+/// The value is half of the lowest penalty at which h2 closes a connection.
 const ALLOWANCE_BYTES: usize = 12_800;
 
 /// Pads the small frames of one connection, after the connection has used up [`ALLOWANCE_BYTES`].

@@ -9,9 +9,10 @@ use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use super::body::ServerBody;
 
 const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
-/// The value of the header `grpc-accept-encoding`: the node accepts only uncompressed messages. The gRPC specification
-/// requires this header when a server rejects a compression. The node may reject a message after it has sent the
-/// response headers, so every response has this header.
+/// The value of the header `grpc-accept-encoding`: the node accepts only uncompressed messages.
+///
+/// The gRPC specification requires this header when a server rejects a compressed message. Such a message can arrive
+/// after the node has sent its response headers, when it is too late to add one. So every response has this header.
 const ACCEPTED_ENCODINGS: HeaderValue = HeaderValue::from_static("identity");
 /// The start of the error text for a message with an invalid compression flag. For example, the flag "compressed" is
 /// invalid in a call without `grpc-encoding`. `refusal_trailers` recognises the error by this text.

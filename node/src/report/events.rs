@@ -87,8 +87,9 @@ impl Event {
         !matches!(self.kind, Kind::SubscriberMissed { .. })
     }
 
-    /// The push request that publishes the event as a message. Its producer id is a hash of the event's id. So the
-    /// vbucket stores the event once, even when several nodes publish it.
+    /// The push request that publishes the event as a message. Its producer id is a hash of the event's id, and its
+    /// sequence number is 1. When several nodes publish the same event, the leader sees these pushes as retries of one
+    /// producer, and stores only one.
     fn to_push(&self) -> PushRequest {
         let mut hasher = DefaultHasher::new();
         self.id.hash(&mut hasher);
@@ -112,9 +113,9 @@ impl Event {
 pub(crate) fn between(old: &ClusterMap, new: &ClusterMap) -> Vec<Event> {
     let mut events = Vec::new();
     let time = unix_seconds();
-    // An event needs the same id on all nodes. The version of `new` is unsuitable, because nodes skip maps and so first
-    // see a change in different maps. Instead, `version` comes from the change itself: a node's incarnation or version,
-    // or a leader epoch.
+    // An event's id must be the same on all nodes, so that duplicates can be detected. So the `version` in the id comes
+    // from the change itself: a node's incarnation or version, or a leader epoch. The map's own version would differ: a
+    // node that skips map 7 first sees its changes in map 8.
     let mut add = |node: &str, version: u64, kind: Kind| {
         let id = format!("{}/{node}/{version}", kind.name());
         events.push(Event { id, time, node: node.to_owned(), kind });
@@ -212,7 +213,8 @@ pub(crate) async fn keep_watching(admin: std::sync::Arc<Admin>) {
     let mut unpublished = Unpublished::default();
     while maps.changed().await.is_ok() {
         let newest = maps.borrow_and_update().clone();
-        // Derive no events from the first map of a cluster, because every node would appear to have just joined.
+        // Derive no events when the previous map has no vbuckets yet. Compared with such an initial map, every node
+        // would appear to have just joined.
         let events = if known.vbuckets().next().is_some() { between(&known, &newest) } else { Vec::new() };
         events.iter().for_each(|event| admin.journal.note(event.clone()));
         let count = newest.vbucket_count();

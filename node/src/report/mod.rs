@@ -161,8 +161,8 @@ impl Admin {
 
     /// Registers the handler that answers each [`Question`] from another node.
     pub(crate) fn answer_peers(self: &Arc<Self>) {
-        // The control plane keeps the handler, and `self` keeps the control plane. With a strong reference, neither
-        // would ever be dropped.
+        // The handler holds a weak reference to avoid a cycle: `self` owns the control plane, which owns the handler.
+        // With a strong reference, none of them would ever be dropped.
         let admin = Arc::downgrade(self);
         self.control.answer_reports(Box::new(move |question| {
             let admin = admin.upgrade();

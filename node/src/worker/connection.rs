@@ -48,9 +48,10 @@ const STREAM_WINDOW_BYTES: u32 = 512 << 10;
 /// How many bytes a client may send on all streams of a connection together before the node reads them. This is much
 /// more than one stream may send. So a stream that the node does not read leaves room for the other streams.
 ///
-/// The window also limits unread small frames. The h2 library charges a penalty of 256 - n bytes for each unread frame
-/// of n < 256 bytes. It ends the connection when the penalties exceed half of this window. A stream full of the
-/// smallest pushes (10 bytes) has a penalty of 12.3 MiB, so a connection survives five such streams.
+/// The window must also be large because of the h2 library's protection against floods of small frames. For each unread
+/// frame of n < 256 bytes, h2 counts a penalty of 256 - n bytes. It closes the connection when the penalties exceed
+/// half of this window, or 64 MiB. A stream window full of the smallest pushes (10 bytes) counts as 12.3 MiB, so a
+/// connection survives five such streams.
 const CONNECTION_WINDOW_BYTES: u32 = 128 << 20;
 /// The largest HTTP/2 frame. A batch that fits into one frame arrives in one piece, so the node need not join its
 /// parts.
@@ -184,7 +185,7 @@ impl Clients {
 }
 
 impl Worker {
-    /// Applies new permissions to open connections.
+    /// Closes the connections of removed or changed users after each reload of the access file.
     pub(super) async fn keep_checking_users(self: Rc<Self>) {
         let mut version = self.clients.access.version();
         while self.clients.access.can_change() {
@@ -209,8 +210,8 @@ impl Worker {
             match permit.first_request(PREFACE_TIMEOUT, sniffed).await {
                 Some(Sniffed::Http2(stream)) => {
                     worker.clients.note_certificate(id, &stream);
-                    // The box keeps the HTTP/2 state out of this task's future. So a connection that sends nothing
-                    // takes little memory.
+                    // `Box::pin` allocates the large HTTP/2 state only now that the preface has arrived. Without it,
+                    // that state would be part of this task, and every silent connection would occupy the memory.
                     Box::pin(worker.serve_http2(stream, id, permit)).await;
                 }
                 Some(Sniffed::Other) => tracing::debug!("a connection did not begin as HTTP/2"),

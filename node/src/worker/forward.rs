@@ -53,7 +53,8 @@ pub(crate) struct Forwards {
 }
 
 impl Forwards {
-    /// Whether this stream is the newest one of its sender. The caller must ignore the messages of an older one.
+    /// Records the stream's number, and returns whether it is the newest stream of its sender. The caller must ignore
+    /// pushes on an older stream, because they could overtake earlier pushes that the sender resends on the new one.
     pub(crate) fn is_newest(&self, link: ForwardLink) -> bool {
         let mut newest = self.newest.borrow_mut();
         let newest = newest.entry(link.from).or_default();
@@ -102,8 +103,9 @@ impl Worker {
         self.forwards.links.borrow_mut().remove(&member);
         queue.abandon();
         self.route(|router, out| {
-            // If no frame ever left the queue, the peer has stored nothing, and resending cannot cause duplicates.
-            // Otherwise the peer may have stored any unanswered message, so none counts as unsent.
+            // `unsent` lists the pushes that certainly did not reach the peer, so the router can resend them without
+            // causing duplicates. If no frame ever left the queue, these are all unanswered pushes. Otherwise the peer
+            // may have stored any of them, and the list is empty.
             let unsent = if queue.has_given() { Vec::new() } else { router.unanswered_at(member) };
             router.handle_link_down(self.peers.now(), member, &unsent, out);
         });

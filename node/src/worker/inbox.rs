@@ -28,8 +28,9 @@ pub(crate) enum ToWorker {
     Push { request: Bytes, push: Arc<Push>, ticket: Ticket },
     /// The outcome of the messages that another shard has stored.
     Reply { ticket: Ticket, outcome: PartOutcome },
-    /// The shard `from` reports changes in its committed blocks, or in the interests of its readers. If `cut` is set,
-    /// that shard needs memory: disconnect the readers that still hold its evicted blocks, up to the block `cut`.
+    /// The shard `from` reports changes in its committed blocks, or in the patterns and key_partitions that its readers
+    /// subscribe to. If `cut` is set, that shard needs memory: disconnect the readers that still hold its evicted
+    /// blocks, up to and including the block `cut`.
     Mirror { from: ShardId, news: Vec<Mirror>, cut: Option<BlockSeq> },
     /// A newer cluster map.
     Map(Arc<ClusterMap>),
@@ -130,8 +131,9 @@ impl Worker {
 
     fn take_mirror(self: &Rc<Self>, from: ShardId, news: Vec<Mirror>, cut: Option<BlockSeq>) {
         let feed = FeedId(from.0);
-        // `Mirror::Wants` reports the interests of another worker's readers. To serve them, this worker may need relay
-        // links for vbuckets that this node does not hold.
+        // `Mirror::Wants` means that the subscriptions of another worker have changed. They may now want vbuckets of
+        // which this node has no replica. So this worker must update its relay links, on which it reads such vbuckets
+        // from their leaders.
         let has_wants = news.iter().any(|mirror| matches!(mirror, Mirror::Wants { .. }));
         self.act(|shard, out| {
             for mirror in news {

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use broky_endpoints::{Metric, MetricsText};
 
-/// The upper limits of the histogram's buckets, in microseconds. One more bucket has no limit.
+/// The inclusive upper limits of the histogram's buckets, in microseconds. One more bucket has no limit.
 const LIMITS_US: [u64; 15] = [
     100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000, 2_500_000,
     10_000_000,

@@ -1,4 +1,5 @@
-//! Keeps a stream open to each process that the shard needs, and reconnects when a stream breaks.
+//! Keeps streams open to the nodes that the shard exchanges data with, such as its followers. Reconnects when a stream
+//! breaks.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

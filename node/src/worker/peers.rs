@@ -80,8 +80,8 @@ impl Peers {
             links: Links::default(),
             sessions: RefCell::default(),
             inbound: RefCell::default(),
-            // Start at 1. An outgoing stream sends its id in the `broky-serial` header, and the receiver treats a
-            // missing header as id 0.
+            // Ids start at 1, because 0 is a placeholder. An outgoing stream sends its id in the `broky-serial` header,
+            // and the receiver uses 0 when this header is missing.
             next_id: Cell::new(1),
             links_changed: Notify::new(),
             is_idle: Cell::new(false),
@@ -232,7 +232,8 @@ impl Worker {
         };
         drop(guard);
         if is_broken {
-            // `keep_link` dials again, and so finds out whether the process is gone.
+            // Only log the break, because a broken link does not prove that the follower is dead. `keep_link`
+            // reconnects, and reports the follower to the control plane if that fails.
             tracing::info!(follower = self.peers.name_of(member), "the link to a follower broke");
         }
     }
@@ -277,8 +278,9 @@ impl Worker {
         self.shard.write().handle_inbound_closed(id);
     }
 
-    /// Sends commit notices to the followers that have no subscribers, a short time after the commit. A follower gets
-    /// no notice when a later block has already reported the commit.
+    /// Sends the new high watermarks to the followers that have no subscribers, `NOTICE_DELAY` after a commit. The
+    /// delay often saves a frame: when another block goes to the follower in the meantime, that block carries the high
+    /// watermarks.
     pub(super) async fn keep_noticing(self: Rc<Self>) {
         loop {
             self.peers.has_late_notices.notified().await;

@@ -1,4 +1,4 @@
-//! Messages of the node itself, such as events of the cluster.
+//! Pushes the messages that the node itself produces, such as cluster events.
 
 use std::rc::Rc;
 use std::time::{Duration, Instant};

@@ -1,7 +1,8 @@
-//! The clients behind the subscriptions, and how far each client has read.
+//! Tracks the client of each subscription, and its lag.
 //!
-//! A sent message may wait for a long time in socket buffers and HTTP/2 windows. So clients can report how many
-//! messages their program has taken. If a client does not report that, a message counts as taken when it was sent.
+//! A sent message may wait for a long time in socket buffers and HTTP/2 windows, and should count as lag during that
+//! time. So a client can report how many messages its application has *taken* from the client library. Without such
+//! reports, a message counts as taken when the node has sent it.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -226,8 +227,8 @@ fn lag(reader: Option<&Reader>, progress: &ReaderProgress, now: i64) -> (u64, f6
     let taken = reader.and_then(|reader| reader.taken.as_ref());
     let waiting = taken.map_or(0, |taken| progress.sent_messages.saturating_sub(taken.messages));
     let waiting_since = taken.and_then(|taken| taken.waiting_since.map(|since| since.max(taken.ts_broker)));
-    // The lag in seconds is the age of the oldest unread message. Messages that wait at the client are older than
-    // unsent ones, so check them first.
+    // The lag in seconds is the age of the oldest unread message. If there are sent messages that the client has not
+    // taken, the oldest is among them. Otherwise it is the first unsent message.
     let since = waiting_since.filter(|_| waiting > 0).or(progress.unread_since);
     #[expect(clippy::cast_precision_loss, reason = "shown with three digits")]
     let seconds = since.map_or(0.0, |since| now.saturating_sub(since).max(0) as f64 / 1e9);

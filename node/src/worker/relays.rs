@@ -28,9 +28,9 @@ const BACKLOG_MAX: usize = 2;
 /// resuming subscription has missed. With a higher limit, many subscriptions that resume at once begin sooner, but use
 /// more memory.
 const HISTORIES_MAX: usize = 128;
-/// How many extra streams may fetch older messages from other nodes when [`HISTORIES_MAX`] streams are already open.
-/// The node cannot confirm a subscription before the first fetched delivery arrives. An extra stream fetches only that
-/// delivery.
+/// How many extra streams may fetch older messages from other nodes when [`HISTORIES_MAX`] streams are already open. An
+/// extra stream fetches only the first delivery, which the node needs before it can confirm the subscription. So a new
+/// subscriber gets its confirmation even while slow subscribers occupy all regular streams.
 const BEGINNINGS_MAX: usize = 32;
 /// When a subscriber reads nothing for this long, the worker closes the stream that fetches its older messages from
 /// another node. The fetch resumes when the subscriber reads again.
@@ -130,7 +130,7 @@ impl Worker {
         // not delay that by holding all `histories` permits. So when none is free, take a `beginnings` permit and fetch
         // only the first delivery. The shard requests the rest later.
         let is_beginning = histories.available_permits() == 0 && self.shard.read().is_history_unheard(name);
-        // This cannot fail, because the semaphores are never closed.
+        // `acquire` cannot fail, because the semaphores are never closed.
         let permit = if is_beginning { beginnings.acquire().await } else { histories.acquire().await };
         let (Ok(_permit), Some(_)) = (permit, self.shard.read().history_backlog(name)) else { return false };
         let queue = FrameQueue::default();
@@ -173,8 +173,8 @@ impl Worker {
         self.shard.write().open_relay()
     }
 
-    /// Handles a frame on the relay link `id`. With these frames, another node selects the interests and vbuckets for
-    /// which this worker relays messages to it.
+    /// Handles a frame on the relay link `id`. With these frames, another node selects the messages that this worker
+    /// must send to it: by vbucket, pattern and key_partition.
     pub(crate) fn take_from_relay(self: &Rc<Self>, id: RelayId, message: Bytes) -> Result<(), String> {
         let frame = decode_to_owner(message).map_err(|error| error.to_string())?;
         self.act(|shard, out| shard.handle_to_owner(id, frame, out)).map_err(|error| error.to_string())

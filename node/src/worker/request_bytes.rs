@@ -37,7 +37,8 @@ impl RequestBytes {
 
     /// Whether the worker may accept a received request of `bytes` bytes. If not, the caller rejects the request.
     ///
-    /// This check allows twice the limit, because even at the limit, each stream may still read one request.
+    /// The total may reach twice the limit here. The limit itself only slows streams down: a stream without unanswered
+    /// requests may still read one more. The margin leaves room for these requests.
     pub(super) fn may_wait(&self, bytes: usize) -> bool {
         self.total.get().saturating_add(bytes) <= 2 * self.max
     }

@@ -35,7 +35,8 @@ struct Request {
     waker: Option<Waker>,
     /// Whether the client has closed the stream. The outcome is then dropped.
     is_abandoned: bool,
-    /// Bytes of this request that wait for other shards or nodes. [`Pushes::bytes`] limits the sum over all requests.
+    /// The size with which this request counts towards the limit in [`Pushes::bytes`] while it waits for other shards
+    /// or nodes. 0 when the request no longer counts.
     abroad_bytes: usize,
     /// When the request arrived. `None` when the latency histogram does not sample this request.
     begun: Option<Instant>,

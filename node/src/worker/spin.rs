@@ -12,14 +12,15 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
 
-/// The longest time that a worker polls for new work before it sleeps.
+/// The longest time that a worker polls for new work before it sleeps. A pause between two pieces of work counts as
+/// *short* if it is below this time.
 ///
-/// A pause between two pieces of work counts as *short* if it is below this time. For example, a follower has short
-/// pauses when a producer pushes right after each commit.
+/// For example, a follower has short pauses between blocks when a producer sends each push as soon as the previous one
+/// is committed.
 const PAUSE_MAX: Duration = Duration::from_micros(100);
 /// A worker without work polls for input only while its `confidence` score is above 0. Each pause below `PAUSE_MAX`
-/// adds [`EARNED`] to the score. Polling that ends without new work subtracts [`LOST`]. Four short pauses make up for
-/// one such failure, so polling fails in at most one of five pauses on average.
+/// adds [`EARNED`] to the score. Polling for `PAUSE_MAX` without finding work subtracts [`LOST`], down to 0. So one
+/// wasted polling period cancels up to four short pauses, and polling soon stops when pauses become long.
 const EARNED: i32 = 1;
 const LOST: i32 = 4;
 const CONFIDENCE_MAX: i32 = 16;
@@ -32,7 +33,7 @@ const CONFIDENCE_IDLE: i32 = -8;
 #[derive(Default)]
 pub(super) struct Spin {
     confidence: Cell<i32>,
-    /// Whether there was work since the last check.
+    /// Whether there was work since `keep_awake` last checked this flag.
     has_worked: Cell<bool>,
     last_work: Cell<Option<Instant>>,
     worked: Notify,

@@ -33,7 +33,8 @@ impl Worker {
         Ok(id)
     }
 
-    /// Opens links to the leaders of subscribed vbuckets that this node does not hold.
+    /// Updates the links on which this worker reads from the leaders of subscribed vbuckets that this node does not
+    /// hold. Opens missing links, and closes unneeded ones.
     pub(super) fn look_after_upstreams(self: &Rc<Self>) {
         // A lone node needs no links, because it holds every vbucket.
         if self.peers.map().nodes().count() > 1 {

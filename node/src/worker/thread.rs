@@ -50,7 +50,8 @@ pub(crate) fn spawn(
         .name(format!("broky-shard-{}", config.shard.shard.0))
         .spawn(move || {
             LocalSet::new().block_on(&runtime, run(config, inbox));
-            // Only connections that did not close in time are left. This call drops them.
+            // Dropping the `LocalSet` has closed all remaining connections. Do not wait for the runtime's blocking
+            // tasks, such as DNS lookups.
             runtime.shutdown_background();
         })
         .map_err(system("a worker thread"))
@@ -59,7 +60,7 @@ pub(crate) fn spawn(
 async fn run(config: WorkerConfig, mut inbox: mpsc::UnboundedReceiver<ToWorker>) {
     let shard = match Shard::new(config.shard.clone()) {
         Ok(shard) => shard,
-        // `spawn` has validated the settings.
+        // This error cannot occur, because `spawn` has validated the same settings.
         Err(error) => return tracing::error!(%error, "a shard cannot start"),
     };
     let worker = Rc::new(Worker::new(&config, shard));

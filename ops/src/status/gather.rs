@@ -17,7 +17,8 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of nodes to ask at the same time.
 const ASKED_AT_ONCE: usize = 64;
 
-/// The state that a node reports about itself. All values are empty when the node does not answer.
+/// The details of one node for `broky status`. When the node does not answer, `answers` is false and the counters are
+/// `None`. `state` comes from the cluster map, so it is always set.
 #[derive(Clone, Default, Serialize)]
 pub(super) struct Facts {
     pub(super) state: &'static str,
@@ -46,8 +47,8 @@ struct Answers {
     status: Option<Status>,
 }
 
-/// Fetches the status and the log offsets from every node that may be alive. The results are in the order of the nodes
-/// in `status`.
+/// Fetches the status and the log offsets from every node that may be alive. `status` lists the nodes, and came from
+/// the node at the address `admin`. The result has one entry per listed node, in the same order.
 pub(super) fn gather(status: &Status, admin: &str) -> Vec<Facts> {
     let nodes = &status.cluster.nodes;
     // Reuse `admin` for the node that sent `status`, because its advertised address may not work from here.

@@ -60,7 +60,8 @@ fn ready(args: &StatusArgs) -> anyhow::Result<()> {
     }
 }
 
-/// Asks the cluster whether a node may stop now without harm to the messages.
+/// Asks the cluster whether a node may stop now. The answer is no if raft would lose its majority, or if a vbucket
+/// would have too few in-sync replicas.
 fn can_stop(args: &StatusArgs, node: &str) -> anyhow::Result<()> {
     let path = format!("/nodes/{}/can-stop", encode(node));
     let answer = probe(&args.admin, &path).or_exit(UNAVAILABLE)?;

@@ -37,21 +37,21 @@ pub struct Status {
 #[derive(Deserialize)]
 pub struct Cluster {
     pub(crate) map_version: u64,
-    /// Whether the node is in contact with a raft leader, so that its view of the cluster is current. Older nodes do
-    /// not report this value.
+    /// Whether the node is in contact with a raft leader. If not, its view of the cluster can be outdated. Older broky
+    /// versions omit this field, which then counts as true.
     #[serde(default = "yes")]
     pub(crate) is_current: bool,
     /// Number of vbuckets on the token ring.
     pub vbuckets: u64,
     /// Number of vbuckets without a leader.
     pub leaderless: u64,
-    /// Number of vbuckets with too few in-sync replicas.
+    /// Number of vbuckets that have a replica outside the ISR, or no replica at all.
     pub under_replicated: u64,
     pub(crate) frozen: u64,
     /// Number of vbuckets that are moving between nodes.
     pub moving: u64,
     pub(crate) misplaced: u64,
-    /// Copies of every message.
+    /// The configured replication factor: the number of copies of every message.
     pub replicas: u8,
     /// Copies that must hold a message before it is committed.
     pub min_isr: u8,
@@ -111,7 +111,7 @@ impl Node {
             ("alive", true) => "draining",
             // The answering node has no contact with a raft leader, so it does not know whether this node is alive.
             ("unknown", _) => "unknown",
-            // The cluster no longer waits for the node, and rebuilds its copies on other nodes.
+            // The node has been dead for too long, so the cluster rebuilds its replicas on other nodes.
             ("evicted", _) => "given up",
             _ => "dead",
         }

@@ -44,7 +44,7 @@ fn show_cluster(out: &mut impl Write, cluster: &Cluster) -> Result<()> {
         writeln!(out, "not ready      {reason}")?;
     }
     let Cluster { replicas, vbuckets, min_isr, under_replicated, frozen, leaderless, moving, misplaced, .. } = cluster;
-    // Each replica needs a node of its own, so a small cluster has fewer replicas.
+    // Show the effective replication factor. Each replica needs its own node, so the number of nodes limits it.
     let replicas_now = usize::from(*replicas).min(cluster.nodes.len());
     let min_isr = usize::from(*min_isr).min(replicas_now);
     let wanted = if replicas_now < usize::from(*replicas) {

@@ -164,7 +164,7 @@ impl Fields {
 fn span(field: u32, wire_type: u8, reader: &mut Reader<'_>) -> Result<Span, WireError> {
     expect_type(field, wire_type, LEN)?;
     let len = reader.delimited()?.len();
-    // `scan` limits the length of the message, so both values fit.
+    // Both casts are lossless, because `Fields::scan` rejects messages longer than `u32::MAX` bytes.
     #[expect(clippy::cast_possible_truncation, reason = "positions inside a message of at most u32::MAX bytes")]
     Ok(Span { start: (reader.position() - len) as u32, len: len as u32 })
 }

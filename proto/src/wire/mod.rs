@@ -1,9 +1,11 @@
-//! Reads and extends encoded messages without decoding them.
+//! Reads encoded messages and appends fields to them, without decoding them.
 //!
-//! In protobuf, a repeated field is a sequence of tag, length and bytes. The broker scans each pushed message in place
-//! ([`Fields::scan`]). It copies the client's bytes once into a block and appends the broker-assigned fields
-//! ([`append_stored`]). That block *is* the log, the replication payload and the body of a `Delivery`. When a client
-//! has set such a field too, the broker's value overrides it, because decoders use the last value of a field.
+//! The broker validates each pushed message in place ([`Fields::scan`]). It copies the client's bytes once into a
+//! block, and appends its own fields, such as the offset ([`append_stored`]). When the client has set such a field too,
+//! the broker's value wins, because decoders use the last value of a field.
+//!
+//! In a block, each message follows a tag and a length. That is also protobuf's encoding of a repeated field. So the
+//! same bytes serve as the log, the replication payload and the body of a `Delivery`.
 //!
 //! If the scan accepts a message, a standard generated client in any language can decode it. So a faulty publisher
 //! cannot break subscribers. For this reason the scan rejects protobuf groups, field numbers out of range, and known

@@ -23,7 +23,8 @@ pub enum WireError {
     /// A varint has more than ten bytes or more than 64 bits.
     #[error("a varint has more than 64 bits")]
     VarintOverflow,
-    /// A tag, a length or a 32-bit value has more bytes than some decoders read.
+    /// A tag, a length or a 32-bit value is encoded in more than five bytes, which some subscribers' decoders cannot
+    /// read. As an exception, a 32-bit value may have exactly ten bytes.
     #[error("overlong: a varint of {0} bytes, where some decoders read 5 at the most")]
     Overlong(usize),
     /// A field number is zero or above 2^29 - 1.
@@ -54,7 +55,9 @@ pub(super) const LEN: u8 = 2;
 pub(super) const FIXED32: u8 = 5;
 
 const FIELD_NUMBER_MAX: u64 = (1 << 29) - 1;
-/// Some decoders read at most this many bytes of a tag, a length or a 32-bit value.
+/// The most bytes that this reader accepts in the varint of a tag, a length or a 32-bit value. Some protobuf decoders
+/// read no more, so a longer varint could break subscribers. `varint32` has one exception: it also accepts exactly ten
+/// bytes.
 const SHORT_VARINT_BYTES_MAX: usize = 5;
 /// The most bytes of any varint.
 const VARINT_BYTES_MAX: usize = 10;
@@ -99,8 +102,8 @@ impl<'a> Reader<'a> {
         true
     }
 
-    /// Reads the varint of a 32-bit or bool field. The caller must cut the result to 32 bits: protobuf sign-extends a
-    /// negative int32 to 64 bits, which take ten bytes.
+    /// Reads the varint of a 32-bit or bool field. Accepts one to five bytes, or exactly ten: protobuf encodes a
+    /// negative int32 in ten bytes. The result can exceed 32 bits, so the caller must truncate it for a 32-bit field.
     #[inline(always)]
     pub(super) fn varint32(&mut self) -> Result<u64, WireError> {
         let start = self.at;
@@ -121,7 +124,7 @@ impl<'a> Reader<'a> {
             return Err(WireError::FieldNumber(number));
         }
         check_short(self.at - start)?;
-        // The number is below 2^29, and the wire type has three bits.
+        // Both casts are lossless: the field number is below 2^29, and the wire type has three bits.
         #[expect(clippy::cast_possible_truncation, reason = "bounded on the lines above")]
         Ok((number as u32, (tag & 7) as u8))
     }

@@ -115,8 +115,8 @@ pub fn stored_messages(block: &[u8]) -> impl Iterator<Item = Result<(Span, &[u8]
     delivered_messages(block, Part::Messages)
 }
 
-/// Iterates over one part of a delivery, as [`stored_messages`] does: the log messages or the retained values. Any
-/// other field ends the iteration with an error.
+/// Like [`stored_messages`], but `part` selects the protobuf field to read: the log messages or the retained values.
+/// `delivery` must contain only this field. Any other field ends the iteration with an error.
 pub fn delivered_messages(delivery: &[u8], part: Part) -> impl Iterator<Item = Result<(Span, &[u8]), WireError>> {
     let mut reader = Reader::new(delivery);
     let mut failed = false;

@@ -23,9 +23,9 @@ pub struct MapDiff {
     pub since: MapVersion,
     /// The version that the receiver has after the merge.
     pub version: MapVersion,
-    /// The configured number of copies.
+    /// The cluster's replication settings: the number of replicas per vbucket, and the minimum size of the ISR.
     pub copies: Copies,
-    /// The number of shards of every node.
+    /// The number of shards per node, which is the same on all nodes. `None` before the cluster is founded.
     pub shards: Option<NonZeroU16>,
     /// The number of vbuckets.
     pub vbuckets_len: u16,
@@ -40,7 +40,7 @@ pub struct MapDiff {
 /// Why a difference was not merged. The map did not change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub enum DiffError {
-    /// The [`MapDiff`] comes from another cluster. Drop the link to the sender.
+    /// The [`MapDiff`] comes from another cluster. The caller should disconnect from the sender.
     #[error("map of cluster {theirs}; ours is {ours}")]
     OtherCluster {
         /// The receiver's cluster.
@@ -58,7 +58,7 @@ pub enum DiffError {
         ours: MapVersion,
     },
     /// The [`MapDiff`] has a wrong number of vbuckets, a vbucket id out of range, or a node that is not in
-    /// `registered`. Drop the link.
+    /// `registered`. The caller should disconnect from the sender.
     #[error("difference contradicts itself")]
     Malformed,
 }

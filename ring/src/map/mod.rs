@@ -80,23 +80,24 @@ pub struct VBucket {
     pub replicas: Vec<NodeId>,
     /// The nodes that copy the vbucket in order to become replicas.
     pub learners: Vec<NodeId>,
-    /// The in-sync replicas: processes that hold all committed messages, by node ascending. All of them are alive.
+    /// The in-sync replicas, sorted by node id. Each is a live process that holds all committed messages.
     pub isr: Vec<Member>,
     /// Fences outdated ISR proposals: the cluster accepts only a proposal that names this version. The version is the
     /// index of a control-log entry, and rises when the ISR or the learners change. It also rises when the cluster
     /// rejects a proposal that named the current version.
     pub isr_version: IsrVersion,
-    /// Processes outside the ISR that still hold all committed messages, sorted by node. They miss no commit, because
-    /// the ISR has been smaller than `min_isr` ever since they left. When no ISR member is alive, one of these
-    /// processes can be elected (KIP-966).
+    /// Processes outside the ISR that still hold all committed messages, sorted by node id. Since they left, the ISR
+    /// has been smaller than `min_isr`, so no message was committed without them. When no ISR member is alive, one of
+    /// these processes can be elected (KIP-966).
     pub eligible: Vec<Member>,
     /// The minimum size of the ISR. With a smaller ISR, the leader commits no message.
     pub min_isr: u8,
-    /// The current history of the vbucket; see [`crate::lineage`].
+    /// The number that identifies the vbucket's current log. It rises when all copies are lost and a new, empty log
+    /// starts; see [`crate::lineage`].
     pub lineage: Lineage,
-    /// The first lineage number whose offsets are not reserved yet. Each number `n` stands for the 2^40 offsets from `n
-    /// << 40` on. The leader may assign only reserved offsets, which lie below `lineage_end << 40`. If all copies are
-    /// lost, the next lineage gets the number `lineage_end`, so no offset is used twice.
+    /// The exclusive end of the offsets that the vbucket has reserved, in units of 2^40 offsets. The leader may assign
+    /// only offsets below `lineage_end << 40`. If all copies are lost, `lineage` takes this value. The new log then
+    /// starts at the first unreserved offset, so no offset is used twice.
     pub lineage_end: Lineage,
     /// The nodes that should hold the copies. `Command::Move` changes `replicas` step by step until it equals this
     /// list.
@@ -116,7 +117,8 @@ impl ClusterMap {
         self.version
     }
 
-    /// The configured number of copies. A small cluster may have fewer.
+    /// The configured number of replicas per vbucket, and the minimum size of the ISR. A cluster with too few nodes
+    /// uses lower values.
     #[must_use]
     pub fn copies(&self) -> Copies {
         self.copies
@@ -203,8 +205,9 @@ impl ClusterMap {
 
     /// Whether `member` is alive, and is in the ISR of every vbucket that its node should hold according to `target`.
     ///
-    /// Also requires that at least one vbucket is assigned to the node, because a new node has none at first. This
-    /// requirement does not apply when the cluster has fewer vbucket copies than nodes, so that some nodes stay empty.
+    /// Returns false while no vbucket is assigned to the node. Otherwise a node that has just joined would count as
+    /// settled before it gets any data. The exception is a cluster with more nodes than vbucket copies, where some
+    /// nodes always stay empty.
     #[must_use]
     pub fn is_settled(&self, member: Member) -> bool {
         let copies: usize = self.vbuckets.iter().map(|vb| vb.target.0.len()).sum();
@@ -229,8 +232,8 @@ impl VBucket {
 
     /// Whether any process holds all committed messages, as a member of `isr` or `eligible`.
     ///
-    /// When the last such process is lost, a new, empty lineage begins at once. So `false` means that the current
-    /// lineage is empty, and has had no leader yet.
+    /// `false` means that the vbucket has an empty log, which has had no leader yet. This is also the case after the
+    /// loss of all copies, because the vbucket then starts a new log at once.
     #[must_use]
     pub fn has_holders(&self) -> bool {
         !self.isr.is_empty() || !self.eligible.is_empty()

@@ -1,9 +1,9 @@
-//! Shifts load from node A to node C through a chain of exchanges. A gives its copy of one vbucket to B, and B gives
-//! its copy of another vbucket to C. A [`Seat`] identifies a node.
+//! Shifts load from node A to node C through a chain of moves. A gives its copy of one vbucket to B, and B gives its
+//! copy of another vbucket to C. A [`Seat`] identifies a node.
 //!
-//! Often A cannot give any copy directly to C, because C already holds the same vbuckets, or C's zone is full. A chain
-//! through other nodes can still exist. Breadth-first search from the receiver finds the shortest chain, like an
-//! augmenting path in bipartite matching. Leaderships move along chains in the same way.
+//! Often A cannot give any copy directly to C. Either C already holds the same vbuckets, or C's zone may hold no
+//! further copy of them. A chain through other nodes can still exist. Breadth-first search from C finds the shortest
+//! chain, like an augmenting path in bipartite matching. Leaderships move along chains in the same way.
 
 use std::collections::VecDeque;
 
@@ -11,7 +11,7 @@ use broky_proto::id::VBucketId;
 
 use super::field::Seat;
 
-/// One exchange of a chain: the node `from` gives its copy of a vbucket, or its leadership, to the node `to`.
+/// One move of a chain: the node `from` gives its copy of a vbucket, or its leadership, to the node `to`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Hop {
     pub(super) vbucket: VBucketId,
@@ -31,7 +31,7 @@ pub(super) fn shortest<I: Iterator<Item = (VBucketId, Seat)>>(
     has_spare: impl Fn(Seat) -> bool,
     givers: impl Fn(Seat) -> I,
 ) -> Option<Vec<Hop>> {
-    // By node: the exchange in which the node gives a copy to the next node of the chain.
+    // For each node that the search has reached: the first move on the way from this node to `to`.
     let mut onward: Vec<Option<Hop>> = vec![None; seats];
     let mut queue = VecDeque::from([to]);
     while let Some(next) = queue.pop_front() {
@@ -50,7 +50,7 @@ pub(super) fn shortest<I: Iterator<Item = (VBucketId, Seat)>>(
     None
 }
 
-/// The exchanges from the node `from` to the end of the chain.
+/// The moves from the node `from` to the end of the chain.
 fn hops(onward: &[Option<Hop>], from: Seat) -> Vec<Hop> {
     let next = |seat: Seat| onward.get(seat.0).copied().flatten();
     std::iter::successors(next(from), |hop| next(hop.to)).collect()

@@ -14,7 +14,8 @@ use super::share::Share;
 /// leader.
 pub(super) struct Draft<'a> {
     pub(super) field: &'a Field,
-    /// Whether no vbucket was placed before. Then every change is free, because no data has to move.
+    /// Whether this is the first placement of a new cluster. No data has to move then, so the load is balanced exactly,
+    /// without the usual tolerance.
     is_founding: bool,
     sets: VBucketMap<Vec<Seat>>,
     /// For each node: the vbuckets that it holds, unsorted.
@@ -114,8 +115,9 @@ impl<'a> Draft<'a> {
         self.leads.get(seat.0).copied().unwrap_or_default()
     }
 
-    /// The acceptable numbers of copies or leaderships of a node: its fair share, plus or minus 5 %. A new cluster has
-    /// no tolerance, because it has no data to move.
+    /// The acceptable numbers of copies or leaderships of a node: its fair share, plus or minus 5 %. The tolerance
+    /// avoids moving data for a small imbalance. A new cluster has no data to move, so its limits are the share rounded
+    /// down and up.
     pub(super) fn limits(&self, share: Share) -> RangeInclusive<u64> {
         if self.is_founding { share.floor()..=share.ceil() } else { share.least()..=share.most() }
     }

@@ -1,8 +1,9 @@
-//! Chooses the leader of each vbucket among the nodes that hold a copy, so that no node leads more than its fair share.
+//! Chooses the leader of each vbucket among the nodes that hold a copy, so that each node leads about the same number
+//! of vbuckets.
 //!
-//! A leadership moves only to a node with a copy, so no data moves. Sometimes an overloaded node shares its vbuckets
-//! only with nodes that lead enough already. Then such a node takes one leadership, and passes another one on
-//! ([`chain`]).
+//! A leadership moves only to a node with a copy, so no data moves. Sometimes node A leads too many vbuckets, but all
+//! its followers already lead their fair share. Then a follower B takes one leadership from A, and passes one of its
+//! own to node C ([`chain`]).
 
 use broky_proto::id::VBucketId;
 
@@ -52,7 +53,8 @@ impl Draft<'_> {
             self.held(next).iter().filter_map(led)
         };
         let Some(hops) = chain::shortest(self.field.seats().count(), to, has_spare, givers) else { return false };
-        // No vbucket occurs twice in the chain: each vbucket has one leader, and a chain visits each leader once.
+        // The moves need no check for conflicts, because each changes a different vbucket. A node gives away only a
+        // vbucket that it leads, and no node gives twice in a chain.
         hops.iter().for_each(|hop| self.lead(hop.vbucket, hop.to));
         true
     }

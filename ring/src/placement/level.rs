@@ -1,12 +1,13 @@
 //! Balances the number of copies per node. Nodes below their lower limit take copies from other nodes, and nodes above
-//! their upper limit give copies away. No other copy moves. A [`Seat`] is a node.
+//! their upper limit give copies away. No other copy moves. A [`Seat`] identifies a node.
 //!
-//! The *mean* of a node is its fair share of copies, and its limits are 5 % below and above the mean. A node below its
-//! lower limit takes copies until it reaches the mean. So a joining node ends with its full share, not with 95 % of it.
+//! The limits of a node are 5 % below and above its fair share of copies. A node below its lower limit takes copies
+//! until it has its fair share. So a joining node ends with its full share, not with 95 % of it.
 //!
-//! Each copy comes from the node that is farthest above its mean at that moment. That donor first gives copies that
-//! were only just assigned to it, because they have no data there yet. Among its other copies, the donor prefers
-//! vbuckets whose token range starts closest to the receiver on the ring.
+//! Each copy comes from the node that is farthest above its fair share at that moment, the *donor*. The donor prefers
+//! to give copies that the same placement computation assigned to it. Their data must be copied in any case, so moving
+//! them costs nothing extra. Among its other copies, the donor prefers vbuckets whose token range starts closest to the
+//! receiver on the ring.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -49,7 +50,7 @@ impl Draft<'_> {
         let before = self.load(to);
         let goal = self.field.share(to).floor();
         let mut exhausted: Vec<Seat> = Vec::new();
-        // Each round brings `to` up to `goal`, or finds a donor that can give no more copies.
+        // The loop ends: each round brings `to` up to `goal`, or adds a donor to `exhausted`.
         while self.load(to) < goal {
             let quotas = self.quotas(to, goal - self.load(to), &exhausted);
             if quotas.is_empty() {

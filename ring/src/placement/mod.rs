@@ -3,20 +3,19 @@
 //! Three rules, the strongest first:
 //! 1. The copies of a vbucket are on distinct nodes, spread as evenly as possible over as many zones as possible.
 //! 2. No node is more than 5 % above or below its fair share of copies, nor of leaders ([`Share`]).
-//! 3. Placed copies stay. A copy that must move goes to the nearest node clockwise on the token ring.
+//! 3. Copies stay where they are. A copy that must move goes to the nearest suitable node clockwise on the token ring.
 //!
-//! Because of rule 3, placement takes the previous placement as an input. An algorithm that sees only the current nodes
-//! moves more copies. An example is consistent hashing with bounded loads (Mirrokni et al., "Consistent Hashing with
-//! Bounded Loads", 2016). With that algorithm, a join moves up to three times as many copies as the new node gets. A
-//! full node passes a copy on to the next node, where the copy displaces another one. Bounded loads also have no lower
+//! Because of rule 3, placement takes the previous placement as an input. When a node joins, hardly more copies move
+//! than it gets. When a node leaves, hardly more copies move than it held. `docs/placement.md` has the measurements.
+//!
+//! Every node computes the same result: the previous placement is part of the replicated state, all arithmetic uses
+//! integers, and iteration is by id. When the nodes have not changed, the result is the previous placement, so a
+//! repeated call never moves a copy.
+//!
+//! A rejected alternative is "Consistent Hashing with Bounded Loads" (Mirrokni et al., 2016), which ignores the
+//! previous placement. In that algorithm, a full node passes a copy on to the next node, where the copy displaces
+//! another one. So a join moves up to three times as many copies as the new node gets. That algorithm also has no lower
 //! limit, which leaves some nodes a third below the mean.
-//!
-//! The previous placement is part of the replicated state, so the result stays deterministic. When a node joins, hardly
-//! more copies move than it gets. When a node leaves, hardly more copies move than it held. `docs/placement.md` has the
-//! measurements.
-//!
-//! Placement uses integer arithmetic only and iterates by id, so every node computes the same result. When the nodes
-//! have not changed, the result is the previous placement, so a repeated call never moves a copy.
 
 mod chain;
 mod draft;

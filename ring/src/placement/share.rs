@@ -39,8 +39,10 @@ impl Share {
     }
 
     /// The fewest copies or leaderships that a node should have: 5 % below the mean, or the mean rounded down if that
-    /// is less. Without this limit, a node that joins a large cluster would stay empty, because no other node exceeds
-    /// [`Share::most`].
+    /// is less.
+    ///
+    /// Without this limit, a node that joins a large cluster could stay empty. For example, a 101st node lowers the
+    /// mean by only 1 %. No other node then exceeds [`Share::most`], so none would have to give copies away.
     #[must_use]
     pub fn least(self) -> u64 {
         self.floor().min((self.things * 95).div_ceil(self.nodes * 100))

@@ -6,20 +6,21 @@ use super::ClusterState;
 use crate::lineage::LINEAGE_END;
 use crate::member::LogIndex;
 
-/// The recovery skips this many lineage numbers in each vbucket, because lost entries of the control log may have used
-/// some. The margin is ample: a new lineage begins only when every copy of a vbucket is lost.
+/// After a loss of raft entries, each vbucket skips this many lineage numbers, and with them their ranges of offsets.
+/// The lost entries may have reserved some of these offsets, and no offset may be used twice. The margin is ample: a
+/// vbucket uses one number per 2^40 messages, and one per loss of all its copies.
 const UNKNOWN_LINEAGES: u64 = 64;
 
 impl ClusterState {
-    /// Makes this state safe to use when later raft entries may have been committed and then lost. `index` must be
-    /// above all applied entries.
+    /// Repairs this state when later raft entries may have been committed and then lost. `index` must be above all
+    /// applied entries.
     ///
-    /// The lost entries may have given any vbucket another leader and other copies. So every vbucket begins a new
-    /// lineage. Readers get a gap notice for the rest of the old lineage, and no offset is used twice.
+    /// Every vbucket begins a new, empty log (a new lineage). The lost entries may have changed any leader and any ISR,
+    /// so no copy is known to hold all committed messages. Readers get a gap notice for the rest of the old log, and no
+    /// offset is used twice.
     ///
-    /// Another node's map may still contain changes from lost entries, and these must be overwritten. Nodes fetch only
-    /// the parts of the map that are newer than their own map. So every node and vbucket in this map gets a new
-    /// version.
+    /// Every node and vbucket in the map also gets a new version, because other nodes fetch only entries that are newer
+    /// than their own map. So they fetch all entries, and overwrite any changes that came from the lost raft entries.
     pub fn doubt(&mut self, index: LogIndex) {
         self.applied = self.applied.max(index);
         let version = self.version();

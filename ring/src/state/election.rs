@@ -1,12 +1,13 @@
-//! Election: chooses the leader of a vbucket, tracks the processes that hold everything committed, and ends a lineage
-//! when all of them are lost.
+//! Elects the leader of a vbucket, and starts a new, empty log when all its committed messages are lost.
 //!
-//! Every member of the ISR holds all committed messages. A process that left the ISR while the high watermark could not
-//! move holds them too, as long as the process lives (KIP-966). These processes are the *holders*, and only a holder
-//! can continue the lineage. A fenced holder may still live, so the vbucket waits for it.
+//! Only a *holder* can be elected: a process that holds all committed messages. Every member of the ISR is a holder. A
+//! process that left the ISR remains one while the ISR stays below `min_isr`, because no further message commits
+//! (KIP-966). When all holders are fenced (declared dead), the vbucket waits without a leader, because one of them may
+//! only be paused.
 //!
-//! When every holder was replaced by a newer process or forgotten, the messages are lost. Then a new lineage begins,
-//! above all offsets of the old one. It starts with the replicas that are alive: all are empty, and hence in sync.
+//! Messages are kept only in memory. So they are lost when the nodes of all holders have restarted or were removed from
+//! the cluster. The vbucket then begins a new log (a *lineage*), above all offsets of the old one. The live replicas
+//! form its first ISR: all are empty, and hence in sync.
 //!
 //! **Invariant:** a vbucket has a leader whenever a process that may lead it is alive.
 
@@ -54,15 +55,17 @@ impl ClusterState {
     /// Restores all invariants of a changed vbucket. `before` is the vbucket before the change.
     pub(super) fn settle(&self, before: &VBucket, vbucket: &mut VBucket, tally: &Tally) {
         vbucket.order();
-        // Lower `min_isr` at once when a drain or a removal leaves too few nodes. Dead nodes still count. The end of
-        // this function raises `min_isr`, but only up to the ISR's size. So a growing cluster accepts pushes while its
-        // new replicas catch up.
+        // When a drain, a removal or a new setting lowers the cluster's `min_isr`, the vbucket follows at once. The
+        // death of a node does not lower it.
+        //
+        // When the cluster's `min_isr` is higher, the end of this function raises the vbucket's value, but only up to
+        // the ISR's size. Otherwise a growing cluster would reject pushes until its new replicas have caught up.
         vbucket.min_isr = vbucket.min_isr.min(tally.min_isr);
         if before.has_holders() && !vbucket.has_holders() {
             vbucket.begin_lineage();
         }
         if !vbucket.has_holders() && (vbucket.replicas.is_empty() || self.is_any_alive(&vbucket.target.0)) {
-            // There is no data to copy, so the reassignment takes effect at once.
+            // The vbucket has no messages to copy, so the target nodes become its replicas at once.
             vbucket.replicas.clone_from(&vbucket.target.0);
             vbucket.learners.clear();
         }
@@ -113,8 +116,8 @@ impl ClusterState {
         nodes.iter().any(|node| self.map.alive(*node).is_some())
     }
 
-    /// The first ISR of an empty lineage: all live replicas. Replicas on draining nodes are used only if there is no
-    /// other replica.
+    /// The first ISR of a vbucket that starts a new, empty log: all live replicas. Replicas on draining nodes are used
+    /// only if no other replica is alive.
     fn openers(&self, vbucket: &VBucket) -> Vec<Member> {
         let mut alive: Vec<Member> = vbucket.replicas.iter().filter_map(|node| self.map.alive(*node)).collect();
         alive.sort_unstable();
@@ -150,8 +153,9 @@ impl VBucket {
         self.keep_eligible(left);
     }
 
-    /// `left` lists processes that have just left the ISR. If the ISR is below `min_isr`, they stay eligible as
-    /// leaders. That is safe: the leader cannot commit, so these processes still hold all committed messages.
+    /// If the ISR is below `min_isr`, keeps the processes in `left`, which have just left the ISR, eligible as leaders.
+    /// Electing one of them loses no committed message, because the leader commits no further message while the ISR is
+    /// that small.
     pub(super) fn keep_eligible(&mut self, left: Vec<Member>) {
         if self.is_frozen() {
             self.eligible.extend(left);
@@ -182,8 +186,8 @@ impl VBucket {
         self.leader = Some(leader);
     }
 
-    /// Begins the next lineage, because no message of the current one is left. When all lineage numbers are used up,
-    /// the vbucket stays without a leader.
+    /// Starts a new, empty log (a lineage) at the vbucket's first unreserved offset. Call this when all copies of the
+    /// old log are lost. When all offsets are used up, the vbucket stays without a leader.
     pub(super) fn begin_lineage(&mut self) {
         self.lineage = self.lineage_end;
         self.lineage_end = Lineage((self.lineage_end.0 + 1).min(LINEAGE_END.0));

@@ -75,8 +75,7 @@ pub enum Ineligible {
     /// The process's node is not registered.
     #[error("not registered")]
     Unregistered,
-    /// The node is registered with another incarnation, so the process has been replaced. The proposer does not know
-    /// this yet.
+    /// The node has restarted and registered a new process, but the proposal still names the old one.
     #[error("its incarnation is {current}")]
     Replaced {
         /// The current incarnation of the node.
@@ -94,7 +93,8 @@ impl IsrRefusal {
     /// Whether this rejection raises the ISR version, although the ISR stays the same.
     ///
     /// The leader may send a proposal twice. If the version stayed, the cluster could reject the proposal and later
-    /// accept its duplicate. The new version tells the leader that the proposal can no longer take effect.
+    /// accept its duplicate. With the new version, the duplicate fails as `StaleVersion`. So the leader can rely on the
+    /// rejection being final.
     fn uses_up_version(&self) -> bool {
         match self {
             Self::UnknownVBucket | Self::NotLeader { .. } | Self::StaleVersion { .. } => false,

@@ -35,12 +35,12 @@ pub enum ExtendRefusal {
         /// The current epoch.
         epoch: Epoch,
     },
-    /// The leader tried to reserve too many offsets. Offsets are reserved in ranges of 2^40, and each range uses one
-    /// lineage number. A request may add only one range, so its `end` must be at most `next + 1`. `end` must also be at
-    /// most [`LINEAGE_END`].
+    /// The leader tried to reserve too many offsets. The request's `end` and the field `next` both count in ranges of
+    /// 2^40 offsets. A request may add only one range, so `end` must be at most `next + 1`. `end` must also be at most
+    /// [`LINEAGE_END`].
     #[error("lineages are reserved one at a time, and up to {LINEAGE_END}; the next is {next}")]
     TooFar {
-        /// The first lineage that is not reserved.
+        /// The number of the first range of 2^40 offsets that the vbucket has not reserved.
         next: Lineage,
     },
 }

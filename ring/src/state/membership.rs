@@ -18,7 +18,8 @@ pub enum NodeRefusal {
     /// The node is not registered. Do not retry.
     #[error("no such node")]
     Unregistered,
-    /// A newer process has replaced this one. Do not retry: the command no longer applies.
+    /// The command names an old process of a node that has restarted since. Do not retry: the command no longer
+    /// applies.
     #[error("replaced by incarnation {current}")]
     Replaced {
         /// The current incarnation of the node.
@@ -27,7 +28,7 @@ pub enum NodeRefusal {
     /// The process is not fenced. If it is dead, fence it first.
     #[error("the node is alive")]
     Alive,
-    /// The node is alive and not empty. Drain it first.
+    /// The node is alive, and it still holds copies or is not draining. Drain it first.
     #[error("the node is alive and holds {copies} copies; drain it first")]
     NotDrained {
         /// The number of copies that the node holds.

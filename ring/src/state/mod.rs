@@ -6,12 +6,12 @@
 //! that could restart (KIP-903).
 //!
 //! Every change of a vbucket goes through `ClusterState::edit`. This function elects a leader if possible, updates the
-//! ISR and the other electable replicas (KIP-966), and sets the version of the changed vbucket. So a single log entry
-//! that fences or registers a process updates all vbuckets at once.
+//! ISR and the other electable replicas (KIP-966), and sets the version of the changed vbucket. When a log entry fences
+//! or registers a process, `edit` runs for every vbucket, so no further entry is needed.
 //!
-//! The effect of a command is part of the cluster's protocol, because nodes of different versions apply the same log.
-//! To change the effect of a command, add a new command. The placement algorithm may change freely, because commands
-//! contain its result.
+//! Never change the effect of an existing command; add a new command instead. Nodes with different broky versions apply
+//! the same log, and must reach the same state. The placement algorithm may change freely, because only the proposer
+//! runs it, and the command carries the result.
 //!
 //! One file per concern: `configure`, `register`, `liveness`, `membership`, `isr`, `lead`, `reassign`, `moves`.
 //! `election` elects leaders, `proposals` plans moves, `doubt` handles lost raft entries, and `invariants` checks the
@@ -98,8 +98,9 @@ impl ClusterState {
         !self.map.vbuckets.is_empty()
     }
 
-    /// The number of copies that each vbucket should have now. This is the configured number, capped at the number of
-    /// nodes that are not draining. Dead nodes are included, so only draining or removing a node lowers the cap.
+    /// The number of replicas and the `min_isr` that each vbucket should have now. These are the configured values,
+    /// capped at the number of nodes that are not draining. Dead nodes count too, so only draining or removing a node
+    /// lowers the cap.
     #[must_use]
     pub fn goal(&self) -> Copies {
         self.map.copies.capped(self.staying().count())
@@ -181,8 +182,9 @@ impl ClusterState {
         if (after.leader, after.lineage) != (before.leader, before.lineage) {
             after.epoch = Epoch(self.applied.0);
         }
-        // A change of the learners also raises the ISR version, so that pending ISR proposals are rejected. Otherwise
-        // an old proposal could add a learner to the ISR although that learner has since discarded its messages.
+        // A change of the learners also raises the ISR version, so that pending ISR proposals are rejected. For
+        // example, a learner catches up, is removed, discards its messages, and becomes a learner again. A delayed
+        // proposal from before the removal must not add this empty learner to the ISR.
         if after.isr != before.isr || after.learners != before.learners {
             after.isr_version = IsrVersion(self.applied.0);
         }

@@ -1,5 +1,8 @@
-//! The steps that move a copy: add a learner, let it catch up, add it to the ISR (the vbucket's leader proposes
-//! `AlterIsr`), transfer leadership, and drop the old copy last.
+//! The steps that move a copy of a vbucket to another node:
+//! 1. Add the new node as a *learner*, which copies the messages but does not count as a replica yet.
+//! 2. When the learner has caught up, the vbucket's leader adds it to the ISR (`AlterIsr`).
+//! 3. Transfer the leadership, if necessary.
+//! 4. Drop the old copy.
 //!
 //! Each step is a separate entry in the raft log, and the vbucket can stay in the resulting state for any time. So an
 //! interrupted move does no harm. The proposer of a step may have seen an older state, so each step is checked again

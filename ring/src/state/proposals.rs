@@ -1,11 +1,12 @@
-//! The next commands that the controller (the raft leader) should propose.
+//! Computes the commands with which the controller (the raft leader) rebalances the cluster.
 //!
-//! The controller computes the next commands, proposes them, waits until they are applied, and repeats this. No plan is
-//! stored: the difference between targets and replicas *is* the plan. So a new controller, or a proposal based on an
-//! old state, does no harm. First the controller computes each vbucket's *target*, the nodes that should hold it. Then
-//! each vbucket moves one step closer to its target. When every vbucket is at its target, there is no further command.
+//! First the controller sets each vbucket's *target*, the nodes that should hold it. Then it proposes steps that bring
+//! the vbuckets closer to their targets, waits until these are applied, and repeats this. Vbuckets with the fewest
+//! copies in sync come first. When every vbucket is at its target, there is no further command.
 //!
-//! Vbuckets with the fewest copies in sync come first.
+//! No plan is stored: each step follows from the difference between a vbucket's target and its replicas. So a new
+//! controller continues where the previous one stopped. An outdated proposal does no harm, because the state checks
+//! each step again when it applies the step.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,11 +30,11 @@ pub struct MoveLimits {
     /// The most vbuckets that the cluster copies to one node at the same time. Default 64. A higher value has the same
     /// effects as for `learners`.
     pub learners_per_node: usize,
-    /// The most new replicas that one proposal adds. Default 4. With a higher value, moves end sooner, but pushes are
-    /// slower.
+    /// The most new replicas that one proposal adds. Default 4. With a higher value, rebalancing ends sooner, but slows
+    /// pushes down more.
     ///
-    /// Only vbuckets with copies on the same nodes share blocks. A moving vbucket has an extra copy, so it often needs
-    /// small blocks of its own.
+    /// A leader batches messages into one block only if their vbuckets have copies on the same nodes. A moving vbucket
+    /// has an extra copy, so its messages often need separate, small blocks, which cost more per message.
     pub starts: usize,
     /// The most vbuckets that one proposal gives a new leader. Default 4. With a higher value, more pushes wait for a
     /// new leader at the same time.
@@ -47,8 +48,9 @@ impl Default for MoveLimits {
 }
 
 impl MoveLimits {
-    /// The limits for a cluster with `count` vbuckets. One proposal moves at most 1/256 of the vbuckets, but at least
-    /// one. The fewer vbuckets a cluster has, the more pushes and data each move affects.
+    /// The limits for a cluster with `count` vbuckets. `starts` and `transfers` are `count / 256`, but at least 1 and
+    /// at most their defaults. With fewer vbuckets, each has a larger part of the pushes and the data, so fewer should
+    /// move at once.
     #[must_use]
     pub fn for_vbuckets(count: usize) -> Self {
         let (most, share) = (Self::default(), count / 256);
@@ -76,9 +78,9 @@ impl ClusterState {
     /// As [`Self::next_moves`], but vbuckets in `unsettled` keep their leader, unless that leader is draining or must
     /// give up its replica. Pass the vbuckets that have just changed their leader.
     ///
-    /// A leader that cannot reach its followers resigns. It stays in the ISR until the next leader removes it. If the
-    /// resigned leader got its vbuckets back at once, the leadership would alternate between two nodes, and no push
-    /// would ever commit.
+    /// This prevents a loop. A preferred leader resigns when it cannot reach its followers, but it stays in the ISR
+    /// until its successor removes it. In that time, rebalancing would give it the leadership back, and it would resign
+    /// again. No push would ever commit.
     #[must_use]
     pub fn next_moves_around(&self, limits: MoveLimits, unsettled: &BTreeSet<VBucketId>) -> Vec<Command> {
         let targets = self.next_targets();

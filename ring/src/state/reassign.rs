@@ -1,8 +1,10 @@
-//! Targets: the nodes that should hold the copies of each vbucket.
+//! Sets the *target* of a vbucket: the nodes that should hold its copies.
 //!
-//! The raft leader computes the targets and lists them in a command, so nodes with different placement code still
-//! agree. A new target alone moves no copy: the raft leader proposes the moves one by one. Only a vbucket without any
-//! data takes its new replicas at once (see `election`). A new cluster gets its first replicas in this way.
+//! Only the raft leader runs the placement algorithm, and its command lists the resulting targets. So all nodes store
+//! the same targets, even if their broky versions have different algorithms.
+//!
+//! A new target alone moves no copy: the raft leader proposes the moves one by one. Only a vbucket without any data
+//! takes its new replicas at once (see `election`). A new cluster gets its first replicas in this way.
 
 use broky_proto::id::{NodeId, VBucketId};
 use serde::{Deserialize, Serialize};
@@ -24,7 +26,8 @@ pub enum ReassignRefusal {
     /// The target names no node, too many nodes, or one node twice. This is a bug of the proposer.
     #[error("a target is 1 to {REPLICAS_MAX} distinct nodes")]
     Malformed,
-    /// The target names a node that is draining, evicted or not registered. Compute the placement again.
+    /// The target names a node that is draining, not registered, or evicted (dead for too long). Compute the placement
+    /// again.
     #[error("node {node} takes no copies")]
     Unfit {
         /// The node that takes no copies.

@@ -102,8 +102,8 @@ impl Cluster {
         }
     }
 
-    /// Every leader proposes an ISR of all live copies, as if all of them had caught up. Returns whether any vbucket
-    /// changed.
+    /// Every leader proposes an ISR of all live replicas and learners, as if all of them had caught up. Returns whether
+    /// any vbucket changed.
     fn catch_up(&mut self) -> bool {
         let map = self.state.map().clone();
         let mut has_changed = false;

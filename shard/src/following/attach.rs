@@ -19,7 +19,8 @@ impl Shard {
     pub(crate) fn answer_waiting(&mut self, out: &mut Outbox) {
         let waiting = self.from_leaders.links.iter_mut().filter_map(|(id, link)| Some((*id, link.waiting.take()?)));
         for (id, attach) in waiting.collect::<Vec<_>>() {
-            // The request was checked when it arrived, so handling it cannot fail.
+            // Ignore the result. The only possible error is an invalid vbucket id, and the ids were checked when the
+            // request arrived.
             let _ = self.handle_attach(id, attach, out);
         }
     }
@@ -84,7 +85,8 @@ impl Shard {
     /// Returns false when the follower must ignore the leader's messages of this vbucket:
     /// - The follower has no replica of the vbucket.
     /// - The follower is in another epoch or lineage.
-    /// - The log is too short, because the follower replaced it after reporting its end to the leader.
+    /// - The log ends before that offset. The follower has discarded the log that it described to the leader, and
+    ///   started an empty one.
     fn attach(&mut self, vbucket: VBucketId, entry: &BeginVBucket, out: &mut Outbox) -> Result<bool, InboundError> {
         let next = Offset(entry.next);
         let attachment =

@@ -195,8 +195,9 @@ impl<'a> Connection<'a> {
         let (id, attempt) = (id_of(&message), message.attempt());
         let record = Record::new(id, message.payload_bytes());
         if let Err(message) = self.instance.handle_record(Instant::now(), id, message) {
-            // The instance already holds a record with this id. Return the message to the group, and delay its
-            // redelivery until the held record's deadline has passed.
+            // An acknowledgement of this id would be ambiguous: an unacknowledged record has the same id, or the id is
+            // reserved for probes. Return the message to the group. Delay its redelivery, so that the other record is
+            // acknowledged or has timed out by then.
             message.nack_after(self.fanout.limits.ack);
             return;
         }
@@ -228,7 +229,8 @@ impl<'a> Connection<'a> {
         match self.instance.handle_timeout(Instant::now()) {
             None => {}
             Some(Action::Close) => return Err(End::Silent),
-            // Skip the liveness probe: the instance does not read, so the buffer would grow without limit.
+            // Skip the liveness probe while the send buffer is full. The instance is not reading, so repeated probes
+            // would grow the buffer without limit.
             Some(Action::Ask) if self.unsent.len() >= UNSENT_BYTES_MAX => {}
             Some(Action::Ask) => drop(Record::ack_request().append(&mut self.unsent)),
             Some(Action::Suspend) => {

@@ -3,8 +3,9 @@
 //! Every daemon with the same `--id` and `--topic` uses the same group. So the daemons share the work, and the group
 //! keeps its position when no instance is connected.
 //!
-//! Each daemon enforces `--ack-timeout` itself ([`Limits`]), because a group option would have to be equal in all
-//! daemons. The group's own deadline, [`DEADLINE`], only serves to redeliver the records of a daemon that hangs.
+//! Each daemon enforces its own `--ack-timeout` ([`Limits`]). The group's ack deadline cannot do that, because all
+//! daemons share it, and their timeouts may differ. That deadline is fixed ([`DEADLINE`]), and only serves to redeliver
+//! the records of a daemon that hangs.
 
 use std::future::{IntoFuture as _, pending};
 use std::pin::Pin;
@@ -24,8 +25,8 @@ const DEADLINE: Duration = Duration::from_secs(5);
 pub(crate) const EXTEND_EVERY: Duration = Duration::from_secs(2);
 /// The pause before another attempt to join the group.
 const PAUSE: Duration = Duration::from_millis(200);
-/// [`Group::touch`] joins the group briefly, and prints any notices of lost messages. It leaves when nothing has
-/// arrived for this time.
+/// How long [`Group::touch`] waits for the next event before it leaves the group again. The wait lets it receive and
+/// print notices of lost messages.
 const TOUCH: Duration = Duration::from_millis(50);
 
 /// The consumer group that all fanout daemons with the same `--id` and `--topic` share.
@@ -39,8 +40,9 @@ pub(crate) struct Group {
 impl Group {
     pub(crate) fn new(client: Client, id: &str, topic: &str, limits: Limits) -> Self {
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
-        // Replacing characters with `_` can give two topics the same group name. The daemon of the second topic then
-        // fails to join, because the group already reads the first topic.
+        // Replace the characters that a group name may not contain. Two topics, such as `a/b` and `a_b`, can then get
+        // the same name. Their messages are not mixed: the second daemon fails to join, because the group already reads
+        // another topic.
         let name = format!("fanout.{id}.{topic}").replace(|c| !is_allowed(c), "_");
         Self { client, name, topic: topic.to_owned(), limits }
     }
@@ -128,7 +130,7 @@ impl Membership {
                 Self::In(member) => match member.next().await {
                     Some(Ok(event)) => return Ok(event),
                     Some(Err(error)) => error,
-                    // The client was closed, because the daemon ends.
+                    // The daemon is shutting down, and has closed its client. No further event can arrive.
                     None => pending().await,
                 },
             };

@@ -1,15 +1,18 @@
-//! The state of one connected instance: the records that it has not acknowledged, and whether it gets more.
+//! The state of one connected service instance: the records that it has not acknowledged, and whether it gets more.
 //!
-//! An instance gets records as long as it acknowledges each one in time. An idle instance gets a *probe* (`ack_request`
-//! in the code), and must acknowledge it like a record. An instance that misses a deadline is *suspended*: it leaves
-//! the group, and other instances get its records. After a pause, the suspended instance gets another probe, and
-//! rejoins the group if it answers. The pause doubles with each suspension. So an instance that acknowledges probes but
-//! no records rejoins less and less often, and delays few records.
+//! An instance gets records as long as it acknowledges each one in time. An idle instance gets a liveness *probe*
+//! (`ack_request` in the code), and must acknowledge it like a record.
+//!
+//! An instance that misses a deadline is *suspended*: it leaves the consumer group, and other instances get its
+//! records. After a pause, the suspended instance gets another probe, and rejoins the group if it answers. A broken
+//! instance may answer probes but no records, and then delays some records each time it rejoins. To make that rare, the
+//! pause doubles with each suspension.
 //!
 //! The time to acknowledge begins when the record is ready to be sent. So a record also times out when the instance
 //! does not read from its connection.
 //!
-//! The type is generic over the record, because the tests need no group.
+//! `Instance` is generic over the record type, so that tests can use strings instead of records from a real consumer
+//! group.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! Copies the chunks of FILE to stdout.
+//! The consumer of `filebus`: copies to stdout the chunks that producers publish in FILE, the file of `--filename`.
 
 use std::fs::File;
 use std::io::{ErrorKind, Read as _, Write as _};
@@ -70,7 +70,8 @@ fn take_all(files: &Files, args: &FilebusArgs, watch: &Watch, mut output: Output
 /// permission, because producers replace FILE and never modify it.
 fn copy_latest(files: &Files, args: &FilebusArgs, watch: &Watch, mut output: Output) -> anyhow::Result<()> {
     report(args, format_args!("reading {}, lossy", files.data.display()));
-    // The last copied file stays open. Otherwise a new FILE could get its inode number, and look like the old one.
+    // Keep the last copied file open. The loop recognizes a new FILE by its different inode number. After a close, the
+    // system could reuse the old number for a new FILE, and the loop would skip that chunk.
     let mut last: Option<File> = None;
     loop {
         let is_known = match &last {

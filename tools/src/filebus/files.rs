@@ -1,4 +1,5 @@
-//! The paths of a bus (FILE and its helper files), and the operations on FILE.
+//! The files through which `filebus` processes communicate, and the operations on them. FILE is the file of
+//! `--filename`. Together with its helper files, it forms a *bus*.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -51,7 +52,8 @@ impl Files {
             Ok(data) if data.is_file() => Ok(Some(data.len())),
             Ok(_) => Err(fail(USAGE, format!("{} is not a regular file", self.data.display()))),
             Err(error) if error.kind() == ErrorKind::NotFound => {
-                // Without its folder, FILE can never appear.
+                // Fail if the folder is missing too. Otherwise the caller would wait for a FILE that no producer can
+                // create.
                 fs::metadata(&self.folder).or_fail("use the folder", &self.folder)?;
                 Ok(None)
             }
@@ -83,8 +85,8 @@ impl Files {
 
     fn write_new(&self, chunk: &[u8]) -> io::Result<File> {
         let mut file = match File::create_new(&self.new) {
-            // A killed producer has left `FILE.__new__` behind. Remove the file instead of overwriting it, because it
-            // could be a link to another file.
+            // A killed producer has left `FILE.__new__` behind. Remove it and create a new file. The leftover could be
+            // a link, and writing through it would overwrite another file.
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {
                 fs::remove_file(&self.new)?;
                 File::create_new(&self.new)?
@@ -133,8 +135,8 @@ pub(crate) fn open_existing(path: &Path) -> io::Result<Option<File>> {
     }
 }
 
-/// Whether `path` still names the open `file`. Comparing inode numbers is safe, because the system does not reuse the
-/// number of an open file.
+/// Whether `path` still names the open `file`, judged by the device and inode numbers. A different file cannot have the
+/// same numbers, because the system does not reuse them while `file` is open.
 pub(crate) fn is_at(file: &File, path: &Path) -> io::Result<bool> {
     match fs::metadata(path) {
         Ok(found) => file.metadata().map(|open| (open.dev(), open.ino()) == (found.dev(), found.ino())),

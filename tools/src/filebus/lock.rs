@@ -39,8 +39,8 @@ impl Lock {
                 outcome => outcome?,
             }
             let guard = Guard(file.clone());
-            // If the lock file was removed meanwhile, other processes lock a new file. This lock then excludes none of
-            // them, so retry.
+            // Check that the locked file is still `FILE.lock`, and retry if not. After a removal, other processes
+            // create and lock a new `FILE.lock`, so a lock on the old file would not exclude them.
             if is_at(&file, &self.path)? {
                 self.file = Some(file);
                 return Ok(guard);

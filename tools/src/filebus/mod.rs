@@ -1,25 +1,28 @@
 //! `filebus`: connects programs through a file, without a broker. It can share the file with the original filebus
 //! program, which it replaces.
 //!
-//! A producer copies stdin to FILE in chunks, and consumers copy the chunks to stdout. These files are the protocol:
+//! A producer copies stdin in chunks to FILE, the file of `--filename`. Consumers copy the chunks to stdout. There are
+//! two modes:
+//!
+//! - **Lossy**: a producer replaces FILE at any time. Each consumer copies each new FILE that it sees, without a lock.
+//! - **Lossless**: a producer waits until FILE does not exist. One consumer copies FILE, and acknowledges it by
+//!   removing it. An empty FILE marks the end of the stream of chunks.
+//!
+//! These files are the protocol:
 //!
 //! | file | content |
 //! |---|---|
 //! | FILE | one chunk |
 //! | `FILE.__new__` | the next chunk, which the producer then renames to FILE |
 //! | `FILE.lock` | nothing; producers and lossless consumers lock it with flock |
-//! | `FILE.__stream__` | one byte while a lossless stream lives; the original ignores this file |
-//!
-//! - **Lossy**: a producer replaces FILE at any time. Each consumer copies each new FILE that it sees, without a lock.
-//! - **Lossless**: a producer waits until FILE does not exist. One consumer copies FILE and then removes it. This is
-//!   the acknowledgement. An empty FILE is the end marker.
+//! | `FILE.__stream__` | one byte while a lossless stream is active; the original ignores this file |
 //!
 //! In the original, the first producer that ends also ends the stream, and only one consumer reads the end marker. Here
 //! the stream ends for all consumers, when the last producer ends. The processes coordinate this end through
 //! `FILE.__stream__` ([`stream`]).
 //!
-//! **Invariant:** a process can be killed between any two system calls, and the others continue. Locks end with their
-//! process. So the default action of signals is safe, and there are no handlers.
+//! **Invariant:** a process can be killed between any two system calls, and the others continue. The kernel releases
+//! the locks of a killed process. So a process has nothing to clean up, and installs no signal handlers.
 
 mod chunker;
 mod consumer;

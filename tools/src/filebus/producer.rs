@@ -41,8 +41,9 @@ pub(crate) fn run(files: &Files, args: &FilebusArgs, mut input: Input, ends_for_
 
 /// Joins the stream as a producer.
 ///
-/// An empty FILE marks the end of the previous stream, and consumers ignore such a marker while a producer is active
-/// ([`super::stream`]). So this first waits until a consumer has read and removed the marker.
+/// If FILE is empty, it marks the end of the previous stream. This function then first waits until a consumer has
+/// removed it. Joining earlier would hide that end, because consumers ignore an empty FILE while a producer is active
+/// ([`super::stream`]).
 fn join(files: &Files, args: &FilebusArgs, lock: &mut Lock, watch: &Watch) -> anyhow::Result<Stream> {
     let mut has_reported = false;
     loop {
@@ -110,8 +111,8 @@ impl Producer<'_> {
             if !ends_for_all && self.stream.leave(&guard)? {
                 return Ok(false);
             }
-            // FILE can still hold a chunk of another producer, such as a killed one. The end marker (an empty FILE)
-            // must not overwrite that chunk.
+            // Publish the end marker, an empty FILE, only when there is no FILE. Otherwise the marker would overwrite
+            // an unread chunk of another producer, such as a killed one.
             if self.files.size()?.is_none() {
                 self.stream.end_with_marker(self.files, &guard)?;
                 return Ok(true);

@@ -1,7 +1,9 @@
-//! Waits for a change of FILE: with inotify, and at the latest after `--sleep-interval`.
+//! Waits until inotify reports a change of FILE, or until `--sleep-interval` has passed.
 //!
-//! The watch covers the folder of FILE, because it must also notice a FILE that does not exist yet. The kernel keeps
-//! the events until the next wait. So a change between a check of FILE and the wait ends the wait at once.
+//! The watch covers the folder of FILE, because it must also notice a FILE that does not exist yet.
+//!
+//! Callers first check FILE and then wait. A change between these two steps is not missed: the kernel queues the event,
+//! and the wait ends at once.
 
 use std::ffi::OsString;
 use std::io::{self, ErrorKind};

@@ -26,7 +26,8 @@ pub(crate) struct Partition {
     pub(crate) topic: Topic,
     pub(crate) number: i32,
     pub(crate) broky: Client,
-    /// The position in Kafka up to which all records are committed in broky.
+    /// The Kafka position at which a restart could continue. All records before it are committed in broky, or were
+    /// skipped.
     pub(crate) position: watch::Sender<Position>,
     /// Whether to leave out records that are too large for broky.
     pub(crate) skips_large: bool,
@@ -49,17 +50,18 @@ impl Partition {
                 Ok((runs, next)) => {
                     (waiting, fetched.next) = (runs, next);
                     if waiting.is_empty() {
-                        // The fetch returned nothing, or only transaction markers and aborted records. All earlier
-                        // records are committed in broky, so the position can advance.
+                        // Advance the position without a push: the fetch returned nothing, or only transaction markers
+                        // and aborted records. This skips no record, because the `join!` above has waited until all
+                        // earlier records were committed in broky.
                         self.position.send_modify(|position| position.next = next);
                     }
                 }
                 Err(start) => {
                     fetched = start;
                     self.position.send_replace(start);
-                    // The offset was out of range. If the topic was recreated, `start` has a new producer id. Save
-                    // `start` before pushing. Otherwise a restart would choose yet another id, and broky could not
-                    // detect duplicates.
+                    // The offset was out of range, so copying continues at `start`. If the topic was recreated, `start`
+                    // has a new random producer id. Save it before pushing any record. Otherwise a restart would push
+                    // the same records under yet another id, and broky would store them twice.
                     pusher.save_until_stored(start).await;
                 }
             }
@@ -153,9 +155,11 @@ impl<'a> Pusher<'a> {
             first += stored as u64;
             let Some(Err(error)) = outcomes.into_iter().nth(stored) else { continue };
             let is_old = matches!(error, PushError::Rejected { code: ErrorCode::OutOfSequence, .. });
-            // After each error, raise the producer epoch. `OutOfSequence` can mean that an earlier process used a far
-            // higher epoch, because epochs come from the clock, which may have been set back. For that error, double
-            // the step with each failure to catch up quickly.
+            // Each retry needs a higher producer epoch. Usually a step of 1 is enough.
+            //
+            // But `OutOfSequence` can mean that an earlier process used a far higher epoch. The first epoch is the
+            // current time, and the clock may have been set back. So for that error, double the step with each failure
+            // to overtake the old epoch quickly.
             self.epoch = self.epoch.saturating_add(if is_old { 1 << attempts.failures().min(20) } else { 1 });
             if self.must_leave_out(&error) {
                 say!("kafka: {}: the record at offset {first} is left out: {error}", self.partition.place());

@@ -1,9 +1,12 @@
-//! Stores how far each partition of a Kafka topic has been copied into broky. This *position* is a retained value.
+//! Stores how far each partition of a Kafka topic has been copied into broky. This *position* is stored as a retained
+//! value: broky keeps the latest message of its key.
 //!
 //! A position has the Kafka offset of the next record, and the producer id for pushing the records. broky deduplicates
 //! by producer id and sequence, and the sequence comes from the record's offset. So a restart at an old position stores
-//! no duplicates. When copying starts anew, for example in a recreated topic, the position gets a new producer id.
-//! Otherwise broky would drop the new records as duplicates.
+//! no duplicates.
+//!
+//! In a recreated topic, offsets and thus sequences start again. The position then gets a new producer id, or broky
+//! would drop the new records as duplicates.
 //!
 //! The position has the same `key_partition` as the records, so both are in one vbucket. When all replicas of this
 //! vbucket are lost, the position is lost together with the records.
@@ -61,8 +64,8 @@ impl Position {
 #[derive(PartialEq, Eq, Default, Debug)]
 pub(crate) struct Stored {
     pub(crate) positions: BTreeMap<i32, Position>,
-    /// Whether the copying of this topic has begun ([`STARTED`]). All partitions of that time got a position. So a
-    /// partition that is missing from `positions` counts as added later.
+    /// Whether the copying of this topic has begun ([`STARTED`]). Each partition that existed at the beginning got a
+    /// position. So if this is true, a partition without a position counts as created later.
     pub(crate) is_started: bool,
 }
 

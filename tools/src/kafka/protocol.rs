@@ -203,8 +203,8 @@ impl Reader {
         api: Api,
         request: &(impl Encodable + HeaderVersion),
     ) -> Result<A, KafkaError> {
-        // Put the connection back only after a complete answer. A cancelled call thus drops the connection, and the
-        // next call cannot read the rest of an old answer.
+        // Take the connection out of `self`, and put it back only after a complete answer. So a cancelled call closes
+        // the connection. Otherwise the next call would read the rest of the old answer.
         let mut connection = match self.connection.take() {
             Some(connection) => connection,
             None => self.kafka.leader(self.partition).await?,

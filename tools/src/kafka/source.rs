@@ -1,10 +1,11 @@
 //! Copies a topic: finds its partitions, and copies each of them in its own task.
 //!
-//! A *source* is a process that copies a topic. An exclusive consumer group in broky serves as the topic's lock: only
-//! the source that is its member copies. When that source leaves, a waiting source takes over.
+//! Several processes, called *sources*, can be started for one topic. Only the source with the topic's lock copies. The
+//! lock is an exclusive consumer group in broky, which admits one member at a time. When that member leaves, a waiting
+//! source takes over.
 //!
-//! For a moment, two sources can copy at the same time. Both use the same producer id and sequences, so broky drops the
-//! duplicates.
+//! A source can notice late that it has lost the lock, so two sources may copy for a moment. Both use the same producer
+//! id and sequences, so broky drops the duplicates.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -30,7 +31,8 @@ const LOOK_FOR_TOPIC_EVERY: Duration = Duration::from_millis(500);
 const TAKE_OVER_EVERY: Duration = Duration::from_millis(500);
 /// How long the command waits at its end for broky to store the last positions.
 const SAVE_WITHIN: Duration = Duration::from_secs(2);
-/// The topic's lock is an exclusive consumer group, which subscribes to this key. No program pushes to the key.
+/// A placeholder key, to which no program pushes. The consumer group that serves as the topic's lock needs no messages,
+/// but must subscribe to some key.
 const NO_KEY: &str = "!system/kafka-lock";
 
 /// Copies one Kafka topic into broky, with one task per partition.
@@ -45,8 +47,8 @@ pub(crate) struct Source {
     /// How far this process has copied each partition. If broky loses the stored positions, copying continues from the
     /// positions in this map.
     positions: BTreeMap<i32, watch::Receiver<Position>>,
-    /// Whether this process holds the topic's lock and is copying. While this is false, another process may copy
-    /// further, so `finish` must not save `positions`.
+    /// Whether this process holds the topic's lock and is copying. Only then may `finish` save `positions`. Otherwise
+    /// it could overwrite the newer positions of another process.
     is_active: bool,
 }
 
@@ -198,8 +200,9 @@ impl Source {
         let known = self.positions.get(&number).map(|position| *position.borrow());
         let in_broky = stored.positions.get(&number).copied();
         let position = match (known, in_broky) {
-            // `known` is the position in this process's memory, and `stored` is the one saved in broky. With the same
-            // producer id, take the later one: another process may have copied further in the meantime.
+            // `known` is the position in this process's memory, and `stored` is the one saved in broky. Either can be
+            // ahead: saving lags behind copying, but another process may have copied further. If both have the same
+            // producer id, take the later one. Otherwise take `stored`.
             (Some(known), Some(stored)) if known.producer == stored.producer && known.next > stored.next => known,
             (_, Some(stored)) => stored,
             (Some(known), None) => known,

@@ -1,15 +1,17 @@
-//! Tracks published messages until they *come back*: until the gateway's own subscription receives them from the
-//! cluster.
+//! Tracks published messages until they *come back* from the cluster.
 //!
-//! **Limit.** Clients can publish faster than the gateway receives the messages back. Then the waiting messages would
-//! fill the memory of the nodes, and in the end the nodes would evict messages that no subscriber has received. So
-//! publishers wait while too many bytes have not come back. The gateway updates this amount from samples, the *marked*
-//! messages. When a marked message comes back, all earlier bytes leave the backlog.
+//! The gateway, the server for lbroker clients, pushes each published message to the cluster. It receives the message
+//! back through its own subscription, and only then passes it to its subscribers. The *backlog* consists of the
+//! messages between the push and their return. The gateway tracks it for two purposes:
 //!
-//! **Order.** A client can publish a message and then end its subscription. It still gets the message, because the
-//! gateway first waits until the message has come back.
+//! **Limit.** Publishers wait while the backlog is too large. Otherwise it could fill the memory of the nodes, which
+//! would then evict messages that no subscriber has received. To measure the backlog cheaply, the gateway watches only
+//! some *marked* messages. When one of them comes back, all bytes up to that message leave the backlog.
 //!
-//! Slow subscribers do not matter here: their messages have left the cluster, and wait in [`super::queue`].
+//! **Order.** A client that publishes a message and then unsubscribes must still get that message. So the gateway
+//! delays the unsubscribing until the message has come back.
+//!
+//! Slow subscribers do not enlarge the backlog: their messages have already come back, and wait in [`super::queue`].
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -33,8 +35,8 @@ const LOST_AFTER: Duration = Duration::from_secs(1);
 /// back from the cluster.
 pub(super) enum Published {
     Message(Ticket),
-    /// A marked message, by its serial number. [`Backlog::settle`] needs the ticket of such a message, so other tasks
-    /// wait for this number instead.
+    /// The serial number of a marked message. This variant cannot hold the message's ticket, because
+    /// [`Backlog::settle`] consumes it. Other tasks wait until `settled` reaches this number.
     Mark(u64),
 }
 
@@ -104,8 +106,8 @@ impl Backlog {
         }
     }
 
-    /// Records that the gateway has received the messages up to the offset `last`, and wakes the tasks that wait for
-    /// them.
+    /// Records that the gateway has received the messages up to and including the offset `last`. Wakes the tasks that
+    /// wait for them.
     pub(super) fn handle_delivery(&self, last: Offset) {
         self.delivered.set(Offset(last.0 + 1));
         self.progress.notify_waiters();

@@ -171,7 +171,8 @@ mod tests {
 
     use super::*;
 
-    /// Requirement LB-24 of lbroker.
+    /// Requirement LB-24 of lbroker: the client library can publish, subscribe, unsubscribe, receive and reconnect.
+    /// `recv` reports the end of the connection.
     #[tokio::test]
     async fn client_sends_receives_and_reconnects() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -118,8 +118,9 @@ async fn read(connection: &Connection, stream: &TcpStream) -> Result<(), End> {
     }
 }
 
-/// Waits until this client's last published message has come back from the cluster. This keeps the order of commands: a
-/// later `Subscribe` or `Unsubscribe` must not change whether the client receives that message.
+/// Waits until the gateway has received this client's last published message back from the cluster. Only then does the
+/// gateway choose the message's receivers. Without the wait, a later `Subscribe` or `Unsubscribe` could overtake the
+/// message, and change whether this client receives it.
 async fn wait_for(gateway: &Gateway, last: &mut Option<Published>) {
     if let Some(last) = last.take() {
         gateway.backlog.wait_for(last).await;

@@ -1,11 +1,12 @@
-//! The gateway between the clients and a cluster.
+//! The gateway between clients of the lbroker protocol and a broky cluster.
 //!
-//! All messages go through the cluster, also those for subscribers of the same gateway. So subscribers of every gateway
-//! get the messages of all publishers, once and in the same order.
+//! The gateway pushes each published message to the cluster, and receives all messages through one subscription. It
+//! does so even if publisher and subscriber use the same gateway. So subscribers of every gateway get the messages of
+//! all publishers, once and in the same order.
 //!
-//! Messages have the `key_partition` [`KEY_PARTITION`]. It puts all topics into one vbucket, which keeps the order of
-//! messages across topics. It also separates the gateway's messages from other messages of the cluster, which need not
-//! be msgpack.
+//! All these messages have the `key_partition` [`KEY_PARTITION`]. That puts all topics into one vbucket, which keeps
+//! the order of messages across topics. The gateway subscribes only to this `key_partition`, because other messages in
+//! the cluster need not be msgpack.
 //!
 //! Everything runs on one thread, so the shared state needs no locks.
 

@@ -1,14 +1,17 @@
-//! Passes messages from the cluster to the connections.
+//! The hub passes messages from the cluster to the client connections.
 //!
-//! Connections with the same patterns share an *interest*. A *chunk* is a buffer of encoded messages. The hub handles
-//! each delivery of the cluster without interruption. [`Hub::deliver`] appends each message to the open chunk of every
-//! interest that matches its topic. [`Hub::flush`] then gives each chunk to the connections of the interest, as a
-//! reference to the same bytes. So a message is encoded once, and a connection is woken once for a delivery.
+//! Connections with the same patterns form a group, called an *interest*. The hub handles each batch of messages from
+//! the cluster in two steps:
 //!
-//! The hub caches the matching interests of each topic, because most topics have many messages.
+//! 1. [`Hub::deliver`] appends each message to the buffer of every interest that matches the message's topic.
+//! 2. [`Hub::flush`] queues each buffer, now called a *chunk*, for all connections of its interest. They share the
+//!    bytes.
 //!
-//! **Invariant:** open chunks are empty while subscriptions change. So a connection gets all messages of its old
-//! interest before the first message of its new one.
+//! So a message is encoded once per interest, and a connection is woken once per batch. The hub also caches the
+//! matching interests of each topic, because most topics have many messages.
+//!
+//! **Invariant:** subscriptions never change between the two steps. Otherwise a connection that moves to another
+//! interest would miss the messages in the buffer of its old interest.
 
 use std::collections::{HashMap, VecDeque};
 use std::net::SocketAddr;
@@ -298,7 +301,7 @@ mod tests {
         }
     }
 
-    /// Requirement LB-01 of lbroker.
+    /// Requirement LB-01 of lbroker: a subscriber receives exactly the bytes that the original lbroker sends.
     #[test]
     fn subscriber_gets_the_bytes_of_the_original() {
         let mut hub = Hub::new(BUFFER, None);
@@ -308,7 +311,8 @@ mod tests {
         assert_eq!(received(&mut hub, connection), (b"\x92\xa1t\xc3".to_vec(), 1));
     }
 
-    /// Requirement LB-10 of lbroker.
+    /// Requirement LB-10 of lbroker: a client that subscribes before a topic exists gets the topic's first message
+    /// exactly once. Later changes of subscriptions must also take effect, although the hub has cached the topic.
     #[test]
     fn subscription_takes_effect_for_a_known_topic() {
         let mut hub = Hub::new(BUFFER, None);
@@ -325,7 +329,8 @@ mod tests {
         assert_eq!(received(&mut hub, late).0, b"\x92\xa1a\x02\x92\xa1a\x03");
     }
 
-    /// Requirement LB-22 of lbroker.
+    /// Requirement LB-22 of lbroker: with `--retain`, a new subscriber first gets the last message of each matching
+    /// topic. No live message is lost or repeated.
     #[test]
     fn new_subscriber_gets_retained_messages_once_and_then_live_ones() {
         let mut hub = Hub::new(BUFFER, Some(BUFFER));
@@ -339,7 +344,8 @@ mod tests {
         assert_eq!(received(&mut hub, connection), (b"\x92\xa1a\x03\x92\xa1b\x02\x92\xa1a\x04".to_vec(), 3));
     }
 
-    /// Requirement LB-19 of lbroker.
+    /// Requirement LB-19 of lbroker: a slow subscriber does not affect others. It misses its oldest messages, and the
+    /// metrics count them.
     #[test]
     fn slow_connection_misses_the_oldest_messages_and_others_none() {
         let mut hub = Hub::new(4 * CHUNK_BYTES, None);
@@ -366,7 +372,8 @@ mod tests {
         assert_eq!(report.slowest.map(|(_, missed)| missed), Some(report.counters.missed));
     }
 
-    /// Requirement LB-19 of lbroker. Connections with the same interest share the memory.
+    /// Requirement LB-19 of lbroker: the memory for queued messages is bounded. Connections with the same patterns
+    /// share their messages, so this burst counts once towards the limit, not 200 times.
     #[test]
     fn burst_for_many_connections_costs_no_message() {
         let mut hub = Hub::new(BUFFER, None);
@@ -392,7 +399,8 @@ mod tests {
         assert_eq!(received(&mut hub, connection).0, b"\x92\xa1a\x01");
     }
 
-    /// Requirement LB-15 of lbroker.
+    /// Requirement LB-15 of lbroker: the gateway publishes its metrics under `!system/metrics/`, and resets the
+    /// counters after each interval.
     #[test]
     fn metrics_reach_their_subscribers_and_start_again() {
         let mut hub = Hub::new(BUFFER, None);

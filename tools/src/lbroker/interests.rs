@@ -130,7 +130,8 @@ impl Interests {
     /// interest for its new set of patterns.
     fn change(&mut self, connection: ConnectionId) {
         let Some(Subscriber { interest: old, counts }) = self.subscribers.remove(&connection) else { return };
-        // Join the new interest first. Otherwise leaving the old interest could delete patterns that the new one needs.
+        // Join the new interest before leaving the old one. `leave` deletes patterns that belong to no interest any
+        // more, and this connection may still need some of them.
         if !counts.is_empty() {
             let patterns: Vec<_> = counts.keys().copied().collect();
             let interest = Some(self.join(connection, &patterns));
@@ -202,7 +203,7 @@ mod tests {
         patterns.is_empty() && interests.is_empty() && by_patterns.is_empty() && subscribers.is_empty()
     }
 
-    /// Requirement LB-08 of lbroker.
+    /// Requirement LB-08 of lbroker: a connection gets one copy of a message, however many of its patterns match.
     #[test]
     fn message_reaches_each_connection_once() {
         let mut interests = Interests::default();
@@ -215,7 +216,8 @@ mod tests {
         assert_eq!(receivers(&interests, "!system/x"), [1]);
     }
 
-    /// Requirement LB-09 of lbroker.
+    /// Requirement LB-09 of lbroker: subscribing twice needs unsubscribing twice. Unsubscribing an unknown pattern has
+    /// no effect, and patterns with a common prefix are independent.
     #[test]
     fn two_subscriptions_need_two_unsubscriptions() {
         let mut interests = Interests::default();
@@ -237,7 +239,7 @@ mod tests {
         assert!(is_empty(&interests));
     }
 
-    /// Requirement LB-21 of lbroker.
+    /// Requirement LB-21 of lbroker: disconnected clients leave no state behind.
     #[test]
     fn connections_leave_nothing_behind() {
         let mut interests = Interests::default();

@@ -1,11 +1,15 @@
-//! `lbroker`: a gateway for the msgpack protocol of a small broker with this name.
+//! `broky lbroker`: lets clients of lbroker, a small message broker, use a broky cluster. Its server is called the
+//! *gateway*.
 //!
-//! The protocol is plain TCP. Each side sends msgpack values one after the other: clients send commands, and get arrays
-//! of a topic and a value. There are no replies and no errors.
+//! The protocol is plain TCP. Each side sends msgpack values one after the other: clients send commands, and receive
+//! messages as `[topic, value]`. There are no replies and no errors.
 //!
-//! A command passes these modules: [`connection`] reads bytes, and [`command`] finds the commands in them. [`gateway`]
-//! sends a published message to the cluster, and receives the messages of all gateways. [`hub`] matches them with the
-//! subscriptions ([`interests`], [`pattern`]) and puts them into the [`queue`] of each subscribed connection.
+//! A published message passes these modules:
+//!
+//! 1. [`connection`] reads bytes, and [`command`] finds the commands in them.
+//! 2. [`gateway`] pushes the message to the cluster. Every gateway, including this one, receives it from there.
+//! 3. [`hub`] matches the message with the subscriptions ([`interests`], [`pattern`]), and puts it into the [`queue`]
+//!    of each subscribed connection.
 
 mod backlog;
 mod client;

@@ -12,8 +12,8 @@ use rmp::{Marker, encode};
 
 use super::fault::Fault;
 
-/// Maximum nesting depth of arrays and maps. Common msgpack libraries reject 1,024 levels, and the message to a
-/// subscriber wraps the value in one more level.
+/// Maximum nesting depth of arrays and maps in a value. Subscribers must be able to decode the value, and common
+/// msgpack libraries reject 1,024 levels. The limit leaves room for the `[topic, value]` array around the value.
 const DEPTH_MAX: usize = 1_000;
 
 /// Why no value was read.
@@ -61,8 +61,10 @@ impl Token<'_> {
         }
     }
 
-    /// Appends the shortest encoding. `raw` is the encoding in the input. A text that is not UTF-8 becomes binary data,
-    /// as in the original lbroker, because the libraries of many subscribers reject such a text.
+    /// Appends the shortest encoding of this token to `out`. `raw` is its encoding in the input.
+    ///
+    /// A string that is not valid UTF-8 becomes binary data, as in the original lbroker. The msgpack libraries of many
+    /// subscribers would reject it as a string.
     fn write(self, raw: &[u8], out: &mut Vec<u8>) {
         let start = out.len();
         // The conversion cannot fail, because msgpack's length fields have at most 32 bits.
@@ -179,7 +181,9 @@ impl<'a> Cursor<'a> {
             let before = self.rest;
             let token = self.token()?;
             let (raw, _) = before.split_at(before.len() - self.rest.len());
-            // Always rewrite a non-negative number that has a signed encoding. Its unsigned encoding is never longer.
+            // A non-negative number must get an unsigned encoding, as in the original lbroker. `is_shortest` alone
+            // would miss some cases, because it only compares lengths: 65536 takes five bytes as `int32` and as
+            // `uint32`.
             let is_signed = matches!((raw, token), ([0xd0..=0xd3, ..], Token::Unsigned(_)));
             if rewritten.is_some() || is_signed || !token.is_shortest(raw.len()) {
                 let (same, _) = all.split_at(all.len() - before.len());

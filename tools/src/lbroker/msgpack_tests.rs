@@ -35,7 +35,8 @@ fn values() -> impl Strategy<Value = Value> {
 }
 
 proptest! {
-    /// Requirement LB-04 of lbroker. `rmpv` writes the shortest encoding, so the bytes must not change.
+    /// Requirement LB-04 of lbroker: values of every msgpack type reach subscribers unchanged. `rmpv` already writes
+    /// the shortest encoding, so even the bytes must stay the same.
     #[test]
     fn values_of_every_type_keep_their_bytes(value in values()) {
         let mut bytes = Vec::new();
@@ -54,7 +55,7 @@ proptest! {
         let expected = rmpv::decode::read_value(&mut rest).ok();
         let mut cursor = Cursor::new(&bytes);
         let value = cursor.value();
-        // `rmpv` reads the reserved byte 0xc1 as nil.
+        // Skip input with the reserved byte 0xc1. `Cursor` rejects it on purpose, but `rmpv` reads it as nil.
         prop_assume!(value != Err(Fault::ReservedByte.into()));
         let value = value.ok();
         prop_assert_eq!(value.is_some(), expected.is_some());
@@ -69,8 +70,8 @@ proptest! {
     }
 }
 
-/// Requirement LB-04 of lbroker. The original lbroker sends integers in the shortest form, and keeps the size of
-/// floats.
+/// Requirement LB-04 of lbroker: re-encoding preserves values. As in the original lbroker, integers and lengths get
+/// their shortest form, and a float32 stays a float32.
 #[test]
 fn encodings_become_the_shortest_and_floats_keep_their_size() {
     let cases: [(&[u8], &[u8]); 14] = [
@@ -94,7 +95,8 @@ fn encodings_become_the_shortest_and_floats_keep_their_size() {
     }
 }
 
-/// Requirement LB-05 of lbroker.
+/// Requirement LB-05 of lbroker: malformed input must not affect other clients. So deep nesting must not overflow the
+/// stack, and a huge length field must not allocate memory.
 #[test]
 fn depth_is_limited_and_huge_lengths_are_incomplete() {
     let nested = |depth: usize| [vec![0x91; depth], vec![0xc0]].concat();

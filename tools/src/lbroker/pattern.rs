@@ -19,10 +19,14 @@ pub(super) fn matches(pattern: &str, topic: &str) -> bool {
     (is_system(pattern) || !is_system(topic)) && matches_text(pattern, topic)
 }
 
-/// Whether the pattern matches the whole topic, without special treatment of `!system` topics.
+/// Whether the pattern matches the whole topic, without special treatment of `!system` topics. Takes O(pattern length ×
+/// topic length) time.
 ///
-/// Takes O(pattern length × topic length) time, because it backtracks only to the latest `*`. That suffices: the latest
-/// `*` can take any extra characters in place of an earlier `*`.
+/// Each `*` first takes one character. After a mismatch, the latest `*` takes one more, and matching resumes after it.
+///
+/// An earlier `*` never needs to grow, because the latest one can take the extra characters instead. For example,
+/// `*a*b` matches `xayazb` with the stars as `xay` and `z`. But it also matches with `x` and `yaz`, which this function
+/// finds.
 fn matches_text(mut pattern: &str, mut topic: &str) -> bool {
     // Where to backtrack: the pattern after the latest `*`, and the topic after the characters that this `*` matched.
     let mut last_star: Option<(&str, &str)> = None;
@@ -148,7 +152,10 @@ mod tests {
         is_found
     }
 
-    /// Requirements LB-07 and LB-30 of lbroker.
+    /// Requirement LB-07 of lbroker: a pattern must match the whole topic, case-sensitively. `?` matches one Unicode
+    /// character, and `*` one or more.
+    ///
+    /// Requirement LB-30: only the empty pattern matches the empty topic.
     #[test]
     fn patterns_match_as_in_the_original() {
         let cases = [
@@ -192,7 +199,8 @@ mod tests {
         }
     }
 
-    /// Requirement LB-14 of lbroker.
+    /// Requirement LB-14 of lbroker: a topic that starts with `!system` matches only patterns that start with
+    /// `!system`.
     #[test]
     fn system_topics_match_only_system_patterns() {
         let topic = "!system/metrics/commands";
@@ -206,7 +214,7 @@ mod tests {
         assert!(is_match("!*", "!syste") && is_match("*", "system"));
     }
 
-    /// Requirement LB-09 of lbroker.
+    /// Requirement LB-09 of lbroker: removing a pattern does not affect other patterns with the same prefix.
     #[test]
     fn patterns_with_a_common_prefix_are_independent() {
         let mut set = PatternSet::default();

@@ -32,7 +32,8 @@ pub(super) async fn run(args: &ServerArgs, log: Option<LogFormat>) -> anyhow::Re
     let mut signals = Signals::of_command()?;
     raise_file_limit();
     let address = SocketAddr::new(args.listen, args.port);
-    // Clients can connect from now on, and their commands wait until the cluster is reached.
+    // Listen before connecting to the cluster, so that early clients are not refused. Their connections wait in the
+    // kernel until the gateway is ready.
     let listener = TcpListener::bind(address).await;
     let listener = listener.with_context(|| format!("cannot listen at {address}")).or_exit(CONFIG)?;
 

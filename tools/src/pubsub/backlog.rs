@@ -108,7 +108,10 @@ mod tests {
         backlog.add(line, b"\n");
     }
 
-    /// Requirements BAF-07, BAF-08 of pubmsg/submsg.
+    /// Requirement BAF-07 of pubmsg/submsg: a reader that is exactly `--buffer-size` bytes behind loses nothing. One
+    /// byte more causes a reported loss.
+    ///
+    /// Requirement BAF-08: the loss lasts until the reader reads again. It then continues with new lines.
     #[test]
     fn reader_exactly_the_buffer_size_behind_loses_nothing_and_one_byte_more_is_an_overrun() {
         let mut backlog = Backlog::new(Some(12));

@@ -100,8 +100,8 @@ fn in_use(reason: &str) -> anyhow::Error {
     fail(FAILED, words)
 }
 
-/// The name of the group that locks a key. Names of groups have only ASCII letters, digits, `.`, `-` and `_`, so every
-/// other byte becomes `_` and two hex digits.
+/// The name of the consumer group that locks a key. Group names allow only ASCII letters, digits, `.`, `-` and `_`. So
+/// every other byte becomes `_` and two hex digits, and `_` itself is doubled. For example, `a/b` gives `pubmsg.a_2fb`.
 fn group_name(key: &str) -> String {
     let mut name = "pubmsg.".to_owned();
     for byte in key.bytes() {

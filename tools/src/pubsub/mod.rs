@@ -1,7 +1,9 @@
-//! `pubmsg` and `submsg`: lines of text by topic, as with the `/dev/baf` devices that they replace.
+//! `pubmsg` and `submsg`: publish and receive lines of text by topic. They replace programs with the same names that
+//! use the devices in `/dev/baf`.
 //!
-//! A topic is a key: the topic `news` has the key `baf.news` ([`topics`]). So every other client can read and write it
-//! too. `pubmsg` locks its topic, so that each topic has one publisher in the whole cluster ([`lock`]).
+//! Each line is a broky message, and the topic determines its key: the topic `news` has the key `baf.news`
+//! ([`topics`]). So other broky clients can read and write a topic too. `pubmsg` locks its topic, so that each topic
+//! has one publisher in the whole cluster ([`lock`]).
 //!
 //! `submsg` writes whole lines, and a slow reader delays no other process. When lines are lost, `submsg` reports their
 //! number on stderr and continues ([`backlog`], [`notices`]).

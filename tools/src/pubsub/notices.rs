@@ -11,11 +11,12 @@ const OUTAGE_MIN: Duration = Duration::from_secs(1);
 /// Losses since the last report, and the state of the connection.
 #[derive(Default)]
 pub(crate) struct Notices {
-    /// Upper bound for the number of lines that the nodes evicted before `submsg` read them.
+    /// The number of messages that the nodes evicted before `submsg` read them. Some may belong to other topics, so at
+    /// most this many lines were lost.
     evicted_lines: u64,
     /// Whether lines were lost because all nodes that held them died.
     are_nodes_lost: bool,
-    /// Whether a new cluster has replaced the old one.
+    /// Whether the whole cluster has restarted, and has lost its messages.
     is_cluster_lost: bool,
     /// Lines that were dropped because of `--buffer-size`.
     dropped_lines: u64,

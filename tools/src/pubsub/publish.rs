@@ -25,8 +25,10 @@ use super::topics::Topics;
 const READ_BYTES: usize = 256 << 10;
 /// Number of chunks of stdin to read ahead.
 const READ_AHEAD: usize = 4;
-/// Maximum size of a message with `--raw`. It equals the default capacity of a pipe, so one read empties the pipe. A
-/// write that fits in the pipe therefore stays in one message.
+/// Maximum size of a message with `--raw`, which publishes each read from stdin as one message.
+///
+/// It equals the default capacity of a pipe, so one read can take the pipe's whole content. A smaller read could split
+/// the bytes of one write across two messages.
 const RAW_BYTES: usize = 64 << 10;
 /// Bytes to reserve for the encoding of a message, in addition to its key and its line.
 const OVERHEAD_BYTES: usize = 64;
@@ -123,7 +125,8 @@ async fn copy_stdin(args: &PubmsgArgs, client: &Client, key: &str, lock: &mut Op
 
 async fn options(args: &PubmsgArgs, client: &Client) -> ProducerOptions {
     let defaults = ProducerOptions { delivery_timeout: args.timeout, ..ProducerOptions::default() };
-    // Nodes of older versions do not report their maximum message size.
+    // Use the cluster's maximum message size. Fall back to the default if the request fails, or if an older node does
+    // not report the size.
     let told = client.topology().await.ok().and_then(|topology| topology.message_bytes_max());
     ProducerOptions { message_bytes_max: told.unwrap_or(defaults.message_bytes_max), ..defaults }
 }

@@ -41,7 +41,8 @@ pub(crate) async fn subscribe(args: &SubmsgArgs) -> anyhow::Result<()> {
         Ok((client, subscription))
     });
     let (_client, subscription) = subscribed.await?;
-    // Install the handlers first, because a script can send a signal as soon as it has read the line below.
+    // Install the signal handlers before printing "subscribed". A script may send a signal as soon as it reads that
+    // line, and without a handler the signal would kill the process.
     let mut signals = Signals::of_command()?;
     say!("broky: subscribed to {}", show(&selection));
     let mut session = Session::new(args, selection, subscription)?;
@@ -77,8 +78,9 @@ struct Session {
     look: Interval,
     /// When the subscription became active, in nanoseconds since the Unix epoch.
     active_since: i64,
-    /// Whether a new cluster has replaced the one that this command first reached. The subscription then restarts at
-    /// the new cluster's oldest message. So `submsg` must skip messages from before `active_since`.
+    /// Whether the subscription has switched to a new cluster, for example after all nodes restarted. It then continues
+    /// at that cluster's oldest message. `submsg` shows only lines published after its own start, so it must skip
+    /// messages from before `active_since`.
     is_new_cluster: bool,
 }
 

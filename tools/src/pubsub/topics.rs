@@ -104,7 +104,9 @@ mod tests {
         texts.iter().map(|text| (*text).to_owned()).collect()
     }
 
-    /// Requirements BAF-10, BAF-12 of pubmsg/submsg.
+    /// Requirement BAF-10 of pubmsg/submsg: `submsg` reads all topics, or only those listed as `a,b` or `a b`.
+    ///
+    /// Requirement BAF-12: with `--exclude`, it reads all topics except the listed ones.
     #[test]
     fn lists_have_commas_or_blanks_and_empty_names_are_skipped() {
         let topics = Topics::new("baf.", None);
@@ -117,7 +119,11 @@ mod tests {
         assert_eq!(select(&topics, &["a*"], false), Some((owned(&["baf.a\\*"]), Vec::new())));
     }
 
-    /// Requirements BAF-11, BAF-12, BAF-14 of pubmsg/submsg.
+    /// Requirements of pubmsg/submsg:
+    ///
+    /// - BAF-11: `submsg` ignores unknown topic names, and fails if no name is valid.
+    /// - BAF-12: `--exclude` selects all topics except the listed ones.
+    /// - BAF-14: a static list can declare the topics. The topic `baf-test` always exists.
     #[test]
     fn static_list_limits_the_topics_and_has_a_test_topic() {
         let topics = Topics::new("baf.", Some("# ours\n\n news \nweather\n"));

@@ -15,7 +15,8 @@ const ANSWER_BYTES_MAX: usize = 64 << 10;
 /// not search messages for headers.
 const CONNECT: &[u8] = b"CONNECT {\"verbose\":false,\"pedantic\":false,\"tls_required\":false,\"headers\":false,\
     \"lang\":\"rust\",\"name\":\"broky bench\",\"version\":\"1\",\"protocol\":1,\"echo\":true}\r\n";
-/// Reply subject for the answer to a request. Each request has its own connection, so one subject is enough.
+/// Reply subject for API requests. All requests share it, so two requests at the same time could receive each other's
+/// answers.
 const INBOX: &str = "_INBOX.bench";
 
 /// The server's greeting to a new connection.

@@ -98,8 +98,8 @@ impl Parser {
         let (sid, reply_at) = number(bytes, sid_at, b' ')?;
         let reply_len = if self.has_reply { word_len(bytes, reply_at)? } else { 0 };
         let size_at = if self.has_reply { reply_at + reply_len + 1 } else { reply_at };
-        // Skip a second blank before the size. JetStream's acknowledgements have one, because their reply subject is
-        // empty.
+        // Skip a second blank before the size. In JetStream's answers to publishes, the reply subject is empty, so the
+        // blanks before and after it are adjacent.
         let size_at = if bytes.get(size_at) == Some(&b' ') { size_at + 1 } else { size_at };
         let (size, end) = number(bytes, size_at, b'\r')?;
         // `end` is the index after the carriage return. A line feed follows, which also belongs to the header.

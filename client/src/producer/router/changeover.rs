@@ -1,18 +1,17 @@
-//! Moves vbuckets under constant load to another lane (stream to a node) after their leader changed.
+//! Moves busy vbuckets to the lane of their new leader. A lane is a producer's stream to one node.
 //!
-//! Normally a vbucket changes lanes once all its messages are settled ([`super::routes`]). Under constant load, it
-//! always has unsettled messages, and would keep the lane to its old leader. So some time after a map change, the
-//! router begins a *changeover*:
-//! - All lanes close their open batches.
-//! - From then on, the next message of such a vbucket goes to the lane of its new leader.
-//! - The new lane holds back the batch with this message, and all later batches, until the old lane has settled its
-//!   messages of the vbucket.
+//! To keep its order, a vbucket normally changes lanes only when all its messages are settled ([`super::routes`]).
+//! Under constant load that never happens, so the vbucket would stay in the lane to its old leader. Some time after a
+//! map change, the router therefore forces the move. This is a *changeover*:
+//! 1. All lanes close their open batches. Batches up to this point are *old*, and later ones are *new*.
+//! 2. The vbucket's next message goes into a new batch, in the lane to the new leader.
+//! 3. That lane holds back this batch and all later ones, until the vbucket's messages in the former lane are settled.
 //!
-//! **Invariant:** a batch that was opened after the start of a changeover waits only for batches from before the start.
-//! The next changeover begins only once those earlier batches are settled. So no two batches wait for each other.
+//! **Invariant:** lanes cannot deadlock. Only new batches are held back, and they wait only for old batches. The next
+//! changeover begins only after all old batches are settled.
 //!
-//! A changeover begins only while all lanes send normally. Then the batches are usually held back for one round trip of
-//! the slowest lane.
+//! A changeover begins only while every lane is connected and sends normally. So batches are usually held back for just
+//! one round trip of the slowest lane.
 
 use std::time::Duration;
 
@@ -21,17 +20,16 @@ use tokio::time::Instant;
 use super::routes::Pin;
 use super::{Lane, Mark, Router, Slot};
 
-/// Minimum time between a new cluster map and a *changeover* (a forced move of busy vbuckets to the streams of their
-/// new leaders). Also the minimum time between two changeovers. Meanwhile most vbuckets move without a changeover.
+/// The minimum time from a new cluster map to a changeover, and between two changeovers. During this time, most
+/// vbuckets settle all their messages, and so change lanes without a changeover.
 const WAIT: Duration = Duration::from_millis(500);
 
-/// State of the current changeover (a forced move of busy vbuckets to the streams of their new leaders), and the time
-/// of the next one.
+/// Whether a changeover is running, and when the next one may begin.
 #[derive(Default, Debug)]
 pub(super) struct Changeover {
-    /// Number of messages pushed to vbuckets that still had unsettled messages in an outdated lane, such as the lane to
-    /// a former leader. `Router::handle_timeout` resets this count, and begins a changeover only if the count was above
-    /// zero.
+    /// How many pushes since the last check found their vbucket stuck in the wrong lane, such as the lane to a former
+    /// leader. A vbucket is stuck while it has unsettled messages there. `Router::handle_timeout` begins a changeover
+    /// only if this count is above zero, and resets the count.
     strays: u64,
     /// When to check next whether a changeover is needed. `None` before the first cluster map.
     due: Option<Instant>,
@@ -110,8 +108,8 @@ impl Router {
             let (over, waits_for): (Vec<Mark>, Vec<Mark>) =
                 waits_for.into_iter().partition(|wait| self.is_settled(wait));
             for wait in over {
-                // The old lane (stream to a node) may have raised its producer epoch while this lane waited. Nodes
-                // reject lower epochs, so this lane must continue above that epoch.
+                // Make this lane continue with at least the producer epoch of the lane that it waited for. That lane
+                // may have raised its epoch meanwhile, and nodes would reject a lower epoch for the moved vbuckets.
                 let is_live = self.lane(wait.lane).is_live && self.lane(wait.lane).serial == wait.serial;
                 self.go_on_from(is_live.then_some(wait.lane), slot);
             }

@@ -1,18 +1,21 @@
-//! Picks the lane for a message.
+//! Picks the lane for a message. A *lane* is a stream to one node, with a [`Window`] of unsettled messages. The router
+//! does no I/O.
 //!
-//! A *lane* is a stream to one node, with a [`Window`] of unsettled messages. The router does no I/O.
+//! Vbuckets (partitions) with the same leader and the same followers form a *group*, and share one lane. Vbuckets that
+//! are about to change leaders form a group of their own.
 //!
-//! A lane carries one *group* of vbuckets (partitions): those with the same leader and the same followers. Vbuckets
-//! that are about to change leaders form a group of their own. There is one lane per group, because a node answers a
-//! request only when all its messages are settled. With mixed groups, a vbucket that waits for a dead follower would
-//! delay the others. A message in the wrong lane is only slower, because every node forwards messages to their leader.
+//! One lane per node would not be enough, because a node answers a request only when all its messages are settled. A
+//! vbucket that waits for a dead follower would then delay the healthy vbuckets in the same request.
 //!
-//! While there is no map, or only one node, all messages take one lane, and nothing is computed per message.
+//! A message in the wrong lane still arrives, only later: every node forwards messages to their leader. Before the
+//! first cluster map, or with only one node, all messages take one lane without any lookup.
 //!
-//! **Invariant:** all unsettled messages of one vbucket are in one lane ([`routes`]). So they stay in order, because a
-//! window keeps the order of its messages. The exception is a changeover ([`changeover`]): then the new lane sends its
-//! messages of the vbucket only after the old lane has settled its own. A lane that takes over a vbucket continues in a
-//! higher producer epoch than the old lane.
+//! **Invariant:** all unsettled messages of one vbucket are in one lane ([`routes`]), which keeps them in order. The
+//! exception is the forced move of a busy vbucket ([`changeover`]). The new lane then holds back the vbucket's messages
+//! until the old lane has settled the earlier ones.
+//!
+//! A lane that takes over a vbucket continues in a higher producer epoch than the old lane, because nodes reject lower
+//! epochs.
 
 mod changeover;
 mod routes;
@@ -69,8 +72,8 @@ struct Lane {
     is_live: bool,
     /// Whether the lane's node has left the cluster. The lane then ends once every message in it has an outcome.
     is_leaving: bool,
-    /// The number of this lane's first batch after the start of the latest [`changeover`]. The changeover can move a
-    /// vbucket to another lane only if all its messages are in earlier batches.
+    /// The number of the first batch that this lane opened after the latest [`changeover`] began. The changeover moves
+    /// a vbucket out of this lane only if all its unsettled messages are in batches below this number.
     split_mark: u64,
     /// The lanes that still have unsettled messages of vbuckets that moved to this lane. Each entry names such a lane,
     /// and the position after these messages. This lane holds back its newest batches until these messages are settled,
@@ -94,8 +97,8 @@ pub(crate) struct Router {
     /// lanes.
     settled: FlushSummary,
     lanes_ever: u64,
-    /// An upper bound for the producer epochs that removed lanes have used. A lane that takes over a vbucket from a
-    /// removed lane must use at least this epoch, because nodes reject lower epochs.
+    /// No removed lane has used a producer epoch higher than this one. A lane that takes over a vbucket from a removed
+    /// lane must use at least this epoch, because nodes reject lower epochs.
     past_epoch: ProducerEpoch,
     /// Lanes (streams to nodes) that still need a driver task.
     unattended: Vec<Slot>,
@@ -195,7 +198,8 @@ impl Router {
     fn change_lane(&mut self, pin: Pin, destination: Option<usize>, right: Option<Slot>) -> Slot {
         let pinned = pin.lane.filter(|lane| !self.lane(*lane).window.is_settled(pin.mark));
         let Some(destination) = destination else {
-            // The vbucket has no leader. Use any lane, because any node may be the first to learn of the new leader.
+            // The vbucket has no leader in this producer's map. If it has unsettled messages, keep their lane, to
+            // preserve the order. Otherwise use any lane: every node forwards messages once it knows the new leader.
             return pinned.or_else(|| self.any_lane()).unwrap_or_else(|| self.open_lane(None));
         };
         let Some(former) = pinned else { return right.unwrap_or_else(|| self.open_destination(destination)) };
@@ -243,8 +247,8 @@ impl Router {
         self.adopt(slot);
     }
 
-    /// Assigns vbuckets to a lane that has no target node, such as the lane opened before the first cluster map. The
-    /// connected node may lead a replica set that still needs a lane. That set then gets this lane, which saves opening
+    /// Reuses a lane that has no target node, such as the lane opened before the first cluster map. If the connected
+    /// node leads a group of vbuckets that has no lane yet, this lane becomes that group's lane. That saves opening
     /// another stream.
     fn adopt(&mut self, slot: Slot) {
         let Some(routes) = &mut self.routes else { return };

@@ -1,9 +1,11 @@
 //! A model of a cluster: any node can lead a vbucket, and nodes forward messages to the leaders.
 //!
-//! The leader of a vbucket accepts or rejects messages by the rules of `replication::Dedup`. Rejections are not
-//! replicated, so a new leader does not know them. Therefore the node that serves a producer's stream must keep the
-//! order. After a message was not committed, that node rejects all later messages of the vbucket, until the message is
-//! resent or a higher producer epoch arrives ([`Stream::rows`]).
+//! The leader of a vbucket accepts or rejects messages by the rules of `replication::Dedup`. That alone does not keep
+//! the order, because rejections are not replicated. If a leader rejects message 1, its successor could still accept
+//! message 2.
+//!
+//! So the node that serves a producer's stream also remembers each message that was not committed ([`Stream::rows`]).
+//! It rejects all later messages of that vbucket, until the producer resends the message or raises its epoch.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;

@@ -36,8 +36,8 @@ enum Step {
     /// The producer receives the oldest answer of this lane.
     Answer(usize),
     Retry(usize),
-    /// The stream of this lane breaks. The second field says how many requests the node has handled; their answers are
-    /// lost. The other requests are still on their way.
+    /// The stream of this lane breaks. The node first handles as many pending requests as the second field says, but
+    /// their answers are lost. The other requests stay in transit, and can arrive later (`Step::Stray`).
     Break(usize, usize),
     /// The oldest request in flight on a broken stream arrives late, and the node handles it.
     Stray(usize),

@@ -1,19 +1,19 @@
-//! Maps each vbucket to the lane of its leader, and to the lane that has its unsettled messages. The two lanes differ
-//! after a leader change.
+//! Tracks two things for each vbucket: its leader, and the lane (stream to a node) that holds its unsettled messages.
+//! After a leader change, that lane may still go to the old leader. This module does no I/O.
 //!
-//! This module does no I/O. The cluster map says which node leads a vbucket: the *destination* of its messages. The
-//! *pin* of a vbucket records the lane that its latest messages took. It also records a [mark](super::Window::mark):
-//! the number of the first batch after these messages. The vbucket stays in that lane until all batches before the mark
-//! are settled. In another lane, later messages could overtake earlier ones.
+//! A vbucket with unsettled messages is *pinned* to their lane, because later messages in another lane could overtake
+//! them. The pin stores the lane and a batch number, the [mark](super::Window::mark). For example, if the vbucket's
+//! latest message is in batch 7, the mark is 8. The vbucket may change lanes once all batches below 8 are settled.
 //!
-//! A pin has a mark and not a count of unsettled messages, so that settling a message costs nothing here. In return a
-//! pin lasts until all earlier messages of the lane are settled, also those of other vbuckets. Answers come in order,
-//! so this delays the end of a pin only after a rejection.
+//! A count of unsettled messages would be more exact, but would need an update for each settled message. With a mark, a
+//! vbucket also waits for other vbuckets' messages in these batches. That matters only while such a message is retried,
+//! because batches otherwise settle in order.
 //!
-//! The hard case: a new cluster that replaces the old one may have another number of vbuckets. If it has more, each old
-//! vbucket is split, and each part gets a copy of the pin. If it has fewer, one vbucket may have unsettled messages in
-//! two lanes, with interleaved sequences. Then the producer gives up all unsettled messages: their cluster no longer
-//! exists.
+//! When the cluster is recreated, the number of vbuckets may change:
+//! - With more vbuckets, each old vbucket splits into several, which all inherit its pin.
+//! - With fewer vbuckets, several old ones merge. Their unsettled messages may be in different lanes, and could arrive
+//!   out of sequence. So the producer fails all unsettled messages; the cluster that they were meant for no longer
+//!   exists.
 
 use std::sync::Arc;
 
@@ -99,8 +99,8 @@ impl Routes {
     /// Changes the number of vbuckets. The old and the new number are powers of two.
     fn resize(&mut self, count: VBucketCount) {
         self.pins = VBucketMap::new(count, |vbucket| match count.get() / self.count.get() {
-            // The cluster was replaced by one with fewer vbuckets. No pin is needed, because `Router::handle_map` has
-            // already failed all unsettled messages.
+            // The quotient is 0 when the cluster was recreated with fewer vbuckets. Clear the pin, because
+            // `Router::handle_map` has already failed all unsettled messages.
             0 => Pin { lane: None, mark: 0 },
             factor => *self.pins.at(VBucketId(vbucket.0 / factor)),
         });

@@ -37,8 +37,8 @@ async fn run(arena: &mut Arena) -> Result<(), HarnessError> {
         met.push(arena.outlived(at, killed, &before)?);
     }
     // Check that the kills hit the intended moment: followers hold messages that the leader has not acknowledged to the
-    // producers. The delayed links make this true for nearly every kill. Nine kills in ten suffice, to allow for a busy
-    // machine.
+    // producers. `met` has the number of such messages for each kill. Require them for only nine kills in ten, because
+    // a busy machine can make a kill miss that moment.
     let in_time = met.iter().filter(|messages| **messages > 0).count();
     let what = "kills with messages that followers held and nobody had acknowledged: nine of ten";
     arena.verdict.rule(what, format!("{met:?}"), in_time > 0 && in_time * 10 >= met.len() * 9);

@@ -1,6 +1,6 @@
-//! The folder of a node's control log is damaged while the node is down.
+//! While a node is down, the scenario damages its *control log*: the raft log with the cluster metadata.
 //!
-//! The node must then refuse to start, or join as a new node.
+//! The node must then either refuse to start, or rejoin the cluster and bring all its replicas in sync.
 
 use std::time::Duration;
 

@@ -44,8 +44,8 @@ async fn run(arena: &mut Arena) -> Result<(), HarnessError> {
     let (mut turn, mut returns) = (0, Vec::new());
     while arena.goes_on()? {
         let (raft, nodes) = (arena.raft_leader().await, arena.setup.nodes);
-        // If the killed node led the raft group, the group must first elect a new raft leader. Only then do vbuckets
-        // get new leaders. Every second turn tests this slower case.
+        // Kill the raft leader in every second turn, and another node in the other turns. The first case is slower,
+        // because vbuckets get new leaders only after a new raft leader is elected.
         let at = if turn % 2 == 0 { raft } else { (raft + 1 + arena.below(nodes - 1)) % nodes };
         arena.kill(at)?;
         arena.pass_some(Duration::from_secs(3), Duration::from_millis(3_200)).await;

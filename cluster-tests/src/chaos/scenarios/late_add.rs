@@ -28,9 +28,10 @@ async fn run(arena: &mut Arena) -> Result<(), HarnessError> {
         arena.kill(follower)?;
         arena.pass_some(Duration::from_millis(200), Duration::from_millis(1_500)).await;
         arena.start(follower)?;
-        // The follower catches up, and its leader proposes to add it to the ISR. Block the link from this leader to the
-        // raft leader, so that the proposal waits until the network is repaired. Do not block it earlier: the leader
-        // would have time to reach the raft leader through the third node.
+        // The restarted follower is about to catch up, and `leader` will propose adding it to the ISR. Block the link
+        // from `leader` to the raft leader, so that the proposal is delayed until the network is repaired. Block it
+        // only after the follower has registered. With an earlier cut, `leader` would have time to find a detour
+        // through the third node, and the proposal would arrive without delay.
         until_all_alive(arena).await?;
         arena.cut(leader, raft);
         arena.pass_some(Duration::from_millis(200), Duration::from_millis(500)).await;

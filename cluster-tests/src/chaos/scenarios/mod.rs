@@ -61,7 +61,7 @@ pub const SCENARIOS: &[Scenario] = &[
 
 /// The scenarios that also run on the three containers of `docker-compose.yml`.
 ///
-/// The other scenarios cut single links or damage files, which is impossible with containers. The harness can only cut
-/// off a whole container, and Docker owns the disks.
+/// A scenario in this list must not cut single links or damage files. The harness can only cut off a whole container,
+/// and Docker owns the disks.
 pub const FOR_CONTAINERS: &[Scenario] =
     &[bounce::SCENARIO, pause::SCENARIO, partition::SCENARIO, total::SCENARIO, rolling::SCENARIO];

@@ -38,8 +38,9 @@ async fn run(arena: &mut Arena) -> Result<(), HarnessError> {
             }
         }
         let since = Instant::now();
-        // A vbucket needs two of its three replicas in sync to accept pushes. In both network layouts, any three nodes
-        // include a connected pair. So every vbucket must accept pushes again.
+        // Every vbucket must accept pushes again while the links are still cut. For that, it needs two of its three
+        // replicas in sync. This is always possible: in both network layouts, any three nodes include two that can
+        // reach each other.
         standstills.push(arena.until_served(Duration::from_secs(60)).await?);
         news.push(arena.until_all_know_the_map(Duration::from_secs(30)).await?);
         let time = Duration::from_secs(60).min(arena.setup.conditions.faults_for / 3);

@@ -1,7 +1,7 @@
 //! Two of three nodes die, then the third node dies, and then all three restart.
 //!
-//! The messages are lost, because nodes keep them only in memory. Every subscriber must get a gap notice, which reports
-//! missing messages. Without `--data-dir`, the nodes also lose the control log and form a new cluster.
+//! The messages are lost, because nodes keep them only in memory. Every subscriber must be notified of the loss.
+//! Without `--data-dir`, the nodes also lose the raft log with the cluster metadata, and form a new cluster.
 
 use std::time::Duration;
 

@@ -24,8 +24,11 @@ pub(in crate::chaos) struct Attempt {
     /// Time of the acknowledgement. `None` when the broker did not acknowledge the message.
     pub(in crate::chaos) acked: Option<Instant>,
     /// The position of the message in the log. `None` if the message was not acknowledged, or if the broker returned no
-    /// position. Also `None` if the message was pushed before the current cluster existed, because the position may
-    /// belong to the previous cluster.
+    /// position.
+    ///
+    /// When all nodes die, they may form a new cluster. A message that was pushed before the harness learned the new
+    /// cluster's id could be in either cluster. If its acknowledgement arrives after the deaths, its position is `None`
+    /// too.
     pub(in crate::chaos) position: Option<Position>,
 }
 

@@ -1,7 +1,7 @@
 //! Producers that push unique messages to all vbuckets in turn, at a fixed rate, and record every outcome.
 //!
-//! The rate does not depend on the broker's replies, except when the client's window is full. So when pushes to some
-//! vbuckets are interrupted, the other vbuckets still get messages at the same rate.
+//! A producer does not wait for acknowledgements, unless the client's buffer of unacknowledged messages (its *window*)
+//! is full. So when pushes to some vbuckets are interrupted, the other vbuckets still get messages at the same rate.
 
 mod attempts;
 mod stamp;
@@ -119,7 +119,8 @@ impl Workload {
     pub(super) async fn settle(&self) -> Result<(), HarnessError> {
         self.gate.send_replace(false);
         let deadline = Instant::now() + SETTLE_LIMIT;
-        // A producer may still push some messages, because it checks for the stop only between two pushes.
+        // Give the producers time to stop before counting the messages. A producer checks `gate` only between two
+        // pushes, so it may still add a message.
         tokio::time::sleep(TICK * 2).await;
         loop {
             let mut pending = 0;
@@ -177,8 +178,8 @@ fn partitions(vbuckets: u32) -> Vec<String> {
     let Some(count) = VBucketCount::new(vbuckets) else { return Vec::new() };
     let mut found: Vec<Option<String>> = vec![None; count.len()];
     let mut missing = found.len();
-    // Each name hashes to a random vbucket. Hitting all vbuckets takes about `count * ln(count)` names (the coupon
-    // collector's problem).
+    // Try the names `p0`, `p1` and so on, until every vbucket has a name that hashes to it. This takes about `count *
+    // ln(count)` names (the coupon collector's problem).
     for number in 0_u32.. {
         if missing == 0 {
             break;

@@ -39,7 +39,8 @@ impl<S: FnMut(Process, &Record<'_>) -> Result<(), HistoryError>> World<'_, S> {
         self.decide(|_, at| at % NAMES.len())
     }
 
-    /// Kills all nodes at once. All messages are lost, and every vbucket starts a new lineage (an empty history).
+    /// Kills all nodes at once, and restarts them. All messages are lost, so every vbucket starts a new lineage: an
+    /// empty log at a higher offset.
     pub(super) fn kill_all(&mut self) -> Result<(), HistoryError> {
         for victim in 0..NAMES.len() {
             self.fault("kill-all", victim)?;
@@ -91,6 +92,9 @@ impl<S: FnMut(Process, &Record<'_>) -> Result<(), HistoryError>> World<'_, S> {
     }
 
     /// Writes a control log entry with the ISR and the leader of every vbucket.
+    ///
+    /// For each vbucket, `leader` gets an ISR with all nodes, and the vbucket's number. It may remove nodes from the
+    /// ISR, and returns the index of the leading node.
     fn decide(&mut self, leader: impl Fn(&mut Vec<usize>, usize) -> usize) -> Result<(), HistoryError> {
         self.nodes.index += 1;
         let index = self.nodes.index;

@@ -86,8 +86,7 @@ impl Stored {
         u32::try_from(mixed).unwrap_or_default()
     }
 
-    /// A different number for each message. The number replaces the hash of the payload, because the model has no
-    /// payloads.
+    /// A stand-in for the hash of the payload, because the model has no payloads. It differs for each message.
     fn hash64(&self) -> Hash64 {
         let mut mixed = self.producer.0 << 40 ^ self.sequence.0;
         for _ in 0..2 {

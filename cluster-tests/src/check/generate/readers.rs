@@ -129,7 +129,8 @@ impl<S: FnMut(Process, &Record<'_>) -> Result<(), HistoryError>> World<'_, S> {
         let of_vbucket = self.logs.iter().zip(&reader.next).zip(0..);
         let cursor = |((log, next), vbucket): ((&super::Log, &Offset), u16)| Cursor {
             vbucket: VBucketId(vbucket),
-            // `log.base` is the first offset of the current lineage. A lower offset belongs to a lost lineage.
+            // An offset below `log.base` points into a log that was lost when all nodes died. Such a cursor names the
+            // previous lineage.
             lineage: if *next < log.base { Lineage(log.lineage.0.saturating_sub(1)) } else { log.lineage },
             epoch: log.epoch,
             offset: *next,
@@ -182,7 +183,8 @@ impl<S: FnMut(Process, &Record<'_>) -> Result<(), HistoryError>> World<'_, S> {
         self.gap(reader, at, to, GapReason::Slow)
     }
 
-    /// Sends a reader a gap notice for all unread messages of lost lineages.
+    /// Sends a gap notice if the reader is still in a log that was lost when all nodes died. The gap ends where the new
+    /// log of vbucket number `at` starts.
     fn tell_loss(&mut self, reader: &mut Reader, at: usize) -> Result<(), HistoryError> {
         let Some(lineage) = self.logs.get(at).map(|log| log.lineage) else { return Ok(()) };
         self.gap(reader, at, lineage_base(lineage), GapReason::Lost)

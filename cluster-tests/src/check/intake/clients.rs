@@ -1,5 +1,5 @@
-//! Reads the history records of clients, and sorts them into the checker's partitions (see `spool`). Records of pushes
-//! are partitioned by message. Records of readers are partitioned by vbucket and reader.
+//! Reads the history records of clients, and divides them into subsets that the checker later loads one at a time (see
+//! `spool`). Records of pushes are divided by message. Records of readers are divided by vbucket and reader.
 
 use std::hash::Hasher as _;
 
@@ -124,8 +124,8 @@ impl Intake {
         self.take_sighting(origin, at, (deliver.producer, deliver.sequence), sighting)
     }
 
-    /// Records that a reader received a message. `stamp` has the producer and sequence number from the payload. A
-    /// message without a stamp is reported as a violation.
+    /// Records that a reader received a message. `stamp` has the producer id and sequence number that test producers
+    /// write into each payload. A message without a stamp came from no test producer, and is reported as a violation.
     pub(super) fn take_sighting(
         &mut self,
         origin: Origin,

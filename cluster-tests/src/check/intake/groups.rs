@@ -33,9 +33,9 @@ impl Intake {
         let missing = || Fault::NoJoin { member: deliver.member.to_string() };
         let cluster = self.groups.group(group).map(|group: &Group| group.cluster).ok_or_else(missing)?;
         let spot = Spot { cluster, vbucket, lineage, offset };
-        // Exempt groups from the `FalseGap` check. That check warns when a gap notice reports a message as lost, but a
-        // later subscriber still gets the message. In a group, this is correct: the coordinator can still hold a
-        // message that the log has lost. With a subscription time of 0, a member never counts as a later subscriber.
+        // The subscription time 0 is a placeholder that exempts group members from the `FalseGap` check. That check
+        // warns when a message is reported as lost, but a reader that subscribed afterwards still gets it. A group may
+        // do that, because its coordinator can still hold a message that the log has lost.
         let since = Nanos(0);
         let sighting = Sighting { spot, epoch, crc32, hash64, is_final: false, is_dump: false, since };
         self.take_sighting(origin, at, (deliver.producer, deliver.sequence), sighting)

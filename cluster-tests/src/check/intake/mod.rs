@@ -179,7 +179,8 @@ impl Intake {
             return Err(Fault::SecondRun.into());
         }
         self.run = Some(run.clone());
-        // Insert at the front: if the run's vbucket count is invalid, `finish` reports the file and line of `heads[0]`.
+        // The `run` record must be first in `heads`. If its vbucket count is invalid, `finish` takes the file and line
+        // for the error from `heads[0]`.
         self.heads.insert(0, (run.run.clone(), origin));
         Ok(())
     }
@@ -194,8 +195,9 @@ impl Intake {
         Ok(ClusterNo(number))
     }
 
-    /// Notes the highest vbucket in any record. [`Self::finish`] compares this vbucket with the number of vbuckets in
-    /// the `run` record, which can come later.
+    /// Tracks the highest vbucket number in any record, and returns `vbucket` unchanged. [`Self::finish`] checks that
+    /// this vbucket exists. The check must wait, because the `run` record with the number of vbuckets may be read
+    /// later.
     fn vbucket(&mut self, vbucket: VBucketId, origin: Origin) -> VBucketId {
         if self.vbucket_max.is_none_or(|(highest, _)| highest < vbucket) {
             self.vbucket_max = Some((vbucket, origin));

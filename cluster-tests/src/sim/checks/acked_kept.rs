@@ -1,7 +1,7 @@
 //! Invariant I1 (acked is kept): no acknowledged message is lost while an ISR member lives.
 //!
-//! Every ISR member, and every elected leader, must have all acknowledged messages of the lineage. A lineage may end
-//! only when all members that could have led it are dead.
+//! Every ISR member, and every elected leader, must have all acknowledged messages of the vbucket's current log. The
+//! vbucket may give up this log and start an empty one (a new *lineage*) only when all electable replicas are dead.
 
 use std::collections::BTreeMap;
 
@@ -78,8 +78,9 @@ pub(super) fn check_excuse(world: &World, change: &Change) -> Result<(), Broken>
     }
 }
 
-/// Runs at the end of the run, and checks each acknowledged message of the current lineage. The message must be at its
-/// offset, and committed on every node with a copy.
+/// Runs at the end of the run. Each acknowledged message must be at its offset, and committed on every node with a
+/// copy. Skips the messages from before a vbucket lost all its copies, because `check_excuse` has already judged that
+/// loss.
 pub(super) fn finish(world: &World) -> Result<(), Broken> {
     for ((vbucket, offset), id) in &world.checks.acked_kept.acked {
         let map = world.metadata.map().vbucket(*vbucket).unwrap();

@@ -6,7 +6,7 @@ use broky_proto::id::{Lineage, VBucketCount, VBucketId};
 use super::Broken;
 use crate::sim::world::World;
 
-/// For each vbucket: the offset up to which any node has shown messages to its readers.
+/// For each vbucket: the offset after the newest message that any node has shown to its readers.
 pub(super) struct CommittedOnly(Vec<u64>);
 
 impl CommittedOnly {

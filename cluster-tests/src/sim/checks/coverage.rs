@@ -17,7 +17,8 @@ pub struct Coverage {
     pub shown: u64,
     /// Number of times that a vbucket got another leader.
     pub elections: u64,
-    /// Number of lineages that ended because every node that held the vbucket's messages died.
+    /// Number of times that a vbucket started a new, empty log (a lineage), because every node that held its messages
+    /// died.
     pub lineages: u64,
     /// Number of processes that died.
     pub deaths: u64,
@@ -69,8 +70,8 @@ impl Coverage {
             (&mut self.take_overs, other.take_overs),
         ];
         pairs.into_iter().for_each(|(sum, more)| *sum += more);
-        // The gap for a lost lineage spans about 2^40 offsets, because the next lineage starts at a multiple of 2^40.
-        // The sum of such gaps can overflow.
+        // Saturate, because this sum can overflow. When a vbucket loses all its copies, its offsets jump to a multiple
+        // of 2^40. So a single gap can span about 2^40 offsets.
         self.missed = self.missed.saturating_add(other.missed);
     }
 }

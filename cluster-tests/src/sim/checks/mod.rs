@@ -3,8 +3,9 @@
 //! The history checker ([`crate::check`]) tests the same invariants, under the same numbers. That checker sees only the
 //! recorded history of a run, whereas the checks here can read every replica at any moment.
 //!
-//! The checks identify a log position by vbucket and offset, without the lineage. That is unambiguous, because a new
-//! lineage begins above all offsets that readers got from earlier lineages.
+//! The checks identify a log position by vbucket and offset alone. That is unambiguous even when a vbucket loses all
+//! its copies and starts a new log (a *lineage*). The new log begins above all offsets that readers got from the old
+//! one.
 
 mod acked_kept;
 mod committed_only;
@@ -149,13 +150,13 @@ impl Checks {
         Err(("no phantom", format!("a member gets {shown:?} at {offset} of vbucket {vbucket}, where {stored:?} is")))
     }
 
-    /// Whether every offset from `from` to `to` holds a record with the stored state of a consumer group. Even
-    /// subscribers to all keys do not get these records.
+    /// Whether every offset in `from..to` holds a record with the stored state of a consumer group. Even subscribers to
+    /// all keys do not get these records.
     pub(super) fn are_records(&self, vbucket: VBucketId, from: u64, to: u64) -> bool {
         self.offsets.are_records(vbucket, from, to)
     }
 
-    /// Whether a message between the offsets `from` and `to` matches the reader's filter.
+    /// Whether a message at an offset in `from..to` matches the reader's filter.
     pub(super) fn has_wanted(&self, sight: Sight, from: u64, to: u64) -> bool {
         self.offsets.find(sight, from, to).is_some()
     }

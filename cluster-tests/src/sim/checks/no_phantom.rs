@@ -12,8 +12,8 @@ use super::{Broken, MessageId, Place};
 pub(super) struct NoPhantom {
     pushed: BTreeMap<MessageId, VBucketId>,
     rejected: BTreeSet<MessageId>,
-    /// The content hashes of the records and dead letters that coordinators pushed. These messages have no producer, so
-    /// `MessageId::producer` holds the hash instead.
+    /// The content hashes of the messages that group coordinators pushed: stored group state and dead letters. These
+    /// messages have no producer id, so `MessageId::producer` holds the hash instead.
     of_groups: BTreeSet<u64>,
 }
 

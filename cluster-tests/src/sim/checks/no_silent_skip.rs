@@ -1,8 +1,8 @@
 //! Invariant I6 (no silent skip): a reader gets a gap notice for all messages that it misses.
 //!
-//! A reader of all keys must get every offset, so its next delivery shows a skip. A filtered reader rightly skips the
-//! messages that do not match its filter. So the simulator checks the skipped offsets of filtered readers at the end of
-//! the run, when all messages at these offsets are known.
+//! A reader of all keys must get every offset, so the simulator detects a skip at the next delivery. A reader with a
+//! filter may skip an offset, but only if the message there does not match. This module records such skips, and checks
+//! them at the end of the run, when the message at each offset is known.
 
 use super::offsets::Offsets;
 use super::{Broken, Sight};

@@ -33,7 +33,8 @@ impl Offsets {
         Ok(true)
     }
 
-    /// Notes that a vbucket lost all messages below an offset. A producer may push these messages again.
+    /// Forgets the offsets of a vbucket's messages below `below`, because these messages are lost. A retry may then
+    /// store such a message at a new offset without violating the invariant.
     pub(super) fn lose(&mut self, vbucket: VBucketId, below: u64) {
         self.at.retain(|_, place| place.0 != vbucket || place.1 >= below);
     }

@@ -1,5 +1,5 @@
-//! Invariants I9, I11 and I12: when all faults are over, the cluster comes to rest. At rest, every push has its
-//! outcome, every copy is in sync, and every reader has read everything.
+//! Invariants I9, I11 and I12 (progress): once all faults have ended, the cluster finishes its work. Every push gets
+//! its outcome, every replica is in sync, and every reader reads all committed messages.
 
 use broky_ring::map::VBucket;
 

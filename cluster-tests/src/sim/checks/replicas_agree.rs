@@ -49,8 +49,8 @@ pub(super) fn look(world: &mut World, at: usize) -> Result<(), Broken> {
             continue;
         }
         let lineage = log.lineage().0;
-        // Do not start below the log's first offset. A replica can skip missing offsets, and continue its log at a
-        // higher offset.
+        // Start no lower than the log's first offset. A follower can restart its log at a higher offset, when its
+        // leader has evicted the messages in between. Those offsets must not count as missing.
         let from = seen.max(log.start().0);
         let held = read(&process.shard, vbucket, lineage, from, end.0);
         world.checks.replicas_agree.0.insert((at, vbucket), end.0);

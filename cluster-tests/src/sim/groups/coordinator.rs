@@ -1,5 +1,6 @@
-//! The coordinator of a group, at the node that leads the vbucket with the group's records. In a real node, the code in
-//! `node::worker::groups` does this work.
+//! The simulated coordinator of a consumer group. A group stores its state as messages (its *records*) in one vbucket,
+//! and the coordinator runs at that vbucket's leader. In a real node, the code in `node::worker::groups` does this
+//! work.
 //!
 //! A *turn* is one run of the coordinator, after an input or a timeout. In a turn, the coordinator passes the messages
 //! of its subscription to the group, and carries out the group's actions. The coordinator ends when the vbucket gets
@@ -73,8 +74,8 @@ pub(super) struct Running {
     pub(super) records: BTreeMap<VBucketId, Progress>,
     /// Whether the start positions of the group are stored. Before that, no member can join.
     pub(super) has_begun: bool,
-    /// Whether the coordinator has received at least one delivery from the group's subscription. A new group stores its
-    /// start positions only after the first delivery.
+    /// Whether the coordinator has received at least one delivery from the group's subscription. The first delivery
+    /// carries the start offset of each vbucket, so a new group can store its start positions only after it.
     pub(super) has_read: bool,
     pub(super) source: Option<SubscriptionId>,
     pub(super) reopen_at: Timestamp,
@@ -253,7 +254,8 @@ impl World {
         }
     }
 
-    /// Ends the calls of a group's members, and the group's subscription. The group's records stay.
+    /// Closes the members' connections and the group's subscription. The group's stored state remains, for the next
+    /// coordinator.
     fn end_coordinator(&mut self, at: usize, coordinator: Coordinator) {
         let mut streams: Vec<_> = coordinator.joining.iter().map(|(id, _)| *id).collect();
         if let Some(mut running) = coordinator.running {
@@ -284,8 +286,8 @@ impl World {
         }
     }
 
-    /// Does everything that a coordinator can do now. Returns the time of its next run by the node's clock, or `None`
-    /// when the group ends.
+    /// Does everything that a coordinator can do now. Returns the time of its next run by the node's clock. `None` when
+    /// the coordinator must end, because it is idle or has failed to start.
     fn turn(&mut self, at: usize, group: usize, coordinator: &mut Coordinator) -> Option<Timestamp> {
         let now = self.clock(at);
         let has_begun = coordinator.running.as_ref().is_some_and(|running| running.has_begun);

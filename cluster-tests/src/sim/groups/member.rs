@@ -278,9 +278,9 @@ impl World {
             if decision == Decision::Ack {
                 self.checks.coverage.processed += 1;
                 self.checks.groups.note_processed(this.group, delivery.id.vbucket, delivery.id.offset.0);
-                // The run fails if a message in `acked` arrives again. So add a message only when this ack is for its
-                // latest delivery. An ack for an older delivery has no effect if the application has already nacked the
-                // newer one.
+                // Record that this message must never reach the application again. Do so only if the ack is for the
+                // latest delivery of the message. Otherwise the application may already have nacked a newer delivery,
+                // and a redelivery would be correct.
                 if this.ledger.is_current(delivery) {
                     this.acked.insert(delivery.id);
                 }

@@ -86,7 +86,8 @@ impl Spec {
             dead_letter_key = Some(key);
         }
         let tag = rng.chance(400).then_some(b'a');
-        // The pattern `*` would match the group's own dead letters.
+        // Producers' keys begin with `a` or `b`. To read them all, list both prefixes: `*` would also match the group's
+        // own dead letters.
         let patterns = if tag.is_some() { vec!["a*".into()] } else { vec!["a*".into(), "b*".into()] };
         let options = Options::parse(values.iter().map(|(name, value)| (*name, value.as_str()))).unwrap();
         let records = format!("{RECORDS}{number}");

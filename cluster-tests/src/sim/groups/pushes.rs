@@ -49,7 +49,8 @@ impl Push {
 impl World {
     /// Takes the group's changed state out of `out`, and encodes it as a push request with up to two records:
     /// 1. The progress in all vbuckets.
-    /// 2. The options and members. This record comes last, so it is never stored before the progress.
+    /// 2. The options and members. A new coordinator takes this record as proof that the group exists. It comes last,
+    ///    so that an existing group always has stored progress.
     pub(super) fn records_of(
         &mut self,
         group: usize,

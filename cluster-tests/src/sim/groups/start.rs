@@ -15,9 +15,9 @@ use crate::sim::metadata::CLUSTER;
 use crate::sim::world::World;
 
 impl World {
-    /// Whether node `at` can read the group's records up to the offset `log_end`. A new leader hides the former
-    /// leader's last messages until it knows that they are committed. While records are hidden, a starting coordinator
-    /// could load outdated progress.
+    /// Whether node `at` can read the group's records up to the offset `log_end`, exclusive. A new leader's high
+    /// watermark can lag behind records that the former leader has committed. A coordinator that started before these
+    /// records are readable would load outdated progress.
     pub(super) fn are_records_readable(&self, at: usize, group: usize, log_end: Offset) -> bool {
         let process = self.nodes[at].process.as_ref().unwrap();
         process.shard.delivery().feeds().view(self.groups.all[group].vbucket).log().end() >= log_end
@@ -66,8 +66,8 @@ impl World {
         Some((roster?, records))
     }
 
-    /// Opens the subscription from which a group gets its messages. For a new group, the option `start` selects the
-    /// oldest message or the end of the log. An existing group resumes at the offsets from [`Group::positions`].
+    /// Opens the subscription from which a group gets its messages. For a new group, the option `start` selects either
+    /// the oldest message or only new messages. An existing group resumes at the offsets from [`Group::positions`].
     pub(super) fn open_source(&mut self, at: usize, group: usize, running: &Running) -> Option<SubscriptionId> {
         let cursor = |(vbucket, lineage, offset): (VBucketId, broky_proto::id::Lineage, Offset)| Cursor {
             vbucket: u32::from(vbucket.0),

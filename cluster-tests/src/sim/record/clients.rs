@@ -26,8 +26,8 @@ pub(super) struct Clients {
 struct Session {
     number: SessionNumber,
     is_open: bool,
-    /// Whether the subscription started at the oldest message. Otherwise it started at the end of the log or at a
-    /// resume position.
+    /// Whether the subscription started at the oldest message. Otherwise it asked for new messages only, or resumed at
+    /// a saved position.
     is_earliest: bool,
     /// The vbuckets for which a position of this session is already recorded.
     stood: BTreeSet<u16>,
@@ -87,7 +87,8 @@ impl World {
             epoch: Epoch(epoch),
             offset: Offset(offset),
         });
-        // The leader is unknown: the producer's node may have forwarded the push to the leader.
+        // Record no leader, because the producer cannot tell which node committed the message. The node that answered
+        // may have forwarded the push.
         self.record(|| Event::PushOk(PushOk { producer, sequence, position, leader: None }));
     }
 

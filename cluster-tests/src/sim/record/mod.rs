@@ -58,9 +58,9 @@ impl Recorder {
     }
 }
 
-/// The header of the history, which tells the checker the requirements for a valid run. Faults occur at random times,
-/// so a short run may have none. Hence the header requires no fault, and no minimum number of pushes acknowledged
-/// during faults.
+/// Builds the header of the history. A header can require that certain faults occurred, and that a minimum number of
+/// pushes were acknowledged during faults. This header requires neither: the simulator injects faults at random times,
+/// so a short run may have none.
 fn head(options: &Options) -> Run {
     let expect = Expectations {
         leader_change: false,

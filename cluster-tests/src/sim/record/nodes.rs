@@ -110,8 +110,8 @@ impl World {
         self.record(|| Event::IncarnationStart(IncarnationStart { node, pid, cluster, member }));
     }
 
-    /// Records that node `at` acknowledges the committed messages of a push. Only the leader of a vbucket records its
-    /// acknowledgements, so this skips vbuckets that the node does not lead.
+    /// Records that node `at` acknowledges the committed messages of a push. Skips vbuckets that the node no longer
+    /// leads, because an `AckSent` event describes a leader and its epoch.
     pub(in crate::sim) fn record_answer(&mut self, at: usize, outcome: &PartOutcome) {
         if self.recorder.is_none() {
             return;
@@ -170,8 +170,8 @@ impl World {
         if lineage_base(lineage).0 == from {
             recorder.nodes.chains.insert(key, Chain { next: from, hash: 0 });
         }
-        // If the replica has skipped offsets, its hash would differ from those of the other replicas. Stop hashing this
-        // log then.
+        // Stop hashing this log if the replica has skipped offsets. The hash covers all messages since the start of the
+        // lineage, so it would no longer match the other replicas.
         let Some(mut chain) = recorder.nodes.chains.remove(&key).filter(|chain| chain.next == from) else { return };
         for (epoch, payload) in held {
             let mut hasher = FxHasher::default();

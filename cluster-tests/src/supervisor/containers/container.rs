@@ -1,8 +1,8 @@
-//! One process of a container, from its start to its end.
+//! Controls one process of a container, from its start to its end.
 //!
-//! Docker commands start, pause, resume and kill the process. The harness is not the parent of the process, and
-//! cannot `wait`. So the harness polls a pidfd (a file descriptor for a process). The pidfd reports the exit at once,
-//! whereas Docker can notice it much later.
+//! Docker commands start, pause, resume and kill the process. The harness is not the parent of the process, so it
+//! cannot detect the exit with the system call `wait`. It polls a pidfd (a file descriptor for a process) instead. The
+//! pidfd reports the exit at once, whereas Docker can notice it much later.
 
 use std::fs::File;
 use std::os::fd::OwnedFd;

@@ -45,8 +45,8 @@ struct Endpoint {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Attachment {
     pub(super) network: String,
-    /// The container's host names in this network. Docker always adds the container id as a host name, so this list
-    /// omits the id.
+    /// The container's host names in this network, which the harness restores when it reconnects the container. The
+    /// list omits the container id, because Docker adds that name by itself.
     pub(super) aliases: Vec<String>,
 }
 

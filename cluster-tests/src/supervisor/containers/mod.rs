@@ -124,7 +124,7 @@ impl Runner for Containers {
 fn prepare_audit(audit: &Path, name: &str) -> Result<(), HarnessError> {
     let failed = || HarnessError::io(format!("make {}", audit.display()));
     File::create(audit).map_err(failed())?;
-    // The container's user has no rights on the host. So every user must be able to write to the file.
+    // Make the file writable for all users, because the node in the container does not run as the file's owner.
     std::fs::set_permissions(audit, Permissions::from_mode(0o666)).map_err(failed())?;
     let link: PathBuf = audit.with_file_name(project::audit_link(name));
     if link.is_symlink() {

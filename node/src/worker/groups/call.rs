@@ -59,8 +59,9 @@ impl MemberCall {
     /// request sender and the response receiver for the client's side. `memory_bytes` is the memory budget of one
     /// worker.
     ///
-    /// When the response queue is full, the call ends. This queue has room for twice the message bytes that a group may
-    /// keep in memory. So only redeliveries to a member that does not read can fill it.
+    /// When the response queue is full, the call ends. The queue holds twice as many message bytes as a group may keep
+    /// in memory, so one copy of every unsettled message fits. It fills only when a member stops reading, and the group
+    /// keeps redelivering to that member.
     pub(crate) fn new(memory_bytes: usize) -> (Self, mpsc::Sender<Bytes>, ResponseReceiver) {
         let bytes_max = (memory_bytes / 2).min(2 * MESSAGE_BYTES_HELD_MAX) + LONG_RESPONSES_BYTES;
         let (to_coordinator, requests) = mpsc::channel(REQUESTS_MAX);
@@ -102,7 +103,7 @@ impl ResponseSender {
         self.put(Err(refusal), 0);
     }
 
-    /// Whether the member has read all responses.
+    /// Whether the receiver has taken all responses out of the queue.
     pub(super) fn is_empty(&self) -> bool {
         self.room.available_permits() >= self.bytes_max
     }

@@ -73,7 +73,8 @@ fn batch_len(letters: &[DeadLetter]) -> usize {
 /// where the original was, and why it failed.
 fn message(letter: &DeadLetter, key: &Bytes) -> Message {
     let original = stored_messages(&letter.body).next().and_then(Result::ok);
-    // The message was valid when it was pushed, so it can be decoded.
+    // The default is only a placeholder. Decoding cannot fail, because the node validated the message when it was
+    // pushed.
     let original = original.and_then(|(_, message)| Message::decode(message).ok()).unwrap_or_default();
     let reason = match letter.reason {
         DeadReason::Attempts => "attempts",

@@ -20,10 +20,11 @@ use crate::worker::{Worker, now_unix_ns};
 const PERIOD_MIN: Duration = Duration::from_secs(2);
 const PERIOD_MAX: Duration = Duration::from_secs(3_600);
 
-/// How often a deletion checks whether the group's pending records are committed.
+/// How often a deletion checks whether the group's latest state is committed.
 const STORED_PERIOD: Duration = Duration::from_millis(5);
-/// The timeout for each of the two waits before a group is deleted. The worker waits until the group's records are
-/// committed, and then until they are readable. The timeout is short, because members cannot join in the meantime.
+/// The timeout for each of the two waits before a group is deleted. The worker waits until the group's latest state is
+/// committed, and then until readers can see that state. The timeout is short, because members cannot join in the
+/// meantime.
 const WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// The result of a request to delete a group.
@@ -54,7 +55,8 @@ struct Stored {
 }
 
 impl Stored {
-    /// Whether the group's stored roster lists any members. The listed members may be dead by now.
+    /// Whether the roster, the record with the group's options and members, lists any members. These members may be
+    /// dead by now.
     fn has_members(&self) -> bool {
         let roster = self.roster.as_ref().and_then(|roster| Roster::decode(roster).ok());
         roster.is_some_and(|roster| !roster.members.is_empty())
@@ -80,8 +82,8 @@ impl Worker {
             if !members.is_empty() {
                 return Deletion::InUse { members };
             }
-            // Wait until the group's pending records are committed. A record that commits after the deletion would
-            // recreate the group.
+            // Wait until the group's pending writes of its state are committed. A write that commits after the deletion
+            // would recreate the group.
             let stored = async {
                 while !group.is_over() && !group.look(|group, _| group.is_stored()) {
                     tokio::time::sleep(STORED_PERIOD).await;
@@ -109,11 +111,11 @@ impl Worker {
         }
     }
 
-    /// Deletes the groups that have had no members for `idle_max`.
+    /// Periodically deletes the groups that have had no members for `idle_max`.
     ///
-    /// The idle time normally counts from the group's newest record, because the group stores a record when its last
-    /// member leaves. If the members died together with their coordinator, that record was never written. Then the idle
-    /// time counts from when this worker first saw the group without members.
+    /// A group stores its state when its last member leaves, so the idle time normally counts from the group's last
+    /// write. If the members died together with their coordinator, the stored state still lists them. Then the idle
+    /// time counts from when this worker first saw that the group is not running.
     pub(in crate::worker) async fn keep_ending_groups(self: Rc<Self>, idle_max: Duration) {
         let idle_ns = i64::try_from(idle_max.as_nanos()).unwrap_or(i64::MAX);
         loop {
@@ -123,8 +125,8 @@ impl Worker {
             self.groups.idle_since.borrow_mut().retain(|name, _| idle.contains_key(name));
             for (name, stored) in idle {
                 let (seen, unchanged) = (self.idle_time(&name), now_unix_ns().saturating_sub(stored.changed_at));
-                // Delete a group only after seeing it idle for `REJOIN_MAX`. This worker may just have become the
-                // coordinator, and the members need time to join again.
+                // Besides the check against `idle_max`, this worker itself must have seen the group idle for
+                // `REJOIN_MAX`. It may just have become the coordinator, and the members need time to join again.
                 let is_over = if stored.has_members() { seen >= idle_max } else { unchanged >= idle_ns };
                 if is_over && seen >= REJOIN_MAX {
                     let result = self.delete_group(&name).await;

@@ -97,8 +97,8 @@ pub(super) fn refusal(code: ErrorCode, group: &GroupName, mut reason: String) ->
     Refusal::new(code, format!("group {group}: {reason}"))
 }
 
-/// Validates a group's patterns and key_partitions, and returns them in canonical form. In this form, equal interests
-/// have equal bytes.
+/// Validates a group's patterns and key_partitions, and returns them in canonical form. So the lists of two members can
+/// be compared byte for byte, even if the members gave them in a different order.
 fn interest(
     group: &GroupName,
     patterns: &[Bytes],

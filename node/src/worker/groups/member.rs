@@ -83,8 +83,8 @@ impl Seat {
             let Settlement { vbucket, offset, delay_ms, .. } = settlement;
             let kind = SettleKind::try_from(settlement.kind);
             let kind = kind.map_err(|_| self.violation(&format!("unknown settlement {}", settlement.kind)))?;
-            // A number that is too large becomes `u16::MAX`. No cluster has this vbucket, so the group ignores the
-            // settlement and counts it as unknown.
+            // A vbucket number above `u16::MAX` becomes the placeholder `u16::MAX`. No cluster has this vbucket, so the
+            // group ignores the settlement, as it does for any unknown message.
             let (vbucket, offset) = (VBucketId(u16::try_from(vbucket).unwrap_or(u16::MAX)), Offset(offset));
             let mut nack =
                 |how| group.nack(now, from, vbucket, offset, how).map_err(|error| self.violation(&error.to_string()));

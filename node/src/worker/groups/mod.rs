@@ -63,8 +63,9 @@ pub(super) struct Groups {
     slots: RefCell<BTreeMap<GroupName, Slot>>,
     /// Groups that are being deleted. No member can join them.
     blocked: RefCell<BTreeSet<GroupName>>,
-    /// When this worker first saw each group idle: stored, but not running. An entry also has the leader epoch of the
-    /// group's vbucket. A new epoch removes the entry, because the group may then run at another node.
+    /// For each group that is stored but not running: the leader epoch of its vbucket, and when this worker first saw
+    /// the group idle. When the epoch changes, the entry is removed, because the group may run at another node and so
+    /// may no longer be idle.
     idle_since: RefCell<BTreeMap<GroupName, (Epoch, Instant)>>,
     /// Bytes of the messages that all groups hold.
     held_bytes: Cell<usize>,
@@ -157,8 +158,9 @@ impl Worker {
         MemberCall::new(self.shard.read().config().memory_bytes)
     }
 
-    /// Whether a group that holds `held_bytes` may read more. All groups together may hold a quarter of the worker's
-    /// memory. A group that holds nothing may always read one delivery, so that each group makes progress.
+    /// Whether a group that has `held_bytes` of messages in memory may read more from the log. All groups together may
+    /// hold a quarter of the worker's memory. A group that holds nothing may always read one delivery, so that other
+    /// groups cannot starve it.
     fn may_read(&self, held_bytes: usize) -> bool {
         held_bytes == 0 || self.groups.held_bytes.get() < self.shard.read().config().memory_bytes / 4
     }
@@ -189,8 +191,8 @@ impl Worker {
         started
     }
 
-    /// How long a group has been idle (not running), as far as this worker knows. Zero when this worker is not the
-    /// coordinator.
+    /// How long this worker has seen a group idle (not running). The first call for a group starts the clock. Zero when
+    /// this worker is not the coordinator.
     fn idle_time(&self, name: &GroupName) -> Duration {
         let Some(epoch) = self.led_epoch(self.vbucket_of_group(name)) else { return Duration::ZERO };
         let (_, since) = *self.groups.idle_since.borrow_mut().entry(name.clone()).or_insert((epoch, Instant::now()));

@@ -1,4 +1,5 @@
-//! The records of a group: retained values in the group's own vbucket.
+//! Stores and loads the state of a consumer group. The state consists of *records*, which are retained values: as in a
+//! compacted topic, the last message of each key is kept.
 //!
 //! | key | value |
 //! |---|---|
@@ -6,8 +7,8 @@
 //! | `!system/group/NAME/progress/N` | the positions in 32 vbuckets, from vbucket `32 * N` on |
 //!
 //! All records of a group have the key_partition `!system/group/NAME`, so they are in one log, in order. In each push,
-//! the roster comes after the positions. So when there is a roster, there is also a position for each vbucket that the
-//! group reads.
+//! the roster comes after the positions. So a coordinator that finds a roster also finds a position for each vbucket
+//! that the group reads.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -30,8 +31,9 @@ use crate::worker::Worker;
 pub(super) const PREFIX: &str = "!system/group/";
 pub(super) const ROSTER: &str = "roster";
 const PROGRESS: &str = "progress/";
-/// One progress record holds the group's positions in this many vbuckets. A record for each vbucket would cost far
-/// more: under load, most positions change between two writes, and each retained value has a memory overhead.
+/// One progress record holds the group's positions in this many vbuckets. Under load, most positions change between two
+/// writes, so with one record per vbucket each write would push far more messages. Each record also has a memory
+/// overhead.
 const VBUCKETS_PER_RECORD: u16 = 32;
 /// The shortest and the longest pause between two attempts to store records or dead letters.
 pub(super) const BACKOFF_MIN: Duration = Duration::from_millis(20);
@@ -139,10 +141,12 @@ impl Worker {
     /// Stores a group's records, and waits until they are committed.
     ///
     /// `value_limit` says whether the memory limit for retained values applies. Enforce it only for a new group. An
-    /// existing group must always be able to store its progress, or it would later redeliver settled messages.
+    /// existing group must always be able to store its progress. Otherwise it would restart from outdated positions,
+    /// and redeliver settled messages.
     ///
     /// # Errors
-    /// Some records are not committed. Storing them again is safe.
+    /// Some records are not committed. The caller may retry the whole request, because a record only replaces the
+    /// earlier value of its key.
     pub(super) async fn store_records(
         self: &Rc<Self>,
         request: Bytes,

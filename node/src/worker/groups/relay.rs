@@ -1,4 +1,4 @@
-//! Relays the call of a member to the coordinator at another node.
+//! Proxies the `Consume` call of a consumer group's member to the group's coordinator at another node.
 
 use std::rc::Rc;
 
@@ -18,7 +18,7 @@ const WAITING_BYTES_MAX: usize = 256 << 10;
 const WAITING_REQUESTS_MAX: usize = 16;
 
 impl Worker {
-    /// Relays the call of a group member to its coordinator, which runs on the shard `owner` of the node `leader`.
+    /// Proxies the call of a group member to its coordinator, which runs on the shard `owner` of the node `leader`.
     pub(super) async fn relay_member(self: Rc<Self>, call: MemberCall, leader: Member, owner: ShardId) {
         let MemberCall { requests, responses } = call;
         let responses = responses.with_room(WAITING_BYTES_MAX);

@@ -27,7 +27,7 @@ pub(crate) struct GroupReport {
     /// Messages that are not assigned to a member yet: unread in the log, or queued in the group. `None` when the group
     /// is not running.
     pub(super) lag_messages: Option<u64>,
-    /// Messages that the members hold.
+    /// Messages that are delivered to a member, but not settled yet.
     pub(super) outstanding_messages: usize,
     /// Whether the group's stored progress includes all settlements so far.
     is_stored: bool,

@@ -25,13 +25,14 @@ use crate::worker::{Worker, now_unix_ns};
 const HEARTBEAT_PERIOD: Duration = Duration::from_millis(900);
 /// The minimum time between two attempts to reopen the subscription from which the group reads its messages.
 const REOPEN_PERIOD: Duration = Duration::from_millis(100);
-/// The worker stops a group that has had no members for this long. The next member restarts it from its records.
+/// The worker stops a group that has had no members for this long. When a member joins later, the group restarts from
+/// its stored state.
 const IDLE_MAX: Duration = Duration::from_secs(30);
 
 /// A group that this worker coordinates.
 pub(super) struct Running {
     pub(super) name: GroupName,
-    /// The vbucket with the group's records.
+    /// The vbucket in which the group stores its options, members and progress.
     pub(super) vbucket: VBucketId,
     /// The epoch in which this node leads `vbucket`.
     pub(super) epoch: Epoch,
@@ -108,7 +109,7 @@ impl Running {
         let cluster_id = worker.shard.read().config().cluster.0.to_vec().into();
         let lineage = worker.peers.map().vbucket(self.vbucket).map(|vbucket| vbucket.lineage.0);
         let joined = Some(Joined { epoch: self.epoch.0, cluster_id, lineage });
-        // The response queue of a new call is empty, so it has room.
+        // This send cannot fail, because the response queue of a new call is empty.
         let _ = responses.try_send(frame::encode(&ConsumeResponse { joined, ..ConsumeResponse::default() }));
         let call = state.next_call;
         state.next_call = CallId(call.0 + 1);
@@ -164,7 +165,7 @@ impl Running {
         self.state.borrow().end.is_some()
     }
 
-    /// Sends assigned messages to the members, stores the group's records, and pushes its dead letters. Returns whether
+    /// Sends assigned messages to the members, stores the group's state, and pushes its dead letters. Returns whether
     /// the group must reopen its subscription.
     fn flush(self: &Rc<Self>, worker: &Rc<Worker>) -> bool {
         let state = &mut *self.state.borrow_mut();
@@ -197,9 +198,11 @@ impl Running {
         Ok(())
     }
 
-    /// Whether the group should read the next delivery from its subscription. The answer also depends on the memory
-    /// limit that all groups of the worker share. A group that this limit stops checks again at its next heartbeat, at
-    /// the latest.
+    /// Whether the group should read the next delivery from its subscription. It must be below its own limits, and the
+    /// memory limit that all groups of the worker share must allow the read.
+    ///
+    /// The group is not woken when another group frees memory. Its task checks again at the next heartbeat, at the
+    /// latest.
     fn wants_more(&self, worker: &Worker) -> bool {
         let state = self.state.borrow();
         state.group.wants_more() && worker.may_read(state.held_bytes)
@@ -235,7 +238,7 @@ impl State {
     fn respond(&mut self, worker: &Worker, now: Timestamp, name: &GroupName) -> bool {
         let mut slow = Vec::new();
         for message in self.out.assignments.drain(..) {
-            // Skip a member that left after the flush began. The group has taken that member's messages back.
+            // The lookup should always succeed, because the group assigns messages only to connected members.
             let Some(member) = self.members.get_mut(&message.member) else { continue };
             if !member.next.has_room(message.body.len()) && member.send().is_err() {
                 slow.push(message.member);
@@ -269,7 +272,7 @@ impl State {
             let heartbeat = Some(Heartbeat { map_version: worker.peers.map().version().0 });
             let framed = frame::encode(&ConsumeResponse { heartbeat, ..ConsumeResponse::default() });
             for member in self.members.values().filter(|member| member.responses.is_empty()) {
-                // There is room, because the queue is empty.
+                // This send cannot fail, because the queue is empty.
                 let _ = member.responses.try_send(framed.clone());
             }
         }

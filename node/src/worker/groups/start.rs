@@ -1,4 +1,5 @@
-//! Starts a group when its first member joins: from its records, or as a new group.
+//! Starts a consumer group when its first member joins. An existing group continues from its *records*, the messages
+//! that store its options, members and progress.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -50,9 +51,11 @@ impl Worker {
         Ok(running)
     }
 
-    /// Waits until readers can see all messages that are now in the vbucket's log. Before that, a coordinator could
-    /// load outdated group records. This matters at a new leader, which may not know yet that the former leader's last
-    /// messages are committed.
+    /// Waits until readers can see all messages that are now in the vbucket's log. Call this before reading a group's
+    /// records.
+    ///
+    /// A new leader may not know yet that the former leader's last messages are committed, so it still hides them from
+    /// readers. Without this wait, it could miss the group's newest records, and load an outdated state.
     pub(super) async fn until_readable(&self, vbucket: VBucketId) {
         let Some(end) = self.shard.read().log(vbucket).map(|log| log.end()) else { return };
         while self.shard.read().delivery().feeds().view(vbucket).log().end() < end {

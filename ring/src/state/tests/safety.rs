@@ -145,7 +145,7 @@ fn total_loss_starts_a_lineage_above_everything_at_once() {
     assert_eq!((cluster.vb().leader, cluster.vb().lineage), (None, Lineage(0)), "two holders may live");
     let b = cluster.register("b");
     // After `a` was fenced, `b` and `c` formed the ISR. The old process of `c` may still live and hold all committed
-    // messages. So the lineage ends only when `c` restarts too.
+    // messages. So the vbuckets give up their logs and start a new lineage only when `c` restarts too.
     let lineages = |cluster: &Cluster| cluster.state.map().vbuckets().map(|(_, vb)| vb.lineage).collect::<Vec<_>>();
     assert_eq!(lineages(&cluster), [Lineage(0); 4]);
     let c = cluster.register("c");

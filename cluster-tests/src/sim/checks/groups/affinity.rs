@@ -13,8 +13,8 @@ pub(super) fn check(position: &Position, assigned: &Assignment) -> Result<(), Br
     let Assignment { member, vbucket, offset, .. } = assigned;
     let Some(token) = position.open.get(&offset.0).and_then(|message| message.token) else { return Ok(()) };
     let is_new = assigned.attempt == 1 && offset.0 >= position.delivered;
-    // Only earlier messages and delivered messages can break a rule. No member holds a later message that was never
-    // delivered.
+    // Look only at messages that are earlier than this one, or were already delivered. The other messages cannot break
+    // a rule: no member holds them, and they need not come first.
     let known = position.open.range(..position.delivered.max(offset.0));
     let same = known.filter(|(other, message)| **other != offset.0 && message.token == Some(token));
     for (other, message) in same {

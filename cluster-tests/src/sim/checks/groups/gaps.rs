@@ -8,8 +8,9 @@ use super::view::Position;
 
 /// Checks that a resent gap notice is unchanged, and that a new notice has the right number of lost messages.
 ///
-/// The number is not checked when the gap may contain messages of a postponed key_partition. The simulator has no exact
-/// count in that case, because the group drops such messages and rereads them later.
+/// The number is not checked when the gap may contain messages of a *postponed* key_partition, which a failed message
+/// blocks. The group drops such messages from its memory and rereads them later, so the checker has no exact count of
+/// them.
 pub(super) fn check(position: &mut Position, vbucket: VBucketId, gap: Gap) -> Result<(), Broken> {
     match position.unconfirmed.replace(gap) {
         Some(sent) if sent == gap => return Ok(()),

@@ -35,8 +35,9 @@ pub(in crate::sim) struct Facts {
     tag: Option<u8>,
     /// The vbucket in which the group stores its progress, options and members.
     vbucket: VBucketId,
-    /// Whether the group has committed the record of its options and members. Progress that the group stores before
-    /// that record is only its start position. A start position may skip messages, so the simulator does not check it.
+    /// Whether the group has committed the record of its options and members. A new group first stores its start
+    /// positions, and then that record. A group may start after older messages without settling them, so stored
+    /// progress is checked only once this is `true`.
     has_begun: bool,
     /// The offset in `vbucket` after the newest record of the group's state that the checker has seen. The checker
     /// ignores records below this offset.

@@ -43,9 +43,10 @@ fn check(facts: &mut Facts, offsets: &Offsets, vbucket: VBucketId, progress: &Pr
 
 /// Whether the message at `offset` may be unsettled, according to the stored `progress`.
 ///
-/// `progress` lists unsettled offsets, and the first unsettled offset of each postponed key_partition. This function
-/// does not know the message's key_partition. So if any key_partition is postponed from offset 10, all offsets from 10
-/// on count as unsettled, except those in `progress.settled`.
+/// `progress` lists unsettled offsets. For a *postponed* key_partition, which a failed message blocks, it has only the
+/// offset from which the group must reread. This function does not know the message's key_partition. So if any
+/// key_partition is postponed from offset 10, all offsets from 10 on count as unsettled, except those in
+/// `progress.settled`.
 fn is_listed(progress: &Progress, offset: u64) -> bool {
     let is_postponed = progress.postponed.iter().any(|(_, from)| from.0 <= offset);
     // Use a binary search: a record can list thousands of sorted offset ranges, and the caller checks every offset.

@@ -1,11 +1,13 @@
 //! A model of a consumer group under one coordinator: which member holds each message, and how many messages are lost.
 //!
-//! The simulator passes each input of the group to this view too. The view derives the state of each message in the
-//! simplest way, so that the rules do not depend on the group's lists and counters.
+//! The simulator passes each input of the real group to this model too. The model derives the state of each message
+//! independently, so a bug in the group's own bookkeeping cannot mislead the checks.
 //!
-//! A new coordinator starts from the *record*: the progress that the previous coordinator stored. Members join again,
-//! and *report* the messages that they still hold. When a failed message blocks its key_partition, the group can
-//! *postpone* the key_partition: it drops the later messages, and reads them from the log again afterwards.
+//! After a failover, the new coordinator starts from the progress that the previous one stored. Members join again, and
+//! list the messages that they still hold.
+//!
+//! A failed message can block the later messages of its key_partition. The group may then *postpone* the key_partition:
+//! it drops these later messages from its memory. It reads them from the log again when the failed message is settled.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -46,7 +48,7 @@ pub(super) struct Position {
     /// The offset up to which the previous coordinator stored the group's progress; 0 for a new group. Messages below
     /// this offset are settled, except those in `open` and those of postponed key_partitions.
     recorded: u64,
-    /// The offset after the last message that a member got.
+    /// The offset after the highest offset that any member got.
     pub(super) delivered: u64,
     /// The unsettled messages that the coordinator knows, by offset.
     pub(super) open: BTreeMap<u64, Message>,
@@ -122,9 +124,9 @@ impl View {
         if offset >= position.next && !is_settled {
             position.open.entry(offset).or_default();
         }
-        // A message can arrive although a gap notice has already reported it as lost. This happens when the coordinator
-        // rereads the log for a postponed key_partition. Another node can serve the second read, and may still have the
-        // message.
+        // Track a message that arrives although an earlier gap notice reported it as lost. This can happen when the
+        // coordinator rereads the log for a postponed key_partition. A different node can serve the second read, and
+        // may still have the message.
         if offset < position.next && position.gaps.iter().any(|(from, to)| (*from..*to).contains(&offset)) {
             position.open.entry(offset).or_insert(Message { may_be_lost: true, ..Message::default() });
         }
@@ -138,8 +140,11 @@ impl View {
     pub(in crate::sim) fn handle_gap(&mut self, vbucket: VBucketId, from: u64, to: u64) {
         let position = self.positions.entry(vbucket).or_default();
         position.gaps.push((from, to));
-        // The model cannot count the lost messages of postponed key_partitions. A gap below `next` may always contain
-        // some, because the coordinator rereads old offsets only for postponed key_partitions.
+        // Mark the count as inexact if the gap may contain postponed messages, because the model cannot count those.
+        // There are two signs:
+        // - The gap starts below `next`, so the coordinator is rereading the log. It does that only for postponed
+        //   key_partitions.
+        // - The previous coordinator stored postponed key_partitions.
         position.is_lost_inexact |= from < position.next || !position.postponed.is_empty();
         let first = position.next.max(position.recorded).max(from);
         let known = if first < to {
@@ -189,7 +194,8 @@ impl View {
             self.take_back(|_, holder| holder.deadline <= now);
             let open = self.positions.values().flat_map(|position| position.open.values());
             let deadlines = open.filter_map(|message| Some(message.holder.as_ref()?.deadline));
-            // Cap `first_deadline` at `now + ack_deadline`, the earliest deadline that a future delivery can get.
+            // Cap `first_deadline` at `now + ack_deadline`, the earliest deadline that a future delivery can get. So it
+            // stays a lower bound, although `assign` does not update it.
             self.first_deadline = deadlines.fold(now.plus(self.ack_deadline), Timestamp::min);
         }
     }
