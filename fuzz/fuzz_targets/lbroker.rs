@@ -3,12 +3,11 @@
 
 #![no_main]
 
-#[expect(dead_code, reason = "only the decoder is tested")]
 #[path = "../../tools/src/lbroker/command.rs"]
 mod command;
+#[expect(dead_code, reason = "only the decoder is tested")]
 #[path = "../../tools/src/lbroker/fault.rs"]
 mod fault;
-#[expect(dead_code, reason = "only the decoder is tested")]
 #[path = "../../tools/src/lbroker/msgpack.rs"]
 mod msgpack;
 

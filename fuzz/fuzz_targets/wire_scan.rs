@@ -1,9 +1,9 @@
 //! broky reads protobuf messages in place, without decoding them. This target compares the results with those of the
-//! decoder prost. It shares its checks with the tests in `proto/tests/wire`.
+//! decoder prost. It shares its checks with the tests in `proto/tests/codecs/wire`.
 
 #![no_main]
 
-#[path = "../../proto/tests/wire/differential.rs"]
+#[path = "../../proto/tests/codecs/wire/differential.rs"]
 mod differential;
 
 use broky_proto::id::{Epoch, Offset, VBucketId};
