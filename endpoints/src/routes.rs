@@ -4,6 +4,9 @@
 //! node. This check stops DNS rebinding, an attack through an operator's browser. In that attack, a web page makes its
 //! own host name resolve to this machine. The browser then sends the page's requests here, but their `Host` header
 //! still names the page.
+//!
+//! A page can also post a form directly to this node's address. The browser then names the page in the `Origin` header,
+//! so the node rejects a `POST` whose `Origin` differs from its `Host`.
 
 use std::sync::Arc;
 
@@ -68,11 +71,15 @@ async fn forget(node: Node, Path(name): Path<String>, headers: HeaderMap) -> Ans
     change(node, &headers, Query::Forget(name)).await
 }
 
-/// Passes a query that changes something to the node, but only if the `Host` header names this node.
+/// Passes a query that changes something to the node, unless a foreign web page may have sent it.
 async fn change(State(node): Node, headers: &HeaderMap, query: Query) -> Answer {
     let host = headers.get(header::HOST).and_then(|host| host.to_str().ok());
     if !host.is_some_and(|host| node.is_own_host(host)) {
         return Answer::text(StatusCode::FORBIDDEN, "the Host header names no host of this node");
+    }
+    let origin = headers.get(header::ORIGIN).map(|origin| origin.to_str().unwrap_or_default());
+    if origin.is_some_and(|origin| origin.split_once("://").map(|(_, authority)| authority) != host) {
+        return Answer::text(StatusCode::FORBIDDEN, "the Origin header names a web page of another host");
     }
     node.answer(query).await
 }

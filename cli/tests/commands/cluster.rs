@@ -148,6 +148,9 @@ fn two_nodes_form_a_cluster_and_one_is_replaced_drained_and_forgotten() {
     });
     let foreign = http(&admins[0], "POST /nodes/b/drain HTTP/1.0\r\nhost: evil.example\r\ncontent-length: 0\r\n\r\n");
     assert!(foreign.contains(" 403 "), "{foreign}");
+    let form = "POST /nodes/b/drain HTTP/1.0\r\nhost: localhost\r\norigin: http://evil.example\r\n\r\n";
+    let form = http(&admins[0], form);
+    assert!(form.contains(" 403 "), "{form}");
     let read = http(&admins[0], "GET /nodes/b/drain HTTP/1.0\r\nhost: localhost\r\n\r\n");
     assert!(read.contains(" 405 "), "{read}");
     until("it is drained", || (run(&["drain", "b", "--force", "--admin", &admins[0]]).code == Some(0)).then_some(()));
