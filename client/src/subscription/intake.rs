@@ -123,7 +123,8 @@ impl Intake {
             batch.gaps.extend(self.cursors.apply_gap(gap));
         }
         self.expired += rest.expired;
-        batch.has_latest = rest.has_latest && std::mem::take(&mut self.awaits_latest);
+        // The damaged message may be a retained value, so the subscription does not have all of them.
+        batch.has_latest = rest.has_latest && !is_damaged && std::mem::take(&mut self.awaits_latest);
         batch.entries.retain(|Entry { fields, is_retained, .. }| {
             *is_retained || self.cursors.admit(fields.vbucket, fields.epoch, fields.offset) == Admission::Fresh
         });

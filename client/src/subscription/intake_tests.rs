@@ -90,6 +90,16 @@ fn repeated_messages_are_dropped_and_counted_against_the_credit() {
 }
 
 #[test]
+fn damaged_last_frame_of_retained_values_gives_no_resume_position() {
+    let mut intake = intake(5);
+    intake.awaits_latest = true;
+    let retained = Delivery::decode(message(0, 1, true)).unwrap().messages;
+    let taken = intake.handle_delivery(delivery([], Delivery { retained, has_latest: true, ..Delivery::default() }));
+    assert!(matches!(taken.unwrap().error, Some(SubscribeError::Corrupted { .. })));
+    assert_eq!(intake.positions(None), None);
+}
+
+#[test]
 fn batch_ends_before_a_damaged_message() {
     let mut intake = intake(0);
     let messages = [message(0, 0, false), message(0, 1, true), message(0, 2, false)];
