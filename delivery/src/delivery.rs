@@ -153,7 +153,7 @@ impl Delivery {
             self.readers.leave_live(interest.take_live(feed), feed, seq, wake);
         }
         if kind == Kind::Log {
-            self.relays.note_block(&block, &matches);
+            self.relays.note_block(feed, seq, &block, &matches);
         }
         self.feeds.push(feed, kind, block, matches);
         if kind == Kind::Hidden {

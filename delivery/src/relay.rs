@@ -104,13 +104,18 @@ impl Relays {
         self.table.is_empty()
     }
 
-    /// Wakes the waiting relays that may want messages of a committed block.
-    pub(crate) fn note_block(&mut self, block: &Block, matches: &Matches) {
-        for (at, relay) in &mut self.table {
-            if relay.is_waiting
-                && block.runs.iter().any(|run| relay.watched.at(run.vbucket).is_some())
-                && matches.interests().any(|interest| relay.asked.contains(&interest))
+    /// Wakes the waiting relays that may want messages of a committed block, which is entry `seq` of its feed.
+    ///
+    /// Moves the other waiting relays past the block. Otherwise the eviction of the block would cause a gap for them,
+    /// although they wanted none of its messages.
+    pub(crate) fn note_block(&mut self, feed: FeedId, seq: BlockSeq, block: &Block, matches: &Matches) {
+        for (at, relay) in self.table.iter_mut().filter(|(_, relay)| relay.is_waiting) {
+            if !block.runs.iter().any(|run| relay.watched.at(run.vbucket).is_some()) {
+                relay.step_over(feed, seq);
+            } else if !matches.interests().any(|interest| relay.asked.contains(&interest)) && relay.step_over(feed, seq)
             {
+                relay.come_to(block, false);
+            } else {
                 relay.is_waiting = false;
                 self.woken.push(RelayId(at));
             }
@@ -277,6 +282,17 @@ enum Wanted {
 }
 
 impl Relay {
+    /// Moves the relay's position past the feed's entry `seq`. Returns false and changes nothing if the relay has not
+    /// read all earlier entries.
+    fn step_over(&mut self, feed: FeedId, seq: BlockSeq) -> bool {
+        let next = self.next.at_mut(feed);
+        let is_next = *next == seq;
+        if is_next {
+            *next = seq.next();
+        }
+        is_next
+    }
+
     /// Reads a feed up to the next block with a message for this relay.
     fn read_on(
         &mut self,

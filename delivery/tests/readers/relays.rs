@@ -80,6 +80,23 @@ fn relay_that_is_overtaken_tells_its_readers() {
 }
 
 #[test]
+fn waiting_relay_reports_no_gap_for_evicted_messages_that_do_not_match() {
+    let (mut owner, mut relay, id) = pair();
+    let reader = subscribe(&mut relay, "rare");
+    relay.ask(id, &mut owner);
+    owner.delivery.relays().watch(id, VBUCKET, 1, None);
+    relay.take_relayed(id, &mut owner);
+    assert!(relay.read(reader).confirmed.is_some());
+    (0..5).for_each(|_| drop(owner.block(&["other"])));
+    assert_eq!(owner.delivery.relays().take_woken(), []);
+    owner.evict(3);
+    owner.block(&["rare"]);
+    relay.take_relayed(id, &mut owner);
+    let delivery = relay.read(reader);
+    assert_eq!((delivery.gaps, delivery.messages.len()), (vec![], 1));
+}
+
+#[test]
 fn reader_goes_on_where_its_node_falls_out_of_sync_and_returns() {
     let mut feed = Feed::new(0);
     let reader = feed.open(&["*"], live(), 0);
