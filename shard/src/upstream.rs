@@ -216,6 +216,10 @@ impl Shard {
         let Some(asked) = upstreams.asked.remove(&name) else { return };
         upstreams.names.remove(&asked.key);
         upstreams.count(&asked.key, self.config.vbuckets, false);
+        if upstreams.asked.is_empty() {
+            // Without interests, `rewatch` may skip all vbuckets. The next subscription must not inherit this wait.
+            upstreams.missing_since.values_mut().for_each(|since| *since = None);
+        }
         for link in upstreams.links.keys() {
             let frame = to_owner::Frame::Unwant(Unwant { interest: name });
             out.to_owners.push((*link, encode_to_owner(frame).into()));

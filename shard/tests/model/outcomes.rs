@@ -1,6 +1,10 @@
 //! Outcomes of pushes in cases that the random runs do not reach: replicas that lag, and sequences out of order.
 
+use std::time::Duration;
+
+use broky_delivery::Poll;
 use broky_proto::id::{ClusterId, Epoch, Member, NodeId, VBucketCount, VBucketId};
+use broky_proto::time::Timestamp;
 use broky_proto::v1::{self, ErrorCode};
 use broky_proto::wire::{Push, scan_push};
 use broky_ring::command::Command;
@@ -214,4 +218,20 @@ fn what_came_before_the_role_goes_before_what_came_behind_it() {
     assert_eq!(forward(&mut shard, epoch, 2, 2), Some(ErrorCode::OutOfSequence));
     assert_eq!(forward(&mut shard, epoch, 2, 1), None);
     assert_eq!(forward(&mut shard, epoch, 2, 2), None);
+}
+
+#[test]
+fn each_new_subscription_waits_the_full_time_for_an_unreachable_leader() {
+    let (mut shard, out) = (leading(0, 1), &mut Outbox::default());
+    let at = |seconds| Timestamp::default().plus(Duration::from_secs(seconds));
+    let open = v1::Open { patterns: vec!["*".into()], ..v1::Open::default() };
+    let first = shard.open_subscription(&open, out).unwrap();
+    shard.handle_tick(at(1), at(1), out);
+    shard.close_subscription(first, out);
+    shard.handle_tick(at(60), at(60), out);
+    let second = shard.open_subscription(&open, out).unwrap();
+    shard.handle_tick(at(61), at(61), out);
+    assert!(matches!(shard.delivery_mut().poll(second), Poll::Pending));
+    shard.handle_tick(at(72), at(72), out);
+    assert!(matches!(shard.delivery_mut().poll(second), Poll::Ended(_)));
 }
