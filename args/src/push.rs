@@ -48,7 +48,7 @@ pub struct PushArgs {
     pub rate: Option<u64>,
     /// Save in this file all messages that were read but not committed, in the order of stdin, to push them again
     /// later. Messages without an answer are included, although they may be committed. Messages over the size limit may
-    /// be missing.
+    /// be missing. If the file is also stdin, it keeps the unread messages too.
     #[arg(long, value_name = "FILE")]
     pub failed: Option<PathBuf>,
     /// Report only errors.

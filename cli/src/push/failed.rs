@@ -2,6 +2,8 @@
 
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Write as _};
+use std::os::fd::AsFd as _;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
@@ -73,6 +75,13 @@ impl FailedFile {
         say!("broky: {path} has the {messages} messages that were read and not committed{perhaps}{missing}");
         Ok(())
     }
+}
+
+/// Whether `path` names the file that stdin reads. The file of failed messages then replaces the input.
+pub(super) fn is_stdin(path: &Path) -> bool {
+    let stdin = io::stdin().as_fd().try_clone_to_owned().and_then(|stdin| File::from(stdin).metadata());
+    let (Ok(stdin), Ok(file)) = (stdin, fs::metadata(path)) else { return false };
+    file.is_file() && (stdin.dev(), stdin.ino()) == (file.dev(), file.ino())
 }
 
 impl Drop for FailedFile {

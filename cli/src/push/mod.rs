@@ -93,9 +93,7 @@ async fn push(args: &PushArgs) -> anyhow::Result<()> {
         );
     }
     if !matches!(end, End::Input) {
-        let left = pusher.leave(&mut input).await;
-        let unpushed = if left > 0 { format!("; the last {left} were not pushed") } else { String::new() };
-        say!("broky: stdin was read up to message {}{unpushed}", pushed + left);
+        save_unpushed(args, &mut pusher, &mut input).await?;
     }
     let unreachable = outcomes.unreachable();
     outcomes.finish(unknown)?;
@@ -118,6 +116,25 @@ async fn push(args: &PushArgs) -> anyhow::Result<()> {
         (End::Input, None) if failed > 0 => Err(fail(FAILED, format!("{failed} messages were not committed"))),
         (End::Input, None) => Ok(()),
     }
+}
+
+/// After an early end of the push, reports how far stdin was read, and adds the unpushed messages to `--failed FILE`.
+///
+/// When that file replaces the input, reads the input to its end, because the unread messages would be lost. If this
+/// fails, returns an error, so that the input stays unchanged.
+async fn save_unpushed(args: &PushArgs, pusher: &mut Pusher<'_>, input: &mut Input) -> anyhow::Result<()> {
+    let replaced = args.failed.as_deref().filter(|path| failed::is_stdin(path));
+    if replaced.is_none() {
+        input.stop();
+    }
+    let left = pusher.leave(input).await;
+    if let Some(path) = replaced.filter(|_| !input.is_complete()) {
+        return Err(fail(IO_ERROR, format!("cannot read {} to its end, so it stays unchanged", path.display())));
+    }
+    let unpushed = if left > 0 { format!("; the last {left} were not pushed") } else { String::new() };
+    let partial = if pusher.lines.rest().is_some() { "; the next line was read in part and is left out" } else { "" };
+    say!("broky: stdin was read up to message {}{unpushed}{partial}", pusher.pushed + left);
+    Ok(())
 }
 
 /// The size limit for a message in this cluster. Older nodes do not report the limit. Then this function returns the
@@ -281,10 +298,9 @@ impl<'a> Pusher<'a> {
         Ok(())
     }
 
-    /// Stops reading stdin. Returns the number of messages that were read but not pushed. With `--failed FILE`, also
-    /// records these messages in that file.
+    /// Takes the remaining messages of `input` without pushing them, and returns their number. With `--failed FILE`,
+    /// also records these messages in that file. A line that was read in part stays in `lines`.
     async fn leave(&mut self, input: &mut Input) -> u64 {
-        input.stop();
         let mut left = 0;
         let mut leave = |content: Content| {
             left += 1;
@@ -304,7 +320,9 @@ impl<'a> Pusher<'a> {
                 (_, content) => leave(content),
             }
         }
-        self.lines.rest().into_iter().for_each(leave);
+        if input.is_complete() {
+            self.lines.rest().into_iter().for_each(leave);
+        }
         left
     }
 }

@@ -5,6 +5,8 @@
 //! are not kept in memory.
 
 use std::io::{self, PipeWriter};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use broky_args::push::Chunk;
 use bytes::{Buf as _, Bytes, BytesMut};
@@ -32,6 +34,8 @@ pub(super) struct Input {
     pub(super) bytes: Option<u64>,
     /// Closing this pipe stops the thread that reads stdin.
     running: Option<PipeWriter>,
+    /// Set when the thread has read all of stdin, without an error and without a stop.
+    is_complete: Arc<AtomicBool>,
 }
 
 impl Input {
@@ -43,22 +47,37 @@ impl Input {
         let (mut stdin, running) = Stdin::open()?;
         let bytes = stdin.file_bytes()?;
         let mut is_first = true;
-        let chunks = read_on_thread(READ_AHEAD, move || match chunk {
-            Chunk::Lines => Ok(stdin.read_available(READ_BYTES)?.map(|bytes| Content::Bytes(bytes.into()))),
-            Chunk::Raw => match read_block(&mut stdin, block_size, bytes_max)? {
+        let mut read = move |stdin: &mut Stdin| match chunk {
+            Chunk::Lines => stdin.read_available(READ_BYTES).map(|read| read.map(|bytes| Content::Bytes(bytes.into()))),
+            Chunk::Raw => match read_block(stdin, block_size, bytes_max)? {
                 Content::Bytes(bytes) if bytes.is_empty() => Ok(None),
                 block => Ok(Some(block)),
             },
             // There is exactly one message, even if stdin is empty.
-            Chunk::Whole if std::mem::take(&mut is_first) => read_block(&mut stdin, usize::MAX, bytes_max).map(Some),
+            Chunk::Whole if std::mem::take(&mut is_first) => {
+                let whole = read_block(stdin, usize::MAX, bytes_max)?;
+                Ok((!stdin.is_stopped()).then_some(whole))
+            }
             Chunk::Whole => Ok(None),
+        };
+        let is_complete = Arc::new(AtomicBool::new(false));
+        let shared = Arc::clone(&is_complete);
+        let chunks = read_on_thread(READ_AHEAD, move || {
+            let content = read(&mut stdin)?;
+            shared.store(content.is_none() && !stdin.is_stopped(), Ordering::Release);
+            Ok(content)
         })?;
-        Ok(Self { chunks, bytes, running: Some(running) })
+        Ok(Self { chunks, bytes, running: Some(running), is_complete })
     }
 
     /// The next chunk of stdin. `None` at the end of the input.
     pub(super) async fn next(&mut self) -> Option<io::Result<Content>> {
         self.chunks.recv().await
+    }
+
+    /// Whether all of stdin was read. The answer is final after [`Input::next`] has returned `None`.
+    pub(super) fn is_complete(&self) -> bool {
+        self.is_complete.load(Ordering::Acquire)
     }
 
     /// Stops the thread that reads stdin. [`Input::next`] still returns the content that was already read.

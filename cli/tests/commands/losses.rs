@@ -34,6 +34,35 @@ fn push_without_enough_replicas_names_the_cause_and_keeps_every_line() {
     assert!(fs::read(&file).unwrap() == lines, "the file differs from the input");
 }
 
+/// Pushes a file of 3 MB slowly, and interrupts the push. Returns the input without the committed lines, and the
+/// content of the file `failed`.
+fn interrupt_push(name: &str, failed: &str) -> (String, String) {
+    let (node, folder) = (ServedNode::start(), folder(name));
+    let (input, failed) = (folder.join("input"), folder.join(failed));
+    let lines: Vec<_> = (0..3_000).map(|number| format!("{number:01000}\n")).collect();
+    fs::write(&input, lines.concat()).unwrap();
+    let flags = ["push", "k", "--rate", "10", "--failed", failed.to_str().unwrap()];
+    let push = Process::start_reading(&mut node.command(&flags), fs::File::open(&input).unwrap().into());
+    node.run(&["sub", "k", "--from", "earliest", "--count", "1"]).wait().with_code(0);
+    push.signal(Signal::INT);
+    push.wait().with_code(130);
+    let committed = node.run(&["sub", "k", "--from", "earliest", "--until-end"]).wait().with_code(0).stdout;
+    node.stop();
+    (lines.concat().split_off(committed.len()), fs::read_to_string(failed).unwrap())
+}
+
+#[test]
+fn interrupted_push_keeps_the_unread_lines_of_the_file_that_it_replaces() {
+    let (uncommitted, failed) = interrupt_push("failed-same", "input");
+    assert!(failed == uncommitted, "{} of {} bytes are left", failed.len(), uncommitted.len());
+}
+
+#[test]
+fn interrupted_push_saves_only_whole_lines() {
+    let (uncommitted, failed) = interrupt_push("failed-whole", "failed");
+    assert!(!failed.is_empty() && uncommitted.starts_with(&failed), "the {} saved bytes differ", failed.len());
+}
+
 #[test]
 fn only_failed_lines_are_kept_and_the_input_can_be_the_same_file() {
     let node = ServedNode::start_with(&["--message-max", "1KiB"]);
