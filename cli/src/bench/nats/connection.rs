@@ -1,5 +1,7 @@
 //! Opens connections to a nats-server, and sends single requests to its API.
 
+use std::sync::atomic::{AtomicU64, Ordering};
+
 use anyhow::{Context as _, Result, ensure};
 use broky_tls::Stream;
 use serde_json::Value;
@@ -15,9 +17,6 @@ const ANSWER_BYTES_MAX: usize = 64 << 10;
 /// not search messages for headers.
 const CONNECT: &[u8] = b"CONNECT {\"verbose\":false,\"pedantic\":false,\"tls_required\":false,\"headers\":false,\
     \"lang\":\"rust\",\"name\":\"broky bench\",\"version\":\"1\",\"protocol\":1,\"echo\":true}\r\n";
-/// Reply subject for API requests. All requests share it, so two requests at the same time could receive each other's
-/// answers.
-const INBOX: &str = "_INBOX.bench";
 
 /// The server's greeting to a new connection.
 #[derive(Debug)]
@@ -72,13 +71,16 @@ pub(super) async fn connect(address: &str, more: &[u8]) -> Result<(Stream, Greet
 /// The same errors as [`connect`]. Also when the answer is not JSON.
 pub(super) async fn request(address: &str, subject: &str, question: &Value) -> Result<Value> {
     let body = if question.is_null() { String::new() } else { question.to_string() };
-    let (mut stream, _) = connect(address, format!("SUB {INBOX} 0\r\n").as_bytes()).await?;
-    let asked = format!("PUB {subject} {INBOX} {}\r\n{body}\r\n", body.len());
+    // Subjects are global. Each request needs its own reply subject, or it could get the answer to another request.
+    static REQUESTS: AtomicU64 = AtomicU64::new(0);
+    let inbox = format!("_INBOX.bench.{}.{}", std::process::id(), REQUESTS.fetch_add(1, Ordering::Relaxed));
+    let (mut stream, _) = connect(address, format!("SUB {inbox} 0\r\n").as_bytes()).await?;
+    let asked = format!("PUB {subject} {inbox} {}\r\n{body}\r\n", body.len());
     send(&mut stream, asked.as_bytes()).await?;
     let (mut said, mut answer) = (Vec::new(), None);
     while answer.is_none() {
         read_more(&mut stream, &mut said).await.with_context(|| format!("nats-server at {address}"))?;
-        Parser::new(INBOX.len()).parse(&said, |message| answer = Some(message.payload.to_vec()))?;
+        Parser::new(inbox.len()).parse(&said, |message| answer = Some(message.payload.to_vec()))?;
     }
     serde_json::from_slice(&answer.unwrap_or_default()).with_context(|| format!("the answer to {subject}"))
 }
