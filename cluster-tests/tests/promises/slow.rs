@@ -20,7 +20,11 @@ const BATCH_MESSAGES: u64 = 60;
 const PARTITIONS: u64 = 40;
 
 fn small_node(workers: u16) -> TestNode {
-    TestNode::start_with(workers, |config| config.memory_bytes = (16 << 20) * usize::from(workers))
+    TestNode::start_with(workers, |config| {
+        config.memory_bytes = (16 << 20) * usize::from(workers);
+        // The event `subscriber-missed` is a message too, and would change the counts of these tests.
+        config.publishes_events = false;
+    })
 }
 
 /// A client with small receive windows, so that a subscription falls behind soon when it is not read.

@@ -407,8 +407,9 @@ fn state_survives_serialisation() {
     cluster.register("d");
     let json = serde_json::to_string(&cluster.state).unwrap();
     assert_eq!(serde_json::from_str::<ClusterState>(&json).unwrap(), cluster.state);
-    let found = r#"{"Found":{"cluster":[0,0,0,0,0,0,0,0,0,0,0,0,0,0,0,0],"vbuckets":3,"copies":{"replicas":3,"min_isr":2},"expect":1}}"#;
+    let found = r#"{"Found":{"cluster":[0,0,0,0,0,0,0,0,0,0,0,0,0,0,0,0],"vbuckets":3,"shards":1,"copies":{"replicas":3,"min_isr":2},"expect":1}}"#;
     assert!(serde_json::from_str::<Command>(found).is_err(), "three vbuckets");
+    assert!(serde_json::from_str::<Command>(&found.replacen('3', "4", 1)).is_ok(), "four vbuckets");
 }
 
 /// Each of these changes to a valid state breaks one invariant. The checks must report that invariant.
