@@ -35,8 +35,8 @@ pub enum Append {
     TooLow,
     /// It is unknown whether the message was stored, because the state of its producer was evicted.
     Forgotten,
-    /// The message is not stored. Either the ISR is too small, or the leader has used all offsets that the control
-    /// plane has reserved for it. Retry later.
+    /// The message is not stored. Either the ISR is too small, or the leader waits for more offsets. A leader reserves
+    /// its offsets in advance through raft, so that no later log reuses them. Retry later.
     NotEnoughReplicas,
     /// The message is not stored, because this replica does not lead. Retry at the leader.
     NotLeader,

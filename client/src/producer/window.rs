@@ -165,8 +165,8 @@ impl Window {
         (handle, is_closed)
     }
 
-    /// Sends the open batch at the next opportunity, even while requests are unanswered. Returns the current
-    /// [`mark`](Window::mark).
+    /// Sends the open batch at the next opportunity, even while requests are unanswered. Returns the number of the
+    /// batch after it, for [`Window::is_settled`].
     pub(crate) fn send_open(&mut self) -> u64 {
         self.is_urgent = self.open.is_some();
         self.mark()

@@ -166,7 +166,7 @@ fn leader_without_links_resigns_when_other_replicas_live() {
     let mut world = World::small(3);
     let [alone, others @ ..] = world.roles();
     for at in others {
-        // The control plane loses contact with the followers for a moment, so only the leader stays in the ISR.
+        // The fence removes the follower from the ISR. The follower still lives, but the cuts keep it from rejoining.
         world.metadata.apply(Command::Fence { member: world.member(at) });
         world.network.cut(Place::Node(alone), Place::Node(at));
         world.network.cut(Place::Node(at), Place::Node(alone));

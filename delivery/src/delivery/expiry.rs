@@ -55,7 +55,7 @@ struct Fresh {
     framed: Vec<u8>,
     expired: u64,
     /// The client's next offset after this delivery, for each vbucket in which a message has expired. Retained values
-    /// do not count.
+    /// are ignored here, because they do not advance the client's position.
     passed: BTreeMap<VBucketId, Offset>,
 }
 

@@ -1,4 +1,4 @@
-//! `broky lbroker`, with clients that send the bytes of the protocol.
+//! Tests of `broky lbroker`. Their clients write the protocol's bytes directly to a socket.
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::TcpStream;
