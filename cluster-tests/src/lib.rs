@@ -45,6 +45,7 @@ pub mod supervisor;
 pub mod wait;
 pub mod wire;
 
+mod padding;
 mod percentile;
 
 /// Generates two tests for each given function. One test runs a node with one worker thread, and the other runs a node

@@ -46,6 +46,10 @@ struct Args {
     /// option on a machine with other load. The cluster must still recover within a minute.
     #[arg(long)]
     untimed: bool,
+    /// Push at most this many messages per second. A lower rate needs less CPU time, but fewer messages are in transit
+    /// during a fault. Default: the rate of the scenario, usually 5,000.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    rate_max: Option<u32>,
     /// Use TLS on all connections. Not with --containers.
     #[arg(long, conflicts_with = "containers")]
     tls: bool,
@@ -196,5 +200,6 @@ fn conditions(args: &Args, host: Host) -> Result<Conditions, String> {
         faults_for,
         seed: args.seed,
         is_timed: !args.untimed,
+        rate_per_second_max: args.rate_max,
     })
 }

@@ -5,12 +5,17 @@
 
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use broky_cluster_tests::sim::{self, Coverage, Failure, How, Options, Report};
 use broky_proto::planted::Bug;
 use clap::builder::PossibleValuesParser;
 use clap::{Parser, ValueEnum};
+
+/// Number of runs per thread between two checks for a failed run. Several threads wait for one another at each check.
+/// A single thread checks after every run.
+const SEEDS_PER_JOB: usize = 16;
 
 /// Simulates a cluster with faults, one run per seed, and checks every rule after every event.
 #[derive(Debug, Parser)]
@@ -95,7 +100,7 @@ fn main() -> ExitCode {
     let begun = Instant::now();
     let mut total = Total::default();
     let seeds: Vec<u64> = (args.from..args.from.saturating_add(args.seeds)).collect();
-    for batch in seeds.chunks(jobs * 4) {
+    for batch in seeds.chunks(if jobs == 1 { 1 } else { jobs * SEEDS_PER_JOB }) {
         for report in run_all(batch, jobs, &args, &options) {
             total.add(&report);
             if args.verbose {
@@ -123,13 +128,18 @@ fn run_all(
     args: &Args,
     options: &(impl Fn(u64) -> Result<Options, String> + Sync),
 ) -> Vec<Report> {
+    // Runs differ much in length, so each thread takes the next seed when it is free.
+    let next = AtomicUsize::new(0);
     let mut reports: Vec<Report> = std::thread::scope(|scope| {
-        let work = |first: usize| {
-            let seeds = seeds.iter().skip(first).step_by(jobs);
+        let work = || {
+            let seeds = std::iter::from_fn(|| seeds.get(next.fetch_add(1, Ordering::Relaxed)));
             seeds.filter_map(|seed| options(*seed).ok()).map(|options| run(&options, args)).collect::<Vec<_>>()
         };
-        let threads: Vec<_> = (0..jobs).map(|first| scope.spawn(move || work(first))).collect();
-        threads.into_iter().filter_map(|thread| thread.join().ok()).flatten().collect()
+        let threads: Vec<_> = (0..jobs).map(|_| scope.spawn(work)).collect();
+        threads
+            .into_iter()
+            .flat_map(|thread| thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+            .collect()
     });
     reports.sort_by_key(|report| report.options.seed);
     reports

@@ -84,6 +84,8 @@ pub struct Conditions {
     /// Whether the run fails when it exceeds a time limit of the scenario. When `false`, the harness only reports
     /// durations. Use `false` on a machine with other load, which makes all durations longer.
     pub is_timed: bool,
+    /// Upper limit for [`Setup::rate_per_second`].
+    pub rate_per_second_max: Option<u32>,
 }
 
 /// Fails the run if any reader got a gap notice. Use it in scenarios in which a copy of every message survives.
@@ -98,6 +100,7 @@ fn without_gaps(report: &Report, verdict: &mut Verdict) {
 pub async fn run(scenario: &Scenario, conditions: &Conditions) -> Result<Outcome, HarnessError> {
     let mut setup = Setup::new(scenario, conditions);
     (scenario.setup)(&mut setup);
+    setup.rate_per_second = setup.rate_per_second.min(conditions.rate_per_second_max.unwrap_or(u32::MAX));
     let mut arena = Arena::open(setup).await?;
     (scenario.run)(&mut arena).await?;
     arena.heal().await?;

@@ -10,6 +10,8 @@ use broky_proto::id::{Token, VBucketCount, VBucketId};
 use bytes::Bytes;
 use rustc_hash::FxHasher;
 
+use crate::padding::is_filled_with;
+
 /// The prefix of the key_partition under which a consumer group stores its state. For example, group 3 uses the
 /// key_partition `!system/group/g3`, and keys such as `!system/group/g3/roster`.
 pub(super) const RECORDS: &str = "!system/group/g";
@@ -34,21 +36,14 @@ const NAME_BYTES: usize = 16;
 impl MessageId {
     /// The payload of this message.
     pub(super) fn payload(self, padding: usize) -> Bytes {
-        let mut payload = Vec::with_capacity(NAME_BYTES + padding);
-        payload.extend_from_slice(&self.producer.to_be_bytes());
-        payload.extend_from_slice(&self.sequence.to_be_bytes());
-        payload.resize(NAME_BYTES + padding, self.fill());
-        payload.into()
+        [&self.producer.to_be_bytes()[..], &self.sequence.to_be_bytes(), &vec![self.fill(); padding]].concat().into()
     }
 
     /// Reads the message id from a payload. `None` if the payload is damaged.
     pub(super) fn of(payload: &[u8]) -> Option<Self> {
         let word = |at: usize| payload.get(at..at + 8)?.try_into().ok().map(u64::from_be_bytes);
         let id = Self { producer: word(0)?, sequence: word(8)? };
-        // Check that every padding byte equals `id.fill()`. For large payloads, `fold` is faster than `all`: it has no
-        // early exit, so the compiler can compare many bytes at once.
-        let differences = payload.get(NAME_BYTES..)?.iter().fold(0, |all, byte| all | (byte ^ id.fill()));
-        (differences == 0).then_some(id)
+        is_filled_with(payload.get(NAME_BYTES..)?, id.fill()).then_some(id)
     }
 
     /// Identifies a message in a log. `None` if the payload is damaged.

@@ -6,6 +6,7 @@ use broky_proto::id::{ProducerId, Sequence};
 use rustc_hash::FxHasher;
 
 use crate::history::Hash64;
+use crate::padding::is_filled_with;
 
 /// Identifies a test message by its producer and its sequence number. Each payload starts with these two numbers, so no
 /// two payloads are equal.
@@ -22,11 +23,8 @@ impl Stamp {
     /// Makes a payload of `bytes` bytes that starts with the stamp: the producer and the sequence number. A payload has
     /// at least 16 bytes, the size of the stamp.
     pub(super) fn payload(self, bytes: usize) -> Vec<u8> {
-        let mut payload = Vec::with_capacity(bytes.max(STAMP_BYTES));
-        payload.extend(self.producer.0.to_be_bytes());
-        payload.extend(self.sequence.0.to_be_bytes());
-        payload.resize(bytes.max(STAMP_BYTES), b'.');
-        payload
+        let padding = vec![b'.'; bytes.saturating_sub(STAMP_BYTES)];
+        [&self.producer.0.to_be_bytes()[..], &self.sequence.0.to_be_bytes(), &padding].concat()
     }
 
     /// Reads the stamp (producer and sequence number) at the start of a payload. `None` when the payload is not from a
@@ -36,7 +34,7 @@ impl Stamp {
         let (sequence, rest) = rest.split_first_chunk()?;
         let [producer, sequence] = [producer, sequence].map(|number| u64::from_be_bytes(*number));
         let stamp = Self { producer: ProducerId(producer), sequence: Sequence(sequence) };
-        rest.iter().all(|byte| *byte == b'.').then_some(stamp)
+        is_filled_with(rest, b'.').then_some(stamp)
     }
 }
 

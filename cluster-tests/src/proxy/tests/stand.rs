@@ -93,5 +93,8 @@ pub(super) async fn read(stream: &mut TcpStream, len: usize) -> Vec<u8> {
 
 /// Test bytes. Each value depends on its position, so a comparison finds bytes in the wrong order.
 pub(super) fn pattern(len: usize) -> Vec<u8> {
-    (0..len).map(|at| u8::try_from(at % 251).unwrap()).collect()
+    let period: Vec<u8> = (0..251).collect();
+    let mut bytes = period.repeat(len.div_ceil(period.len()));
+    bytes.truncate(len);
+    bytes
 }
