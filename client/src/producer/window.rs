@@ -78,11 +78,7 @@ pub(crate) enum Next {
 pub(crate) struct Window {
     options: ProducerOptions,
     phase: Phase,
-    /// Producer epoch of the latest sent request. Zero before the first request.
-    epoch: ProducerEpoch,
-    /// Whether the next request needs a higher producer epoch. That request waits until all earlier requests are
-    /// answered.
-    must_raise_epoch: bool,
+    epoch: EpochState,
     /// The batch that takes new messages. It comes after all batches in `queue`.
     open: Option<Batch>,
     /// Whether to send the open batch even while requests are unanswered.
@@ -104,9 +100,25 @@ pub(crate) struct Window {
     /// later messages with `OUT_OF_SEQUENCE`, which explains nothing. If these messages finally fail, the application
     /// gets this error instead.
     cause: Option<PushError>,
+    summary: FlushSummary,
+    memory: Memory,
+}
+
+/// The producer epoch of a window's requests.
+#[derive(Debug)]
+struct EpochState {
+    /// Producer epoch of the latest sent request. Zero before the first request.
+    latest: ProducerEpoch,
+    /// Whether the next request needs a higher producer epoch. That request waits until all earlier requests are
+    /// answered.
+    must_raise: bool,
+}
+
+/// The memory that settled batches have released.
+#[derive(Default, Debug)]
+struct Memory {
     /// Bytes of messages that were settled since the last call of [`Window::take_released`].
     released: usize,
-    summary: FlushSummary,
     spare: Spare,
 }
 
@@ -115,8 +127,7 @@ impl Window {
         Self {
             options,
             phase: Phase::Disconnected,
-            epoch: ProducerEpoch(0),
-            must_raise_epoch: true,
+            epoch: EpochState { latest: ProducerEpoch(0), must_raise: true },
             open: None,
             is_urgent: false,
             queue: VecDeque::new(),
@@ -126,16 +137,15 @@ impl Window {
             awaiting: VecDeque::new(),
             is_leave_wanted: false,
             cause: None,
-            released: 0,
             summary: FlushSummary::default(),
-            spare: Spare::default(),
+            memory: Memory::default(),
         }
     }
 
     /// Returns the total size in bytes of the messages settled since the previous call. The router subtracts this size
     /// from the bytes in flight.
     pub(crate) fn take_released(&mut self) -> usize {
-        std::mem::take(&mut self.released)
+        std::mem::take(&mut self.memory.released)
     }
 
     /// Appends a message to the open batch. Calls `handle` with two arguments: the batch's table of outcomes, and the
@@ -154,7 +164,7 @@ impl Window {
             is_closed = true;
         }
         let open = self.open.get_or_insert_with(|| {
-            Batch::new(&mut self.spare, self.options.batch_bytes_max, now() + self.options.delivery_timeout)
+            Batch::new(&mut self.memory.spare, self.options.batch_bytes_max, now() + self.options.delivery_timeout)
         });
         let index = open.append(message);
         let handle = handle(&open.outcomes, index);
@@ -191,12 +201,12 @@ impl Window {
     /// Prepares for a vbucket that moves here from another lane. That lane used producer epochs up to `epoch`, and
     /// nodes reject lower epochs. If this window's epoch is below `epoch`, the next request gets a new, higher epoch.
     pub(crate) fn go_on_from(&mut self, epoch: ProducerEpoch) {
-        self.must_raise_epoch |= self.epoch < epoch;
+        self.epoch.must_raise |= self.epoch.latest < epoch;
     }
 
     /// Producer epoch of the latest sent request.
     pub(crate) fn epoch(&self) -> ProducerEpoch {
-        self.epoch
+        self.epoch.latest
     }
 
     /// Whether the window sends normally: it is connected, and is not retrying or moving to another node.
@@ -238,7 +248,7 @@ impl Window {
             Phase::Disconnected | Phase::Holding | Phase::Draining => false,
             Phase::Probing | Phase::Sending if self.held_from.is_some_and(|held| self.next >= held) => false,
             Phase::Probing if !self.awaiting.is_empty() => false,
-            Phase::Probing | Phase::Sending if self.must_raise_epoch && !self.awaiting.is_empty() => false,
+            Phase::Probing | Phase::Sending if self.epoch.must_raise && !self.awaiting.is_empty() => false,
             Phase::Probing | Phase::Sending => self.next < self.end() || self.is_open_due(),
         }
     }
@@ -253,10 +263,8 @@ impl Window {
             self.close_open();
         }
         let at = self.place(self.next)?;
-        if std::mem::take(&mut self.must_raise_epoch) {
-            self.epoch = numbering.raise_epoch();
-        }
-        let request = self.queue.get_mut(at)?.request(self.epoch, numbering, &self.options);
+        let epoch = self.epoch.for_next_request(numbering);
+        let request = self.queue.get_mut(at)?.request(epoch, numbering, &self.options);
         self.awaiting.push_back(self.next);
         self.next += 1;
         self.skip_settled();
@@ -315,7 +323,7 @@ impl Window {
             let answer = apply(batch, response, &mut self.cause, &mut self.summary);
             wants_retry = answer.wants_retry;
             self.is_leave_wanted |= answer.wants_leave;
-            self.released += batch.release_if_done(&mut self.spare, self.options.batch_bytes_max);
+            self.memory.release_if_done(batch, self.options.batch_bytes_max);
         }
         self.awaiting.pop_front();
         self.drop_settled();
@@ -358,7 +366,7 @@ impl Window {
             let is_unanswered = self.awaiting.contains(&number);
             is_owed |= is_unanswered;
             give_up(batch, is_unanswered, reason, &mut self.summary);
-            self.released += batch.release_if_done(&mut self.spare, self.options.batch_bytes_max);
+            self.memory.release_if_done(batch, self.options.batch_bytes_max);
         }
         self.drop_settled();
         is_owed
@@ -380,7 +388,7 @@ impl Window {
                 batch.refusal = Some(PushError::Rejected { code: *code, reason, retry: false });
             }
             give_up(batch, !is_unread, &error.to_string(), &mut self.summary);
-            self.released += batch.release_if_done(&mut self.spare, self.options.batch_bytes_max);
+            self.memory.release_if_done(batch, self.options.batch_bytes_max);
         }
         self.drop_settled();
     }
@@ -413,7 +421,7 @@ impl Window {
 
     fn rewind(&mut self) {
         self.is_leave_wanted = false;
-        self.must_raise_epoch = true;
+        self.epoch.must_raise = true;
         self.next = self.front;
         self.skip_settled();
     }
@@ -431,6 +439,23 @@ impl Window {
         }
         self.next = self.next.max(self.front);
         self.skip_settled();
+    }
+}
+
+impl EpochState {
+    /// Returns the epoch for the next request. First raises the epoch if that request needs a higher one.
+    fn for_next_request(&mut self, numbering: &mut Numbering) -> ProducerEpoch {
+        if std::mem::take(&mut self.must_raise) {
+            self.latest = numbering.raise_epoch();
+        }
+        self.latest
+    }
+}
+
+impl Memory {
+    /// If every message of `batch` has an outcome, keeps the batch's buffer for reuse and counts its bytes as released.
+    fn release_if_done(&mut self, batch: &mut Batch, batch_bytes_max: usize) {
+        self.released += batch.release_if_done(&mut self.spare, batch_bytes_max);
     }
 }
 

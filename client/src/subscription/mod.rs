@@ -66,13 +66,8 @@ pub struct Subscription {
     taken: u64,
     /// Messages that the application has taken from the current stream.
     taken_from_stream: Taken,
-    reconnects: u64,
     messages: u64,
-    /// Computes the wait before the next reconnect. Each delivery resets the backoff.
-    backoff: Backoff,
-    /// When the latest stream was lost. `None` while a stream is open.
-    lost_at: Option<Instant>,
-    last_failure: LastFailure,
+    reconnects: Reconnects,
     follows_new_clusters: bool,
 }
 
@@ -111,6 +106,17 @@ enum State {
     Ended,
 }
 
+/// The attempts of a subscription to replace a broken stream.
+struct Reconnects {
+    /// Number of broken streams that the subscription has begun to replace.
+    count: u64,
+    /// Computes the wait before the next reconnect. Each delivery resets the backoff.
+    backoff: Backoff,
+    /// When the latest stream was lost. `None` while a stream is open.
+    lost_at: Option<Instant>,
+    last_failure: LastFailure,
+}
+
 struct Left {
     batch: Batch,
     gap: usize,
@@ -125,7 +131,7 @@ impl Subscription {
         let cursors = Cursors::new(options.is_complete(), narrowed);
         let upstream = Arc::new(Upstream::default());
         shared.register(&upstream);
-        let backoff = shared.backoff;
+        let reconnects = Reconnects::new(shared.backoff);
         let mut subscription = Self {
             shared,
             upstream,
@@ -137,11 +143,8 @@ impl Subscription {
             left: None,
             taken: 0,
             taken_from_stream: Taken::default(),
-            reconnects: 0,
             messages: 0,
-            backoff,
-            lost_at: None,
-            last_failure: LastFailure::default(),
+            reconnects,
             follows_new_clusters: false,
         };
         subscription.open_first().await?;
@@ -209,10 +212,7 @@ impl Subscription {
     #[must_use]
     pub fn outage(&self) -> Option<Outage> {
         match &self.state {
-            State::Opening(_) => {
-                let since = self.lost_at.unwrap_or_else(Instant::now).into_std();
-                Some(Outage { since, error: self.last_failure.get().map(Into::into) })
-            }
+            State::Opening(_) => Some(self.reconnects.outage()),
             State::Open(_) | State::Failed(_) | State::Ended => None,
         }
     }
@@ -238,7 +238,7 @@ impl Subscription {
         let cursors = &self.intake.cursors;
         SubscriptionStats {
             messages: self.messages,
-            reconnects: self.reconnects,
+            reconnects: self.reconnects.count,
             duplicates: cursors.duplicates,
             skipped: cursors.skipped,
         }
@@ -317,6 +317,24 @@ impl Stream for Subscription {
                 None => return Poll::Ready(None),
             }
         }
+    }
+}
+
+impl Reconnects {
+    fn new(backoff: Backoff) -> Self {
+        Self { count: 0, backoff, lost_at: None, last_failure: LastFailure::default() }
+    }
+
+    /// Counts a reconnect. Starts an outage, unless one has already begun.
+    fn handle_break(&mut self) {
+        self.count += 1;
+        self.lost_at.get_or_insert_with(Instant::now);
+    }
+
+    /// Describes the outage. Call this method only while no stream is open.
+    fn outage(&self) -> Outage {
+        let since = self.lost_at.unwrap_or_else(Instant::now).into_std();
+        Outage { since, error: self.last_failure.get().map(Into::into) }
     }
 }
 

@@ -5,7 +5,6 @@ use std::task::{Context, Poll};
 
 use broky_proto::v1::{self, ErrorCode};
 use bytes::Bytes;
-use tokio::time::Instant;
 
 use super::progress::Taken;
 use super::{Batch, Left, OnSlow, Start, State, SubscribeError, Subscription, Upstream};
@@ -56,8 +55,8 @@ impl Subscription {
             shared: Arc::clone(&self.shared),
             call: Subscribe { upstream: Arc::clone(&self.upstream), open },
             silence_timeout: self.options.silence_timeout.min(TIMEOUT_MAX),
-            backoff: self.backoff,
-            last_failure: self.last_failure.clone(),
+            backoff: self.reconnects.backoff,
+            last_failure: self.reconnects.last_failure.clone(),
         }
     }
 
@@ -69,8 +68,8 @@ impl Subscription {
         self.intake.handle_open();
         self.taken = 0;
         self.taken_from_stream = Taken::default();
-        self.backoff = opened.backoff;
-        self.last_failure.set(None);
+        self.reconnects.backoff = opened.backoff;
+        self.reconnects.last_failure.set(None);
         let taken = self.intake.handle_delivery(opened.first)?;
         self.left = taken.batch.map(|batch| Left { batch, gap: 0, message: 0 });
         let is_old = self.until.is_some() && !self.intake.wants_progress;
@@ -81,7 +80,7 @@ impl Subscription {
             None => State::Open(Box::new(opened.stream)),
         };
         self.report_progress();
-        self.lost_at = None;
+        self.reconnects.lost_at = None;
         Ok(())
     }
 
@@ -129,7 +128,7 @@ impl Subscription {
                     let Poll::Ready(delivery) = stream.poll_next(cx) else { return self.pending_unless_closed(cx) };
                     match delivery {
                         Some(Ok(delivery)) => {
-                            self.backoff.reset();
+                            self.reconnects.backoff.reset();
                             if let Some(batch) = self.handle_delivery(delivery) {
                                 return Poll::Ready(Some(Ok(batch)));
                             }
@@ -182,8 +181,7 @@ impl Subscription {
         if let State::Open(stream) = &self.state {
             avoid = Some(stream.handle_break(&self.shared.pool, &error));
         }
-        self.reconnects += 1;
-        self.lost_at.get_or_insert_with(Instant::now);
+        self.reconnects.handle_break();
         self.state = State::Opening(Box::pin(self.opening().reopen(avoid)));
     }
 

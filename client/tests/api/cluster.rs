@@ -97,12 +97,12 @@ fn eager() -> ProducerOptions {
 fn strays(broker: &Broker, from: usize) -> usize {
     let state = broker.lock();
     let is_stray =
-        |request: &&crate::support::Arrived| state.leaders[usize::from(request.vbucket)] != Some(request.node);
-    state.arrived.iter().skip(from).filter(is_stray).count()
+        |request: &&crate::support::Arrived| state.map.leaders[usize::from(request.vbucket)] != Some(request.node);
+    state.pushes.arrived.iter().skip(from).filter(is_stray).count()
 }
 
 fn arrived(broker: &Broker) -> usize {
-    broker.lock().arrived.len()
+    broker.lock().pushes.arrived.len()
 }
 
 #[tokio::test]
@@ -113,7 +113,7 @@ async fn messages_go_straight_to_their_leaders() {
     in_time(pusher.producer.flush()).await;
     assert_eq!(strays(&brokers[0], 0), 0);
     let streams: HashSet<(u64, usize)> =
-        brokers[0].lock().arrived.iter().map(|request| (request.producer, request.node)).collect();
+        brokers[0].lock().pushes.arrived.iter().map(|request| (request.producer, request.node)).collect();
     assert_eq!(streams.len(), 3, "one id, and a stream to each node");
     pusher.check(&brokers[0]).await;
 }
@@ -125,7 +125,7 @@ async fn producer_of_a_single_node_has_one_stream() {
     pusher.push(500).await;
     in_time(pusher.producer.flush()).await;
     let state = brokers[0].lock();
-    assert!(state.arrived.iter().all(|request| request.producer == state.arrived[0].producer));
+    assert!(state.pushes.arrived.iter().all(|request| request.producer == state.pushes.arrived[0].producer));
     assert_eq!(state.connections, 2, "one for the map and subscriptions, one of the producer's own");
 }
 
@@ -152,9 +152,9 @@ async fn vbucket_that_is_never_settled_follows_its_leader_all_the_same() {
     // The test pushes without a pause, so some messages are unanswered at any time.
     let has_moved = || {
         let state = brokers[0].lock();
-        let latest = state.arrived.iter().rev().take(20);
+        let latest = state.pushes.arrived.iter().rev().take(20);
         latest.clone().count() == 20
-            && latest.clone().all(|request| state.leaders[usize::from(request.vbucket)] == Some(request.node))
+            && latest.clone().all(|request| state.map.leaders[usize::from(request.vbucket)] == Some(request.node))
     };
     let start = Instant::now();
     while !has_moved() {
@@ -190,7 +190,7 @@ async fn lane_goes_home_when_its_node_is_back() {
     pusher.push_until("pushes for the dead node arrive elsewhere", || strays(&brokers[0], before) > 0).await;
     brokers[1].revive().await;
     let before = arrived(&brokers[0]);
-    let has_arrived = || brokers[0].lock().arrived.iter().skip(before).any(|request| request.node == 1);
+    let has_arrived = || brokers[0].lock().pushes.arrived.iter().skip(before).any(|request| request.node == 1);
     pusher.push_until("the node gets pushes again", has_arrived).await;
     in_time(pusher.producer.flush()).await;
     let duplicates = pusher.producer.summary().duplicates;
@@ -261,14 +261,14 @@ async fn map_comes_from_a_node_that_owes_an_answer_while_the_others_are_silent()
 #[tokio::test]
 async fn address_that_leads_nowhere_does_no_harm() {
     let brokers = Broker::start_cluster(2).await;
-    brokers[0].lock().nodes[1] = "no.such.host.invalid:7400".to_owned();
+    brokers[0].lock().map.nodes[1] = "no.such.host.invalid:7400".to_owned();
     let client = connect(&brokers[..1]).await;
     let mut pusher = Pusher::new(&client, eager());
     let start = Instant::now();
     pusher.push(500).await;
     in_time(pusher.producer.flush()).await;
     assert!(start.elapsed() < Duration::from_secs(5), "{:?}", start.elapsed());
-    assert!(brokers[0].lock().arrived.iter().all(|request| request.node == 0));
+    assert!(brokers[0].lock().pushes.arrived.iter().all(|request| request.node == 0));
     pusher.check(&brokers[0]).await;
 }
 
@@ -282,7 +282,7 @@ async fn refused_message_is_tried_again_when_the_map_changes() {
     brokers[0].fault([PushFault::Reject { vbucket: None, code: ErrorCode::NotLeader, retry: true }]);
     let producer = client.producer().unwrap();
     let ticket = producer.push(Message::new("k", "0").key_partition(partition_in(0))).await.unwrap();
-    brokers[0].until("it was refused", |state| state.arrived.len() == 1).await;
+    brokers[0].until("it was refused", |state| state.pushes.arrived.len() == 1).await;
     let start = Instant::now();
     let changes = async {
         loop {
@@ -305,9 +305,9 @@ async fn node_that_refuses_for_long_is_left_for_another() {
     let producer = client.producer_with(options).unwrap();
     let ticket = producer.push(Message::new("k", "0").key_partition(partition_in(0))).await.unwrap();
     brokers[0].fault(std::iter::repeat_n(refusal, 1_000));
-    let is_left = |state: &crate::support::State| state.arrived.iter().any(|request| request.node == 1);
+    let is_left = |state: &crate::support::State| state.pushes.arrived.iter().any(|request| request.node == 1);
     brokers[0].until("the other node is asked", is_left).await;
-    brokers[0].lock().push_faults.clear();
+    brokers[0].lock().pushes.faults.clear();
     in_time(ticket).await.unwrap();
 }
 
@@ -319,14 +319,14 @@ async fn node_that_refuses_what_another_leads_is_left_for_that_one() {
     let producer = client.producer_with(options).unwrap();
     brokers[0].fault(std::iter::repeat_n(refusal, 1_000));
     let ticket = producer.push(Message::new("k", "0").key_partition(partition_in(0))).await.unwrap();
-    brokers[0].until("it is refused", |state| state.arrived.len() > 1).await;
+    brokers[0].until("it is refused", |state| state.pushes.arrived.len() > 1).await;
     brokers[0].lead([4, 0, 1, 2].map(Some));
-    let is_left = |state: &crate::support::State| state.arrived.iter().any(|request| request.node != 0);
+    let is_left = |state: &crate::support::State| state.pushes.arrived.iter().any(|request| request.node != 0);
     brokers[0].until("another node is asked", is_left).await;
-    brokers[0].lock().push_faults.clear();
+    brokers[0].lock().pushes.faults.clear();
     in_time(ticket).await.unwrap();
     let state = brokers[0].lock();
-    assert!(state.arrived.iter().all(|request| [0, 4].contains(&request.node)), "{:?}", state.arrived);
+    assert!(state.pushes.arrived.iter().all(|request| [0, 4].contains(&request.node)), "{:?}", state.pushes.arrived);
 }
 
 #[tokio::test]
@@ -337,10 +337,10 @@ async fn silent_node_is_left_for_whoever_leads_what_waits_there() {
     // The node takes the message, but cannot reach the vbucket's new leader.
     brokers[0].fault([PushFault::Ignore]);
     let ticket = producer.push(Message::new("k", "0").key_partition(partition_in(0))).await.unwrap();
-    brokers[0].until("it is taken", |state| state.arrived.len() == 1).await;
+    brokers[0].until("it is taken", |state| state.pushes.arrived.len() == 1).await;
     brokers[0].lead([4, 0, 1, 2].map(Some));
     in_time(ticket).await.unwrap();
-    let nodes: Vec<usize> = brokers[0].lock().arrived.iter().map(|request| request.node).collect();
+    let nodes: Vec<usize> = brokers[0].lock().pushes.arrived.iter().map(|request| request.node).collect();
     assert_eq!(nodes, [0, 4]);
 }
 
@@ -349,17 +349,17 @@ async fn node_that_leaves_and_one_that_joins_are_followed() {
     let (brokers, client) = start(3).await;
     let mut pusher = Pusher::new(&client, eager());
     pusher.push(100).await;
-    let left = brokers[0].lock().nodes.remove(2);
+    let left = brokers[0].lock().map.nodes.remove(2);
     brokers[0].lead([0, 1, 0, 1].map(Some));
     pusher
         .push_until("the third gets no more", || {
             let state = brokers[0].lock();
-            state.map_version == 2 && state.arrived.iter().rev().take(20).all(|request| request.node != 2)
+            state.map.version == 2 && state.pushes.arrived.iter().rev().take(20).all(|request| request.node != 2)
         })
         .await;
-    brokers[0].lock().nodes.push(left);
+    brokers[0].lock().map.nodes.push(left);
     brokers[0].lead([2, 2, 2, 2].map(Some));
-    let joined = || brokers[0].lock().arrived.iter().rev().take(10).all(|request| request.node == 2);
+    let joined = || brokers[0].lock().pushes.arrived.iter().rev().take(10).all(|request| request.node == 2);
     pusher.push_until("the third gets everything", joined).await;
     pusher.check(&brokers[0]).await;
 }
@@ -387,15 +387,15 @@ async fn map_is_watched_across_the_death_of_nodes_and_never_goes_back() {
         (MapVersion(2), brokers[1].address())
     );
     // The other node has an older map.
-    brokers[0].lock().map_version = 1;
+    brokers[0].lock().map.version = 1;
     brokers[0].kill().await;
     brokers[1].until("it is asked, left, and asked again", |state| state.maps_asked_at[1] >= 3).await;
     brokers[0].lead([None, None, None, Some(1)]);
     brokers[0].lead([1, 1, 1, 1].map(Some));
     let map = in_time(watch.next()).await.unwrap();
     assert_eq!(map.map_version, MapVersion(3), "neither an older one nor the same again");
-    brokers[0].lock().cluster_id = [8; 16];
-    brokers[0].lock().map_version = 0;
+    brokers[0].lock().map.cluster_id = [8; 16];
+    brokers[0].lock().map.version = 0;
     brokers[0].lead([1, 1, 1, 1].map(Some));
     let map = in_time(watch.next()).await.unwrap();
     assert_eq!((map.cluster_id.0, map.map_version), ([8; 16], MapVersion(1)), "another cluster counts anew");
@@ -425,7 +425,7 @@ async fn subscription_survives_its_node_without_gap_or_duplicate() {
     for round in 0..3 {
         pusher.push(200).await;
         take(&mut subscription, &mut numbers, round * 400 + 100).await;
-        let at = *brokers[0].lock().opened_at.last().unwrap();
+        let at = *brokers[0].lock().subscriptions.opened_at.last().unwrap();
         match round {
             // The node is first silent, in the next round dead, then only its connections break.
             0 => brokers[at].pause(true),
@@ -435,7 +435,7 @@ async fn subscription_survives_its_node_without_gap_or_duplicate() {
         pusher.push(200).await;
         in_time(pusher.producer.flush()).await;
         take(&mut subscription, &mut numbers, (round + 1) * 400).await;
-        let next = *brokers[0].lock().opened_at.last().unwrap();
+        let next = *brokers[0].lock().subscriptions.opened_at.last().unwrap();
         assert_ne!(at, next, "another node than the last, in round {round}");
         brokers[at].pause(false);
     }
@@ -447,9 +447,9 @@ async fn subscription_survives_its_node_without_gap_or_duplicate() {
 #[tokio::test]
 async fn refused_subscription_is_opened_at_another_node() {
     let (brokers, client) = start(2).await;
-    brokers[0].lock().refuse_opens.push_back(ErrorCode::Overloaded);
+    brokers[0].lock().subscriptions.refuse_opens.push_back(ErrorCode::Overloaded);
     in_time(client.subscribe(SubscribeOptions::new(["*"]))).await.unwrap();
-    let opened_at = brokers[0].lock().opened_at.clone();
+    let opened_at = brokers[0].lock().subscriptions.opened_at.clone();
     assert_eq!(opened_at.len(), 2);
     assert_ne!(opened_at[0], opened_at[1]);
 }

@@ -243,7 +243,7 @@ async fn closed_client_leaves_its_groups() {
 async fn new_cluster_ends_the_membership() {
     let (broker, client) = start().await;
     let mut member = client.group("g", ["*"]).await.unwrap();
-    broker.lock().cluster_id = [8; 16];
+    broker.lock().map.cluster_id = [8; 16];
     broker.cut_all();
     assert_eq!(in_time(member.next()).await.unwrap().unwrap_err(), GroupError::ClusterLost);
     assert!(in_time(member.next()).await.is_none());

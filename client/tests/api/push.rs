@@ -61,7 +61,7 @@ async fn pushed_messages_are_stored_once_and_in_order() {
     let summary = in_time(producer.close()).await;
     assert_eq!((summary.committed, summary.duplicates), (10_000, 0));
     assert_eq!(broker.payloads(), numbers(10_000));
-    broker.until("the stream ends in order", |state| state.ended_push_streams == 1).await;
+    broker.until("the stream ends in order", |state| state.pushes.ended_streams == 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -108,7 +108,7 @@ async fn unanswered_request_comes_again_under_the_same_sequence() {
     let producer = client.producer().unwrap();
     let receipt = in_time(producer.send(Message::new("k", "0"))).await.unwrap();
     assert!(receipt.duplicate);
-    let arrived = broker.lock().arrived.clone();
+    let arrived = broker.lock().pushes.arrived.clone();
     assert_eq!(arrived.len(), 3);
     assert!(arrived.iter().all(|request| *request == arrived[0] && request.sequence == 1), "{arrived:?}");
     assert_ne!(arrived[0].producer, 0);
@@ -164,7 +164,7 @@ async fn message_without_an_answer_is_unknown_after_the_delivery_timeout() {
     let error = in_time(producer.send(Message::new("k", "0"))).await.unwrap_err();
     assert!(error.is_unknown(), "{error}");
     in_time(producer.send(Message::new("k", "1"))).await.unwrap();
-    let arrived = broker.lock().arrived.clone();
+    let arrived = broker.lock().pushes.arrived.clone();
     assert_eq!(arrived[0].producer, arrived[1].producer);
     assert_eq!((arrived[0].sequence, arrived[1].sequence), (1, 2));
 }
@@ -176,7 +176,7 @@ async fn silent_node_is_left() {
     let options = ProducerOptions { silence_timeout: Duration::from_millis(50), ..ProducerOptions::default() };
     let producer = client.producer_with(options).unwrap();
     in_time(producer.send(Message::new("k", "0"))).await.unwrap();
-    assert!(broker.lock().arrived.len() >= 2);
+    assert!(broker.lock().pushes.arrived.len() >= 2);
 }
 
 #[tokio::test]
@@ -189,7 +189,7 @@ async fn silent_node_is_left_for_another() {
     let options = ProducerOptions { silence_timeout: Duration::from_millis(50), ..ProducerOptions::default() };
     let producer = client.producer_with(options).unwrap();
     in_time(producer.send(Message::new("k", "0"))).await.unwrap();
-    let requests = [first.lock().arrived.len(), second.lock().arrived.len()];
+    let requests = [first.lock().pushes.arrived.len(), second.lock().pushes.arrived.len()];
     assert!(!requests.contains(&0), "each in turn: {requests:?}");
 }
 
@@ -244,7 +244,7 @@ async fn oversized_message_is_refused_here() {
     let producer = client.producer_with(options).unwrap();
     let error = producer.push(Message::new("k", vec![0; 200])).await.unwrap_err();
     assert!(matches!(error, PushError::MessageTooLarge { bytes: 206, bytes_max: 100 }), "{error}");
-    assert!(broker.lock().arrived.is_empty());
+    assert!(broker.lock().pushes.arrived.is_empty());
 }
 
 #[tokio::test]
@@ -283,7 +283,7 @@ async fn answer_that_breaks_the_protocol_breaks_the_stream_only() {
     broker.fault([PushFault::AnswerTooMuch]);
     let producer = client.producer().unwrap();
     in_time(producer.send(Message::new("k", "0"))).await.unwrap();
-    assert_eq!(broker.lock().arrived.len(), 2);
+    assert_eq!(broker.lock().pushes.arrived.len(), 2);
     assert_eq!(broker.payloads(), ["0"]);
 }
 
@@ -313,7 +313,7 @@ async fn dropped_producer_still_sends_what_was_pushed() {
     push_many(&producer, 50).await;
     drop(producer);
     broker.until("everything is stored", |state| state.log.all().len() == 50).await;
-    broker.until("the stream ends in order", |state| state.ended_push_streams == 1).await;
+    broker.until("the stream ends in order", |state| state.pushes.ended_streams == 1).await;
 }
 
 #[tokio::test]
@@ -334,7 +334,7 @@ async fn first_sequence_is_one_and_messages_count_on() {
     for n in 0..3 {
         in_time(producer.send(Message::new("k", format!("{n}")))).await.unwrap();
     }
-    let arrived = broker.lock().arrived.clone();
+    let arrived = broker.lock().pushes.arrived.clone();
     let sequences: Vec<u64> = arrived.iter().map(|Arrived { sequence, .. }| *sequence).collect();
     assert_eq!(sequences, [1, 2, 3]);
 }

@@ -68,7 +68,7 @@ async fn ask_in_vain(client: &Client, payload: &'static str) {
 
 /// Number of inboxes that were opened so far.
 fn inboxes(state: &State) -> usize {
-    state.opens.iter().filter(|open| open.patterns[0].starts_with(b"!system/inbox/")).count()
+    state.subscriptions.opens.iter().filter(|open| open.patterns[0].starts_with(b"!system/inbox/")).count()
 }
 
 #[tokio::test]
@@ -239,5 +239,5 @@ async fn inbox_ends_with_the_last_handle_of_the_client() {
     let (broker, client) = start().await;
     ask_in_vain(&client, "one").await;
     drop(client);
-    broker.until("the subscription ends", |state| state.ended_subscriptions == state.opens.len()).await;
+    broker.until("the subscription ends", |state| state.subscriptions.ended == state.subscriptions.opens.len()).await;
 }

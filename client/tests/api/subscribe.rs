@@ -90,8 +90,8 @@ async fn broken_subscription_goes_on_where_it_stopped() {
     push(&client, 0..100).await;
     let mut seen = take(&mut subscription, 100).await;
     for round in 1..5 {
-        broker.lock().cut_after = Some(30 + round);
-        broker.lock().repeat = round;
+        broker.lock().subscriptions.cut_after = Some(30 + round);
+        broker.lock().subscriptions.repeat = round;
         let first = seen.len();
         push(&client, first..first + 100).await;
         seen.extend(take(&mut subscription, 100).await);
@@ -109,14 +109,14 @@ async fn break_before_anything_arrived_loses_nothing() {
     broker.cut_all();
     push(&client, 0..50).await;
     assert_eq!(take(&mut subscription, 50).await, numbers(0..50));
-    let opens = broker.lock().opens.clone();
+    let opens = broker.lock().subscriptions.opens.clone();
     assert!(matches!(opens[1].start.as_ref().unwrap().start, Some(v1::start::Start::Resume(_))));
 }
 
 #[tokio::test]
 async fn silent_stream_is_replaced() {
     let (broker, client) = start().await;
-    broker.lock().mute = 1;
+    broker.lock().subscriptions.mute = 1;
     let options = SubscribeOptions { silence_timeout: Duration::from_millis(50), ..all() };
     let mut subscription = in_time(client.subscribe(options)).await.unwrap();
     push(&client, 0..10).await;
@@ -132,7 +132,7 @@ async fn token_resumes_in_another_client() {
     take(&mut first, 100).await;
     let kept = first.resume_token().unwrap().as_bytes().to_vec();
     drop(first);
-    broker.until("the stream ended", |state| state.ended_subscriptions == 1).await;
+    broker.until("the stream ended", |state| state.subscriptions.ended == 1).await;
     push(&client, 100..200).await;
     let token = ResumeToken::from_bytes(kept).unwrap();
     let other = connect(&broker).await;
@@ -175,7 +175,7 @@ async fn gap_is_an_event_before_the_messages() {
     let (broker, client) = start().await;
     let gap =
         v1::Gap { vbucket: 1, lineage: crate::support::LINEAGE, from: 0, to: 9, reason: GapReason::Evicted.into() };
-    broker.lock().gaps = vec![gap];
+    broker.lock().subscriptions.gaps = vec![gap];
     let mut subscription = in_time(client.subscribe(all().start(Start::Earliest))).await.unwrap();
     let Event::Gap(gap) = in_time(subscription.next()).await.unwrap().unwrap() else { panic!("a message") };
     assert_eq!((gap.vbucket.0, gap.from, gap.to, gap.reason), (1, Offset(0), Offset(9), GapReason::Evicted));
@@ -187,7 +187,7 @@ async fn cluster_founded_anew_is_an_error_and_can_be_restarted() {
     let mut subscription = in_time(client.subscribe(all())).await.unwrap();
     push(&client, 0..10).await;
     take(&mut subscription, 10).await;
-    broker.lock().cluster_id = [8; 16];
+    broker.lock().map.cluster_id = [8; 16];
     broker.cut_all();
     let error = in_time(subscription.next_batch()).await.unwrap().unwrap_err();
     assert!(matches!(error, SubscribeError::ForeignCluster(_)), "{error}");
@@ -203,7 +203,7 @@ async fn subscription_that_follows_new_clusters_reports_the_loss_and_continues()
     subscription.follow_new_clusters();
     push(&client, 0..10).await;
     take(&mut subscription, 10).await;
-    broker.lock().cluster_id = [8; 16];
+    broker.lock().map.cluster_id = [8; 16];
     broker.cut_all();
     let batch = in_time(subscription.next_batch()).await.unwrap().unwrap();
     assert!(batch.is_empty() && batch.gaps().len() == 4 && batch.gaps().all(Gap::is_cluster_lost), "{batch:?}");
@@ -219,11 +219,11 @@ async fn one_node_that_was_started_anew_does_not_end_a_subscription() {
     let client = connect(&brokers[0]).await;
     in_time(client.watch_topology().unwrap().next()).await.unwrap();
     let mut subscription = in_time(client.subscribe(all())).await.unwrap();
-    brokers[0].lock().refuse_opens.push_back(ErrorCode::ForeignCluster);
+    brokers[0].lock().subscriptions.refuse_opens.push_back(ErrorCode::ForeignCluster);
     brokers.iter().for_each(Broker::cut_all);
     push(&client, 0..10).await;
     assert_eq!(take(&mut subscription, 10).await, numbers(0..10));
-    let opened_at = brokers[0].lock().opened_at.clone();
+    let opened_at = brokers[0].lock().subscriptions.opened_at.clone();
     assert_ne!(opened_at[1], opened_at[2], "the other node is asked next");
 }
 
@@ -254,7 +254,7 @@ async fn outage_lasts_until_a_node_serves_the_subscription_again() {
 async fn token_of_another_cluster_is_refused() {
     let (broker, client) = start().await;
     let token = in_time(client.subscribe(all())).await.unwrap().resume_token().unwrap();
-    broker.lock().cluster_id = [8; 16];
+    broker.lock().map.cluster_id = [8; 16];
     let error = in_time(client.subscribe(all().start(Start::Resume(token)))).await.unwrap_err();
     assert!(matches!(error, SubscribeError::ForeignCluster(_)), "{error}");
 }
@@ -263,11 +263,11 @@ async fn token_of_another_cluster_is_refused() {
 async fn damaged_message_ends_the_subscription_before_itself() {
     let (broker, client) = start().await;
     let mut subscription = in_time(client.subscribe(SubscribeOptions::new(["k3"]))).await.unwrap();
-    broker.lock().damage = Some(0);
+    broker.lock().subscriptions.damage = Some(0);
     push(&client, 3..4).await;
     let error = in_time(subscription.next_batch()).await.unwrap().unwrap_err();
     assert!(matches!(error, SubscribeError::Corrupted { .. }), "{error}");
-    broker.lock().damage = None;
+    broker.lock().subscriptions.damage = None;
     let token = subscription.resume_token().unwrap();
     let mut again = in_time(client.subscribe(all().start(Start::Resume(token)))).await.unwrap();
     assert_eq!(take(&mut again, 1).await, [3]);
@@ -276,7 +276,7 @@ async fn damaged_message_ends_the_subscription_before_itself() {
 #[tokio::test]
 async fn refusals_are_typed_and_passing_ones_are_waited_out() {
     let (broker, client) = start().await;
-    let refuse = |codes: &[ErrorCode]| broker.lock().refuse_opens.extend(codes);
+    let refuse = |codes: &[ErrorCode]| broker.lock().subscriptions.refuse_opens.extend(codes);
     refuse(&[ErrorCode::BadPattern]);
     let error = in_time(client.subscribe(all())).await.unwrap_err();
     assert!(matches!(error, SubscribeError::BadPattern(_)), "{error}");
@@ -285,14 +285,14 @@ async fn refusals_are_typed_and_passing_ones_are_waited_out() {
     assert!(matches!(error, SubscribeError::Refused { code: ErrorCode::Unimplemented, .. }), "{error}");
     refuse(&[ErrorCode::Overloaded, ErrorCode::ShuttingDown, ErrorCode::NotLeader]);
     in_time(client.subscribe(all())).await.unwrap();
-    assert_eq!(broker.lock().opens.len(), 6);
+    assert_eq!(broker.lock().subscriptions.opens.len(), 6);
 }
 
 #[tokio::test]
 async fn resume_refused_as_ahead_is_an_error() {
     let (broker, client) = start().await;
     let mut subscription = in_time(client.subscribe(all())).await.unwrap();
-    broker.lock().refuse_opens.push_back(ErrorCode::PositionAhead);
+    broker.lock().subscriptions.refuse_opens.push_back(ErrorCode::PositionAhead);
     broker.cut_all();
     let error = in_time(subscription.next_batch()).await.unwrap().unwrap_err();
     assert!(matches!(error, SubscribeError::PositionAhead(_)), "{error}");
@@ -304,14 +304,14 @@ async fn credit_is_renewed_as_messages_are_taken() {
     push(&client, 0..32).await;
     let options = all().start(Start::Earliest).credit(8).on_slow(OnSlow::Disconnect);
     let mut subscription = in_time(client.subscribe(options)).await.unwrap();
-    assert_eq!(broker.lock().opens.last().unwrap().credit, 8);
-    broker.until("nothing was given before anything was taken", |state| state.credits.is_empty()).await;
+    assert_eq!(broker.lock().subscriptions.opens.last().unwrap().credit, 8);
+    broker.until("nothing was given before anything was taken", |state| state.subscriptions.credits.is_empty()).await;
     for _ in 0..4 {
         in_time(subscription.next()).await.unwrap().unwrap();
     }
-    broker.until("half of the credit is renewed", |state| state.credits == [4]).await;
+    broker.until("half of the credit is renewed", |state| state.subscriptions.credits == [4]).await;
     take(&mut subscription, 28).await;
-    broker.until("all is renewed", |state| state.credits.iter().sum::<u64>() == 32).await;
+    broker.until("all is renewed", |state| state.subscriptions.credits.iter().sum::<u64>() == 32).await;
 }
 
 #[tokio::test]
@@ -320,7 +320,7 @@ async fn closed_client_ends_its_subscriptions() {
     let mut subscription = in_time(client.subscribe(all())).await.unwrap();
     let (end, ()) = in_time(async { tokio::join!(subscription.next_batch(), client.close()) }).await;
     assert!(end.is_none());
-    broker.until("the stream ended", |state| state.ended_subscriptions == 1).await;
+    broker.until("the stream ended", |state| state.subscriptions.ended == 1).await;
     assert!(in_time(client.subscribe(all())).await.is_err());
 }
 

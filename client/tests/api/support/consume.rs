@@ -216,7 +216,7 @@ impl State {
         let confirmation = joined.map(|()| {
             coordinator.members.insert(id, (self.joins.len(), sender));
             let joined =
-                v1::Joined { epoch, cluster_id: self.cluster_id.to_vec().into(), lineage: coordinator.lineage };
+                v1::Joined { epoch, cluster_id: self.map.cluster_id.to_vec().into(), lineage: coordinator.lineage };
             (stream, ConsumeResponse { joined: Some(joined), ..ConsumeResponse::default() })
         });
         self.groups.insert(name.to_string(), coordinator);

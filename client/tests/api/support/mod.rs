@@ -58,13 +58,51 @@ pub(crate) struct Arrived {
     pub(crate) vbucket: u16,
 }
 
+/// The state that all nodes of a fake cluster share.
 #[derive(Default)]
 pub(crate) struct State {
     pub(crate) log: Log,
-    pub(crate) push_faults: VecDeque<PushFault>,
+    pub(crate) map: Map,
+    pub(crate) pushes: Pushes,
+    pub(crate) subscriptions: Subscriptions,
+    pub(crate) connections: usize,
+    /// The consumer groups, by name.
+    pub(crate) groups: HashMap<String, consume::Coordinator>,
+    /// The joins of members, with the index of the node that received each of them.
+    pub(crate) joins: Vec<(usize, v1::Join)>,
+    /// How often each node was asked for the map.
+    pub(crate) maps_asked_at: Vec<usize>,
+}
+
+/// The cluster map that the nodes send to clients.
+#[derive(Default)]
+pub(crate) struct Map {
+    pub(crate) cluster_id: [u8; 16],
+    pub(crate) version: u64,
+    /// Addresses of the nodes.
+    pub(crate) nodes: Vec<String>,
+    /// For each vbucket, the index of its leader in `nodes`. `None` while it has no leader.
+    pub(crate) leaders: Vec<Option<usize>>,
+}
+
+/// The push requests that the nodes have received, and the faults for the next requests.
+#[derive(Default)]
+pub(crate) struct Pushes {
     pub(crate) arrived: Vec<Arrived>,
+    /// Number of push streams that the client has ended.
+    pub(crate) ended_streams: usize,
+    pub(crate) faults: VecDeque<PushFault>,
+}
+
+/// The requests that the nodes have received from subscriptions, and the faults for subscriptions.
+#[derive(Default)]
+pub(crate) struct Subscriptions {
     pub(crate) opens: Vec<v1::Open>,
+    /// Index of the node that each subscription was opened at, in order.
+    pub(crate) opened_at: Vec<usize>,
     pub(crate) credits: Vec<u64>,
+    /// Number of subscriptions that have ended.
+    pub(crate) ended: usize,
     /// The broker cuts the connection of one subscription after this many messages.
     pub(crate) cut_after: Option<u64>,
     /// Number of subscriptions that get nothing after their confirmation.
@@ -75,24 +113,8 @@ pub(crate) struct State {
     pub(crate) repeat: u64,
     /// Index of a message in the next delivery that the broker damages.
     pub(crate) damage: Option<usize>,
-    pub(crate) cluster_id: [u8; 16],
-    pub(crate) connections: usize,
-    pub(crate) ended_push_streams: usize,
-    pub(crate) ended_subscriptions: usize,
+    /// The gaps that the next subscription gets with its confirmation.
     pub(crate) gaps: Vec<v1::Gap>,
-    /// Addresses of the nodes.
-    pub(crate) nodes: Vec<String>,
-    /// For each vbucket, the index of its leader in `nodes`. `None` while it has no leader.
-    pub(crate) leaders: Vec<Option<usize>>,
-    pub(crate) map_version: u64,
-    /// The consumer groups, by name.
-    pub(crate) groups: HashMap<String, consume::Coordinator>,
-    /// The joins of members, with the index of the node that received each of them.
-    pub(crate) joins: Vec<(usize, v1::Join)>,
-    /// How often each node was asked for the map.
-    pub(crate) maps_asked_at: Vec<usize>,
-    /// Index of the node that each subscription was opened at, in order.
-    pub(crate) opened_at: Vec<usize>,
 }
 
 /// A running fake broker: one node. The nodes of a cluster share all state except their connections, as if they
@@ -103,7 +125,7 @@ pub(crate) struct Broker {
     changed: Arc<watch::Sender<u64>>,
     cut: Arc<Notify>,
     address: SocketAddr,
-    /// Index of this node in `State::nodes`.
+    /// Index of this node in `Map::nodes`.
     place: usize,
     is_paused: Arc<watch::Sender<bool>>,
     accepting: Arc<Mutex<Option<AbortHandle>>>,
@@ -117,14 +139,15 @@ impl Broker {
     /// Starts the nodes of one cluster. They lead the vbuckets in turn.
     pub(crate) async fn start_cluster(nodes: usize) -> Vec<Self> {
         let leaders = (0..log::VBUCKETS as usize).map(|vbucket| Some(vbucket % nodes)).collect();
-        let state = State { cluster_id: [7; 16], map_version: 1, leaders, ..State::default() };
+        let map = Map { cluster_id: [7; 16], version: 1, nodes: Vec::new(), leaders };
+        let state = State { map, ..State::default() };
         let state = Arc::new(Mutex::new(state));
         let changed = Arc::new(watch::Sender::new(0));
         let mut brokers = Vec::new();
         for place in 0..nodes {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let address = listener.local_addr().unwrap();
-            state.lock().unwrap().nodes.push(address.to_string());
+            state.lock().unwrap().map.nodes.push(address.to_string());
             state.lock().unwrap().maps_asked_at.push(0);
             let broker = Self {
                 state: Arc::clone(&state),
@@ -175,8 +198,8 @@ impl Broker {
     pub(crate) fn lead(&self, leaders: impl IntoIterator<Item = Option<usize>>) {
         {
             let mut state = self.lock();
-            state.leaders = leaders.into_iter().collect();
-            state.map_version += 1;
+            state.map.leaders = leaders.into_iter().collect();
+            state.map.version += 1;
         }
         self.touch();
     }
@@ -196,7 +219,7 @@ impl Broker {
 
     /// Adds faults for the next push requests, one for each request.
     pub(crate) fn fault(&self, faults: impl IntoIterator<Item = PushFault>) {
-        self.lock().push_faults.extend(faults);
+        self.lock().pushes.faults.extend(faults);
     }
 
     /// Payloads of all stored messages, in the order in which they were stored.

@@ -15,7 +15,7 @@ pub(crate) async fn serve(broker: Broker, mut requests: Requests, answer: Sender
         broker.gate().await;
         let fault = {
             let mut state = broker.lock();
-            let fault = state.push_faults.pop_front().unwrap_or(PushFault::None);
+            let fault = state.pushes.faults.pop_front().unwrap_or(PushFault::None);
             handle(&mut state, &request, fault, broker.place)
         };
         broker.touch();
@@ -32,7 +32,7 @@ pub(crate) async fn serve(broker: Broker, mut requests: Requests, answer: Sender
             }
         }
     }
-    broker.lock().ended_push_streams += 1;
+    broker.lock().pushes.ended_streams += 1;
     broker.touch();
     answer.end_well().await;
 }
@@ -48,7 +48,7 @@ fn handle(state: &mut State, request: &Bytes, fault: PushFault, node: usize) -> 
     let push = scan_push(request, 1 << 20).unwrap();
     let vbucket = push.entries.first().map_or(u16::MAX, |entry| vbucket_of(entry.token));
     let (producer, sequence) = (push.producer.0, push.sequence.0);
-    state.arrived.push(Arrived { producer, sequence, messages: push.messages(), node, vbucket });
+    state.pushes.arrived.push(Arrived { producer, sequence, messages: push.messages(), node, vbucket });
     match fault {
         PushFault::None => Reply::Answer(store(state, &push, request, |_| None)),
         PushFault::CutBeforeStoring => Reply::Cut,

@@ -90,11 +90,11 @@ fn map(broker: &Broker) -> v1::TopologyResponse {
         zone: String::new(),
     };
     v1::TopologyResponse {
-        cluster_id: state.cluster_id.to_vec().into(),
-        map_version: state.map_version,
+        cluster_id: state.map.cluster_id.to_vec().into(),
+        map_version: state.map.version,
         vbuckets: super::log::VBUCKETS,
-        nodes: state.nodes.iter().map(node).collect(),
-        leaders: state.leaders.iter().map(|leader| leader.map_or(0, |at| u32::try_from(at + 1).unwrap())).collect(),
+        nodes: state.map.nodes.iter().map(node).collect(),
+        leaders: state.map.leaders.iter().map(|leader| leader.map_or(0, |at| u32::try_from(at + 1).unwrap())).collect(),
         epochs: vec![super::log::EPOCH; 4],
         groups: Vec::new(),
         ..v1::TopologyResponse::default()

@@ -22,9 +22,9 @@ pub(crate) async fn serve(broker: Broker, mut requests: Requests, answer: Sender
     };
     let opened = {
         let mut state = broker.lock();
-        state.opens.push(open.clone());
-        state.opened_at.push(broker.place);
-        match state.refuse_opens.pop_front() {
+        state.subscriptions.opens.push(open.clone());
+        state.subscriptions.opened_at.push(broker.place);
+        match state.subscriptions.refuse_opens.pop_front() {
             Some(code) => Err(code),
             None => confirm(&mut state, &open),
         }
@@ -35,8 +35,8 @@ pub(crate) async fn serve(broker: Broker, mut requests: Requests, answer: Sender
         Err(code) => return answer.end(code, "as the test asks").await,
     };
     answer.send(confirmation).await;
-    if broker.lock().mute > 0 {
-        broker.lock().mute -= 1;
+    if broker.lock().subscriptions.mute > 0 {
+        broker.lock().subscriptions.mute -= 1;
         answer.closed().await;
         return;
     }
@@ -44,7 +44,7 @@ pub(crate) async fn serve(broker: Broker, mut requests: Requests, answer: Sender
         () = deliver(&broker, &answer, &open, next) => {}
         () = take_credit(&broker, &mut requests) => {}
     }
-    broker.lock().ended_subscriptions += 1;
+    broker.lock().subscriptions.ended += 1;
     broker.touch();
     answer.end_well().await;
 }
@@ -52,7 +52,7 @@ pub(crate) async fn serve(broker: Broker, mut requests: Requests, answer: Sender
 async fn take_credit(broker: &Broker, requests: &mut Requests) {
     while let Some(request) = requests.next().await {
         if let Some(Request::Credit(credit)) = SubscribeRequest::decode(request).unwrap().request {
-            broker.lock().credits.push(credit);
+            broker.lock().subscriptions.credits.push(credit);
             broker.touch();
         }
     }
@@ -65,24 +65,25 @@ fn confirm(state: &mut State, open: &Open) -> Result<(Bytes, HashMap<u16, u64>),
             None | Some(Start::Live(_) | Start::Latest(_)) => state.log.next(vbucket),
             Some(Start::Earliest(_)) => 0,
             Some(Start::Resume(resume)) => {
-                if resume.cluster_id[..] != state.cluster_id {
+                if resume.cluster_id[..] != state.map.cluster_id {
                     return Err(ErrorCode::ForeignCluster);
                 }
                 let cursor = resume.cursors.iter().find(|cursor| cursor.vbucket == u32::from(vbucket));
-                cursor.map_or(state.log.next(vbucket), |cursor| cursor.offset.saturating_sub(state.repeat))
+                cursor
+                    .map_or(state.log.next(vbucket), |cursor| cursor.offset.saturating_sub(state.subscriptions.repeat))
             }
         };
         next.insert(vbucket, offset);
     }
     let confirmed = Confirmed {
-        cluster_id: state.cluster_id.to_vec().into(),
+        cluster_id: state.map.cluster_id.to_vec().into(),
         map_version: 1,
         vbuckets: VBUCKETS,
         node_incarnation: 1,
         ..Confirmed::default()
     };
     let cursors = cursors(&next);
-    let gaps = std::mem::take(&mut state.gaps);
+    let gaps = std::mem::take(&mut state.subscriptions.gaps);
     let heartbeat = Some(Heartbeat { map_version: 1 });
     Ok((
         encode(&Delivery {
@@ -148,15 +149,15 @@ fn gather(state: &mut State, open: &Open, seen: &mut usize, next: &mut HashMap<u
         if !open.patterns.iter().any(|pattern| matches(pattern, &stored.key)) {
             continue;
         }
-        stored.append(&mut block, state.damage == Some(count));
+        stored.append(&mut block, state.subscriptions.damage == Some(count));
         count += 1;
-        if let Some(left) = &mut state.cut_after {
+        if let Some(left) = &mut state.subscriptions.cut_after {
             *left -= 1;
             is_cut = *left == 0;
         }
     }
     if is_cut {
-        state.cut_after = None;
+        state.subscriptions.cut_after = None;
     }
     if count == 0 {
         return (None, is_cut);
