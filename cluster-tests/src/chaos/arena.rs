@@ -82,10 +82,10 @@ impl Arena {
         let directory = setup.conditions.directory.join(setup.scenario);
         let _ = std::fs::remove_dir_all(&directory);
         let (folder, supervisor) = Folder::create(&directory.join("history"), setup.head())?;
-        let mut cluster = Supervisor::start(setup.cluster())?;
+        let mut cluster = Supervisor::start(setup.cluster_options())?;
         let log = Log::new(supervisor);
         cluster.nodes().iter().for_each(|node| log.spawned(node));
-        let nodes = setup.nodes;
+        let nodes = setup.cluster.nodes;
         let has_all = |map: &ClusterMap| map.nodes().count() == nodes && is_settled(map);
         let map = until_map(&mut cluster, "the cluster is founded and at rest", FOUNDED_LIMIT, has_all).await?;
         let crowd = Crowd::gather(&setup, &cluster, folder, map.cluster().to_string()).await?;
@@ -135,7 +135,7 @@ impl Arena {
     /// The indices of the nodes that formed the cluster, without the index `at`. Nodes that joined later are not
     /// included.
     pub fn others(&self, at: usize) -> Vec<usize> {
-        (0..self.setup.nodes).filter(|other| *other != at).collect()
+        (0..self.setup.cluster.nodes).filter(|other| *other != at).collect()
     }
 
     /// A random number below `end`.
@@ -274,7 +274,7 @@ impl Arena {
         let since = Instant::now();
         loop {
             let served = self.crowd.workload.acked(Some(since));
-            if served.len() == self.setup.vbuckets as usize {
+            if served.len() == self.setup.cluster.vbuckets as usize {
                 return Ok(since.elapsed());
             }
             if since.elapsed() > limit {
@@ -381,7 +381,7 @@ impl Arena {
         if strangers > 0 {
             self.verdict.figure("connections of nobody known", strangers);
         }
-        if self.setup.members > 0 {
+        if self.setup.group.members > 0 {
             self.verdict.never("membership that ended with an error", &self.crowd.members.refused());
         }
         Ok(Done { setup: self.setup, verdict: self.verdict, folder, lifetimes, ended, faults })

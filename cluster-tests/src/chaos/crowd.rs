@@ -20,7 +20,8 @@ const PATIENCE: Duration = Duration::from_secs(15);
 /// When no subscriber receives a message for this time, the harness assumes that all have caught up. This matters for
 /// subscribers that read only some keys, because their reported position may never reach the end of the log.
 const QUIET: Duration = Duration::from_secs(3);
-/// Number of subscribers that share one client, in scenarios that add many subscribers with [`Setup::herd`].
+/// Number of subscribers that share one client, in scenarios that add many subscribers with
+/// [`super::Subscribers::herd`].
 const HERD_PER_CLIENT: usize = 50;
 /// Pause of a slow subscriber after each delivery.
 const SLOW_REST: Duration = Duration::from_millis(500);
@@ -48,9 +49,9 @@ impl Crowd {
         let workload = Workload::start(setup, &cluster.addresses(), &pushed, cluster_id).await?;
         let mut crowd = Self { workload, members, subscribers: Vec::new(), folder, pushed };
         let kinds = [
-            ("reader", setup.readers, ReaderRole::Plain, Duration::ZERO),
-            ("filtered", setup.filtered, ReaderRole::Plain, Duration::ZERO),
-            ("slow", setup.slow, ReaderRole::Slow, SLOW_REST),
+            ("reader", setup.subscribers.readers, ReaderRole::Plain, Duration::ZERO),
+            ("filtered", setup.subscribers.filtered, ReaderRole::Plain, Duration::ZERO),
+            ("slow", setup.subscribers.slow, ReaderRole::Slow, SLOW_REST),
         ];
         for (kind, count, role, rest) in kinds {
             for number in 0..count {
@@ -61,7 +62,7 @@ impl Crowd {
                 crowd.subscribe(cluster, number, profile).await?;
             }
         }
-        crowd.gather_herd(cluster, setup.herd).await?;
+        crowd.gather_herd(cluster, setup.subscribers.herd).await?;
         Ok(crowd)
     }
 

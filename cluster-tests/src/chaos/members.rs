@@ -79,8 +79,8 @@ impl Members {
         cluster: &str,
     ) -> Result<Self, HarnessError> {
         let members = Self { phase: watch::Sender::new(Phase::Changing), shared: Arc::default() };
-        let journal = (setup.members > 0).then(|| folder.journal("members")).transpose()?;
-        for (number, journal) in (0..setup.members).zip(journal.iter().cycle()) {
+        let journal = (setup.group.members > 0).then(|| folder.journal("members")).transpose()?;
+        for (number, journal) in (0..setup.group.members).zip(journal.iter().cycle()) {
             let mut addresses = addresses.to_vec();
             let first = number % addresses.len().max(1);
             addresses.rotate_left(first);
@@ -89,7 +89,7 @@ impl Members {
                 addresses,
                 cluster: cluster.to_owned(),
                 journal: journal.clone(),
-                life_max: setup.member_life_max,
+                life_max: setup.group.member_life_max,
                 random: SmallRng::seed_from_u64(setup.conditions.seed ^ (number as u64) << 32),
                 phase: members.phase.subscribe(),
                 shared: Arc::clone(&members.shared),
@@ -289,8 +289,8 @@ impl Arena {
     /// When no node answers.
     pub async fn coordinator(&mut self) -> Result<usize, HarnessError> {
         let map = self.map().await?;
-        let vbucket =
-            VBucketCount::new(self.setup.vbuckets).map(|all| all.vbucket_of(Token::of(RECORDS.as_bytes(), b"")));
+        let vbucket = VBucketCount::new(self.setup.cluster.vbuckets)
+            .map(|all| all.vbucket_of(Token::of(RECORDS.as_bytes(), b"")));
         let leader = vbucket.and_then(|vbucket| map.vbucket(vbucket)?.leader);
         let name = leader.and_then(|leader| map.node(leader.node)).map(|node| node.name.clone());
         let known = self.cluster.running().find(|(_, node)| Some(&node.name) == name.as_ref()).map(|(at, _)| at);

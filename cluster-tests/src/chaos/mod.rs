@@ -3,7 +3,7 @@
 //! A run has these steps:
 //!
 //! 1. Start a cluster of `broky serve` processes. Every link passes through the fault proxy ([`crate::proxy`]), except
-//!    in scenarios that measure interruptions and break no link ([`Setup::is_direct`]).
+//!    in scenarios that measure interruptions and break no link ([`ClusterSetup::is_direct`]).
 //! 2. Start producers that push unique messages. Start subscribers: some read all messages, some read a part, and some
 //!    read slowly. In some scenarios, members of a consumer group share the messages.
 //! 3. Run the scenario's faults.
@@ -47,7 +47,7 @@ pub use self::arena::Arena;
 pub use self::disk::Damage;
 pub use self::outcome::Outcome;
 pub use self::scenarios::{FOR_CONTAINERS, SCENARIOS};
-pub use self::setup::Setup;
+pub use self::setup::{ClusterSetup, GroupSetup, Load, Setup, Subscribers};
 pub use self::tolerance::Tolerance;
 pub use self::verdict::{Verdict, Violations};
 use crate::check::Report;
@@ -84,7 +84,7 @@ pub struct Conditions {
     /// Whether the run fails when it exceeds a time limit of the scenario. When `false`, the harness only reports
     /// durations. Use `false` on a machine with other load, which makes all durations longer.
     pub is_timed: bool,
-    /// Upper limit for [`Setup::rate_per_second`].
+    /// Upper limit for [`Load::rate_per_second`].
     pub rate_per_second_max: Option<u32>,
 }
 
@@ -100,7 +100,7 @@ fn without_gaps(report: &Report, verdict: &mut Verdict) {
 pub async fn run(scenario: &Scenario, conditions: &Conditions) -> Result<Outcome, HarnessError> {
     let mut setup = Setup::new(scenario, conditions);
     (scenario.setup)(&mut setup);
-    setup.rate_per_second = setup.rate_per_second.min(conditions.rate_per_second_max.unwrap_or(u32::MAX));
+    setup.load.rate_per_second = setup.load.rate_per_second.min(conditions.rate_per_second_max.unwrap_or(u32::MAX));
     let mut arena = Arena::open(setup).await?;
     (scenario.run)(&mut arena).await?;
     arena.heal().await?;

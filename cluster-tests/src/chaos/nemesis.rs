@@ -81,7 +81,7 @@ impl Arena {
         }
         self.cluster.kill_together(nodes)?;
         victims.iter().for_each(|(name, pid)| self.log.exited(name, *pid, Some(SIGKILL)));
-        if !self.setup.is_durable && self.cluster.running().next().is_none() {
+        if !self.setup.cluster.is_durable && self.cluster.running().next().is_none() {
             // Forget the cluster id. All nodes are dead and have no raft log on disk, so they may form a cluster with a
             // new id when they restart. `until_full` then reads that id.
             self.crowd.workload.set_cluster(None);

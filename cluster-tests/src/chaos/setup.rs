@@ -10,39 +10,14 @@ use crate::supervisor::{ClusterOptions, Host};
 /// The options of a run. Each scenario changes some of the defaults.
 #[derive(Clone, Debug)]
 pub struct Setup {
-    /// Number of nodes that form the cluster. Default 3. Each vbucket has three copies, and needs at least two of them
-    /// in sync to accept pushes.
-    pub nodes: usize,
-    /// Whether nodes keep the raft log with the cluster metadata on disk. Messages are always in memory only. Default:
-    /// no.
-    pub is_durable: bool,
-    /// Whether nodes and clients connect directly, without the proxy that injects network faults. Default: no. Set this
-    /// in a scenario that measures interruptions of pushes and needs no network faults.
-    pub is_direct: bool,
-    /// Number of vbuckets. Default 64.
-    pub vbuckets: u32,
-    /// Each node's memory for messages, in the format of `--memory`. The default holds all messages of the default
-    /// load, so nodes evict no message.
-    pub memory: String,
-    /// Number of producers. Default 8.
-    pub producers: u32,
-    /// Messages per second, for all producers together. Default 5,000.
-    pub rate_per_second: u32,
-    /// Bytes of a payload. Default 1,024.
-    pub payload_bytes: usize,
-    /// Number of subscribers that read all keys. Their connections are spread over the nodes. Default 4.
-    pub readers: usize,
-    /// Number of subscribers that each read a quarter of the keys. Default 2.
-    pub filtered: usize,
-    /// Number of subscribers that read slower than the producers push. Default 0.
-    pub slow: usize,
-    /// Number of subscribers that each read a hundredth of the keys. All of them connect to the first node. Default 0.
-    pub herd: usize,
-    /// Number of members of a consumer group that reads all messages. Default 0.
-    pub members: usize,
-    /// The longest time that a member stays in the group. Then it leaves or dies, and another member joins. Default:
-    /// members stay for the whole run.
-    pub member_life_max: Option<Duration>,
+    /// The nodes and their settings.
+    pub cluster: ClusterSetup,
+    /// The producers and their messages.
+    pub load: Load,
+    /// The number of subscribers of each kind.
+    pub subscribers: Subscribers,
+    /// The members of the consumer group.
+    pub group: GroupSetup,
     /// Time under load before the first fault. Default 5 s.
     pub warm: Duration,
     /// Events that may happen, such as the loss of all copies of a vbucket, and events that must happen, such as a
@@ -66,23 +41,72 @@ pub struct Setup {
     pub(super) scenario: &'static str,
 }
 
+/// The cluster that a run starts with.
+#[derive(Clone, Debug)]
+pub struct ClusterSetup {
+    /// Number of nodes that form the cluster. Default 3. Each vbucket has three copies, and needs at least two of them
+    /// in sync to accept pushes.
+    pub nodes: usize,
+    /// Whether nodes keep the raft log with the cluster metadata on disk. Messages are always in memory only. Default:
+    /// no.
+    pub is_durable: bool,
+    /// Whether nodes and clients connect directly, without the proxy that injects network faults. Default: no. Set this
+    /// in a scenario that measures interruptions of pushes and needs no network faults.
+    pub is_direct: bool,
+    /// Number of vbuckets. Default 64.
+    pub vbuckets: u32,
+    /// Each node's memory for messages, in the format of `--memory`. The default holds all messages of the default
+    /// load, so nodes evict no message.
+    pub memory: String,
+}
+
+/// The load that the producers of a run push.
+#[derive(Clone, Copy, Debug)]
+pub struct Load {
+    /// Number of producers. Default 8.
+    pub producers: u32,
+    /// Messages per second, for all producers together. Default 5,000.
+    pub rate_per_second: u32,
+    /// Bytes of a payload. Default 1,024.
+    pub payload_bytes: usize,
+}
+
+/// The subscribers of a run, by kind.
+#[derive(Clone, Copy, Debug)]
+pub struct Subscribers {
+    /// Number of subscribers that read all keys. Their connections are spread over the nodes. Default 4.
+    pub readers: usize,
+    /// Number of subscribers that each read a quarter of the keys. Default 2.
+    pub filtered: usize,
+    /// Number of subscribers that read slower than the producers push. Default 0.
+    pub slow: usize,
+    /// Number of subscribers that each read a hundredth of the keys. All of them connect to the first node. Default 0.
+    pub herd: usize,
+}
+
+/// The consumer group of a run. With 0 members, the run has no group.
+#[derive(Clone, Copy, Debug)]
+pub struct GroupSetup {
+    /// Number of members of a consumer group that reads all messages. Default 0.
+    pub members: usize,
+    /// The longest time that a member stays in the group. Then it leaves or dies, and another member joins. Default:
+    /// members stay for the whole run.
+    pub member_life_max: Option<Duration>,
+}
+
 impl Setup {
     pub(super) fn new(scenario: &Scenario, conditions: &Conditions) -> Self {
         Self {
-            nodes: 3,
-            is_durable: false,
-            is_direct: false,
-            vbuckets: 64,
-            memory: roomy(conditions.faults_for),
-            producers: 8,
-            rate_per_second: 5_000,
-            payload_bytes: 1_024,
-            readers: 4,
-            filtered: 2,
-            slow: 0,
-            herd: 0,
-            members: 0,
-            member_life_max: None,
+            cluster: ClusterSetup {
+                nodes: 3,
+                is_durable: false,
+                is_direct: false,
+                vbuckets: 64,
+                memory: roomy(conditions.faults_for),
+            },
+            load: Load { producers: 8, rate_per_second: 5_000, payload_bytes: 1_024 },
+            subscribers: Subscribers { readers: 4, filtered: 2, slow: 0, herd: 0 },
+            group: GroupSetup { members: 0, member_life_max: None },
             warm: Duration::from_secs(5),
             expect: Expectations::default(),
             faults: Vec::new(),
@@ -100,22 +124,22 @@ impl Setup {
         self.faults = faults.iter().map(ToString::to_string).collect();
     }
 
-    pub(super) fn cluster(&self) -> ClusterOptions {
+    pub(super) fn cluster_options(&self) -> ClusterOptions {
         ClusterOptions {
             host: self.conditions.host.clone(),
             directory: self.conditions.directory.join(self.scenario).join("nodes"),
-            nodes: self.nodes,
-            is_durable: self.is_durable,
-            vbuckets: self.vbuckets,
-            memory: self.memory.clone(),
-            proxy_seed: (!self.is_direct).then_some(self.conditions.seed),
+            nodes: self.cluster.nodes,
+            is_durable: self.cluster.is_durable,
+            vbuckets: self.cluster.vbuckets,
+            memory: self.cluster.memory.clone(),
+            proxy_seed: (!self.cluster.is_direct).then_some(self.conditions.seed),
         }
     }
 
     /// The text for the report that says whether the nodes run as processes or in containers.
     pub(super) fn host_words(&self) -> &'static str {
         match self.conditions.host {
-            Host::Processes { .. } if self.is_direct => "processes",
+            Host::Processes { .. } if self.cluster.is_direct => "processes",
             Host::Processes { .. } => "processes behind the proxy",
             Host::Containers { .. } => "containers of docker-compose.yml",
         }
@@ -127,7 +151,7 @@ impl Setup {
             scenario: self.scenario.to_owned(),
             seed: self.conditions.seed,
             options: self.host_words().to_owned(),
-            vbuckets: self.vbuckets,
+            vbuckets: self.cluster.vbuckets,
             replicas: Some(3),
             faults: self.faults.clone(),
             expect: self.expect,

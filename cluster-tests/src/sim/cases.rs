@@ -27,7 +27,7 @@ impl World {
     /// Creates a simulated cluster without faults and messages, and runs it until all copies are in sync.
     fn at_rest(options: &Options) -> Self {
         let mut world = Self::new(options, How::default());
-        world.is_calm = true;
+        world.nemesis.is_calm = true;
         world.until(PATIENCE, |world| world.unrest_of_nodes().is_none());
         world
     }
@@ -52,7 +52,7 @@ impl World {
         while !is_so(self) {
             assert!(self.now() < end, "not so after {limit:?}: {:?}", self.vbucket());
             self.run_until(self.now().plus(Duration::from_nanos(1)));
-            assert_eq!(self.failure, None);
+            assert_eq!(self.output.failure, None);
         }
     }
 
@@ -220,18 +220,18 @@ fn group_continues_when_its_coordinator_dies() {
     let mut world = World::small_with_groups(3, 1);
     world.until(PATIENCE, |world| world.unrest().is_none());
     let processes_all = |world: &mut World| {
-        let before = world.checks.coverage.processed;
+        let before = world.checks.coverage.groups.processed;
         // Push three messages, because the group's pattern may match only every third message.
         (0..3).for_each(|_| world.push());
-        world.until(PATIENCE, |world| world.checks.coverage.processed > before && world.unrest().is_none());
+        world.until(PATIENCE, |world| world.checks.coverage.groups.processed > before && world.unrest().is_none());
     };
     processes_all(&mut world);
     let [coordinator, ..] = world.roles();
     world.kill_node(coordinator);
-    world.until(PATIENCE, |world| world.checks.coverage.take_overs == 1);
+    world.until(PATIENCE, |world| world.checks.coverage.groups.take_overs == 1);
     world.start_node(coordinator);
     processes_all(&mut world);
-    assert_eq!(world.checks.coverage.redelivered, 0);
+    assert_eq!(world.checks.coverage.groups.redelivered, 0);
 }
 
 #[test]

@@ -72,12 +72,12 @@ impl World {
             return;
         }
         self.say(|| format!("node {at} is {member}"));
-        let seed = self.rng.below(u64::MAX);
+        let seed = self.rngs.nodes.below(u64::MAX);
         self.nodes[at].process = Some(Process::new(member, self.vbuckets, seed));
         self.note_birth(at, member);
         // A random first delay, so that the timers of different nodes do not fire at the same moment.
         for (timer, period) in [(Timer::Beat, BEAT), (Timer::Tick, TICK), (Timer::Heartbeat, BEAT)] {
-            let wait = self.rng.within(Duration::ZERO, period);
+            let wait = self.rngs.nodes.within(Duration::ZERO, period);
             self.timer(at, wait, timer);
         }
     }
@@ -93,11 +93,11 @@ impl World {
 
     /// How many times a control plane message arrives: usually once. The network can lose or duplicate such a message.
     fn copies(&mut self) -> usize {
-        if self.is_calm {
+        if self.nemesis.is_calm {
             return 1;
         }
-        let is_lost = self.control_rng.chance(self.options.lost_per_mille);
-        let is_twice = self.control_rng.chance(self.options.twice_per_mille);
+        let is_lost = self.rngs.control.chance(self.options.lost_per_mille);
+        let is_twice = self.rngs.control.chance(self.options.twice_per_mille);
         usize::from(!is_lost) + usize::from(is_twice)
     }
 
@@ -194,22 +194,22 @@ impl World {
 
     /// Checks the newest cluster map. If the map is new, schedules its broadcast to all nodes.
     pub(super) fn note_decisions(&mut self) {
-        if self.look_at_map() && !std::mem::replace(&mut self.is_broadcast_due, true) {
-            let wait = Duration::from_micros(self.control_rng.below(5_000));
+        if self.look_at_map() && !std::mem::replace(&mut self.metadata.is_broadcast_due, true) {
+            let wait = Duration::from_micros(self.rngs.control.below(5_000));
             self.schedule.after(wait, Event::Broadcast);
         }
     }
 
     /// Sends the newest cluster map to every node. In a real cluster, raft replicates the map.
     pub(super) fn broadcast(&mut self) {
-        self.is_broadcast_due = false;
+        self.metadata.is_broadcast_due = false;
         if self.metadata.is_leaderless(self.now()) {
             return;
         }
         for at in 0..self.nodes.len() {
             if let Some(member) = self.nodes[at].member() {
                 // Sometimes send the whole map instead of its changes, as raft does with a snapshot.
-                let is_snapshot = self.control_rng.chance(50);
+                let is_snapshot = self.rngs.control.chance(50);
                 let since = if is_snapshot { MapVersion(0) } else { self.metadata.version_of(member) };
                 self.inform(at, since);
             }
@@ -241,7 +241,7 @@ impl World {
         let now = self.nodes[at].clock.shows(self.now());
         if let Some(process) = &mut self.nodes[at].process {
             process.rounds.handle_news();
-            process.compares_at = now.plus(process.rounds.next_wait());
+            process.timers.compares_at = now.plus(process.rounds.next_wait());
         }
         if !map.is_current(member) {
             return self.leave(at);
@@ -249,9 +249,9 @@ impl World {
         self.act(at, |shard, out, _| shard.handle_map(&map, out));
         self.route(at, |router, now, out| router.handle_map(now, &map, out));
         self.end_lost_groups(at);
-        let forwards: BTreeMap<_, _> = self.nodes[at].process.as_ref().unwrap().forwards.clone();
+        let forwards: BTreeMap<_, _> = self.nodes[at].process.as_ref().unwrap().forwarding.outgoing.clone();
         for (member, stream) in forwards.into_iter().filter(|(member, _)| !map.is_alive(*member)) {
-            self.nodes[at].process.as_mut().unwrap().forwards.remove(&member);
+            self.nodes[at].process.as_mut().unwrap().forwarding.outgoing.remove(&member);
             self.close(stream, Side::Dialler, false);
             self.route(at, |router, now, out| router.handle_link_down(now, member, &[], out));
         }

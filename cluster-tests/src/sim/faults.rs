@@ -72,11 +72,13 @@ const NODES_MAX: usize = 8;
 /// not change the faults of a seed.
 pub(super) struct Nemesis {
     rng: Rng,
+    /// Whether the faults are over. Then producers create no new messages.
+    pub(super) is_calm: bool,
 }
 
 impl Nemesis {
     pub(super) fn new(seed: u64) -> Self {
-        Self { rng: Rng::stream(seed, "faults") }
+        Self { rng: Rng::stream(seed, "faults"), is_calm: false }
     }
 }
 
@@ -120,7 +122,7 @@ impl World {
 
     /// Starts a fault, and schedules the next fault of the same kind.
     pub(super) fn strike(&mut self, fault: Fault) {
-        if self.is_calm {
+        if self.nemesis.is_calm {
             return;
         }
         self.strike_later(fault);
@@ -273,7 +275,7 @@ impl World {
     /// Ends all faults. Afterwards, the simulator injects no faults, and producers create no messages.
     pub(super) fn heal(&mut self) {
         self.say(|| "all faults end".to_owned());
-        self.is_calm = true;
+        self.nemesis.is_calm = true;
         self.record_heal();
         self.network.heal();
         let now = self.now();

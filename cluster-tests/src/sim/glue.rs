@@ -18,7 +18,7 @@ use bytes::Bytes;
 use super::frames::joined;
 use super::metadata::BEAT;
 use super::network::Place;
-use super::node::{Process, Request, Timer, Waiting};
+use super::node::{Process, Timer, Waiting};
 use super::streams::{Item, Kind, Side, StreamId};
 use super::world::{Event, Message, World};
 
@@ -59,24 +59,24 @@ impl World {
                 let process = self.process(at);
                 // This timer fires every `TICK`. But while all followers are in sync, the shard can ask for a longer
                 // pause between ticks. So tick only when that pause has passed.
-                let due = process.ticked_at.plus(process.shard.tick_pause());
+                let due = process.timers.ticked_at.plus(process.shard.tick_pause());
                 if now >= due {
-                    process.ticked_at = now;
+                    process.timers.ticked_at = now;
                     self.act(at, |shard, out, now| shard.handle_tick(now, due, out));
                 }
                 let process = self.process(at);
-                if now >= process.compares_at {
-                    process.compares_at = now.plus(process.rounds.next_wait());
+                if now >= process.timers.compares_at {
+                    process.timers.compares_at = now.plus(process.rounds.next_wait());
                     self.gossip(at);
                 }
                 self.timer(at, TICK, Timer::Tick);
             }
             Timer::Flush => {
-                self.process(at).is_flush_due = false;
+                self.process(at).timers.is_flush_due = false;
                 self.act(at, |shard, out, _| shard.flush(out));
             }
             Timer::Notice => {
-                self.process(at).is_notice_due = false;
+                self.process(at).timers.is_notice_due = false;
                 self.act(at, |shard, out, _| shard.send_late_notices(out));
             }
             Timer::Heartbeat => {
@@ -84,7 +84,7 @@ impl World {
                 self.timer(at, HEARTBEAT, Timer::Heartbeat);
             }
             Timer::Reroute => {
-                self.process(at).is_reroute_due = false;
+                self.process(at).timers.is_reroute_due = false;
                 self.route(at, |router, now, out| router.handle_timeout(now, out));
             }
             Timer::Link(purpose, member) => self.dial_link(at, purpose, member),
@@ -106,7 +106,7 @@ impl World {
         let done = act(&mut process.shard, &mut out, now);
         self.look_at(at);
         self.record_node(at);
-        if self.is_ruled
+        if self.output.is_ruled
             && let Some(process) = &self.nodes[at].process
         {
             process.shard.check_invariants();
@@ -118,22 +118,24 @@ impl World {
     fn carry_out(&mut self, at: usize, mut out: Outbox) {
         let process = self.nodes[at].process.as_mut().unwrap();
         let groups = process.coordinators.reading(out.wake.iter().chain(&out.cut));
-        let stream_of = |id| process.subscriptions.get(&id).copied();
+        let connections = &process.connections;
+        let stream_of = |id| connections.subscriptions.get(&id).copied();
         let woken = out.wake.drain(..).filter_map(stream_of).collect::<Vec<_>>();
         let cut = out.cut.drain(..).filter_map(stream_of).collect::<Vec<_>>();
-        let relays = out.wake_relays.drain(..).filter_map(|id| process.relays.get(&id).copied()).collect::<Vec<_>>();
-        let down = out.to_followers.drain(..).filter_map(|(id, frame)| Some((*process.sessions.get(&id)?, frame)));
-        let up = out.to_leaders.drain(..).filter_map(|(id, frame)| Some((*process.inbound.get(&id)?, frame)));
-        let asks = out.to_owners.drain(..).filter_map(|(id, frame)| Some((*process.upstreams.get(&id)?, frame)));
+        let relays =
+            out.wake_relays.drain(..).filter_map(|id| connections.relays.get(&id).copied()).collect::<Vec<_>>();
+        let down = out.to_followers.drain(..).filter_map(|(id, frame)| Some((*connections.sessions.get(&id)?, frame)));
+        let up = out.to_leaders.drain(..).filter_map(|(id, frame)| Some((*connections.inbound.get(&id)?, frame)));
+        let asks = out.to_owners.drain(..).filter_map(|(id, frame)| Some((*connections.upstreams.get(&id)?, frame)));
         let down: Vec<_> = down.map(|it| (Side::Listener, it)).collect();
         let up: Vec<_> = up.map(|it| (Side::Dialler, it)).collect();
         let asks: Vec<_> = asks.map(|it| (Side::Listener, it)).collect();
-        let sessions = out.close_sessions.drain(..).filter_map(|id| process.sessions.get(&id).copied());
+        let sessions = out.close_sessions.drain(..).filter_map(|id| connections.sessions.get(&id).copied());
         let closed: Vec<_> = sessions.map(|id| (id, Side::Dialler)).collect();
-        let inbound = out.close_inbound.drain(..).filter_map(|(id, _)| process.inbound.get(&id).copied());
+        let inbound = out.close_inbound.drain(..).filter_map(|(id, _)| connections.inbound.get(&id).copied());
         let closed: Vec<_> = closed.into_iter().chain(inbound.map(|id| (id, Side::Listener))).collect();
         let leader = process.member;
-        if std::mem::take(&mut out.has_late_notices) && !std::mem::replace(&mut process.is_notice_due, true) {
+        if std::mem::take(&mut out.has_late_notices) && !std::mem::replace(&mut process.timers.is_notice_due, true) {
             self.timer(at, NOTICE_DELAY, Timer::Notice);
         }
         for id in woken.into_iter().chain(relays) {
@@ -167,8 +169,8 @@ impl World {
             self.reply(at, reply.ticket, reply.outcome);
         }
         let Some(process) = &mut self.nodes[at].process else { return };
-        if process.shard.needs_flush() && !std::mem::replace(&mut process.is_flush_due, true) {
-            let wait = Duration::from_nanos(self.rng.below(100_000));
+        if process.shard.needs_flush() && !std::mem::replace(&mut process.timers.is_flush_due, true) {
+            let wait = Duration::from_nanos(self.rngs.nodes.below(100_000));
             self.timer(at, wait, Timer::Flush);
         }
     }
@@ -178,7 +180,7 @@ impl World {
         match self.node_of(member) {
             Some(to) => {
                 let id = self.dial(kind, Place::Node(at), Place::Node(to));
-                self.process(at).histories.insert(name, id);
+                self.process(at).connections.histories.insert(name, id);
             }
             None => drop(self.act(at, |shard, out, _| shard.handle_history_end(name, false, out))),
         }
@@ -203,7 +205,7 @@ impl World {
         }
         let process = self.nodes[at].process.as_mut().unwrap();
         if let Some(next) = process.router.next_timeout()
-            && !std::mem::replace(&mut process.is_reroute_due, true)
+            && !std::mem::replace(&mut process.timers.is_reroute_due, true)
         {
             self.timer(at, next.since(now).max(Duration::from_millis(1)), Timer::Reroute);
         }
@@ -216,7 +218,7 @@ impl World {
 
     fn forward(&mut self, at: usize, member: Member, PartId(part): PartId, request: &Bytes, push: &Push) {
         let frame = forward::encode(part, request, push);
-        let id = match self.process(at).forwards.get(&member).copied() {
+        let id = match self.process(at).forwarding.outgoing.get(&member).copied() {
             Some(id) => id,
             None => {
                 let Some(to) = self.node_of(member) else {
@@ -224,14 +226,14 @@ impl World {
                     return self.route(at, |router, now, out| router.handle_link_down(now, member, &unsent, out));
                 };
                 let id = self.dial(Kind::Forward { member }, Place::Node(at), Place::Node(to));
-                self.process(at).forwards.insert(member, id);
+                self.process(at).forwarding.outgoing.insert(member, id);
                 id
             }
         };
         if self.streams.get(id).is_some_and(|stream| stream.is_welcome) {
             self.send(id, Side::Listener, Item::Frame(frame));
         } else {
-            self.process(at).unsent.entry(id).or_default().push(frame);
+            self.process(at).forwarding.unsent.entry(id).or_default().push(frame);
         }
     }
 
@@ -240,7 +242,7 @@ impl World {
         let Ok((part, request, push)) = forward::decode(message) else { return false };
         let process = self.process(at);
         let key = usize::try_from(process.next()).unwrap();
-        process.waiting.insert(key, Waiting { part, stream, collector: Collector::new(&push) });
+        process.forwarding.waiting.insert(key, Waiting { part, stream, collector: Collector::new(&push) });
         self.store(at, &request, &push, ticket(Waits::Forwarded(key)));
         true
     }
@@ -250,9 +252,7 @@ impl World {
         let Ok(push) = scan_push(&request, REQUEST_BYTES_MAX) else { return false };
         let process = self.process(at);
         let number = usize::try_from(process.next()).unwrap();
-        let collector = Some(Collector::new(&push));
-        process.requests.insert(number, Request { stream, collector, response: None });
-        process.pushed.entry(stream).or_default().push_back(number);
+        process.requests.add(number, stream, Collector::new(&push));
         self.route(at, |router, now, out| router.push(|| now, number, request, push, out));
         true
     }
@@ -264,9 +264,9 @@ impl World {
             Waits::Request(number) => self.tell_client(at, number, outcome),
             Waits::Forwarded(key) => {
                 let process = self.process(at);
-                let Some(waiting) = process.waiting.get_mut(&key) else { return };
+                let Some(waiting) = process.forwarding.waiting.get_mut(&key) else { return };
                 if waiting.collector.take(outcome) {
-                    let Waiting { part, stream, collector } = process.waiting.remove(&key).unwrap();
+                    let Waiting { part, stream, collector } = process.forwarding.waiting.remove(&key).unwrap();
                     let told = frame::encode(&collector.into_part().into_forwarded(part));
                     self.send(stream, Side::Dialler, Item::Frame(told));
                 }
@@ -281,22 +281,7 @@ impl World {
         if process.coordinators.has_pushed(number) {
             return self.take_group_outcome(at, number, outcome);
         }
-        let Some(request) = process.requests.get_mut(&number) else { return };
-        if !request.collector.as_mut().is_some_and(|collector| collector.take(outcome)) {
-            return;
-        }
-        request.response = request.collector.take().map(Collector::into_response);
-        let stream = request.stream;
-        let Some(queue) = process.pushed.get_mut(&stream) else { return drop(process.requests.remove(&number)) };
-        let mut responses = Vec::new();
-        while let Some(first) = queue.front() {
-            let Some(response) = process.requests.get_mut(first).and_then(|request| request.response.take()) else {
-                break;
-            };
-            process.requests.remove(first);
-            queue.pop_front();
-            responses.push(frame::encode(&response));
-        }
+        let Some((stream, responses)) = process.requests.handle_outcome(number, outcome) else { return };
         responses.into_iter().for_each(|response| self.send(stream, Side::Dialler, Item::Frame(response)));
     }
 }

@@ -129,14 +129,16 @@ impl World {
             Kind::Replicate { inbound, .. } => {
                 let Place::Node(from) = dialler else { return };
                 let Some(leader) = self.nodes[from].member() else { return };
-                self.nodes[at].process.as_mut().unwrap().inbound.insert(inbound, id);
+                self.nodes[at].process.as_mut().unwrap().connections.inbound.insert(inbound, id);
                 self.act(at, |shard, out, _| shard.handle_inbound_open(inbound, leader, out));
             }
             Kind::Forward { .. } | Kind::Consume { .. } => {}
-            Kind::Push { .. } => drop(self.nodes[at].process.as_mut().unwrap().pushed.insert(id, Default::default())),
+            Kind::Push { .. } => {
+                self.nodes[at].process.as_mut().unwrap().requests.order.insert(id, Default::default());
+            }
             Kind::Relay { .. } => {
                 let opened = self.act(at, |shard, _, _| shard.open_relay()).unwrap();
-                self.nodes[at].process.as_mut().unwrap().relays.insert(opened, id);
+                self.nodes[at].process.as_mut().unwrap().connections.relays.insert(opened, id);
                 if let Kind::Relay { relay, .. } = &mut self.streams.get_mut(id).unwrap().kind {
                     *relay = Some(opened);
                 }
@@ -162,7 +164,7 @@ impl World {
     /// Starts to serve a subscription. If the shard rejected the subscription, closes the connection instead.
     fn serve(&mut self, id: StreamId, at: usize, opened: Option<broky_delivery::SubscriptionId>) {
         let Some(opened) = opened else { return self.close(id, Side::Listener, false) };
-        self.nodes[at].process.as_mut().unwrap().subscriptions.insert(opened, id);
+        self.nodes[at].process.as_mut().unwrap().connections.subscriptions.insert(opened, id);
         if let Kind::Subscribe { subscription, .. } | Kind::History { subscription, .. } =
             &mut self.streams.get_mut(id).unwrap().kind
         {
@@ -180,17 +182,17 @@ impl World {
         match (kind, place) {
             (Kind::Replicate { member, session, .. }, Place::Node(at)) => {
                 let process = self.nodes[at].process.as_mut().unwrap();
-                process.sessions.insert(session, id);
+                process.connections.sessions.insert(session, id);
                 self.note_linked(at, Purpose::Replicate, member);
                 self.act(at, |shard, out, now| shard.handle_session_open(now, session, member, out));
             }
             (Kind::Relay { member, upstream, .. }, Place::Node(at)) => {
-                self.nodes[at].process.as_mut().unwrap().upstreams.insert(upstream, id);
+                self.nodes[at].process.as_mut().unwrap().connections.upstreams.insert(upstream, id);
                 self.note_linked(at, Purpose::Relay, member);
                 self.act(at, |shard, out, _| shard.handle_upstream_open(upstream, member, out));
             }
             (Kind::Forward { .. }, Place::Node(at)) => {
-                let unsent = self.nodes[at].process.as_mut().unwrap().unsent.remove(&id).unwrap_or_default();
+                let unsent = self.nodes[at].process.as_mut().unwrap().forwarding.unsent.remove(&id).unwrap_or_default();
                 unsent.into_iter().for_each(|frame| self.send(id, Side::Listener, Item::Frame(frame)));
             }
             (Kind::Push { producer }, _) => self.connected(producer, id),
@@ -237,7 +239,7 @@ impl World {
         match (kind, place) {
             (Kind::Replicate { member, session, .. }, Place::Node(at)) => {
                 let process = self.nodes[at].process.as_mut().unwrap();
-                process.sessions.remove(&session);
+                process.connections.sessions.remove(&session);
                 if was_welcome {
                     self.act(at, |shard, _, now| shard.handle_session_closed(now, session, false));
                 } else {
@@ -247,7 +249,7 @@ impl World {
                 self.link_again(at, Purpose::Replicate, member);
             }
             (Kind::Relay { member, upstream, .. }, Place::Node(at)) => {
-                self.nodes[at].process.as_mut().unwrap().upstreams.remove(&upstream);
+                self.nodes[at].process.as_mut().unwrap().connections.upstreams.remove(&upstream);
                 if was_welcome {
                     self.act(at, |shard, out, _| shard.handle_upstream_closed(upstream, out));
                 } else {
@@ -257,9 +259,9 @@ impl World {
             }
             (Kind::Forward { member }, Place::Node(at)) => {
                 let process = self.nodes[at].process.as_mut().unwrap();
-                process.unsent.remove(&id);
-                if process.forwards.get(&member) == Some(&id) {
-                    process.forwards.remove(&member);
+                process.forwarding.unsent.remove(&id);
+                if process.forwarding.outgoing.get(&member) == Some(&id) {
+                    process.forwarding.outgoing.remove(&member);
                     let unsent = if was_welcome { Vec::new() } else { process.router.unanswered_at(member) };
                     if !was_welcome {
                         self.report(at, member, is_refused);
@@ -290,18 +292,18 @@ impl World {
         let process = self.nodes[at].process.as_mut().unwrap();
         match kind {
             Kind::Replicate { inbound, .. } => {
-                process.inbound.remove(&inbound);
+                process.connections.inbound.remove(&inbound);
                 self.act(at, |shard, _, _| shard.handle_inbound_closed(inbound));
             }
-            Kind::Forward { .. } => process.waiting.retain(|_, waiting| waiting.stream != id),
-            Kind::Push { .. } => drop(process.pushed.remove(&id)),
+            Kind::Forward { .. } => process.forwarding.waiting.retain(|_, waiting| waiting.stream != id),
+            Kind::Push { .. } => drop(process.requests.order.remove(&id)),
             Kind::Relay { relay: Some(relay), .. } => {
-                process.relays.remove(&relay);
+                process.connections.relays.remove(&relay);
                 self.act(at, |shard, _, _| shard.close_relay(relay));
             }
             Kind::History { subscription: Some(subscription), .. }
             | Kind::Subscribe { subscription: Some(subscription), .. } => {
-                process.subscriptions.remove(&subscription);
+                process.connections.subscriptions.remove(&subscription);
                 self.act(at, |shard, out, _| shard.close_subscription(subscription, out));
                 self.link_up(at);
             }
@@ -331,7 +333,7 @@ impl World {
     /// Closes all connections of a process that has died, and notifies the opposite side of each, as the kernel would.
     pub(super) fn hang_up(&mut self, place: Place) {
         for (id, side) in self.streams.at(place) {
-            let is_reset = self.rng.chance(500);
+            let is_reset = self.rngs.nodes.chance(500);
             let stream = self.streams.get_mut(id).unwrap();
             if is_reset {
                 stream.end_mut(side.other()).forget_frames();
@@ -400,7 +402,7 @@ impl World {
     }
 
     fn end_history(&mut self, at: usize, name: HistoryId, is_whole: bool) {
-        self.nodes[at].process.as_mut().unwrap().histories.remove(&name);
+        self.nodes[at].process.as_mut().unwrap().connections.histories.remove(&name);
         self.act(at, |shard, out, _| shard.handle_history_end(name, is_whole, out));
     }
 

@@ -49,6 +49,8 @@ pub(super) struct Metadata {
     /// The first violation of an invariant of the cluster state, as text.
     pub(super) broken: Option<String>,
     pub(super) decisions: u64,
+    /// Whether a broadcast of the newest cluster map is already scheduled.
+    pub(super) is_broadcast_due: bool,
     /// The changes to vbuckets since the previous call of `take_changes`. `None` if the run records no history.
     changes: Option<Vec<Meta>>,
 }
@@ -62,6 +64,7 @@ impl Metadata {
             boots: 0,
             broken: None,
             decisions: 0,
+            is_broadcast_due: false,
             changes: is_recorded.then(Vec::new),
         };
         let small = |number: u64| u8::try_from(number).unwrap_or(u8::MAX);

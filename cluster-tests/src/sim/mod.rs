@@ -46,7 +46,7 @@ use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
-pub use self::checks::Coverage;
+pub use self::checks::{Coverage, GroupCoverage};
 pub use self::options::Options;
 pub use self::record::{judge, write};
 pub use self::world::Failure;
@@ -127,8 +127,8 @@ pub fn run_once(options: &Options, how: How) -> Report {
         Duration::ZERO
     });
     SEED.set(None);
-    let (hash, events, coverage) = (world.trace.hash(), world.trace.events(), world.checks.coverage);
-    let (passed, last) = (world.now().since(begin), world.trace.take_last());
+    let (hash, events, coverage) = (world.output.trace.hash(), world.output.trace.events(), world.checks.coverage);
+    let (passed, last) = (world.now().since(begin), world.output.trace.take_last());
     let history = world.take_history();
     Report {
         options: options.clone(),
@@ -137,7 +137,7 @@ pub fn run_once(options: &Options, how: How) -> Report {
         passed,
         rest,
         coverage,
-        failure: world.failure.take(),
+        failure: world.output.failure.take(),
         last,
         history,
     }
@@ -157,7 +157,7 @@ impl World {
     /// Runs all phases. Returns the time from the end of the faults until no client or node had work left.
     fn live(&mut self) -> Duration {
         let is_placed = self.run_while(PLACED, |world| world.unrest_of_nodes().is_some());
-        if !is_placed && self.failure.is_none() {
+        if !is_placed && self.output.failure.is_none() {
             let unrest = self.unrest_of_nodes().unwrap_or_default();
             self.fail("progress", format!("the cluster does not come to be: {unrest}"));
         }
@@ -165,7 +165,7 @@ impl World {
         let until = self.now().plus(self.options.faults_for());
         self.run_until(until);
         let healed = self.now();
-        if self.failure.is_none() {
+        if self.output.failure.is_none() {
             self.heal();
             self.come_to_rest();
         }
@@ -175,12 +175,12 @@ impl World {
     /// Waits until no client or node has work left. Then a final reader reads the whole log from the beginning.
     fn come_to_rest(&mut self) {
         self.rest("");
-        if self.failure.is_some() {
+        if self.output.failure.is_some() {
             return;
         }
         self.add_final_reader();
         self.rest("the last reader: ");
-        if self.failure.is_none() {
+        if self.output.failure.is_none() {
             self.look_at_the_end();
             self.record_end();
         }
@@ -190,7 +190,7 @@ impl World {
     fn rest(&mut self, what: &str) {
         for _ in 0..REST_MAX {
             let before = self.progress();
-            if self.run_while(REST, |world| world.unrest().is_some()) || self.failure.is_some() {
+            if self.run_while(REST, |world| world.unrest().is_some()) || self.output.failure.is_some() {
                 return;
             }
             if self.progress() == before {
@@ -205,6 +205,6 @@ impl World {
     /// messages that members of groups processed. If no number grows, clients make no progress.
     fn progress(&self) -> (u64, u64, u64) {
         let read = self.readers.iter().map(|reader| reader.received + reader.missed).sum();
-        (self.checks.coverage.acked, read, self.checks.coverage.processed)
+        (self.checks.coverage.acked, read, self.checks.coverage.groups.processed)
     }
 }

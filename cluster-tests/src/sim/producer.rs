@@ -108,7 +108,7 @@ impl World {
     /// Runs a producer's periodic step. The producer checks its timeouts, creates new messages, and sends them.
     pub(super) fn produce(&mut self, at: usize) {
         let every = Duration::from_millis(self.options.push_every_ms);
-        let wait = self.work.around(every);
+        let wait = self.rngs.clients.around(every);
         self.schedule.after(wait.max(Duration::from_micros(100)), Event::Producer(at));
         let now = self.now();
         let this = &self.producers[at];
@@ -118,13 +118,13 @@ impl World {
         if let Some(stream) = this.stream.filter(|_| oldest.is_some_and(|sent| now.since(sent) > SILENCE)) {
             self.close(stream, Side::Dialler, true);
         }
-        if is_late && !self.is_calm {
+        if is_late && !self.nemesis.is_calm {
             return self.give_up(at);
         }
         let open =
             self.producers[at].queue.len() + self.producers[at].sent.iter().map(|it| it.messages.len()).sum::<usize>();
-        if !self.is_calm && open < OPEN_MAX {
-            for _ in 0..=self.work.below(self.options.batch_max) {
+        if !self.nemesis.is_calm && open < OPEN_MAX {
+            for _ in 0..=self.rngs.clients.below(self.options.batch_max) {
                 self.add_message(at);
             }
         }
@@ -133,8 +133,8 @@ impl World {
 
     pub(super) fn add_message(&mut self, at: usize) {
         let all: Vec<VBucketId> = self.vbuckets.iter().collect();
-        let vbucket = self.work.pick(&all).unwrap();
-        let which = self.work.below(2);
+        let vbucket = self.rngs.clients.pick(&all).unwrap();
+        let which = self.rngs.clients.below(2);
         let (now, vbuckets) = (self.now(), self.vbuckets);
         let this = &mut self.producers[at];
         this.sequence += 1;
@@ -160,7 +160,7 @@ impl World {
         }
         this.epoch += u32::from(std::mem::take(&mut this.is_holding));
         while self.producers[at].sent.len() < PIPELINE && !self.producers[at].queue.is_empty() {
-            let count = 1 + self.work.below(self.options.batch_max);
+            let count = 1 + self.rngs.clients.below(self.options.batch_max);
             let this = &mut self.producers[at];
             let first = this.queue[0].id.sequence;
             let is_next = |(message, sequence): &(&Message, u64)| message.id.sequence == *sequence;
@@ -190,8 +190,8 @@ impl World {
     fn connect(&mut self, at: usize) {
         let token = Token::of(b"", &self.producers[at].queue[0].key);
         let leader = self.metadata.map().vbucket(self.vbuckets.vbucket_of(token)).and_then(|vbucket| vbucket.leader);
-        let known = leader.and_then(|leader| self.node_of(leader)).filter(|_| self.work.chance(700));
-        let any = self.work.below(self.nodes.len() as u64);
+        let known = leader.and_then(|leader| self.node_of(leader)).filter(|_| self.rngs.clients.chance(700));
+        let any = self.rngs.clients.below(self.nodes.len() as u64);
         let to = known.unwrap_or(usize::try_from(any).unwrap());
         let id = self.dial(Kind::Push { producer: at }, Place::Client(at), Place::Node(to));
         self.producers[at].stream = Some(id);

@@ -52,11 +52,11 @@ pub(super) struct Reader {
 
 impl World {
     pub(super) fn add_reader(&mut self) -> usize {
-        let is_earliest = self.work.chance(500);
+        let is_earliest = self.rngs.clients.chance(500);
         let start = if is_earliest { start::Start::Earliest(Earliest {}) } else { start::Start::Live(Live {}) };
-        let tag = self.work.chance(300).then_some(b'a');
-        let is_slow = self.work.chance(self.options.slow_per_mille);
-        let on_slow = if self.work.chance(800) { OnSlow::DropOldest } else { OnSlow::Disconnect };
+        let tag = self.rngs.clients.chance(300).then_some(b'a');
+        let is_slow = self.rngs.clients.chance(self.options.slow_per_mille);
+        let on_slow = if self.rngs.clients.chance(800) { OnSlow::DropOldest } else { OnSlow::Disconnect };
         self.open_reader(start, tag, if is_slow { ReaderRole::Slow } else { ReaderRole::Plain }, on_slow)
     }
 
@@ -89,9 +89,9 @@ impl World {
     /// Runs a reader's periodic step. The reader checks its connection, and subscribes again if necessary.
     pub(super) fn read(&mut self, at: usize) {
         let now = self.now();
-        let wait = self.work.around(PERIOD);
+        let wait = self.rngs.clients.around(PERIOD);
         self.schedule.after(wait, Event::Reader(at));
-        let is_restless = !self.is_calm && self.work.chance(5);
+        let is_restless = !self.nemesis.is_calm && self.rngs.clients.chance(5);
         let this = &self.readers[at];
         let is_deaf = now.since(this.heard.max(this.busy_until)) > SILENCE;
         if let Some(stream) = this.stream.filter(|_| is_restless || is_deaf) {
@@ -105,7 +105,7 @@ impl World {
 
     fn subscribe(&mut self, at: usize) {
         let running: Vec<usize> = (0..self.nodes.len()).filter(|node| self.nodes[*node].process.is_some()).collect();
-        let Some(node) = self.work.pick(&running) else { return };
+        let Some(node) = self.rngs.clients.pick(&running) else { return };
         let now = self.now();
         let this = &mut self.readers[at];
         let cursors = this.cursors.iter().map(|(vbucket, cursor)| v1::Cursor {
@@ -144,8 +144,8 @@ impl World {
             return;
         }
         self.send(id, Side::Listener, Item::Room);
-        let pause = if self.readers[at].role == ReaderRole::Slow && !self.is_calm {
-            self.work.around(Duration::from_millis(300))
+        let pause = if self.readers[at].role == ReaderRole::Slow && !self.nemesis.is_calm {
+            self.rngs.clients.around(Duration::from_millis(300))
         } else {
             Duration::ZERO
         };

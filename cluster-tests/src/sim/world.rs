@@ -97,21 +97,28 @@ pub(super) struct World {
     pub(super) groups: Groups,
     pub(super) nemesis: Nemesis,
     pub(super) checks: Checks,
+    pub(super) rngs: Rngs,
+    pub(super) output: Output,
+}
+
+/// Separate sequences of random numbers, so that a draw by one part of the simulation does not affect the other parts.
+pub(super) struct Rngs {
+    /// Random numbers for nodes.
+    pub(super) nodes: Rng,
+    /// Random numbers for producers and readers.
+    pub(super) clients: Rng,
+    /// Random numbers for messages to and from the control plane.
+    pub(super) control: Rng,
+}
+
+/// The output of a run, as [`How`] requests it: the trace, the history, and the first broken rule.
+pub(super) struct Output {
     pub(super) trace: Trace,
-    pub(super) failure: Option<Failure>,
-    /// Whether the run ends as soon as one of the simulator's checks fails.
-    pub(super) is_ruled: bool,
     /// Records the history of the run for the history checker. `None` if recording is off.
     pub(super) recorder: Option<Recorder>,
-    /// Random numbers for nodes.
-    pub(super) rng: Rng,
-    /// Random numbers for clients.
-    pub(super) work: Rng,
-    /// Random numbers for messages to and from the control plane.
-    pub(super) control_rng: Rng,
-    pub(super) is_broadcast_due: bool,
-    /// Whether the faults are over. Then producers create no new messages.
-    pub(super) is_calm: bool,
+    /// Whether the run ends as soon as one of the simulator's checks fails.
+    pub(super) is_ruled: bool,
+    pub(super) failure: Option<Failure>,
 }
 
 impl World {
@@ -130,15 +137,8 @@ impl World {
             groups: Groups::new(seed),
             nemesis: Nemesis::new(seed),
             checks: Checks::new(vbuckets),
-            trace: Trace::new(how.words),
-            failure: None,
-            is_ruled: how.is_ruled,
-            recorder: how.is_recorded.then(|| Recorder::new(options, START)),
-            rng: Rng::stream(seed, "nodes"),
-            work: Rng::stream(seed, "work"),
-            control_rng: Rng::stream(seed, "control"),
-            is_broadcast_due: false,
-            is_calm: false,
+            rngs: Rngs::new(seed),
+            output: Output::new(options, how),
             options: options.clone(),
         };
         (0..options.nodes).for_each(|_| world.add_node());
@@ -158,7 +158,7 @@ impl World {
     /// Adds a node and starts it.
     pub(super) fn add_node(&mut self) {
         let drift = i64::try_from(self.options.drift_ppm).unwrap();
-        let ppm = i64::try_from(self.rng.below(self.options.drift_ppm * 2 + 1)).unwrap() - drift;
+        let ppm = i64::try_from(self.rngs.nodes.below(self.options.drift_ppm * 2 + 1)).unwrap() - drift;
         let at = self.nodes.len();
         self.nodes.push(Node {
             name: format!("n{at}"),
@@ -175,7 +175,7 @@ impl World {
 
     /// Handles events until the time `until`, or until the run fails.
     pub(super) fn run_until(&mut self, until: Timestamp) {
-        while self.failure.is_none() && self.now() < until {
+        while self.output.failure.is_none() && self.now() < until {
             let Some(event) = self.schedule.next() else { return };
             self.handle(event);
         }
@@ -185,7 +185,7 @@ impl World {
     /// false if `limit` expires or the run fails first.
     pub(super) fn run_while(&mut self, limit: Duration, mut is_wanting: impl FnMut(&mut Self) -> bool) -> bool {
         let end = self.now().plus(limit);
-        while self.failure.is_none() {
+        while self.output.failure.is_none() {
             if !is_wanting(self) {
                 return true;
             }
@@ -199,22 +199,19 @@ impl World {
     }
 
     pub(super) fn fail(&mut self, rule: &'static str, words: impl Into<String>) {
-        let words = words.into();
-        self.say(|| format!("FAILED {rule}: {words}"));
-        if self.is_ruled {
-            self.failure.get_or_insert(Failure { rule, words });
-        }
+        let now = self.now();
+        self.output.fail(now, rule, words.into());
     }
 
     pub(super) fn say(&mut self, words: impl FnOnce() -> String) {
         let now = self.now();
-        self.trace.say(now, words);
+        self.output.trace.say(now, words);
     }
 
     fn handle(&mut self, event: Event) {
         let facts = facts(&event);
         let now = self.now();
-        self.trace.note(now, facts);
+        self.output.trace.note(now, facts);
         match event {
             Event::Arrive(id, side) => self.arrive(id, side),
             Event::DialTimeout(id) => self.give_up_dialling(id),
@@ -268,6 +265,35 @@ impl World {
         match place {
             Place::Node(at) => self.nodes[at].life,
             Place::Client(_) | Place::Control => 0,
+        }
+    }
+}
+
+impl Rngs {
+    fn new(seed: u64) -> Self {
+        Self {
+            nodes: Rng::stream(seed, "nodes"),
+            clients: Rng::stream(seed, "work"),
+            control: Rng::stream(seed, "control"),
+        }
+    }
+}
+
+impl Output {
+    fn new(options: &Options, how: How) -> Self {
+        Self {
+            trace: Trace::new(how.words),
+            recorder: how.is_recorded.then(|| Recorder::new(options, START)),
+            is_ruled: how.is_ruled,
+            failure: None,
+        }
+    }
+
+    /// Adds a broken rule to the trace. If `is_ruled` is set, the first broken rule becomes the run's failure.
+    fn fail(&mut self, now: Timestamp, rule: &'static str, words: String) {
+        self.trace.say(now, || format!("FAILED {rule}: {words}"));
+        if self.is_ruled {
+            self.failure.get_or_insert(Failure { rule, words });
         }
     }
 }

@@ -13,7 +13,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
     name: "turns",
     about: "five nodes: two pause, a third is killed and restarted, one goes on, two others pause; nothing acked is lost",
     setup: |setup| {
-        setup.nodes = 5;
+        setup.cluster.nodes = 5;
         setup.plan(&["pause", "kill"]);
         setup.expect.leader_change = true;
     },

@@ -14,7 +14,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
     about: "a control log is flipped a bit, cut short, or deleted while its node is down, and a leader dies meanwhile",
     setup: |setup| {
         setup.plan(&["kill", "bit flip on disk", "log cut short", "folder deleted"]);
-        setup.is_durable = true;
+        setup.cluster.is_durable = true;
         setup.expect.leader_change = true;
     },
     run: |arena| Box::pin(run(arena)),

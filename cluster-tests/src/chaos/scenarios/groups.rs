@@ -10,11 +10,12 @@ pub(super) const SCENARIO: Scenario = Scenario {
     name: "groups",
     about: "50 members of a group join, leave and die at random, and so do its coordinators and leaders",
     setup: |setup| {
-        setup.is_direct = true;
+        setup.cluster.is_direct = true;
         setup.plan(&["kill"]);
         setup.expect.leader_change = true;
-        (setup.members, setup.member_life_max) = (50, Some(Duration::from_secs(20)));
-        (setup.rate_per_second, setup.payload_bytes, setup.readers, setup.filtered) = (1_000, 256, 1, 0);
+        (setup.group.members, setup.group.member_life_max) = (50, Some(Duration::from_secs(20)));
+        (setup.load.rate_per_second, setup.load.payload_bytes) = (1_000, 256);
+        (setup.subscribers.readers, setup.subscribers.filtered) = (1, 0);
         setup.judge = |report, verdict| {
             judge(report, verdict);
             verdict.rule("members died", report.groups.died, report.groups.died > 0);
@@ -28,7 +29,7 @@ pub(super) const COORDINATORS: Scenario = Scenario {
     about: "only coordinators of the group die, and its members stay; no message reaches the application twice",
     setup: |setup| {
         (SCENARIO.setup)(setup);
-        setup.member_life_max = None;
+        setup.group.member_life_max = None;
         setup.judge = |report, verdict| {
             judge(report, verdict);
             let repeated = report.groups.repeated();

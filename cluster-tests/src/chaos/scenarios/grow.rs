@@ -18,7 +18,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
     name: "grow",
     about: "two nodes join three, then they are drained and leave; interruption p99 <= 200 ms, copies evenly spread",
     setup: |setup| {
-        setup.is_direct = true;
+        setup.cluster.is_direct = true;
         setup.plan(&["join", "drain"]);
         setup.judge = |report, verdict| {
             without_gaps(report, verdict);

@@ -10,9 +10,9 @@ pub(super) const SCENARIO: Scenario = Scenario {
     about: "a thousand subscribers, and the node that most are at is killed; all resume, nothing is missed",
     setup: |setup| {
         setup.plan(&["kill"]);
-        setup.rate_per_second = 500;
-        setup.producers = 2;
-        setup.herd = 1_000;
+        setup.load.rate_per_second = 500;
+        setup.load.producers = 2;
+        setup.subscribers.herd = 1_000;
         setup.bounds.caught_up_within = Duration::from_secs(10);
         setup.min_acked_during_faults = 500;
     },

@@ -12,7 +12,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
     about: "40 ms and 20 ms more or less on all links, one chunk in 5,000 stalls; then ten times that",
     setup: |setup| {
         setup.plan(&["bad network", "very bad network"]);
-        setup.rate_per_second = 1_000;
+        setup.load.rate_per_second = 1_000;
     },
     run: |arena| Box::pin(run(arena)),
 };

@@ -14,7 +14,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
     name: "kill",
     about: "kill -9 of any node, which returns after 3 s; interruption p50 <= 300 ms, p99 <= 1.5 s; full ISR <= 10 s",
     setup: |setup| {
-        setup.is_direct = true;
+        setup.cluster.is_direct = true;
         setup.plan(&["kill"]);
         setup.expect.leader_change = true;
         setup.judge = judge;
@@ -27,7 +27,7 @@ pub(super) const OF_FIVE: Scenario = Scenario {
     about: "the same with five nodes; vbuckets without a copy on the killed node are not interrupted",
     setup: |setup| {
         (SCENARIO.setup)(setup);
-        setup.nodes = 5;
+        setup.cluster.nodes = 5;
         setup.judge = |report, verdict| {
             judge(report, verdict);
             // Killing a node must not interrupt pushes to vbuckets that have no copy there. But pushes pause briefly
@@ -43,7 +43,7 @@ pub(super) const OF_FIVE: Scenario = Scenario {
 async fn run(arena: &mut Arena) -> Result<(), HarnessError> {
     let (mut turn, mut returns) = (0, Vec::new());
     while arena.goes_on()? {
-        let (raft, nodes) = (arena.raft_leader().await, arena.setup.nodes);
+        let (raft, nodes) = (arena.raft_leader().await, arena.setup.cluster.nodes);
         // Kill the raft leader in every second turn, and another node in the other turns. The first case is slower,
         // because vbuckets get new leaders only after a new raft leader is elected.
         let at = if turn % 2 == 0 { raft } else { (raft + 1 + arena.below(nodes - 1)) % nodes };

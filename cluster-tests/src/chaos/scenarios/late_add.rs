@@ -11,10 +11,10 @@ pub(super) const SCENARIO: Scenario = Scenario {
     name: "late-add",
     about: "what a leader proposes is held on its way, its follower is bounced, the proposal comes, the leader dies",
     setup: |setup| {
-        setup.nodes = 3;
+        setup.cluster.nodes = 3;
         // Keep the load small. Then the restarted follower catches up at once, and its leader proposes the ISR change
         // right after the restart.
-        (setup.payload_bytes, setup.rate_per_second) = (128, 1_000);
+        (setup.load.payload_bytes, setup.load.rate_per_second) = (128, 1_000);
         setup.plan(&["cut", "kill"]);
         setup.expect.leader_change = true;
     },

@@ -14,11 +14,11 @@ pub(super) const SCENARIO: Scenario = Scenario {
     about: "a memory of 64 MiB under all the load there can be; resident memory stays bounded, evictions are told",
     setup: |setup| {
         setup.plan(&["kill"]);
-        setup.memory = "64MiB".to_owned();
-        setup.payload_bytes = 8_192;
-        setup.rate_per_second = 12_000;
-        setup.slow = 2;
-        setup.readers = 2;
+        setup.cluster.memory = "64MiB".to_owned();
+        setup.load.payload_bytes = 8_192;
+        setup.load.rate_per_second = 12_000;
+        setup.subscribers.slow = 2;
+        setup.subscribers.readers = 2;
         setup.expect.evictions = true;
     },
     run: |arena| Box::pin(run(arena)),

@@ -10,7 +10,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
     name: "one-way",
     about: "of five nodes, what a leader sends to two others is lost, or what they send to it; the lead moves <= 5 s",
     setup: |setup| {
-        setup.nodes = 5;
+        setup.cluster.nodes = 5;
         setup.plan(&["cut"]);
         setup.expect.leader_change = true;
         setup.interruption_p99_max = Some(Duration::from_secs(5));

@@ -16,7 +16,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
     about: "five nodes in a ring of which each reaches its neighbours only, or in two halves with one node between; every \
         vbucket takes pushes within 10 s, and every node learns the newest map within 3 s",
     setup: |setup| {
-        setup.nodes = 5;
+        setup.cluster.nodes = 5;
         setup.plan(&["cut"]);
     },
     run: |arena| Box::pin(run(arena)),

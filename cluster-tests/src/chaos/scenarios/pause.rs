@@ -14,7 +14,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
     name: "pause",
     about: "SIGSTOP of a leader for 1, 5, 30 and 60 s, SIGCONT under load; interruption p99 <= 3 s, full ISR <= 10 s",
     setup: |setup| {
-        setup.is_direct = true;
+        setup.cluster.is_direct = true;
         setup.plan(&["pause"]);
         setup.expect.leader_change = true;
         setup.interruption_p99_max = Some(Duration::from_secs(3));

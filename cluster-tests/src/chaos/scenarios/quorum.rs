@@ -14,7 +14,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
     name: "quorum",
     about: "two of three are killed and return after 5 s; the third acknowledges nothing alone, and nothing acked is lost",
     setup: |setup| {
-        setup.is_direct = true;
+        setup.cluster.is_direct = true;
         setup.plan(&["kill"]);
         setup.expect.leader_change = true;
         setup.judge = without_gaps;
@@ -27,7 +27,7 @@ pub(super) const ON_DISK: Scenario = Scenario {
     about: "the same with --data-dir",
     setup: |setup| {
         (SCENARIO.setup)(setup);
-        setup.is_durable = true;
+        setup.cluster.is_durable = true;
     },
     ..SCENARIO
 };
@@ -46,7 +46,7 @@ async fn run(arena: &mut Arena) -> Result<(), HarnessError> {
         returns.push(arena.until_served(LIMIT).await?);
         arena.until_settled(LIMIT).await?;
         arena.pass_some(Duration::from_secs(2), Duration::from_secs(3)).await;
-        survivor = (survivor + 1) % arena.setup.nodes;
+        survivor = (survivor + 1) % arena.setup.cluster.nodes;
     }
     let measured = format!("{acked}, while {tried} were tried");
     arena.verdict.rule("pushes that the survivor acknowledged alone: none", measured, acked == 0 && tried > 0);

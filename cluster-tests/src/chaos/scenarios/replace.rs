@@ -23,11 +23,11 @@ pub(super) const SCENARIO: Scenario = Scenario {
 };
 
 async fn run(arena: &mut Arena) -> Result<(), HarnessError> {
-    let mut members: VecDeque<usize> = (0..arena.setup.nodes).collect();
+    let mut members: VecDeque<usize> = (0..arena.setup.cluster.nodes).collect();
     let mut replaced = 0;
     while let Some(old) = members.pop_front() {
         // Even in a short run, replace every node once.
-        if replaced >= arena.setup.nodes && !arena.goes_on()? {
+        if replaced >= arena.setup.cluster.nodes && !arena.goes_on()? {
             break;
         }
         let newcomer = arena.join()?;
@@ -49,6 +49,6 @@ async fn run(arena: &mut Arena) -> Result<(), HarnessError> {
         arena.judge_tolerance(&tolerance);
         replaced += 1;
     }
-    arena.verdict.rule("every node was replaced", replaced, replaced >= arena.setup.nodes);
+    arena.verdict.rule("every node was replaced", replaced, replaced >= arena.setup.cluster.nodes);
     Ok(())
 }

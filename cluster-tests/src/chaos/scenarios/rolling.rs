@@ -22,8 +22,8 @@ pub(super) const SCENARIO: Scenario = Scenario {
 async fn run(arena: &mut Arena) -> Result<(), HarnessError> {
     let mut turn = 0;
     while arena.goes_on()? {
-        let at = turn % arena.setup.nodes;
-        if (turn / arena.setup.nodes).is_multiple_of(2) {
+        let at = turn % arena.setup.cluster.nodes;
+        if (turn / arena.setup.cluster.nodes).is_multiple_of(2) {
             arena.drain(at, LIMIT).await?;
         }
         arena.stop(at).await?;

@@ -11,9 +11,9 @@ pub(super) const SCENARIO: Scenario = Scenario {
     about: "a third of the subscribers read far slower than is pushed, through a small memory, and a node dies",
     setup: |setup| {
         setup.plan(&["kill"]);
-        setup.slow = 3;
-        setup.memory = "32MiB".to_owned();
-        setup.payload_bytes = 4_096;
+        setup.subscribers.slow = 3;
+        setup.cluster.memory = "32MiB".to_owned();
+        setup.load.payload_bytes = 4_096;
         setup.expect.evictions = true;
     },
     run: |arena| Box::pin(run(arena)),

@@ -12,7 +12,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
     name: "stale",
     about: "one of three is paused, the others run on and are killed, all return; every subscriber is told, service <= 10 s",
     setup: |setup| {
-        setup.is_direct = true;
+        setup.cluster.is_direct = true;
         setup.plan(&["pause", "kill"]);
         setup.expect.total_loss = true;
     },

@@ -12,9 +12,9 @@ pub(super) const SCENARIO: Scenario = Scenario {
     name: "total",
     about: "two of three are killed, then the third, and all restarted; every subscriber is told, service back <= 10 s",
     setup: |setup| {
-        setup.is_direct = true;
+        setup.cluster.is_direct = true;
         setup.plan(&["kill"]);
-        setup.is_durable = true;
+        setup.cluster.is_durable = true;
         setup.expect.total_loss = true;
     },
     run: |arena| Box::pin(run(arena)),
@@ -25,7 +25,7 @@ pub(super) const IN_MEMORY: Scenario = Scenario {
     about: "the same without --data-dir: a new cluster replaces the old one",
     setup: |setup| {
         (SCENARIO.setup)(setup);
-        setup.is_durable = false;
+        setup.cluster.is_durable = false;
     },
     ..SCENARIO
 };
@@ -37,7 +37,7 @@ async fn run(arena: &mut Arena) -> Result<(), HarnessError> {
         arena.kill_together(&arena.others(survivor))?;
         arena.pass_some(Duration::from_millis(100), Duration::from_secs(2)).await;
         arena.kill(survivor)?;
-        (0..arena.setup.nodes).try_for_each(|at| arena.start(at))?;
+        (0..arena.setup.cluster.nodes).try_for_each(|at| arena.start(at))?;
         returns.push(arena.until_served(Duration::from_secs(60)).await?);
         arena.until_full(Duration::from_secs(60)).await?;
         arena.pass_some(Duration::from_secs(5), Duration::from_secs(8)).await;

@@ -10,8 +10,8 @@ pub(super) const SCENARIO: Scenario = Scenario {
     name: "touch",
     about: "five nodes without a fault: each one stores the messages of the vbuckets that it leads or follows, and no others",
     setup: |setup| {
-        setup.is_direct = true;
-        setup.nodes = 5;
+        setup.cluster.is_direct = true;
+        setup.cluster.nodes = 5;
         setup.judge = without_gaps;
     },
     run: |arena| Box::pin(run(arena)),

@@ -64,9 +64,9 @@ impl Workload {
     ) -> Result<Self, HarnessError> {
         let (cluster, gate) =
             (watch::Sender::new(Some(Cluster { id: cluster, since: Instant::now() })), watch::Sender::new(false));
-        let partitions: Arc<[String]> = partitions(setup.vbuckets).into();
+        let partitions: Arc<[String]> = partitions(setup.cluster.vbuckets).into();
         let mut workload = Self { cluster, logs: Vec::new(), gate, clients: Vec::new(), tasks: Vec::new() };
-        for number in 0..setup.producers {
+        for number in 0..setup.load.producers {
             let client = connect(addresses.to_vec()).await?;
             let producer = client.producer_with(ProducerOptions {
                 want_positions: true,
@@ -82,9 +82,9 @@ impl Workload {
                 partitions: Arc::clone(&partitions),
                 // The producers start at different vbuckets, so that they do not all push to the same vbucket at the
                 // same time.
-                turn: number as usize * partitions.len() / setup.producers as usize,
-                rate_per_second: f64::from(setup.rate_per_second) / f64::from(setup.producers),
-                payload_bytes: setup.payload_bytes,
+                turn: number as usize * partitions.len() / setup.load.producers as usize,
+                rate_per_second: f64::from(setup.load.rate_per_second) / f64::from(setup.load.producers),
+                payload_bytes: setup.load.payload_bytes,
                 sent,
             };
             workload.tasks.push(tokio::spawn(collect(receiver, Arc::clone(&attempts))));

@@ -54,7 +54,7 @@ impl Intake {
         let spot = match &ok.position {
             Some(Position { cluster, vbucket, lineage, epoch, offset }) => {
                 let (lineage, offset) = (*lineage, *offset);
-                let cluster = self.cluster(cluster, at, origin)?;
+                let cluster = self.clusters.number(cluster, at, origin)?;
                 Some((Spot { cluster, vbucket: self.vbucket(*vbucket, origin), lineage, offset }, *epoch))
             }
             None => None,
@@ -74,7 +74,7 @@ impl Intake {
         let (begin, cluster, cursors) = match &subscribe.start {
             Start::Live | Start::Earliest => (Begin::Anew, None, &[][..]),
             Start::Resume { cluster, cursors } => {
-                (Begin::Resume, Some(self.cluster(cluster, at, origin)?), &cursors[..])
+                (Begin::Resume, Some(self.clusters.number(cluster, at, origin)?), &cursors[..])
             }
         };
         let partitions = subscribe.key_partitions.iter().map(partition_of).collect();
@@ -92,11 +92,11 @@ impl Intake {
     }
 
     pub(super) fn take_confirmed(&mut self, origin: Origin, at: Nanos, confirmed: &Confirmed) -> Result<(), Refusal> {
-        let cluster = self.cluster(&confirmed.cluster, at, origin)?;
+        let cluster = self.clusters.number(&confirmed.cluster, at, origin)?;
         let name = name_of(&confirmed.reader, confirmed.session);
         let (_, session) = self.sessions.of_record(&confirmed.reader, confirmed.session, origin)?;
         if let Some(other) = session.cluster.filter(|other| *other != cluster) {
-            let theirs = self.clusters.name(u32::from(other.0));
+            let theirs = self.clusters.name(other);
             self.findings.add(Kind::SilentSkip, at, || {
                 let what = format!("{name} asked to go on in cluster {theirs} and is let in by {}", confirmed.cluster);
                 Finding::new(Kind::SilentSkip, at, what).with("let in", origin)

@@ -10,7 +10,7 @@ use crate::history::{GroupDeliver, GroupGap, GroupJoin, GroupLeave, GroupSettle,
 
 impl Intake {
     pub(super) fn take_group_join(&mut self, origin: Origin, at: Nanos, join: &GroupJoin) -> Result<(), Refusal> {
-        let cluster = self.cluster(&join.cluster, at, origin)?;
+        let cluster = self.clusters.number(&join.cluster, at, origin)?;
         let filter = Filter { patterns: join.patterns.clone(), partitions: Vec::new() };
         let filter = self.sessions.filters.number(filter);
         self.groups.join(join, (cluster, filter), at, origin)?;

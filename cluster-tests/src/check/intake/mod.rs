@@ -29,11 +29,8 @@ const CLUSTERS_MAX: usize = 1 << 15;
 pub(crate) struct Intake {
     pub(super) options: CheckOptions,
     pub(super) sources: Vec<String>,
-    run: Option<Run>,
-    /// The run name in each history file's header, and the header's location. All files must name the same run.
-    heads: Vec<(String, Origin)>,
-    clusters: Names,
-    clusters_since: Vec<(Nanos, Origin)>,
+    heads: Heads,
+    clusters: Clusters,
     keys: Names,
     sessions: Sessions,
     groups: Groups,
@@ -46,6 +43,22 @@ pub(crate) struct Intake {
     pub(super) counts: Counts,
     findings: Findings,
     spools: Spools,
+}
+
+/// The records that describe the run: the `run` record, and the header of each history file.
+#[derive(Default, Debug)]
+struct Heads {
+    run: Option<Run>,
+    /// The run name in each history file's header, and the header's location. All files must name the same run.
+    names: Vec<(String, Origin)>,
+}
+
+/// The cluster ids that the records name.
+#[derive(Default, Debug)]
+struct Clusters {
+    names: Names,
+    /// For each cluster, by its number: the time and the location of the earliest record that names the cluster.
+    since: Vec<(Nanos, Origin)>,
 }
 
 /// The reason why the checker rejected a record.
@@ -70,10 +83,8 @@ impl Intake {
     pub(crate) fn new(options: CheckOptions) -> Self {
         Self {
             sources: Vec::new(),
-            run: None,
-            heads: Vec::new(),
-            clusters: Names::default(),
-            clusters_since: Vec::new(),
+            heads: Heads::default(),
+            clusters: Clusters::default(),
             keys: Names::default(),
             sessions: Sessions::default(),
             groups: Groups::default(),
@@ -101,14 +112,14 @@ impl Intake {
 
     /// Ends the first pass over the records, and returns its results.
     pub(crate) fn finish(mut self) -> Result<(Facts, Spools, Findings), CheckError> {
-        let run = self.run.ok_or(CheckError::NoRun)?;
-        let foreign = self.heads.iter().find(|(head, _)| *head != run.run);
+        let run = self.heads.run.ok_or(CheckError::NoRun)?;
+        let foreign = self.heads.names.iter().find(|(head, _)| *head != run.run);
         if let Some((theirs, origin)) = foreign {
             let fault = Fault::ForeignRun { ours: run.run, theirs: theirs.clone() };
             return Err(CheckError::unusable(&self.sources, *origin, fault));
         }
         let Some(vbuckets) = VBucketCount::new(run.vbuckets) else {
-            let origin = self.heads.first().map(|(_, origin)| *origin).unwrap_or(Origin { source: 0, line: 1 });
+            let origin = self.heads.names.first().map(|(_, origin)| *origin).unwrap_or(Origin { source: 0, line: 1 });
             return Err(CheckError::unusable(&self.sources, origin, Fault::VBuckets(run.vbuckets)));
         };
         if let Some((vbucket, origin)) = self.vbucket_max.filter(|(vbucket, _)| vbucket.0 >= vbuckets.get()) {
@@ -121,7 +132,7 @@ impl Intake {
             vbuckets,
             options: self.options,
             sources: self.sources,
-            clusters_since: self.clusters_since,
+            clusters_since: self.clusters.since,
             keys: self.keys,
             finals: self.sessions.finals(),
             sessions: self.sessions,
@@ -137,8 +148,8 @@ impl Intake {
 
     fn take(&mut self, origin: Origin, at: Nanos, event: &Event<'_>) -> Result<(), Refusal> {
         match event {
-            Event::Run(run) => self.take_run(origin, run)?,
-            Event::File(head) => self.heads.push((head.run.clone(), origin)),
+            Event::Run(run) => self.heads.take_run(origin, run)?,
+            Event::File(head) => self.heads.names.push((head.run.clone(), origin)),
             Event::PushInvoke(invoke) => self.take_invoke(origin, at, invoke)?,
             Event::PushOk(ok) => self.take_ok(origin, at, ok)?,
             Event::PushFail(fail) => self.take_fail(origin, at, fail)?,
@@ -174,27 +185,6 @@ impl Intake {
         Ok(())
     }
 
-    fn take_run(&mut self, origin: Origin, run: &Run) -> Result<(), Refusal> {
-        if self.run.is_some() {
-            return Err(Fault::SecondRun.into());
-        }
-        self.run = Some(run.clone());
-        // The `run` record must be first in `heads`. If its vbucket count is invalid, `finish` takes the file and line
-        // for the error from `heads[0]`.
-        self.heads.insert(0, (run.run.clone(), origin));
-        Ok(())
-    }
-
-    fn cluster(&mut self, name: &str, at: Nanos, origin: Origin) -> Result<ClusterNo, Refusal> {
-        let number = self.clusters.number(name, CLUSTERS_MAX).and_then(|number| u16::try_from(number).ok());
-        let number = number.ok_or(Fault::TooManyNames(CLUSTERS_MAX))?;
-        match self.clusters_since.get_mut(usize::from(number)) {
-            Some(since) => *since = (at, origin).min(*since),
-            None => self.clusters_since.push((at, origin)),
-        }
-        Ok(ClusterNo(number))
-    }
-
     /// Tracks the highest vbucket number in any record, and returns `vbucket` unchanged. [`Self::finish`] checks that
     /// this vbucket exists. The check must wait, because the `run` record with the number of vbuckets may be read
     /// later.
@@ -203,6 +193,36 @@ impl Intake {
             self.vbucket_max = Some((vbucket, origin));
         }
         vbucket
+    }
+}
+
+impl Heads {
+    fn take_run(&mut self, origin: Origin, run: &Run) -> Result<(), Refusal> {
+        if self.run.is_some() {
+            return Err(Fault::SecondRun.into());
+        }
+        self.run = Some(run.clone());
+        // The `run` record must be first in `names`. If its vbucket count is invalid, `Intake::finish` takes the file
+        // and line for the error from `names[0]`.
+        self.names.insert(0, (run.run.clone(), origin));
+        Ok(())
+    }
+}
+
+impl Clusters {
+    /// Returns the number of the cluster `name`, and tracks the earliest record that names this cluster.
+    fn number(&mut self, name: &str, at: Nanos, origin: Origin) -> Result<ClusterNo, Refusal> {
+        let number = self.names.number(name, CLUSTERS_MAX).and_then(|number| u16::try_from(number).ok());
+        let number = number.ok_or(Fault::TooManyNames(CLUSTERS_MAX))?;
+        match self.since.get_mut(usize::from(number)) {
+            Some(since) => *since = (at, origin).min(*since),
+            None => self.since.push((at, origin)),
+        }
+        Ok(ClusterNo(number))
+    }
+
+    fn name(&self, cluster: ClusterNo) -> &str {
+        self.names.name(u32::from(cluster.0))
     }
 }
 

@@ -18,13 +18,13 @@ impl Intake {
         at: Nanos,
         start: &IncarnationStart,
     ) -> Result<(), Refusal> {
-        let cluster = self.cluster(&start.cluster, at, origin)?;
+        let cluster = self.clusters.number(&start.cluster, at, origin)?;
         self.lives.register(cluster, start.member, start.node.clone(), start.pid);
         Ok(())
     }
 
     pub(super) fn take_meta(&mut self, origin: Origin, at: Nanos, meta: &Meta) -> Result<(), Refusal> {
-        let cluster = self.cluster(&meta.cluster, at, origin)?;
+        let cluster = self.clusters.number(&meta.cluster, at, origin)?;
         self.vbucket(meta.vbucket, origin);
         self.control.add(cluster, at, origin, meta.clone(), &mut self.findings);
         Ok(())
@@ -100,7 +100,7 @@ impl Intake {
         what: ActKind,
     ) -> Result<(), Refusal> {
         self.counts.acts += 1;
-        let cluster = self.cluster(cluster, at, origin)?;
+        let cluster = self.clusters.number(cluster, at, origin)?;
         self.vbucket(vbucket, origin);
         self.spools.push_act(&Act { cluster, vbucket, member, at, origin, what })?;
         Ok(())

@@ -32,6 +32,13 @@ pub struct Coverage {
     pub gaps: u64,
     /// Number of offsets that gap notices reported as missing.
     pub missed: u64,
+    /// Counts of the events of consumer groups.
+    pub groups: GroupCoverage,
+}
+
+/// Counts of the events of consumer groups in a run.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub struct GroupCoverage {
     /// Number of messages that members of consumer groups processed.
     pub processed: u64,
     /// Number of times that a consumer group delivered a message again, to any member.
@@ -39,9 +46,9 @@ pub struct Coverage {
     /// Number of messages that groups pushed as dead letters.
     pub dead_letters: u64,
     /// Number of gap notices that groups sent to members.
-    pub group_gaps_sent: u64,
+    pub gaps_sent: u64,
     /// Number of gap notices that members got. A sent notice is lost when the member's connection breaks.
-    pub group_gaps: u64,
+    pub gaps_received: u64,
     /// Number of times that a new coordinator restored a consumer group from stored records.
     pub take_overs: u64,
 }
@@ -62,17 +69,26 @@ impl Coverage {
             (&mut self.relayed, other.relayed),
             (&mut self.histories, other.histories),
             (&mut self.gaps, other.gaps),
-            (&mut self.processed, other.processed),
-            (&mut self.redelivered, other.redelivered),
-            (&mut self.dead_letters, other.dead_letters),
-            (&mut self.group_gaps_sent, other.group_gaps_sent),
-            (&mut self.group_gaps, other.group_gaps),
-            (&mut self.take_overs, other.take_overs),
         ];
         pairs.into_iter().for_each(|(sum, more)| *sum += more);
         // Saturate, because this sum can overflow. When a vbucket loses all its copies, its offsets jump to a multiple
         // of 2^40. So a single gap can span about 2^40 offsets.
         self.missed = self.missed.saturating_add(other.missed);
+        self.groups.add(&other.groups);
+    }
+}
+
+impl GroupCoverage {
+    fn add(&mut self, other: &Self) {
+        let pairs = [
+            (&mut self.processed, other.processed),
+            (&mut self.redelivered, other.redelivered),
+            (&mut self.dead_letters, other.dead_letters),
+            (&mut self.gaps_sent, other.gaps_sent),
+            (&mut self.gaps_received, other.gaps_received),
+            (&mut self.take_overs, other.take_overs),
+        ];
+        pairs.into_iter().for_each(|(sum, more)| *sum += more);
     }
 }
 
@@ -82,9 +98,9 @@ impl fmt::Display for Coverage {
         let Self { relayed, histories, gaps, .. } = self;
         write!(f, "{pushed} messages pushed, {acked} acked, {rejected} rejected, {unknown} unknown; {shown} shown, ")?;
         write!(f, "{relayed} frames relayed, {histories} histories fetched, {gaps} gaps; ")?;
-        let Self { processed, redelivered, dead_letters, group_gaps_sent, group_gaps, take_overs, .. } = self;
+        let GroupCoverage { processed, redelivered, dead_letters, gaps_sent, gaps_received, take_overs } = self.groups;
         write!(f, "groups: {processed} processed, {redelivered} redelivered, {dead_letters} dead letters, ")?;
-        write!(f, "{group_gaps} of {group_gaps_sent} gap notices received, {take_overs} coordinators replaced; ")?;
+        write!(f, "{gaps_received} of {gaps_sent} gap notices received, {take_overs} coordinators replaced; ")?;
         write!(f, "{faults} faults, {deaths} deaths, {elections} elections, {lineages} lineages lost")
     }
 }

@@ -21,7 +21,7 @@ mod replicas_agree;
 
 use broky_proto::id::{Member, VBucketCount, VBucketId};
 
-pub use self::coverage::Coverage;
+pub use self::coverage::{Coverage, GroupCoverage};
 pub(super) use self::groups::View;
 use super::message::MessageId;
 use super::world::World;

@@ -317,7 +317,7 @@ impl World {
                 break;
             }
         }
-        if self.is_ruled && running.group.stats().messages_held < CHECKED_MAX {
+        if self.output.is_ruled && running.group.stats().messages_held < CHECKED_MAX {
             running.group.check_invariants();
         }
         if !running.has_begun {
@@ -363,11 +363,11 @@ impl World {
         for assigned in out.assignments.drain(..) {
             let sound = running.view.assign(now, &assigned);
             self.judge_group(group, sound);
-            self.checks.coverage.redelivered += u64::from(assigned.attempt > 1);
+            self.checks.coverage.groups.redelivered += u64::from(assigned.attempt > 1);
             responses.entry(assigned.member).or_default().push(&assigned);
         }
         for (member, vbucket, gap) in out.gaps.drain(..) {
-            self.checks.coverage.group_gaps_sent += 1;
+            self.checks.coverage.groups.gaps_sent += 1;
             let sound = running.view.report_gap(vbucket, gap);
             self.judge_group(group, sound);
             responses.entry(member).or_default().push_gap(vbucket, gap);

@@ -127,14 +127,14 @@ impl World {
         if let Some(stream) = this.stream.filter(|_| now.since(this.heard) > SILENCE) {
             self.close(stream, Side::Dialler, true);
         }
-        if self.groups.members[at].idle_until > now && !self.is_calm {
+        if self.groups.members[at].idle_until > now && !self.nemesis.is_calm {
             return;
         }
         if self.groups.members[at].stream.is_none() {
             return self.call_coordinator(at);
         }
         let incident = match self.groups.rng.below(1_000) {
-            _ if self.is_calm => None,
+            _ if self.nemesis.is_calm => None,
             0..6 => Some(Incident::Hang),
             6..12 => Some(Incident::Break),
             12..16 => Some(Incident::Leave),
@@ -222,7 +222,7 @@ impl World {
         if let Some(joined) = response.joined {
             this.epoch = Some(joined.epoch);
         }
-        self.checks.coverage.group_gaps += response.gaps.len() as u64;
+        self.checks.coverage.groups.gaps_received += response.gaps.len() as u64;
         this.gaps.extend(response.gaps);
         for (message, attempt) in response.messages.iter().zip(response.attempts) {
             let vbucket = VBucketId(u16::try_from(message.vbucket).unwrap());
@@ -241,7 +241,7 @@ impl World {
             let work = if rng.chance(20) { rng.around(2 * all[this.group].ack_deadline) } else { Duration::ZERO };
             this.work.push((delivery, now.plus(work)));
         }
-        if self.is_calm {
+        if self.nemesis.is_calm {
             self.work_on(at);
         }
     }
@@ -258,13 +258,13 @@ impl World {
             this.taken_gaps.push(gap);
         }
         for (delivery, end) in std::mem::take(&mut this.work) {
-            if end > now && !self.is_calm {
+            if end > now && !self.nemesis.is_calm {
                 this.work.push((delivery, end));
                 continue;
             }
             let rng = &mut self.groups.rng;
             let decision = match rng.below(1_000) {
-                _ if self.is_calm => Decision::Ack,
+                _ if self.nemesis.is_calm => Decision::Ack,
                 0..30 => Decision::Nack(Duration::ZERO),
                 30..50 => Decision::Nack(rng.around(Duration::from_millis(300))),
                 50..60 if spec.dead_letter_key.is_some() => Decision::DeadLetter,
@@ -276,7 +276,7 @@ impl World {
                 _ => Decision::Ack,
             };
             if decision == Decision::Ack {
-                self.checks.coverage.processed += 1;
+                self.checks.coverage.groups.processed += 1;
                 self.checks.groups.note_processed(this.group, delivery.id.vbucket, delivery.id.offset.0);
                 // Record that this message must never reach the application again. Do so only if the ack is for the
                 // latest delivery of the message. Otherwise the application may already have nacked a newer delivery,

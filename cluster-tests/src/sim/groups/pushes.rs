@@ -146,7 +146,7 @@ impl World {
                 }
                 Content::DeadLetter(vbucket, offset) => {
                     running.dead_letters -= 1;
-                    self.checks.coverage.dead_letters += 1;
+                    self.checks.coverage.groups.dead_letters += 1;
                     running.view.settle(vbucket, offset);
                     running.group.handle_dead_letter(vbucket, offset);
                 }

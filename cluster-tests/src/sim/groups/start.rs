@@ -34,7 +34,7 @@ impl World {
         self.say(|| format!("node {at} coordinates group {group} in epoch {epoch}, from {found:?}"));
         match found {
             Some((roster, records)) => {
-                self.checks.coverage.take_overs += 1;
+                self.checks.coverage.groups.take_overs += 1;
                 let members = roster.members.iter().map(|(id, _)| *id).collect();
                 let view = view.take_over(now, members, &records);
                 Running::new(Group::take_over(now, epoch, roster, records.clone()), view, records, now)

@@ -104,7 +104,7 @@ impl World {
 
     /// Records a reader's subscription.
     pub(in crate::sim) fn record_subscribe(&mut self, at: usize, node: usize, open: &v1::Open, role: ReaderRole) {
-        let Some(recorder) = &mut self.recorder else { return };
+        let Some(recorder) = &mut self.output.recorder else { return };
         let is_slow = role == ReaderRole::Plain && is_slow_to_read(&self.options);
         let role = if is_slow { ReaderRole::Slow } else { role };
         let start = match open.start.as_ref().and_then(|start| start.start.as_ref()) {
@@ -149,14 +149,14 @@ impl World {
     }
 
     fn session_of(&self, at: usize) -> Option<SessionNumber> {
-        let session = self.recorder.as_ref()?.clients.readers.get(&at)?;
+        let session = self.output.recorder.as_ref()?.clients.readers.get(&at)?;
         session.is_open.then_some(session.number)
     }
 
     /// Notes that the history has a position in `vbucket` for the current subscription of reader `at`. At the end of
     /// the run, `record_last_positions` adds a position for each vbucket that still has none.
     fn note_stood(&mut self, at: usize, vbucket: u32) {
-        let session = self.recorder.as_mut().and_then(|recorder| recorder.clients.readers.get_mut(&at));
+        let session = self.output.recorder.as_mut().and_then(|recorder| recorder.clients.readers.get_mut(&at));
         if let Some(session) = session {
             session.stood.insert(u16::try_from(vbucket).unwrap());
         }
@@ -172,7 +172,7 @@ impl World {
         confirmed: &v1::Confirmed,
         cursors: &[v1::Cursor],
     ) {
-        let known = self.recorder.as_ref().and_then(|recorder| recorder.clients.readers.get(&at));
+        let known = self.output.recorder.as_ref().and_then(|recorder| recorder.clients.readers.get(&at));
         let is_known = known.is_some_and(|known| !known.is_earliest);
         let cursors: Vec<Cursor> = cursors.iter().filter(|_| is_known).map(cursor_of).collect();
         cursors.iter().for_each(|cursor| self.note_stood(at, u32::from(cursor.vbucket.0)));
@@ -224,7 +224,7 @@ impl World {
     /// Records the end of a reader's session.
     pub(in crate::sim) fn record_close(&mut self, at: usize, reason: CloseReason) {
         let Some(session) = self.session_of(at) else { return };
-        if let Some(known) = self.recorder.as_mut().and_then(|recorder| recorder.clients.readers.get_mut(&at)) {
+        if let Some(known) = self.output.recorder.as_mut().and_then(|recorder| recorder.clients.readers.get_mut(&at)) {
             known.is_open = false;
         }
         self.record(|| Event::Close(Close { reader: name_of(at), session, reason }));
@@ -235,7 +235,7 @@ impl World {
     pub(super) fn record_last_positions(&mut self) {
         for at in 0..self.readers.len() {
             let Some(session) = self.session_of(at) else { continue };
-            let known = self.recorder.as_ref().and_then(|recorder| recorder.clients.readers.get(&at));
+            let known = self.output.recorder.as_ref().and_then(|recorder| recorder.clients.readers.get(&at));
             let stood = known.map(|known| known.stood.clone()).unwrap_or_default();
             let silent = self.readers[at].cursors.iter().filter(|(vbucket, _)| !stood.contains(vbucket));
             let silent = silent.map(|(vbucket, cursor)| Cursor {

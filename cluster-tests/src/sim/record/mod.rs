@@ -99,7 +99,7 @@ fn is_slow_to_read(options: &Options) -> bool {
 impl World {
     fn record(&mut self, event: impl FnOnce() -> Event<'static>) {
         let now = self.now();
-        if let Some(recorder) = &mut self.recorder {
+        if let Some(recorder) = &mut self.output.recorder {
             recorder.add(now, event());
         }
     }
@@ -118,7 +118,7 @@ impl World {
 
     /// Records the final hashes of all logs, the final positions of all readers, and the end of the run.
     pub(super) fn record_end(&mut self) {
-        if self.recorder.is_some() {
+        if self.output.recorder.is_some() {
             self.record_last_hashes();
             self.record_last_positions();
             self.record(|| Event::End(End {}));
@@ -126,7 +126,7 @@ impl World {
     }
 
     pub(super) fn take_history(&mut self) -> Vec<Record<'static>> {
-        self.recorder.take().map(|recorder| recorder.records).unwrap_or_default()
+        self.output.recorder.take().map(|recorder| recorder.records).unwrap_or_default()
     }
 }
 

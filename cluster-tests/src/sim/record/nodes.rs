@@ -87,7 +87,7 @@ impl World {
     pub(in crate::sim) fn record_exit(&mut self, at: usize) {
         let (node, pid) = (self.nodes[at].name.clone(), self.pid(at));
         self.record(|| Event::Exit(Exit { node, pid, signal: Some(SIGKILL) }));
-        if let Some(recorder) = &mut self.recorder {
+        if let Some(recorder) = &mut self.output.recorder {
             recorder.nodes.seen.retain(|(node, _), _| *node != at);
             recorder.nodes.chains.retain(|(node, _), _| *node != at);
         }
@@ -113,7 +113,7 @@ impl World {
     /// Records that node `at` acknowledges the committed messages of a push. Skips vbuckets that the node no longer
     /// leads, because an `AckSent` event describes a leader and its epoch.
     pub(in crate::sim) fn record_answer(&mut self, at: usize, outcome: &PartOutcome) {
-        if self.recorder.is_none() {
+        if self.output.recorder.is_none() {
             return;
         }
         let is_excepted = |index: u32| {
@@ -136,7 +136,7 @@ impl World {
     /// Compares a node's replicas with their recorded state, and records the changes.
     pub(in crate::sim) fn record_node(&mut self, at: usize) {
         let now = self.now();
-        let (Some(recorder), Some(process)) = (&mut self.recorder, &self.nodes[at].process) else { return };
+        let (Some(recorder), Some(process)) = (&mut self.output.recorder, &self.nodes[at].process) else { return };
         let mut events = Vec::new();
         for vbucket in self.vbuckets.iter() {
             let known = recorder.nodes.seen.get(&(at, vbucket)).copied();
@@ -165,7 +165,7 @@ impl World {
         held: impl Iterator<Item = (u64, &'a [u8])>,
     ) {
         let now = self.now();
-        let (Some(recorder), Some(member)) = (&mut self.recorder, self.nodes[at].member()) else { return };
+        let (Some(recorder), Some(member)) = (&mut self.output.recorder, self.nodes[at].member()) else { return };
         let key = (at, vbucket);
         if lineage_base(lineage).0 == from {
             recorder.nodes.chains.insert(key, Chain { next: from, hash: 0 });
@@ -189,7 +189,7 @@ impl World {
     /// Records the final hash of every log.
     pub(super) fn record_last_hashes(&mut self) {
         let now = self.now();
-        let Some(recorder) = &mut self.recorder else { return };
+        let Some(recorder) = &mut self.output.recorder else { return };
         let mut events = Vec::new();
         for ((at, vbucket), chain) in &recorder.nodes.chains {
             let lineage = recorder.nodes.seen.get(&(*at, *vbucket)).map(|seen| seen.lineage);
