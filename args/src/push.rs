@@ -48,7 +48,8 @@ pub struct PushArgs {
     pub rate: Option<u64>,
     /// Save in this file all messages that were read but not committed, in the order of stdin, to push them again
     /// later. Messages without an answer are included, although they may be committed. Messages over the size limit may
-    /// be missing. If the file is also stdin, it keeps the unread messages too.
+    /// be missing. If the file is also stdin, it keeps the unread messages too. If replacing the file could lose
+    /// messages of the input, the old file is kept as FILE.PID.old.
     #[arg(long, value_name = "FILE")]
     pub failed: Option<PathBuf>,
     /// Report only errors.

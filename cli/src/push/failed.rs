@@ -56,13 +56,16 @@ impl FailedFile {
     }
 
     /// Renames the complete file to the name that the user gave, and prints how many messages it holds. `unknown` is
-    /// the number of these messages that may have been committed after all.
+    /// the number of these messages that may have been committed after all. `is_all_read` says whether the push has read
+    /// all of stdin.
     ///
     /// # Errors
     /// When a message could not be written, or the file could not be renamed.
-    pub(super) fn finish(mut self, unknown: u64, is_quiet: bool) -> anyhow::Result<()> {
+    pub(super) fn finish(mut self, unknown: u64, is_all_read: bool, is_quiet: bool) -> anyhow::Result<()> {
         let written = self.error.take().map_or(Ok(()), Err).and_then(|()| self.out.flush());
-        let named = written.and_then(|()| fs::rename(&self.temporary, &self.path));
+        let lacks_input = !is_all_read || self.too_long > 0;
+        let kept = written.and_then(|()| if lacks_input { self.keep_input() } else { Ok(()) });
+        let named = kept.and_then(|()| fs::rename(&self.temporary, &self.path));
         named.with_context(|| format!("cannot write {}", self.path.display())).or_exit(IO_ERROR)?;
         let (path, messages, too_long) = (self.path.display(), self.messages, self.too_long);
         if is_quiet && messages + too_long == 0 {
@@ -75,13 +78,29 @@ impl FailedFile {
         say!("broky: {path} has the {messages} messages that were read and not committed{perhaps}{missing}");
         Ok(())
     }
+
+    /// Renames an existing file at `path` if it may be the input, as in `cat FILE | broky push --failed FILE`. It may
+    /// hold the only copy of messages that the new file lacks.
+    fn keep_input(&self) -> io::Result<()> {
+        let has_content = fs::metadata(&self.path).is_ok_and(|file| file.is_file() && file.len() > 0);
+        let is_other_file = stdin_metadata().is_ok_and(|stdin| stdin.is_file()) && !is_stdin(&self.path);
+        if has_content && !is_other_file {
+            let old = self.temporary.with_extension("old");
+            fs::rename(&self.path, &old)?;
+            say!("broky: the previous content of {} is kept as {}", self.path.display(), old.display());
+        }
+        Ok(())
+    }
 }
 
 /// Whether `path` names the file that stdin reads. The file of failed messages then replaces the input.
 pub(super) fn is_stdin(path: &Path) -> bool {
-    let stdin = io::stdin().as_fd().try_clone_to_owned().and_then(|stdin| File::from(stdin).metadata());
-    let (Ok(stdin), Ok(file)) = (stdin, fs::metadata(path)) else { return false };
+    let (Ok(stdin), Ok(file)) = (stdin_metadata(), fs::metadata(path)) else { return false };
     file.is_file() && (stdin.dev(), stdin.ino()) == (file.dev(), file.ino())
+}
+
+fn stdin_metadata() -> io::Result<fs::Metadata> {
+    File::from(io::stdin().as_fd().try_clone_to_owned()?).metadata()
 }
 
 impl Drop for FailedFile {

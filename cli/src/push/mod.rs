@@ -72,9 +72,11 @@ async fn push(args: &PushArgs) -> anyhow::Result<()> {
     let started = Instant::now();
     let mut signals = Signals::of_command()?;
     let end = tokio::select! {
-        pushed = pusher.push_all(&mut input, &progress) => pushed.map_or_else(End::Failed, |()| End::Input),
-        error = outcomes.until_unreachable() => End::Unreachable(error),
+        // Ctrl-C also ends the program that writes to stdin. Take the signal first, so that a cut line is not pushed.
+        biased;
         _ = signals.next() => End::Interrupted,
+        error = outcomes.until_unreachable() => End::Unreachable(error),
+        pushed = pusher.push_all(&mut input, &progress) => pushed.map_or_else(End::Failed, |()| End::Input),
     };
     progress.finish_and_clear();
     let pushed = pusher.pushed;
@@ -93,10 +95,10 @@ async fn push(args: &PushArgs) -> anyhow::Result<()> {
         );
     }
     if !matches!(end, End::Input) {
-        save_unpushed(args, &mut pusher, &mut input).await?;
+        save_unpushed(args, &mut pusher, &mut input).await;
     }
     let unreachable = outcomes.unreachable();
-    outcomes.finish(unknown)?;
+    outcomes.finish(unknown, matches!(end, End::Input) || input.is_whole_file())?;
     match settled {
         Settled::All(_) => {
             producer.close().await;
@@ -120,21 +122,15 @@ async fn push(args: &PushArgs) -> anyhow::Result<()> {
 
 /// After an early end of the push, reports how far stdin was read, and adds the unpushed messages to `--failed FILE`.
 ///
-/// When that file replaces the input, reads the input to its end, because the unread messages would be lost. If this
-/// fails, returns an error, so that the input stays unchanged.
-async fn save_unpushed(args: &PushArgs, pusher: &mut Pusher<'_>, input: &mut Input) -> anyhow::Result<()> {
-    let replaced = args.failed.as_deref().filter(|path| failed::is_stdin(path));
-    if replaced.is_none() {
+/// When that file replaces the input, reads the input to its end, because the unread messages would be lost.
+async fn save_unpushed(args: &PushArgs, pusher: &mut Pusher<'_>, input: &mut Input) {
+    if !args.failed.as_deref().is_some_and(failed::is_stdin) {
         input.stop();
     }
     let left = pusher.leave(input).await;
-    if let Some(path) = replaced.filter(|_| !input.is_complete()) {
-        return Err(fail(IO_ERROR, format!("cannot read {} to its end, so it stays unchanged", path.display())));
-    }
     let unpushed = if left > 0 { format!("; the last {left} were not pushed") } else { String::new() };
     let partial = if pusher.lines.rest().is_some() { "; the next line was read in part and is left out" } else { "" };
     say!("broky: stdin was read up to message {}{unpushed}{partial}", pusher.pushed + left);
-    Ok(())
 }
 
 /// The size limit for a message in this cluster. Older nodes do not report the limit. Then this function returns the
@@ -317,10 +313,12 @@ impl<'a> Pusher<'a> {
             let Some(Ok(content)) = input.next().await else { break };
             match (self.chunk, content) {
                 (Chunk::Lines, Content::Bytes(chunk)) => self.lines.add(chunk),
+                // The writer of a pipe may have ended in the middle of the only message.
+                (Chunk::Whole, _) if input.bytes.is_none() => {}
                 (_, content) => leave(content),
             }
         }
-        if input.is_complete() {
+        if input.is_whole_file() {
             self.lines.rest().into_iter().for_each(leave);
         }
         left

@@ -190,9 +190,9 @@ impl<'a> Outcomes<'a> {
     }
 
     /// Flushes the `--failed` file and gives it its final name. `unknown` is the number of messages with an unknown
-    /// outcome.
-    pub(super) fn finish(self, unknown: u64) -> anyhow::Result<()> {
-        self.inner.into_inner().file.map_or(Ok(()), |file| file.finish(unknown, self.is_quiet))
+    /// outcome. `is_all_read` says whether the push has read all of stdin.
+    pub(super) fn finish(self, unknown: u64, is_all_read: bool) -> anyhow::Result<()> {
+        self.inner.into_inner().file.map_or(Ok(()), |file| file.finish(unknown, is_all_read, self.is_quiet))
     }
 }
 

@@ -75,9 +75,11 @@ impl Input {
         self.chunks.recv().await
     }
 
-    /// Whether all of stdin was read. The answer is final after [`Input::next`] has returned `None`.
-    pub(super) fn is_complete(&self) -> bool {
-        self.is_complete.load(Ordering::Acquire)
+    /// Whether stdin is a file that was read to its end. The answer is final after [`Input::next`] has returned `None`.
+    ///
+    /// The end of a pipe does not prove that its last line is whole, because Ctrl-C also ends the writer.
+    pub(super) fn is_whole_file(&self) -> bool {
+        self.bytes.is_some() && self.is_complete.load(Ordering::Acquire)
     }
 
     /// Stops the thread that reads stdin. [`Input::next`] still returns the content that was already read.

@@ -64,6 +64,23 @@ fn interrupted_push_saves_only_whole_lines() {
 }
 
 #[test]
+fn interrupted_pipeline_saves_no_cut_line_and_keeps_the_previous_file() {
+    let (node, file) = (ServedNode::start(), folder("failed-pipe").join("lines"));
+    let input = format!("{}cut li", "line\n".repeat(1_000));
+    fs::write(&file, &input).unwrap();
+    let mut push = Process::start(&mut node.command(&["push", "k", "--rate", "1", "--failed", file.to_str().unwrap()]));
+    push.write(input.as_bytes());
+    push.close_stdin();
+    node.run(&["sub", "k", "--from", "earliest", "--count", "1"]).wait().with_code(0);
+    let previous = file.with_extension(format!("{}.old", push.id()));
+    push.signal(Signal::INT);
+    push.wait().with_code(130);
+    assert!(fs::read_to_string(&file).unwrap().ends_with("line\nline\n"));
+    assert_eq!(fs::read_to_string(previous).unwrap(), input);
+    node.stop();
+}
+
+#[test]
 fn only_failed_lines_are_kept_and_the_input_can_be_the_same_file() {
     let node = ServedNode::start_with(&["--message-max", "1KiB"]);
     let file = folder("failed-again").join("lines");
@@ -78,6 +95,8 @@ fn only_failed_lines_are_kept_and_the_input_can_be_the_same_file() {
     assert!(ended.stderr.contains("2 committed, 2 rejected, 0 unknown"), "{}", ended.stderr);
     assert!(ended.stderr.contains("has the 1 messages") && ended.stderr.contains("too long: 1"), "{}", ended.stderr);
     assert_eq!(fs::read_to_string(&file).unwrap(), format!("{long}\n"));
+    let previous = ended.stderr.lines().find_map(|line| Some(line.split_once(" is kept as ")?.1)).unwrap();
+    assert!(fs::read_to_string(previous).unwrap().contains(&"y".repeat(600_000)), "the longest line is lost");
     push(1);
     assert_eq!(fs::read_to_string(&file).unwrap(), format!("{long}\n"));
     node.stop();
