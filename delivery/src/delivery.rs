@@ -152,8 +152,10 @@ impl Delivery {
             interest.matched_messages += u64::from(messages);
             self.readers.leave_live(interest.take_live(feed), feed, seq, wake);
         }
-        if kind == Kind::Log {
-            self.relays.note_block(feed, seq, &block, &matches);
+        match kind {
+            Kind::Log => self.relays.note_block(feed, seq, &block, Some(&matches)),
+            Kind::Hidden => self.relays.note_block(feed, seq, &block, None),
+            Kind::Relayed => {}
         }
         self.feeds.push(feed, kind, block, matches);
         if kind == Kind::Hidden {

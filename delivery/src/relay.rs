@@ -108,12 +108,13 @@ impl Relays {
     ///
     /// Moves the other waiting relays past the block. Otherwise the eviction of the block would cause a gap for them,
     /// although they wanted none of its messages.
-    pub(crate) fn note_block(&mut self, feed: FeedId, seq: BlockSeq, block: &Block, matches: &Matches) {
+    ///
+    /// `matches` is `None` for a block that was not matched. Each relay then matches the block itself.
+    pub(crate) fn note_block(&mut self, feed: FeedId, seq: BlockSeq, block: &Block, matches: Option<&Matches>) {
         for (at, relay) in self.table.iter_mut().filter(|(_, relay)| relay.is_waiting) {
             if !block.runs.iter().any(|run| relay.watched.at(run.vbucket).is_some()) {
                 relay.step_over(feed, seq);
-            } else if !matches.interests().any(|interest| relay.asked.contains(&interest)) && relay.step_over(feed, seq)
-            {
+            } else if matches.is_some_and(|matches| !relay.asks_for(matches)) && relay.step_over(feed, seq) {
                 relay.come_to(block, false);
             } else {
                 relay.is_waiting = false;
@@ -282,6 +283,11 @@ enum Wanted {
 }
 
 impl Relay {
+    /// Whether a message of a block matches one of the relay's interests.
+    fn asks_for(&self, matches: &Matches) -> bool {
+        matches.interests().any(|interest| self.asked.contains(&interest))
+    }
+
     /// Moves the relay's position past the feed's entry `seq`. Returns false and changes nothing if the relay has not
     /// read all earlier entries.
     fn step_over(&mut self, feed: FeedId, seq: BlockSeq) -> bool {

@@ -97,6 +97,19 @@ fn waiting_relay_reports_no_gap_for_evicted_messages_that_do_not_match() {
 }
 
 #[test]
+fn waiting_relay_is_woken_for_a_block_that_local_readers_do_not_see() {
+    let (mut owner, mut relay, id) = pair();
+    subscribe(&mut relay, "a");
+    relay.ask(id, &mut owner);
+    owner.delivery.relays().watch(id, VBUCKET, 1, None);
+    relay.take_relayed(id, &mut owner);
+    owner.delivery.relays().take_woken();
+    owner.block_as(Kind::Hidden, &["a"]);
+    assert_eq!(owner.delivery.relays().take_woken(), [id]);
+    assert!(matches!(owner.delivery.relays().poll(id), Some(Relayed::Block { messages: 1, .. })));
+}
+
+#[test]
 fn reader_goes_on_where_its_node_falls_out_of_sync_and_returns() {
     let mut feed = Feed::new(0);
     let reader = feed.open(&["*"], live(), 0);
