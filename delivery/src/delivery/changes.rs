@@ -46,7 +46,19 @@ impl Delivery {
         }
         if was_ready {
             self.relays.leave(vbucket);
+            self.end_unfinished_parts(vbucket, wake);
         }
+    }
+
+    /// Ends the subscriptions of other nodes ([`Delivery::open_part`]) that wait for offsets which this node's log has
+    /// not committed yet. A relay would supply only the messages that this node's own clients want, so these
+    /// subscriptions would skip the other messages without a gap.
+    fn end_unfinished_parts(&mut self, vbucket: VBucketId, wake: &mut Vec<SubscriptionId>) {
+        let end = self.feeds.view(vbucket).log().end();
+        let refusal = Refusal::new(ErrorCode::NotReady, format!("vbucket {vbucket} is not in sync at this node"));
+        self.readers.end_where(&refusal, wake, |subscription| {
+            !subscription.is_local && subscription.resuming.as_ref().is_some_and(|it| it.end_of(vbucket) > end)
+        });
     }
 
     /// Records that another node now relays this vbucket to this node, from offset `next` on. Readers see the relayed

@@ -207,6 +207,25 @@ fn part_of_the_history_ends_by_itself() {
 }
 
 #[test]
+fn history_for_another_node_ends_when_its_missing_messages_would_be_relayed() {
+    let mut feed = Feed::new(0);
+    feed.block(&["a"]);
+    let mut open = |to| {
+        let range = Range { lineage: Lineage(2), from: Some(Offset(0)), to: Offset(to), is_latest: false };
+        feed.delivery
+            .open_part(InterestKey::parse(&[Bytes::from_static(b"*")], &[]).unwrap(), &[(VBUCKET, range)])
+            .unwrap()
+    };
+    let (stored, waiting) = (open(1), open(3));
+    feed.read(waiting);
+    assert_eq!(feed.read_all(waiting), [0]);
+    assert_eq!(feed.fall_behind(), [waiting]);
+    assert!(matches!(feed.delivery.poll(waiting), Poll::Ended(refusal) if refusal.code == ErrorCode::NotReady));
+    feed.read(stored);
+    assert_eq!(feed.read_all(stored), [0]);
+}
+
+#[test]
 fn reader_that_is_overtaken_before_notes_of_gaps_is_told_of_each_offset_once() {
     for evicted in 1..=4 {
         let mut feed = Feed::new(0);
