@@ -3,9 +3,8 @@
 use std::sync::Arc;
 
 use broky_control::Port;
+use broky_node_datapath::{Inbox, ToWorker};
 use tokio::net::TcpListener;
-
-use crate::worker::{Inbox, ToWorker};
 
 /// Accepts client connections for ever, and passes them to the workers in turn.
 pub(crate) async fn keep_accepting(listener: TcpListener, inboxes: Vec<Inbox>, port: Arc<Port>) {

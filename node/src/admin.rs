@@ -8,6 +8,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use broky_control::{Control, NoVerdict, Port, ProposeError};
 use broky_endpoints::{Answer, Backend, BoxFuture, Query};
+use broky_node_datapath::{AbortOnDrop, Deletion, Inbox, ToWorker, WorkerStats, group_name};
 use broky_proto::id::NodeId;
 use broky_ring::command::{Command, Effect, Outcome};
 use broky_ring::state::NodeRefusal;
@@ -18,10 +19,9 @@ use tokio::sync::oneshot;
 use crate::advertise::split;
 use crate::config::NodeConfig;
 use crate::metrics;
-use crate::process::{AbortOnDrop, host_name};
+use crate::process::host_name;
 use crate::report::events::keep_watching;
 use crate::report::{Journal, keep_history};
-use crate::worker::{Deletion, Inbox, ToWorker, WorkerStats, group_name};
 
 /// How long the admin server waits for a worker's answer.
 const STATS_TIMEOUT: Duration = Duration::from_secs(2);

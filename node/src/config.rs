@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broky_control::{ControlError, DEAD_AFTER, End};
+use broky_node_access::Access;
 use broky_proto::id::VBucketCount;
 use broky_proto::limits::MESSAGE_BYTES_MAX;
 use broky_ring::member::Copies;
@@ -15,7 +16,6 @@ use broky_shard::{ConfigError, ShardConfig};
 use broky_tls::NodeTls;
 use thiserror::Error;
 
-use crate::access::Access;
 use crate::limits::cores;
 
 /// The upper limit for a node's default number of shards.

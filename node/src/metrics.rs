@@ -4,11 +4,12 @@ use std::sync::atomic::Ordering;
 
 use broky_control::ClusterStatus;
 use broky_endpoints::{Kind, MetricsText};
+use broky_node_datapath::{GroupReport, Lag, Latencies, WorkerStats};
 
 use crate::admin::Admin;
+use crate::group_metrics::record_groups;
 use crate::log::dropped_log_lines;
 use crate::process;
-use crate::worker::{GroupReport, Lag, Latencies, WorkerStats, record_groups};
 
 /// Collects all metrics of this node. `groups` are the consumer groups that it coordinates.
 pub(crate) fn collect(admin: &Admin, workers: &[WorkerStats], groups: Vec<GroupReport>) -> MetricsText {

@@ -11,6 +11,8 @@ use std::time::{Duration, Instant};
 
 use broky_control::{Audit, Control, ControlConfig, DataConnection, End, FIRST_BEAT, Port, bind};
 use broky_endpoints::StandardServices;
+use broky_node_access as access;
+use broky_node_datapath::{AbortOnDrop, FromWorker, Inbox, ToWorker, WorkerConfig};
 use broky_proto::id::{Incarnation, Member, NodeId};
 use broky_proto::v1::TopologyResponse;
 use broky_ring::map::ClusterMap;
@@ -20,15 +22,12 @@ use tokio::runtime::Runtime;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::accept::keep_accepting;
-use crate::access;
 use crate::admin::{self, Admin};
 use crate::advertise::advertised;
 use crate::certificate::keep_fresh;
 use crate::config::{NodeConfig, StartError};
-use crate::process::AbortOnDrop;
 use crate::report::Journal;
 use crate::topology::topology;
-use crate::worker::{self, FromWorker, Inbox, ToWorker, WorkerConfig};
 
 /// How long a starting node waits for every vbucket to get a leader. After that time, the node serves clients anyway,
 /// because some vbuckets may stay leaderless until more nodes have started.
@@ -386,7 +385,9 @@ impl Shell {
                 tls: self.config.tls.clone(),
                 access: self.config.access.clone(),
             };
-            workers.push(worker::spawn(config, inbox)?);
+            config.shard.validate().map_err(|source| StartError::Memory { workers: shards, source })?;
+            let thread = broky_node_datapath::spawn(config, inbox);
+            workers.push(thread.map_err(|source| StartError::System { what: "a worker thread", source })?);
         }
         Ok(())
     }

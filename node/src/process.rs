@@ -33,12 +33,3 @@ pub fn host_name() -> String {
         name => name.to_owned(),
     }
 }
-
-/// Aborts a task when this value is dropped.
-pub(crate) struct AbortOnDrop(pub(crate) tokio::task::JoinHandle<()>);
-
-impl Drop for AbortOnDrop {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
-}

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use broky_group::GroupName;
+use broky_node_datapath::{Deletion, GroupReport, ToWorker, vbucket_of_group};
 use serde_json::{Value, json};
 
 use super::{Question, gather};
 use crate::admin::{Admin, ask};
-use crate::worker::{Deletion, GroupReport, ToWorker, vbucket_of_group};
 
 impl Admin {
     /// The consumer groups that this node coordinates. If `is_running` is true, lists only running groups, and omits

@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 
 use broky_control::rest;
 use broky_delivery::SubscriptionId;
+use broky_node_datapath::ToWorker;
 
 use super::events::{self, Event, Kind};
 use crate::admin::{Admin, ask};
-use crate::worker::ToWorker;
 
 /// How often the node samples its message counters for the charts of the status page.
 const EVERY: Duration = Duration::from_secs(2);

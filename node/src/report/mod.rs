@@ -21,7 +21,7 @@ use tokio::task::JoinSet;
 
 use crate::admin::Admin;
 use crate::topology::leaders;
-use crate::worker::{HeldLog, Lag, ReaderReport, ToWorker, WorkerStats};
+use broky_node_datapath::{HeldLog, Lag, ReaderReport, ToWorker, WorkerStats};
 use events::Event;
 pub(crate) use history::{History, keep_history};
 

@@ -1,0 +1,454 @@
+//! The file with the users and their permissions.
+
+use std::collections::{BTreeMap, HashMap};
+use std::fmt;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use broky_control::Seldom;
+use broky_proto::v1::ErrorCode;
+use broky_proto::wire::{Push, Rejected};
+use broky_tls::sha256;
+use serde::Deserialize;
+use thiserror::Error;
+
+use super::Credential;
+use super::limit::{Limit, Meter};
+use super::permission::Permission;
+
+/// In the access file, the hash of a token begins with this text.
+const HASH_PREFIX: &str = "sha256:";
+
+/// The value of [`Rules::file_hash`] on a node without an access file.
+const NO_FILE: &str = "none";
+/// [`Rules::file_hash`] shows this many bytes of the access file's SHA-256.
+const FILE_HASH_BYTES: usize = 8;
+
+/// Why a file with permissions cannot be used.
+#[derive(Debug, Error)]
+pub enum AccessError {
+    /// The file cannot be read.
+    #[error("{}: {error}", path.display())]
+    File {
+        /// The file.
+        path: PathBuf,
+        /// The error of the system.
+        error: io::Error,
+    },
+    /// The file has a mistake.
+    #[error("{}: {reason}", path.display())]
+    Content {
+        /// The file.
+        path: PathBuf,
+        /// The mistake, and where it is.
+        reason: String,
+    },
+}
+
+/// The SHA-256 hash of a token.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub struct TokenHash([u8; 32]);
+
+impl fmt::Debug for TokenHash {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("TokenHash")
+    }
+}
+
+impl TokenHash {
+    pub(crate) fn of(token: &[u8]) -> Self {
+        Self(sha256(token))
+    }
+
+    /// Parses `sha256:` and 64 hexadecimal digits.
+    fn parse(text: &str) -> Option<Self> {
+        let digits = text.strip_prefix(HASH_PREFIX).filter(|digits| digits.len() == 64 && digits.is_ascii())?;
+        let mut hash = [0; 32];
+        for (at, byte) in hash.iter_mut().enumerate() {
+            *byte = u8::from_str_radix(digits.get(2 * at..2 * at + 2)?, 16).ok()?;
+        }
+        Some(Self(hash))
+    }
+}
+
+/// A user and its permissions.
+#[derive(Debug, Default)]
+pub struct User {
+    /// The name for logs and errors.
+    pub name: String,
+    push: Permission,
+    subscribe: Permission,
+    groups: Permission,
+    /// Whether the user may use all pages of the admin port.
+    pub is_admin: bool,
+    /// Counts the user's connections and pushed bytes. `None` when the user has no limit.
+    pub meter: Option<Arc<Meter>>,
+    /// Allows one log line per minute about this user's forbidden requests or excess connections.
+    pub(crate) complaints: Seldom,
+}
+
+impl PartialEq for User {
+    fn eq(&self, other: &Self) -> bool {
+        let permissions = |user: &Self| (user.push.clone(), user.subscribe.clone(), user.groups.clone(), user.is_admin);
+        self.name == other.name && permissions(self) == permissions(other) && self.limit() == other.limit()
+    }
+}
+
+impl User {
+    fn all_powerful(name: &str) -> Self {
+        let [push, subscribe, groups] = [(); 3].map(|()| Permission::all());
+        Self { name: name.to_owned(), push, subscribe, groups, is_admin: true, ..Self::default() }
+    }
+
+    fn limit(&self) -> Option<Limit> {
+        self.meter.as_ref().map(|meter| meter.limit)
+    }
+
+    /// Rejects those messages in `push` that have a key forbidden to this user. Returns how many messages this call
+    /// rejected.
+    pub fn reject_forbidden(&self, request: &[u8], push: &mut Push) -> usize {
+        if self.push.is_all() {
+            return 0;
+        }
+        let before = push.rejected.len();
+        // Cache the result for the previous key, because consecutive messages often have the same key.
+        let mut last: Option<(&[u8], bool)> = None;
+        push.entries.retain(|entry| {
+            let key = entry.key.of(entry.message.of(request));
+            let is_allowed = match last {
+                Some((known, is_allowed)) if known == key => is_allowed,
+                _ => self.push.allows(key),
+            };
+            last = Some((key, is_allowed));
+            if !is_allowed {
+                let reason = format!("{} may not push to {:?}", self.name, key.escape_ascii().to_string());
+                push.rejected.push(Rejected { index: entry.index, code: ErrorCode::Denied, reason });
+            }
+            is_allowed
+        });
+        let rejected = push.rejected.len() - before;
+        if rejected > 0 {
+            push.rejected.sort_unstable_by_key(|rejected| rejected.index);
+        }
+        rejected
+    }
+
+    /// The first of these patterns that the user may not subscribe to.
+    pub fn forbidden_pattern<'a, T: AsRef<[u8]>>(&self, patterns: &'a [T]) -> Option<&'a T> {
+        patterns.iter().find(|pattern| !self.subscribe.allows_pattern(pattern.as_ref()))
+    }
+
+    /// Whether the user may push messages with this key.
+    pub fn may_push(&self, key: &[u8]) -> bool {
+        self.push.allows(key)
+    }
+
+    /// Whether the user may join the consumer group with this name.
+    pub fn may_join(&self, group: &str) -> bool {
+        self.groups.allows(group.as_bytes())
+    }
+}
+
+/// The users of the cluster.
+#[derive(Debug, Default)]
+pub(crate) struct Rules {
+    by_token: HashMap<TokenHash, Arc<User>>,
+    by_certificate: HashMap<String, Arc<User>>,
+    /// The rights of clients without credentials.
+    anonymous: Option<Arc<User>>,
+    /// The rights that apply without an access file, to clients with a certificate and to clients of a port without
+    /// TLS. `None` when there is an access file.
+    without_file: Option<Arc<User>>,
+    /// The first part of the access file's SHA-256 in hexadecimal digits, or `none`. `broky status` uses it to find
+    /// nodes with different files.
+    pub(crate) file_hash: String,
+    /// Each user with a limit has a [`Meter`], which counts connections and pushed bytes. The key is the name of the
+    /// user's TOML table in the access file.
+    meters: HashMap<String, Arc<Meter>>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct File {
+    #[serde(default)]
+    users: BTreeMap<String, Entry>,
+    anonymous: Option<Entry>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Entry {
+    token: Option<String>,
+    certificate: Option<String>,
+    #[serde(default)]
+    push: Vec<String>,
+    #[serde(default)]
+    subscribe: Vec<String>,
+    #[serde(default)]
+    groups: Vec<String>,
+    #[serde(default)]
+    admin: bool,
+    limit: Option<toml::Value>,
+}
+
+impl Entry {
+    fn user(&self, name: &str, meter: Option<Arc<Meter>>) -> Result<User, String> {
+        if self.admin {
+            return Ok(User { meter, ..User::all_powerful(name) });
+        }
+        let permission = |list: &[String], of: &str| Permission::parse(list).map_err(|error| format!("{of}: {error}"));
+        Ok(User {
+            name: name.to_owned(),
+            push: permission(&self.push, "push")?,
+            subscribe: permission(&self.subscribe, "subscribe")?,
+            groups: permission(&self.groups, "groups")?,
+            meter,
+            ..User::default()
+        })
+    }
+}
+
+impl Rules {
+    /// The rules of a node without an access file.
+    pub(crate) fn open() -> Self {
+        let without_file = Some(Arc::new(User::all_powerful("a client with a certificate")));
+        Self { without_file, file_hash: NO_FILE.to_owned(), ..Self::default() }
+    }
+
+    /// Reads the rules from a file. `earlier` holds the rules from before this reload. A user with an unchanged limit
+    /// keeps its [`Meter`] from `earlier`, so that its open connections still count towards the limit.
+    pub(crate) fn read(path: &Path, earlier: &Self) -> Result<Self, AccessError> {
+        let text = std::fs::read_to_string(path);
+        let text = text.map_err(|error| AccessError::File { path: path.to_owned(), error })?;
+        Self::parse(&text, earlier).map_err(|reason| AccessError::Content { path: path.to_owned(), reason })
+    }
+
+    fn parse(text: &str, earlier: &Self) -> Result<Self, String> {
+        Self::build(text, earlier).map_err(|reason| without_secrets(&reason))
+    }
+
+    fn build(text: &str, earlier: &Self) -> Result<Self, String> {
+        let content = text.trim_start_matches('\u{feff}');
+        let file: File = toml::from_str(content).map_err(|error| explain(content, &error))?;
+        if file.users.is_empty() && file.anonymous.is_none() {
+            // Reject a file without users, because it would lock out all clients. A reload can find the file empty
+            // while an operator is overwriting it.
+            return Err("this file names no user".to_owned());
+        }
+        let file_hash =
+            sha256(text.as_bytes()).iter().take(FILE_HASH_BYTES).map(|byte| format!("{byte:02x}")).collect();
+        let mut rules = Self { file_hash, ..Self::default() };
+        for (name, entry) in &file.users {
+            let table = format!("users.{name}");
+            let wrong = |reason: &str| format!("{table}: {reason}");
+            let meter = rules.meter(&table, entry, earlier)?;
+            let user = Arc::new(entry.user(name, meter).map_err(|error| wrong(&error))?);
+            if entry.token.is_none() && entry.certificate.is_none() {
+                return Err(wrong("this user has neither a token nor a certificate"));
+            }
+            if let Some(token) = &entry.token {
+                let hash = TokenHash::parse(token);
+                let hash = hash.ok_or_else(|| wrong("token is not the hash that `broky token` prints"))?;
+                if rules.by_token.insert(hash, user.clone()).is_some() {
+                    return Err(wrong("another user has the same token"));
+                }
+            }
+            if let Some(certificate) = &entry.certificate
+                && rules.by_certificate.insert(certificate.clone(), user).is_some()
+            {
+                return Err(wrong("another user has the same certificate"));
+            }
+        }
+        if let Some(entry) = &file.anonymous {
+            if entry.token.is_some() || entry.certificate.is_some() || entry.admin {
+                return Err("anonymous: this table has permissions only, and never admin".to_owned());
+            }
+            let meter = rules.meter("anonymous", entry, earlier)?;
+            let user = entry.user("a client without an identity", meter);
+            let user = user.map_err(|error| format!("anonymous: {error}"))?;
+            rules.anonymous = Some(Arc::new(user));
+        }
+        Ok(rules)
+    }
+
+    /// Returns the [`Meter`] that counts a user's connections and pushed bytes, or `None` if the user has no limit.
+    /// `table` names the user's section of the access file, such as `users.alice`. If the limit is unchanged, reuses
+    /// the meter from `earlier`, the rules before the reload.
+    fn meter(&mut self, table: &str, entry: &Entry, earlier: &Self) -> Result<Option<Arc<Meter>>, String> {
+        let Some(limit) = &entry.limit else { return Ok(None) };
+        let limit = Limit::parse(limit).map_err(|error| format!("{table}: {error}"))?;
+        let known = earlier.meters.get(table).filter(|meter| meter.limit == limit).cloned();
+        let meter = known.unwrap_or_else(|| Arc::new(Meter::new(limit)));
+        self.meters.insert(table.to_owned(), meter.clone());
+        Ok(Some(meter))
+    }
+
+    /// The user with these credentials. The error says why there is none, and is the same for all wrong tokens.
+    pub(crate) fn identify(&self, credential: &Credential) -> Result<Arc<User>, String> {
+        let found = match credential {
+            Credential::Token(hash) => {
+                return self.by_token.get(hash).cloned().ok_or_else(|| "no user has this token".to_owned());
+            }
+            Credential::Certificate(name) => self.by_certificate.get(name).or(self.without_file.as_ref()),
+            Credential::Nothing => None,
+            Credential::Plaintext => self.without_file.as_ref(),
+        };
+        let reason = || match credential {
+            Credential::Certificate(name) => format!("no user has the certificate {name:?}"),
+            _ => "this call has no identity: use a client certificate or a token".to_owned(),
+        };
+        found.or(self.anonymous.as_ref()).cloned().ok_or_else(reason)
+    }
+}
+
+/// Replaces possible tokens and token hashes in an error text with `...`. These are runs of 16 or more letters and
+/// digits, with at least one digit. If an operator puts a token in the wrong place, such as a field name, the error
+/// would otherwise quote it.
+fn without_secrets(text: &str) -> String {
+    const SECRET_MIN: usize = 16;
+    let is_secret = |run: &str| run.len() >= SECRET_MIN && run.bytes().any(|byte| byte.is_ascii_digit());
+    let runs = text.split_inclusive(|char: char| !char.is_ascii_alphanumeric());
+    let shown = runs.map(|part| {
+        let run = part.trim_end_matches(|char: char| !char.is_ascii_alphanumeric());
+        if is_secret(run) { format!("...{}", &part[run.len()..]) } else { part.to_owned() }
+    });
+    shown.collect()
+}
+
+/// Describes a TOML error by its line number and its kind. The parser's own text quotes the whole line, and so could
+/// put a token or its hash into the log.
+fn explain(text: &str, error: &toml::de::Error) -> String {
+    let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
+    let line = before.matches('\n').count() + 1;
+    let message = error.message();
+    // The parser's text for a wrong type quotes the value: `invalid type: string "the value", expected a sequence`.
+    // Keep only the expected type.
+    let expected = message.strip_prefix("invalid ").and_then(|rest| rest.rsplit_once(", expected "));
+    match expected {
+        Some((_, expected)) => format!("line {line}: this value has a wrong type: expected {expected}"),
+        None => format!("line {line}: {message}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FILE: &str = r#"
+        [users.feed]
+        token = "sha256:2c26b46b68ffc68ff99b453c1d30413413422d706483bfa0f98a5e886266e7ae"
+        push = ["orders.*"]
+
+        [users.billing]
+        certificate = "billing"
+        subscribe = ["orders.*", "refunds"]
+        groups = ["billing*"]
+
+        [users.ops]
+        certificate = "ops"
+        admin = true
+
+        [anonymous]
+        subscribe = ["public.*"]
+    "#;
+
+    fn parse(text: &str) -> Result<Rules, String> {
+        Rules::parse(text, &Rules::default())
+    }
+
+    fn certificate(name: &str) -> Credential {
+        Credential::Certificate(name.to_owned())
+    }
+
+    #[test]
+    fn users_are_found_by_token_and_certificate() {
+        let rules = parse(FILE).unwrap();
+        let name = |credential| rules.identify(&credential).map(|user| user.name.clone());
+        assert_eq!(name(Credential::Token(TokenHash::of(b"foo"))), Ok("feed".to_owned()));
+        assert_eq!(name(certificate("billing")), Ok("billing".to_owned()));
+        assert!(name(Credential::Token(TokenHash::of(b"bar"))).is_err(), "a wrong token is not anonymous");
+        for other in [certificate("stranger"), Credential::Nothing, Credential::Plaintext] {
+            let user = rules.identify(&other).unwrap();
+            assert_eq!(user.forbidden_pattern(&["public.a", "orders.*"]), Some(&"orders.*"));
+            assert!(!user.may_push(b"public.a") && !user.may_join("billing") && !user.is_admin);
+        }
+    }
+
+    #[test]
+    fn without_a_file_a_certificate_or_a_port_without_tls_gives_all_rights() {
+        let rules = Rules::open();
+        for credential in [certificate("any"), Credential::Plaintext] {
+            assert!(rules.identify(&credential).unwrap().is_admin);
+        }
+        rules.identify(&Credential::Nothing).unwrap_err();
+        rules.identify(&Credential::Token(TokenHash::of(b"foo"))).unwrap_err();
+    }
+
+    #[test]
+    fn mistakes_in_the_file_are_named() {
+        for (text, expected) in [
+            ("[users.a]\npush = [\"a\"]", "neither a token nor a certificate"),
+            ("[users.a]\ntoken = \"secret\"", "broky token"),
+            ("[users.a]\ncertificate = \"c\"\npush = [\"a*b\"]", "users.a: push"),
+            ("[users.a]\ncertificate = \"c\"\n[users.b]\ncertificate = \"c\"", "same certificate"),
+            ("[users.a]\ncertificate = \"c\"\nsubscribes = []", "subscribes"),
+            ("[anonymous]\nadmin = true", "never admin"),
+            ("[users.a]\ncertificate = \"c\"\nlimit = { bytes = \"10 apples\" }", "users.a: limit.bytes must be"),
+            ("[anonymous]\nlimit = { connections = 0 }", "anonymous: limit.connections must be"),
+            ("[users", "line 1"),
+            ("[users.a]\n\npush = \"a\"", "line 3: this value has a wrong type: expected a sequence"),
+            ("", "names no user"),
+        ] {
+            let reason = parse(text).unwrap_err();
+            assert!(reason.contains(expected), "{text}: {reason}");
+        }
+    }
+
+    #[test]
+    fn reloaded_user_keeps_its_meter_unless_its_limit_changes() {
+        let file = |limit: &str| format!("[users.a]\ncertificate = \"a\"\nlimit = {limit}");
+        let user = |rules: &Rules| rules.identify(&certificate("a")).unwrap();
+        let first = parse(&file("{ connections = 1 }")).unwrap();
+        let same = Rules::parse(&file("{ connections = 1 }"), &first).unwrap();
+        let _connection = user(&first).meter.as_ref().unwrap().connect().unwrap();
+        assert!(user(&same).meter.as_ref().unwrap().connect().is_err(), "the connection counts after the reload");
+        assert_eq!(user(&first), user(&same));
+        let other = Rules::parse(&file("{ connections = 2 }"), &same).unwrap();
+        assert_ne!(user(&same), user(&other), "the node closes connections with the old limit");
+        assert!(user(&other).meter.as_ref().unwrap().connect().is_ok());
+    }
+
+    #[test]
+    fn hash_changes_with_the_file() {
+        let hash = |text: &str| parse(text).unwrap().file_hash;
+        assert_eq!((hash(FILE), hash(FILE).len()), (hash(FILE), 2 * FILE_HASH_BYTES));
+        assert_ne!(hash(FILE), hash(&FILE.replace("refunds", "refund")));
+        assert_eq!(Rules::open().file_hash, NO_FILE);
+    }
+
+    #[test]
+    fn error_never_quotes_a_secret() {
+        let secret = "2c26b46b68ffc68ff99b453c1d30413413422d706483bfa0f98a5e886266e7ae";
+        for text in [
+            "[users.a]\ntoken = SECRET",
+            "[users.a]\ntoken = \"SECRET",
+            "[users.a]\ntoken = \"SECRET\"",
+            "[users.a]\ntoken = \"sha256:SECRET\" push = []",
+            "[users.a]\ntoken = \"sha256:SECRET\"\ntoken = \"sha256:SECRET\"",
+            "[users.a]\ntoken = [\"SECRET\"]",
+            "[users.a]\nadmin = \"SECRET\"",
+            "[users.a]\nsha256:SECRET",
+            "[users]\na = \"SECRET\"",
+            "users = \"SECRET\"",
+            "[users.a]\nSECRET = \"token\"",
+            "[users.a]\ncertificate = \"a\"\n\"sha256:SECRET\" = true",
+            "[users.a]\ncertificate = \"a\"\npush = [\"*SECRET\"]",
+            "[users.a]\ncertificate = \"a\"\nlimit = { SECRET = 1 }",
+            "SECRET",
+        ] {
+            let reason = parse(&text.replace("SECRET", secret)).unwrap_err();
+            assert!(!reason.contains(&secret[..8]), "{text}: {reason}");
+        }
+    }
+}

@@ -1,0 +1,135 @@
+//! Reports the groups of a worker to operators.
+
+use std::collections::BTreeMap;
+
+use broky_delivery::SubscriptionId;
+use broky_group::{Group, MemberStatus, Options, Stats};
+use serde::Serialize;
+
+use super::running::Running;
+use crate::worker::Worker;
+
+/// How many patterns of a group a report shows at most.
+const PATTERNS_SHOWN: usize = 16;
+
+/// The state of a consumer group, for operators. The counters begin at 0 when the group starts at this node.
+#[derive(Default, Serialize, Debug)]
+pub struct GroupReport {
+    /// The name of the group.
+    pub name: String,
+    /// Whether the group runs. It stops some time after its last member has left, and keeps its position.
+    is_running: bool,
+    /// The patterns as text. Bytes that are not UTF-8 are replaced.
+    patterns: Vec<String>,
+    /// The number of key_partitions that the group reads. 0 when it reads all.
+    key_partitions: usize,
+    options: BTreeMap<&'static str, String>,
+    /// The members that have joined.
+    pub members: Vec<MemberReport>,
+    /// Messages that are not assigned to a member yet: unread in the log, or queued in the group. `None` when the group
+    /// is not running.
+    pub lag_messages: Option<u64>,
+    /// Messages that are delivered to a member, but not settled yet.
+    pub outstanding_messages: usize,
+    /// Whether the group's stored progress includes all settlements so far.
+    is_stored: bool,
+    delivered_messages: u64,
+    /// Deliveries after the first one of a message.
+    pub redelivered_messages: u64,
+    /// Messages that members have acknowledged.
+    pub acked_messages: u64,
+    /// Messages that no member could process.
+    pub dead_letters: u64,
+    /// Messages that no member received, because their time to live had passed.
+    expired_messages: u64,
+    /// Messages that were evicted or lost before a member settled them.
+    pub lost_messages: u64,
+    /// The number of gaps that `lost_messages` omits, because it is unknown how many messages they lost.
+    uncounted_gaps: u64,
+    /// The numbers of acks and nacks that the group ignored, by cause.
+    ignored_acks: IgnoredAcks,
+}
+
+/// A member of a consumer group, for operators.
+#[derive(Serialize, Debug)]
+pub struct MemberReport {
+    name: String,
+    weight: u32,
+    credit: u64,
+    outstanding_messages: usize,
+    /// Whether the group suspects that the member hangs. [`MemberStatus::is_silent`] lists the causes.
+    is_silent: bool,
+}
+
+#[derive(Default, Serialize, Debug)]
+struct IgnoredAcks {
+    late: u64,
+    duplicate: u64,
+    foreign: u64,
+    unknown: u64,
+}
+
+impl Worker {
+    /// The groups that run at this worker.
+    pub(in crate::worker) fn report_groups(&self) -> Vec<GroupReport> {
+        let unread: BTreeMap<SubscriptionId, u64> =
+            self.shard.read().delivery().progress().map(|reader| (reader.id, reader.unread_messages)).collect();
+        let report = |group: &std::rc::Rc<Running>| {
+            group.look(|state, source| {
+                let unread_messages = source.and_then(|source| unread.get(&source).copied()).unwrap_or_default();
+                report(group.name.to_string(), state, unread_messages)
+            })
+        };
+        self.groups.running().iter().map(report).collect()
+    }
+}
+
+impl GroupReport {
+    /// The report for a group that is not running. It has only the group's name and settings.
+    #[must_use]
+    pub fn of_idle(name: String, options: &Options) -> Self {
+        let patterns = options.patterns().iter().take(PATTERNS_SHOWN);
+        Self {
+            name,
+            patterns: patterns.map(|pattern| String::from_utf8_lossy(pattern).into_owned()).collect(),
+            key_partitions: options.key_partitions().len(),
+            options: options.values().into_iter().collect(),
+            ..Self::default()
+        }
+    }
+}
+
+fn report(name: String, group: &Group, unread_messages: u64) -> GroupReport {
+    let stats: Stats = group.stats();
+    let members: Vec<_> = group.members().map(MemberReport::from).collect();
+    let outstanding_messages = members.iter().map(|member| member.outstanding_messages).sum();
+    let waiting_messages = stats.messages_held.saturating_sub(outstanding_messages) as u64;
+    GroupReport {
+        is_running: true,
+        members,
+        lag_messages: Some(unread_messages + waiting_messages + stats.messages_postponed),
+        outstanding_messages,
+        is_stored: group.is_stored(),
+        delivered_messages: stats.deliveries,
+        redelivered_messages: stats.redeliveries,
+        acked_messages: stats.acks,
+        dead_letters: stats.dead_letters,
+        expired_messages: stats.expired,
+        lost_messages: stats.lost_messages,
+        uncounted_gaps: stats.uncounted_gaps,
+        ignored_acks: IgnoredAcks {
+            late: stats.late_acks,
+            duplicate: stats.duplicate_acks,
+            foreign: stats.foreign_acks,
+            unknown: stats.unknown_acks,
+        },
+        ..GroupReport::of_idle(name, group.options())
+    }
+}
+
+impl From<MemberStatus> for MemberReport {
+    fn from(member: MemberStatus) -> Self {
+        let MemberStatus { id: _, name, weight, credit, outstanding: outstanding_messages, is_silent } = member;
+        Self { name, weight, credit, outstanding_messages, is_silent }
+    }
+}

@@ -1,0 +1,201 @@
+//! The messages that a worker gets from other threads.
+
+use std::net::TcpStream;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use broky_control::{DataConnection, Permit};
+use broky_delivery::{BlockSeq, DeliveryStats, FeedId};
+use broky_group::GroupName;
+use broky_proto::id::{Lineage, Offset, VBucketId};
+use broky_proto::wire::Push;
+use broky_ring::map::ClusterMap;
+use broky_shard::{Mirror, PartOutcome, ShardId, ShardStats, Ticket};
+use bytes::Bytes;
+use tokio::sync::{mpsc, oneshot};
+
+use super::{Deletion, GroupReport, Lag, Latencies, MemberCall, ReaderReport, Worker};
+use crate::task;
+
+/// A worker's inbox. It is unbounded, but its senders limit their requests in flight: a worker stops reading push
+/// streams when too many bytes wait for outcomes.
+pub type Inbox = mpsc::UnboundedSender<ToWorker>;
+
+/// A message from another thread.
+#[expect(missing_docs, reason = "the text of each variant explains its fields")]
+pub enum ToWorker {
+    /// Serve this client connection.
+    Connection { stream: TcpStream, permit: Permit },
+    /// Store the messages of this request that belong to this shard.
+    Push { request: Bytes, push: Arc<Push>, ticket: Ticket },
+    /// The outcome of the messages that another shard has stored.
+    Reply { ticket: Ticket, outcome: PartOutcome },
+    /// The shard `from` reports changes in its committed blocks, or in the patterns and key_partitions that its readers
+    /// subscribe to. If `cut` is set, that shard needs memory: disconnect the readers that still hold its evicted
+    /// blocks, up to and including the block `cut`.
+    Mirror { from: ShardId, news: Vec<Mirror>, cut: Option<BlockSeq> },
+    /// A newer cluster map.
+    Map(Arc<ClusterMap>),
+    /// Serve a connection that another node has opened to this worker, for example to replicate blocks or forward
+    /// pushes.
+    Peer(DataConnection),
+    /// Serve this member of a consumer group. This worker coordinates the group.
+    Member(MemberCall),
+    /// Report the counters of this worker.
+    Stats(oneshot::Sender<WorkerStats>),
+    /// Report only the counters that need no scan of the vbuckets or readers.
+    Counts(oneshot::Sender<(ShardStats, DeliveryStats)>),
+    /// Report the logs that this worker holds.
+    Logs(oneshot::Sender<Vec<HeldLog>>),
+    /// Report all subscribers, or only those that get messages with this key and key_partition.
+    Readers(Option<(Bytes, Bytes)>, oneshot::Sender<Vec<ReaderReport>>),
+    /// Report the consumer groups that this worker coordinates. With `is_running`, omit the groups that are not
+    /// running.
+    Groups { is_running: bool, answer: oneshot::Sender<Vec<GroupReport>> },
+    /// Delete a group that this worker coordinates.
+    DeleteGroup { group: GroupName, answer: oneshot::Sender<Deletion> },
+    /// Store the messages of this encoded `PushRequest`, which comes from the node itself. No client waits for the
+    /// outcome.
+    Publish(Bytes),
+    /// Stop the worker.
+    Stop,
+}
+
+/// One log that a worker holds.
+#[derive(Clone, Copy, Debug)]
+pub struct HeldLog {
+    /// The vbucket of the log.
+    pub vbucket: VBucketId,
+    /// The lineage of the log.
+    pub lineage: Lineage,
+    /// The offset of the oldest message that is not evicted.
+    pub start: Offset,
+    /// The offset of the next message.
+    pub end: Offset,
+    /// All messages below this offset are on every in-sync replica.
+    pub committed: Offset,
+}
+
+/// The counters of a worker.
+#[derive(Clone, Copy, Default, Debug)]
+pub struct WorkerStats {
+    /// The counters of the shard.
+    pub shard: ShardStats,
+    /// The counters of deliveries and gaps.
+    pub delivery: DeliveryStats,
+    /// The number of vbuckets that this worker leads.
+    pub led: usize,
+    /// The number of vbuckets that this worker follows.
+    pub followed: usize,
+    /// The number of client connections.
+    pub connections: usize,
+    /// The number of open subscriptions.
+    pub subscriptions: usize,
+    /// The number of interests. Equal subscriptions share one.
+    pub interests: usize,
+    /// The number of push requests that wait for their outcome.
+    pub requests_waiting: usize,
+    /// The number of blocks in memory.
+    pub blocks: usize,
+    /// The memory that counts towards the budget of the shard.
+    pub memory_used_bytes: usize,
+    /// The memory of evicted blocks that a connection still holds.
+    pub memory_pinned_bytes: usize,
+    /// The bytes of requests that have arrived only in part.
+    pub inbound_bytes: usize,
+    /// The largest lags of the readers.
+    pub lag: Lag,
+    /// The times from push requests to their outcomes.
+    pub latencies: Latencies,
+    /// The number of messages above the high watermark, summed over the vbuckets that this worker leads.
+    pub uncommitted_messages: u64,
+}
+
+impl Worker {
+    /// Handles messages until the inbox closes or [`ToWorker::Stop`] arrives.
+    pub(super) async fn keep_receiving(self: &Rc<Self>, inbox: &mut mpsc::UnboundedReceiver<ToWorker>) {
+        while let Some(message) = inbox.recv().await {
+            match message {
+                ToWorker::Connection { stream, permit } => self.serve(stream, permit),
+                ToWorker::Push { request, push, ticket } => self.store(&request, &push, ticket),
+                ToWorker::Reply { ticket, outcome } => self.reply(ticket, outcome),
+                ToWorker::Mirror { from, news, cut } => self.take_mirror(from, news, cut),
+                ToWorker::Map(map) => self.take_map(map),
+                ToWorker::Peer(connection) => self.serve_peer(connection),
+                ToWorker::Member(call) => self.serve_member(call),
+                // Sending an answer fails only when the asking task has timed out.
+                ToWorker::Stats(answer) => drop(answer.send(self.stats())),
+                ToWorker::Counts(answer) => {
+                    let shard = self.shard.read();
+                    let _ = answer.send((shard.stats(), shard.delivery_stats()));
+                }
+                ToWorker::Logs(answer) => drop(answer.send(self.logs())),
+                ToWorker::Readers(asked, answer) => {
+                    let report = self.readers.report(&self.shard.read(), &self.clients, asked.as_ref());
+                    drop(answer.send(report));
+                }
+                ToWorker::Groups { is_running: true, answer } => drop(answer.send(self.report_groups())),
+                ToWorker::Groups { is_running: false, answer } => {
+                    let groups = self.clone().report_all_groups();
+                    task::spawn(async move { drop(answer.send(groups.await)) });
+                }
+                ToWorker::DeleteGroup { group, answer } => {
+                    let worker = self.clone();
+                    task::spawn(async move { drop(answer.send(worker.delete_group(&group).await)) });
+                }
+                ToWorker::Publish(request) => drop(task::spawn(self.clone().publish(request))),
+                ToWorker::Stop => return,
+            }
+        }
+    }
+
+    fn take_mirror(self: &Rc<Self>, from: ShardId, news: Vec<Mirror>, cut: Option<BlockSeq>) {
+        let feed = FeedId(from.0);
+        // `Mirror::Wants` means that the subscriptions of another worker have changed. They may now want vbuckets of
+        // which this node has no replica. So this worker must update its relay links, on which it reads such vbuckets
+        // from their leaders.
+        let has_wants = news.iter().any(|mirror| matches!(mirror, Mirror::Wants { .. }));
+        self.act(|shard, out| {
+            for mirror in news {
+                shard.handle_mirror(feed, mirror, out);
+            }
+            if let Some(through) = cut {
+                shard.handle_mirror_cut(feed, through, out);
+            }
+        });
+        if has_wants {
+            self.look_after_upstreams();
+        }
+    }
+
+    fn logs(&self) -> Vec<HeldLog> {
+        let shard = self.shard.read();
+        let held = |vbucket| {
+            let log = shard.log(vbucket)?;
+            let (start, end, committed) = (log.start(), log.end(), log.high_watermark());
+            Some(HeldLog { vbucket, lineage: log.lineage(), start, end, committed })
+        };
+        shard.config().vbuckets.iter().filter_map(held).collect()
+    }
+
+    fn stats(&self) -> WorkerStats {
+        let shard = self.shard.read();
+        WorkerStats {
+            shard: shard.stats(),
+            delivery: shard.delivery_stats(),
+            led: shard.led(),
+            followed: shard.followed(),
+            connections: self.clients.connections(),
+            subscriptions: shard.delivery().subscriptions(),
+            interests: shard.delivery().interests(),
+            requests_waiting: self.pushes.waiting(),
+            blocks: shard.delivery().blocks(),
+            memory_used_bytes: shard.memory_used(),
+            memory_pinned_bytes: shard.pinned_bytes(),
+            inbound_bytes: self.clients.incomplete.total(),
+            lag: self.readers.lag(shard.delivery()),
+            latencies: self.pushes.timer.latencies(),
+            uncommitted_messages: shard.uncommitted_messages(),
+        }
+    }
+}
