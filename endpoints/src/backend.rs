@@ -4,8 +4,7 @@ use std::fmt::Display;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use axum::response::{IntoResponse, Response};
-use http::{HeaderMap, StatusCode, header};
+use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use serde_json::Value;
 
 use crate::metrics::MetricsText;
@@ -85,15 +84,16 @@ impl Answer {
     pub fn text(status: StatusCode, line: impl Display) -> Self {
         Self::Text(status, line.to_string())
     }
-}
 
-impl IntoResponse for Answer {
-    fn into_response(self) -> Response {
+    pub(crate) fn into_response(self) -> Response<String> {
         let (status, kind, body) = match self {
             Self::Json(value) => (StatusCode::OK, "application/json", format!("{value}\n")),
             Self::Metrics(text) => (StatusCode::OK, "text/plain; version=0.0.4; charset=utf-8", text.into_string()),
             Self::Text(status, line) => (status, "text/plain; charset=utf-8", line + "\n"),
         };
-        (status, [(header::CONTENT_TYPE, kind)], body).into_response()
+        let mut response = Response::new(body);
+        *response.status_mut() = status;
+        response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
+        response
     }
 }

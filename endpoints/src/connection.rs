@@ -4,12 +4,11 @@
 //! There is no keep-alive, because an idle connection would hold a file descriptor. Probes, scrapers and people send
 //! only a few requests a minute, so a new connection for each request costs little.
 
+use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Router;
-use axum::response::IntoResponse as _;
 use broky_control::{Permit, Port};
 use broky_tls::{NodeTls, Stream, begins_with_tls};
 use http::Request;
@@ -20,10 +19,9 @@ use hyper_util::server::conn::auto;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Notify;
-use tower_service::Service as _;
 
 use crate::backend::{Backend, BoxFuture};
-use crate::routes::router;
+use crate::routes::respond;
 
 /// How long a client may take to send the head of its request: the request line and the headers.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
@@ -51,12 +49,11 @@ pub fn serve(
     port: Arc<Port>,
     backend: Arc<dyn Backend>,
 ) -> BoxFuture<'static, ()> {
-    let router = router(backend.clone());
     Box::pin(async move {
         loop {
             // At the port's limit of connections, `accept` returns no permit. Dropping the connection then closes it.
             if let (stream, Some(permit)) = port.accept(&listener).await {
-                tokio::spawn(serve_one(stream, tls.clone(), permit, backend.clone(), router.clone()));
+                tokio::spawn(serve_one(stream, tls.clone(), permit, backend.clone()));
             }
         }
     })
@@ -98,13 +95,7 @@ async fn begin(socket: TcpStream, tls: Option<&NodeTls>, port: &Port) -> Option<
     None
 }
 
-async fn serve_one(
-    socket: TcpStream,
-    tls: Option<Arc<NodeTls>>,
-    mut permit: Permit,
-    backend: Arc<dyn Backend>,
-    router: Router,
-) {
+async fn serve_one(socket: TcpStream, tls: Option<Arc<NodeTls>>, mut permit: Permit, backend: Arc<dyn Backend>) {
     let port = permit.port().clone();
     let tls = tls.as_deref();
     let Some(Some(stream)) = permit.first_request(HEAD_TIMEOUT, begin(socket, tls, &port)).await else { return };
@@ -114,12 +105,12 @@ async fn serve_one(
         asked.notify_one();
         let is_open = tls.is_none() || OPEN.contains(&request.uri().path());
         let allowed = if is_open { Ok(()) } else { backend.authorize(certificate.as_deref(), request.headers()) };
-        let mut router = router.clone();
+        let (backend, (head, _body)) = (backend.clone(), request.into_parts());
         async move {
-            match allowed {
-                Ok(()) => router.call(request).await,
-                Err(refusal) => Ok(refusal.into_response()),
-            }
+            Ok::<_, Infallible>(match allowed {
+                Ok(()) => respond(backend, head).await,
+                Err(refusal) => refusal.into_response(),
+            })
         }
     });
     let mut builder = auto::Builder::new(TokioExecutor::new());

@@ -1,13 +1,16 @@
 //! The standard gRPC services on the client port: health checks and reflection.
 
-use std::io;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::{fmt, io};
 
 use http::{Request, Response};
 use hyper::body::Incoming;
-use tonic::service::Routes;
+use tonic::Status;
+use tonic::server::NamedService;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
-use tower_service::Service as _;
+use tower_service::Service;
 
 use crate::backend::BoxFuture;
 
@@ -21,7 +24,7 @@ pub type StandardBody = tonic::body::Body;
 /// neither service.
 #[derive(Clone, Default, Debug)]
 pub struct StandardServices {
-    routes: Routes,
+    services: Arc<[Named]>,
     health: HealthReporter,
 }
 
@@ -40,22 +43,24 @@ impl StandardServices {
                     .register_encoded_file_descriptor_set(broky_proto::DESCRIPTORS)
                     .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
             };
-            let routes = Routes::new(checks)
+            let services = Arc::new([
+                Named::new(checks),
                 // Serve both versions of the reflection protocol, because older clients know only `v1alpha`.
-                .add_service(reflection().build_v1().map_err(io::Error::other)?)
-                .add_service(reflection().build_v1alpha().map_err(io::Error::other)?);
-            Ok(Self { routes: routes.prepare(), health })
+                Named::new(reflection().build_v1().map_err(io::Error::other)?),
+                Named::new(reflection().build_v1alpha().map_err(io::Error::other)?),
+            ]);
+            Ok(Self { services, health })
         })
     }
 
     /// Serves one call.
     #[must_use]
     pub fn call(&self, request: Request<Incoming>) -> BoxFuture<'static, Response<StandardBody>> {
-        let mut routes = self.routes.clone();
-        Box::pin(async move {
-            let Ok(response) = routes.call(request.map(StandardBody::new)).await;
-            response
-        })
+        let name = request.uri().path().split('/').nth(1);
+        match self.services.iter().find(|service| Some(service.name) == name) {
+            Some(service) => (service.call)(request),
+            None => Box::pin(async { Status::unimplemented("").into_http() }),
+        }
     }
 
     /// Makes health checks report that the node takes no more calls.
@@ -66,5 +71,37 @@ impl StandardServices {
                 self.health.set_service_status(service, ServingStatus::NotServing).await;
             }
         })
+    }
+}
+
+/// A gRPC service, and the name with which the paths of its calls begin.
+struct Named {
+    name: &'static str,
+    call: Box<Call>,
+}
+
+type Call = dyn Fn(Request<Incoming>) -> BoxFuture<'static, Response<StandardBody>> + Send + Sync;
+
+impl Named {
+    fn new<S>(service: S) -> Self
+    where
+        S: Service<Request<Incoming>, Response = Response<StandardBody>, Error = Infallible, Future: Send>,
+        S: NamedService + Clone + Send + Sync + 'static,
+    {
+        let call = move |request| -> BoxFuture<'static, _> {
+            // tonic's generated services are always ready, so they need no call of `poll_ready`.
+            let response = service.clone().call(request);
+            Box::pin(async {
+                let Ok(response) = response.await;
+                response
+            })
+        };
+        Self { name: S::NAME, call: Box::new(call) }
+    }
+}
+
+impl fmt::Debug for Named {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name)
     }
 }

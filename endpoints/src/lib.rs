@@ -4,7 +4,7 @@
 //! node answers the query through [`Backend`].
 //!
 //! The public functions return boxed futures to shorten release builds. The code of an `async fn` would be compiled in
-//! the calling crate, `node`, which is optimized and so compiles slowly. The code of a boxed future is compiled in this
+//! the calling crate, which may be optimized and so compile slowly. The code of a boxed future is compiled in this
 //! crate, without optimization.
 
 #![deny(missing_docs)]

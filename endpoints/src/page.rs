@@ -1,33 +1,35 @@
 //! The status page: three files that the binary contains. The page loads nothing from other hosts.
 
-use axum::http::{HeaderName, header};
-use axum::response::{IntoResponse, Response};
+use http::{HeaderValue, Response, header};
 
 /// The content security policy, which lets the browser run only script files from this node. The page shows keys and
 /// node names, which clients and operators choose. The policy blocks any script that is injected through them.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
-pub(crate) async fn html() -> Response {
-    file("text/html; charset=utf-8", include_str!("page/page.html"))
+/// A file of the status page.
+#[derive(PartialEq, Debug)]
+pub(crate) struct File {
+    kind: &'static str,
+    text: &'static str,
 }
 
-pub(crate) async fn css() -> Response {
-    file("text/css; charset=utf-8", include_str!("page/page.css"))
-}
+pub(crate) const HTML: File = File { kind: "text/html; charset=utf-8", text: include_str!("page/page.html") };
+pub(crate) const CSS: File = File { kind: "text/css; charset=utf-8", text: include_str!("page/page.css") };
+pub(crate) const JS: File = File { kind: "text/javascript; charset=utf-8", text: include_str!("page/page.js") };
 
-pub(crate) async fn js() -> Response {
-    file("text/javascript; charset=utf-8", include_str!("page/page.js"))
-}
-
-fn file(kind: &'static str, text: &'static str) -> Response {
-    let headers: [(HeaderName, &str); 4] = [
-        (header::CONTENT_TYPE, kind),
-        (header::CONTENT_SECURITY_POLICY, POLICY),
-        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
-        // With `no-cache`, the browser asks whether its copies are current. Otherwise it could mix old and new files
-        // after an upgrade.
-        (header::CACHE_CONTROL, "no-cache"),
-    ];
-    (headers, text).into_response()
+impl File {
+    pub(crate) fn into_response(self) -> Response<String> {
+        let headers = [
+            (header::CONTENT_TYPE, self.kind),
+            (header::CONTENT_SECURITY_POLICY, POLICY),
+            (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+            // With `no-cache`, the browser asks whether its copies are current. Otherwise it could mix old and new
+            // files after an upgrade.
+            (header::CACHE_CONTROL, "no-cache"),
+        ];
+        let mut response = Response::new(self.text.to_owned());
+        response.headers_mut().extend(headers.map(|(name, value)| (name, HeaderValue::from_static(value))));
+        response
+    }
 }

@@ -10,69 +10,95 @@
 
 use std::sync::Arc;
 
-use axum::Router;
-use axum::extract::{Path, RawQuery, State};
-use axum::routing::{get, post};
-use http::{HeaderMap, StatusCode, header};
+use http::request::Parts;
+use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, Uri, header};
 use percent_encoding::percent_decode_str;
 
 use crate::backend::{Answer, Backend, Query};
-use crate::page;
+use crate::page::{self, File};
 
-type Node = State<Arc<dyn Backend>>;
-
-pub(crate) fn router(backend: Arc<dyn Backend>) -> Router {
-    let report = |query: Query| get(move |State(node): Node| async move { node.answer(query).await });
-    Router::new()
-        .route("/", get(page::html))
-        .route("/page.css", get(page::css))
-        .route("/page.js", get(page::js))
-        .route("/overview", report(Query::Overview))
-        .route("/subscribers", report(Query::Subscribers))
-        .route("/groups", report(Query::Groups))
-        .route("/groups/{name}/delete", post(delete_group))
-        .route("/explain", get(explain))
-        .route("/metrics", report(Query::Metrics))
-        .route("/healthz", get(|| async { "ok\n" }))
-        .route("/readyz", report(Query::Ready))
-        .route("/status", report(Query::Status))
-        .route("/logs", report(Query::Logs))
-        .route("/nodes/{name}/can-stop", get(can_stop))
-        .route("/nodes/{name}/drain", post(drain))
-        .route("/nodes/{name}/forget", post(forget))
-        .with_state(backend)
+/// What a URL names.
+#[derive(PartialEq, Debug)]
+enum Route {
+    File(File),
+    Health,
+    /// A query that changes nothing.
+    Report(Query),
+    /// A query that changes something.
+    Change(Query),
 }
 
-/// The URL ends with `?key=K&partition=P`, where P is the key_partition. Both values are percent-encoded, so they can
-/// hold any bytes.
-async fn explain(State(node): Node, RawQuery(query): RawQuery) -> Answer {
-    let query = query.unwrap_or_default();
+/// Answers a request that the client may send.
+pub(crate) async fn respond(node: Arc<dyn Backend>, request: Parts) -> Response<String> {
+    let mut response = match route(&request.uri) {
+        Ok(route) => follow(node, route, &request).await,
+        Err(refusal) => refusal.into_response(),
+    };
+    if request.method == Method::HEAD {
+        let body = std::mem::take(response.body_mut());
+        response.headers_mut().insert(header::CONTENT_LENGTH, body.len().into());
+    }
+    response
+}
+
+async fn follow(node: Arc<dyn Backend>, route: Route, request: &Parts) -> Response<String> {
+    match (route, &request.method) {
+        (Route::Change(query), &Method::POST) => change(node, &request.headers, query).await.into_response(),
+        (Route::Change(_), _) => wrong_method("POST"),
+        (Route::Report(query), &Method::GET | &Method::HEAD) => node.answer(query).await.into_response(),
+        (Route::Health, &Method::GET | &Method::HEAD) => Answer::text(StatusCode::OK, "ok").into_response(),
+        (Route::File(file), &Method::GET | &Method::HEAD) => file.into_response(),
+        (Route::Report(_) | Route::Health | Route::File(_), _) => wrong_method("GET,HEAD"),
+    }
+}
+
+fn route(url: &Uri) -> Result<Route, Answer> {
+    let segments: Vec<_> = url.path().split('/').skip(1).collect();
+    Ok(match segments[..] {
+        [""] => Route::File(page::HTML),
+        ["page.css"] => Route::File(page::CSS),
+        ["page.js"] => Route::File(page::JS),
+        ["healthz"] => Route::Health,
+        ["readyz"] => Route::Report(Query::Ready),
+        ["metrics"] => Route::Report(Query::Metrics),
+        ["status"] => Route::Report(Query::Status),
+        ["logs"] => Route::Report(Query::Logs),
+        ["overview"] => Route::Report(Query::Overview),
+        ["subscribers"] => Route::Report(Query::Subscribers),
+        ["groups"] => Route::Report(Query::Groups),
+        ["explain"] => Route::Report(explain(url.query().unwrap_or_default())?),
+        ["groups", group, "delete"] => Route::Change(Query::DeleteGroup(name(group)?)),
+        ["nodes", node, "can-stop"] => Route::Report(Query::CanStop(name(node)?)),
+        ["nodes", node, "drain"] => {
+            Route::Change(Query::Drain { node: name(node)?, force: url.query() == Some("force=true") })
+        }
+        ["nodes", node, "forget"] => Route::Change(Query::Forget(name(node)?)),
+        _ => return Err(not_found()),
+    })
+}
+
+/// Decodes the name of a node or group from a segment of the path.
+fn name(segment: &str) -> Result<String, Answer> {
+    match percent_decode_str(segment).decode_utf8() {
+        Ok(name) if name.is_empty() => Err(not_found()),
+        Ok(name) => Ok(name.into_owned()),
+        Err(_) => Err(Answer::text(StatusCode::BAD_REQUEST, "the name in the path is not UTF-8")),
+    }
+}
+
+/// Parses `key=K&partition=P`, where P is the key_partition. Both values are percent-encoded, so they can hold any
+/// bytes.
+fn explain(query: &str) -> Result<Query, Answer> {
     let value = |name: &str| {
         let (_, value) = query.split('&').filter_map(|pair| pair.split_once('=')).find(|(key, _)| *key == name)?;
         Some(percent_decode_str(value).collect::<Vec<u8>>())
     };
-    let Some(key) = value("key") else { return Answer::text(StatusCode::BAD_REQUEST, "?key= is missing") };
-    node.answer(Query::Explain { key, key_partition: value("partition").unwrap_or_default() }).await
-}
-
-async fn can_stop(State(node): Node, Path(name): Path<String>) -> Answer {
-    node.answer(Query::CanStop(name)).await
-}
-
-async fn delete_group(node: Node, Path(name): Path<String>, headers: HeaderMap) -> Answer {
-    change(node, &headers, Query::DeleteGroup(name)).await
-}
-
-async fn drain(node: Node, Path(name): Path<String>, RawQuery(query): RawQuery, headers: HeaderMap) -> Answer {
-    change(node, &headers, Query::Drain { node: name, force: query.as_deref() == Some("force=true") }).await
-}
-
-async fn forget(node: Node, Path(name): Path<String>, headers: HeaderMap) -> Answer {
-    change(node, &headers, Query::Forget(name)).await
+    let key = value("key").ok_or_else(|| Answer::text(StatusCode::BAD_REQUEST, "?key= is missing"))?;
+    Ok(Query::Explain { key, key_partition: value("partition").unwrap_or_default() })
 }
 
 /// Passes a query that changes something to the node, unless a foreign web page may have sent it.
-async fn change(State(node): Node, headers: &HeaderMap, query: Query) -> Answer {
+async fn change(node: Arc<dyn Backend>, headers: &HeaderMap, query: Query) -> Answer {
     let host = headers.get(header::HOST).and_then(|host| host.to_str().ok());
     if !host.is_some_and(|host| node.is_own_host(host)) {
         return Answer::text(StatusCode::FORBIDDEN, "the Host header names no host of this node");
@@ -82,4 +108,68 @@ async fn change(State(node): Node, headers: &HeaderMap, query: Query) -> Answer 
         return Answer::text(StatusCode::FORBIDDEN, "the Origin header names a web page of another host");
     }
     node.answer(query).await
+}
+
+fn not_found() -> Answer {
+    Answer::text(StatusCode::NOT_FOUND, "the admin port has no such page")
+}
+
+fn wrong_method(allowed: &'static str) -> Response<String> {
+    let answer = Answer::text(StatusCode::METHOD_NOT_ALLOWED, format!("this page allows only {allowed}"));
+    let mut response = answer.into_response();
+    response.headers_mut().insert(header::ALLOW, HeaderValue::from_static(allowed));
+    response
+}
+
+#[cfg(test)]
+mod tests {
+    use http::Request;
+
+    use super::*;
+    use crate::backend::BoxFuture;
+
+    /// A node that answers each query with its debug text.
+    struct Echo;
+
+    impl Backend for Echo {
+        fn answer(self: Arc<Self>, query: Query) -> BoxFuture<'static, Answer> {
+            Box::pin(async move { Answer::text(StatusCode::OK, format!("{query:?}")) })
+        }
+
+        fn authorize(&self, _: Option<&str>, _: &HeaderMap) -> Result<(), Answer> {
+            Ok(())
+        }
+
+        fn is_own_host(&self, _: &str) -> bool {
+            true
+        }
+    }
+
+    async fn send(method: &str, url: &str) -> Response<String> {
+        let request = Request::builder().method(method).uri(url).header(header::HOST, "node").body(()).unwrap();
+        respond(Arc::new(Echo), request.into_parts().0).await
+    }
+
+    #[tokio::test]
+    async fn names_in_paths_are_decoded() {
+        assert_eq!(send("POST", "/groups/a%2Fb%20%C3%A4/delete").await.body(), "DeleteGroup(\"a/b ä\")\n");
+        assert_eq!(send("POST", "/groups/%FF/delete").await.status(), StatusCode::BAD_REQUEST);
+        assert_eq!(send("POST", "/groups//delete").await.status(), StatusCode::NOT_FOUND);
+    }
+
+    #[tokio::test]
+    async fn wrong_method_gets_the_allowed_ones() {
+        for (method, url, allowed) in [("GET", "/nodes/n1/drain", "POST"), ("POST", "/status", "GET,HEAD")] {
+            let response = send(method, url).await;
+            assert_eq!(response.status(), StatusCode::METHOD_NOT_ALLOWED);
+            assert_eq!(response.headers()[header::ALLOW], allowed);
+        }
+    }
+
+    #[tokio::test]
+    async fn head_gets_the_length_without_the_body() {
+        let response = send("HEAD", "/healthz").await;
+        assert_eq!((response.status(), response.body().as_str()), (StatusCode::OK, ""));
+        assert_eq!(response.headers()[header::CONTENT_LENGTH], "3");
+    }
 }
