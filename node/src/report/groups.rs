@@ -10,11 +10,13 @@ use super::{Question, gather};
 use crate::admin::{Admin, ask};
 
 impl Admin {
-    /// The consumer groups that this node coordinates. If `is_running` is true, lists only running groups, and omits
+    /// The consumer groups that this node coordinates, sorted by name. If `is_running` is true, lists only running groups, and omits
     /// those that only have stored progress. `None` when a worker does not answer.
     pub(crate) async fn own_groups(&self, is_running: bool) -> Option<Vec<GroupReport>> {
         let groups = self.ask_workers(|answer| ToWorker::Groups { is_running, answer }).await?;
-        Some(groups.into_iter().flatten().collect())
+        let mut groups: Vec<_> = groups.into_iter().flatten().collect();
+        groups.sort_by(|one, other| one.name.cmp(&other.name));
+        Some(groups)
     }
 
     /// The consumer groups of all nodes, with the largest lag first, and the names of the nodes that did not answer.

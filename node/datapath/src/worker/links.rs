@@ -2,11 +2,11 @@
 //! breaks.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
 use broky_proto::id::Member;
+use rustc_hash::FxHashMap;
 use tokio::task::AbortHandle;
 
 use super::Worker;
@@ -19,7 +19,7 @@ const BACKOFF_MAX: Duration = Duration::from_millis(500);
 /// One task for each peer process that the shard needs a link to. The task opens the link, and reopens it after a
 /// break.
 #[derive(Default)]
-pub(super) struct Links(RefCell<BTreeMap<Member, AbortHandle>>);
+pub(super) struct Links(RefCell<FxHashMap<Member, AbortHandle>>);
 
 impl Links {
     pub(super) fn is_empty(&self) -> bool {
@@ -33,7 +33,7 @@ impl Links {
         F: Future<Output = ()> + 'static,
     {
         let mut tasks = self.0.borrow_mut();
-        tasks.extract_if(.., |member, _| !wanted.contains(member)).for_each(|(_, task)| task.abort());
+        tasks.extract_if(|member, _| !wanted.contains(member)).for_each(|(_, task)| task.abort());
         for member in wanted {
             tasks.entry(*member).or_insert_with(|| task::spawn(keep(*member)).abort_handle());
         }

@@ -2,7 +2,6 @@
 //! plane.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,6 +16,7 @@ use broky_ring::map::ClusterMap;
 use broky_shard::{IDLE_PERIOD, InboundId, NOTICE_DELAY, Outbox, SessionId, ShardId, TICK};
 use broky_tls::NodeTls;
 use bytes::Bytes;
+use rustc_hash::FxHashMap;
 use tokio::sync::{Notify, mpsc, oneshot};
 
 use super::links::Links;
@@ -55,8 +55,8 @@ pub(crate) struct Peers {
     to_control: mpsc::UnboundedSender<FromWorker>,
     /// The replication links to followers.
     links: Links,
-    sessions: RefCell<BTreeMap<SessionId, Stream>>,
-    inbound: RefCell<BTreeMap<InboundId, Stream>>,
+    sessions: RefCell<FxHashMap<SessionId, Stream>>,
+    inbound: RefCell<FxHashMap<InboundId, Stream>>,
     next_id: Cell<u64>,
     /// Wakes [`Worker::keep_ticking`] when a link has opened or closed, or when the shard may want other links.
     pub(super) links_changed: Notify,

@@ -2,7 +2,7 @@
 //! worker reads these messages from their leaders. Other nodes read from this worker in the same way.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -14,6 +14,7 @@ use broky_proto::relay::{decode_history, decode_to_owner, decode_to_relay};
 use broky_proto::v1::ErrorCode;
 use broky_shard::{Frame, HistoryId, Outbox, UpstreamId};
 use bytes::Bytes;
+use rustc_hash::FxHashMap;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
 
@@ -41,7 +42,7 @@ const STALLED: Duration = Duration::from_secs(5);
 pub(super) struct Relays {
     /// The links to the leaders that this worker reads from.
     pub(super) links: Links,
-    queues: RefCell<BTreeMap<UpstreamId, FrameQueue>>,
+    queues: RefCell<FxHashMap<UpstreamId, FrameQueue>>,
     next_id: Cell<u64>,
     /// The wakers of the streams on which other nodes wait for the next delivery from this worker.
     wakers: RefCell<HashMap<RelayId, Waker>>,

@@ -23,7 +23,7 @@ mod start;
 mod tests;
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{HashMap, HashSet};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -61,13 +61,13 @@ type Slot = Rc<OnceCell<Rc<Running>>>;
 /// The groups that this worker coordinates.
 #[derive(Default)]
 pub(super) struct Groups {
-    slots: RefCell<BTreeMap<GroupName, Slot>>,
+    slots: RefCell<HashMap<GroupName, Slot>>,
     /// Groups that are being deleted. No member can join them.
-    blocked: RefCell<BTreeSet<GroupName>>,
+    blocked: RefCell<HashSet<GroupName>>,
     /// For each group that is stored but not running: the leader epoch of its vbucket, and when this worker first saw
     /// the group idle. When the epoch changes, the entry is removed, because the group may run at another node and so
     /// may no longer be idle.
-    idle_since: RefCell<BTreeMap<GroupName, (Epoch, Instant)>>,
+    idle_since: RefCell<HashMap<GroupName, (Epoch, Instant)>>,
     /// Bytes of the messages that all groups hold.
     held_bytes: Cell<usize>,
 }

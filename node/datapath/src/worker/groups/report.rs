@@ -1,10 +1,9 @@
 //! Reports the groups of a worker to operators.
 
-use std::collections::BTreeMap;
-
 use broky_delivery::SubscriptionId;
 use broky_group::{Group, MemberStatus, Options, Stats};
-use serde::Serialize;
+use rustc_hash::FxHashMap;
+use serde::{Serialize, Serializer};
 
 use super::running::Running;
 use crate::worker::Worker;
@@ -23,7 +22,9 @@ pub struct GroupReport {
     patterns: Vec<String>,
     /// The number of key_partitions that the group reads. 0 when it reads all.
     key_partitions: usize,
-    options: BTreeMap<&'static str, String>,
+    /// The names and values of the options.
+    #[serde(serialize_with = "as_map")]
+    options: Vec<(&'static str, String)>,
     /// The members that have joined.
     pub members: Vec<MemberReport>,
     /// Messages that are not assigned to a member yet: unread in the log, or queued in the group. `None` when the group
@@ -50,6 +51,10 @@ pub struct GroupReport {
     ignored_acks: IgnoredAcks,
 }
 
+fn as_map<S: Serializer>(options: &[(&str, String)], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_map(options.iter().map(|(name, value)| (name, value)))
+}
+
 /// A member of a consumer group, for operators.
 #[derive(Serialize, Debug)]
 pub struct MemberReport {
@@ -70,9 +75,9 @@ struct IgnoredAcks {
 }
 
 impl Worker {
-    /// The groups that run at this worker.
+    /// The groups that run at this worker, in no particular order.
     pub(in crate::worker) fn report_groups(&self) -> Vec<GroupReport> {
-        let unread: BTreeMap<SubscriptionId, u64> =
+        let unread: FxHashMap<SubscriptionId, u64> =
             self.shard.read().delivery().progress().map(|reader| (reader.id, reader.unread_messages)).collect();
         let report = |group: &std::rc::Rc<Running>| {
             group.look(|state, source| {
@@ -93,7 +98,7 @@ impl GroupReport {
             name,
             patterns: patterns.map(|pattern| String::from_utf8_lossy(pattern).into_owned()).collect(),
             key_partitions: options.key_partitions().len(),
-            options: options.values().into_iter().collect(),
+            options: options.values().into(),
             ..Self::default()
         }
     }

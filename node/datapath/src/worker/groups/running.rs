@@ -1,7 +1,6 @@
 //! A running group: its state, and the task that reads its messages, sends them to members, and stores its progress.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -13,6 +12,7 @@ use broky_proto::id::{Epoch, Lineage, VBucketId};
 use broky_proto::time::Timestamp;
 use broky_proto::v1::{ConsumeResponse, ErrorCode, Heartbeat, Joined};
 use bytes::Bytes;
+use rustc_hash::FxHashMap;
 use tokio::sync::Notify;
 
 use super::call::ResponseSender;
@@ -45,7 +45,7 @@ pub(super) struct Running {
 struct State {
     group: Group,
     positions: Positions,
-    members: BTreeMap<MemberId, Connected>,
+    members: FxHashMap<MemberId, Connected>,
     next_call: CallId,
     out: Outbox,
     /// The number of dead letters that are not committed yet.
@@ -80,7 +80,7 @@ impl Running {
         let state = State {
             group,
             positions,
-            members: BTreeMap::new(),
+            members: FxHashMap::default(),
             next_call: CallId::default(),
             out: Outbox::default(),
             dead_letters: 0,
@@ -247,7 +247,7 @@ impl State {
             member.next.push(message.body, message.attempt);
         }
         if !self.out.gaps.is_empty() {
-            let lineages: BTreeMap<VBucketId, Lineage> =
+            let lineages: FxHashMap<VBucketId, Lineage> =
                 self.group.positions().map(|(vbucket, lineage, _)| (vbucket, lineage)).collect();
             for (id, vbucket, gap) in self.out.gaps.drain(..) {
                 if let Some(member) = self.members.get_mut(&id) {
