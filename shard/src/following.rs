@@ -13,7 +13,7 @@
 
 mod attach;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use broky_delivery::{Block, Run};
@@ -26,6 +26,7 @@ use broky_replication::{Following, ProducerState, Replica, Role, SequenceRun};
 use thiserror::Error;
 
 use crate::block::{Part, origins_of, part_of};
+use crate::node_map::NodeMap;
 use crate::open_block::{Origin, Sealed};
 use crate::outbox::{Frame, InboundId, Outbox};
 use crate::shard::Shard;
@@ -78,7 +79,7 @@ struct Inbound {
 /// The links from leaders.
 #[derive(Debug, Default)]
 pub(crate) struct FromLeaders {
-    links: BTreeMap<InboundId, Inbound>,
+    links: NodeMap<InboundId, Inbound>,
     /// Whether a leader sent a frame since the last flush.
     pub(crate) is_turn_due: bool,
     /// Vbuckets whose retained values (the last `retain` message of each key) are incomplete at this follower. Its copy
@@ -90,7 +91,9 @@ pub(crate) struct FromLeaders {
 impl Shard {
     /// Handles a newly opened link from a leader. Closes an older link from the same node.
     pub fn handle_inbound_open(&mut self, id: InboundId, leader: Member, out: &mut Outbox) {
-        for (older, _) in self.from_leaders.links.extract_if(.., |_, link| link.leader.node == leader.node) {
+        let older = self.from_leaders.links.iter().find(|(_, link)| link.leader.node == leader.node);
+        if let Some((&older, _)) = older {
+            self.from_leaders.links.remove(&older);
             out.close_inbound.push((older, "replaced by a newer link".to_owned()));
         }
         let link = Inbound { leader, waiting: None, blocks: VecDeque::new(), taken: 0, acknowledged: 0 };
@@ -155,7 +158,7 @@ impl Shard {
 
     /// Acknowledges the frames that arrived since the last flush.
     pub(crate) fn acknowledge(&mut self, out: &mut Outbox) {
-        for (id, link) in &mut self.from_leaders.links {
+        for (id, link) in self.from_leaders.links.iter_mut() {
             if link.taken > link.acknowledged {
                 link.acknowledged = link.taken;
                 let ack = to_leader::Frame::Ack(Ack { seq: link.taken });

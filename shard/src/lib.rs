@@ -37,6 +37,7 @@ mod histories;
 mod isr;
 mod leading;
 mod memory;
+mod node_map;
 mod open_block;
 mod outbox;
 mod outcome;

@@ -12,7 +12,7 @@
 //! The shard repeatedly compares its watches with the cluster map and the interests. When a vbucket gets a new leader,
 //! the shard asks that leader to continue after the last relayed offset. So readers do not notice a failover.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use broky_delivery::{Block, History, InterestKey, Kind, Run, Want, WantId};
@@ -32,6 +32,7 @@ use crate::block::{Part, entries_of, part_of};
 use crate::config::ShardId;
 use crate::histories::Histories;
 use crate::memory::cost;
+use crate::node_map::NodeMap;
 use crate::outbox::{Mirror, MirrorBlock, Outbox, UpstreamId};
 use crate::shard::Shard;
 
@@ -76,13 +77,13 @@ struct Asked {
     key: InterestKey,
     holders: Vec<(ShardId, WantId)>,
     /// Links to leaders that have not confirmed this interest yet.
-    pending: BTreeSet<UpstreamId>,
+    pending: Vec<UpstreamId>,
 }
 
 /// The vbuckets that other nodes relay to this shard, and the interests of this node's subscriptions.
 #[derive(Debug)]
 pub(crate) struct Upstreams {
-    links: BTreeMap<UpstreamId, Member>,
+    links: NodeMap<UpstreamId, Member>,
     asked: BTreeMap<u64, Asked>,
     names: FxHashMap<InterestKey, u64>,
     next_name: u64,
@@ -102,7 +103,7 @@ pub(crate) struct Upstreams {
 impl Upstreams {
     pub(crate) fn new(vbuckets: VBucketCount) -> Self {
         Self {
-            links: BTreeMap::new(),
+            links: NodeMap::default(),
             asked: BTreeMap::new(),
             names: FxHashMap::default(),
             next_name: 0,
@@ -270,7 +271,9 @@ impl Shard {
 
     fn note_answered(&mut self, name: u64, id: UpstreamId, out: &mut Outbox) {
         let Some(asked) = self.upstreams.asked.get_mut(&name) else { return };
-        if asked.pending.remove(&id) && asked.pending.is_empty() {
+        let Some(at) = asked.pending.iter().position(|link| *link == id) else { return };
+        asked.pending.swap_remove(at);
+        if asked.pending.is_empty() {
             let holders = asked.holders.clone();
             self.cover(&holders, out);
         }
@@ -291,9 +294,9 @@ impl Shard {
         if self.upstreams.asked.is_empty() && self.upstreams.links.is_empty() {
             return;
         }
-        let links: BTreeMap<Member, UpstreamId> = self.upstreams.links.iter().map(|(id, it)| (*it, *id)).collect();
-        let mut watch: BTreeMap<UpstreamId, Watch> = BTreeMap::new();
-        let mut unwatch: BTreeMap<UpstreamId, Unwatch> = BTreeMap::new();
+        let links: FxHashMap<Member, UpstreamId> = self.upstreams.links.iter().map(|(id, it)| (*it, *id)).collect();
+        let mut watch = NodeMap::default();
+        let mut unwatch = NodeMap::default();
         for vbucket in self.owned().collect::<Vec<_>>() {
             let wanted = self.wanted_source(vbucket).and_then(|member| links.get(&member).copied());
             let present = self.upstreams.sources.at(vbucket).link();
@@ -301,7 +304,7 @@ impl Shard {
             if present != wanted {
                 self.leave_source(vbucket, out);
                 if let Some(present) = present.filter(|link| self.upstreams.links.contains_key(link)) {
-                    unwatch.entry(present).or_default().vbuckets.push(number);
+                    unwatch.get_or_insert(present, Unwatch::default()).vbuckets.push(number);
                 }
                 if let Some(link) = wanted {
                     self.upstreams.next_name += 1;
@@ -315,7 +318,7 @@ impl Shard {
                     let has_position = view.is_relayed() && !is_forgotten;
                     let (lineage, offset) = (view.seen().lineage().0, view.seen().end().0);
                     let entry = WatchVBucket { vbucket: number, watch: name, has_position, lineage, offset };
-                    watch.entry(link).or_default().vbuckets.push(entry);
+                    watch.get_or_insert(link, Watch::default()).vbuckets.push(entry);
                 }
             }
             self.note_missing(vbucket, out);
