@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use crate::connect::Reach;
 use crate::exit::{FAILED, IO_ERROR, NO_INPUT, NOT_IN_TIME, OrExit as _, UNAVAILABLE, fail};
+use crate::runtime::block_on;
 use crate::stdio::{Stdout, when_ready};
 
 /// Sends the request, and writes the payload of the reply to stdout.
@@ -20,8 +21,7 @@ pub(crate) fn run(args: &RequestArgs) -> anyhow::Result<()> {
         b"-" => read_stdin().context("cannot read stdin").or_exit(NO_INPUT)?,
         payload => payload.to_vec(),
     };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let reply = runtime.block_on(request(args, payload))?;
+    let reply = block_on(request(args, payload))?;
     print(reply.payload()).or_exit(IO_ERROR)
 }
 

@@ -54,6 +54,7 @@ mod request;
 mod stream;
 mod subscription;
 mod sync;
+mod task;
 mod timeout;
 mod topology;
 mod transport;

@@ -32,13 +32,12 @@ use recent::Recent;
 pub(crate) use session::LOOK_EVERY;
 use session::Session;
 
+use crate::runtime::block_on_with;
+
 /// Writes messages to stdout until `--count` is reached, the subscription ends, or the user interrupts the command.
 pub(crate) fn run(args: &SubArgs) -> anyhow::Result<()> {
     // Formatting messages keeps this thread busy, so a second thread drives the connection.
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-    let outcome = runtime.block_on(subscribe(args));
-    runtime.shutdown_background();
-    outcome
+    block_on_with(tokio::runtime::Builder::new_multi_thread().worker_threads(1), subscribe(args))
 }
 
 async fn subscribe(args: &SubArgs) -> anyhow::Result<()> {

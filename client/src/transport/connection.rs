@@ -9,7 +9,7 @@ use broky_tls::{ClientTls, Stream};
 use http::HeaderValue;
 use http::header::AUTHORIZATION;
 use hyper::client::conn::http2::{self, SendRequest};
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use thiserror::Error;
 use tokio::net::TcpStream;
 
@@ -18,6 +18,7 @@ use super::alert::Alert;
 use super::body::RequestBody;
 use super::call::{Method, Responses};
 use super::status::{CallError, with_causes};
+use crate::task;
 
 /// Largest DATA frame that the client accepts. A whole delivery fits into one frame, so the client need not copy its
 /// parts together.
@@ -212,7 +213,7 @@ impl Connection {
         let window = stream_window.saturating_mul(streams);
         let window = window.clamp(CONNECTION_WINDOW_BYTES_MIN, WINDOW_BYTES_MAX);
         let alert = Alert::default();
-        let (sender, connection) = http2::Builder::new(TokioExecutor::new())
+        let (sender, connection) = http2::Builder::new(task::Executor)
             .timer(TokioTimer::new())
             .initial_stream_window_size(stream_window)
             .initial_connection_window_size(window)
@@ -224,7 +225,7 @@ impl Connection {
             .map_err(|error| alert.explain(&error))?;
         let address = Arc::clone(address);
         let peer = Arc::clone(&address);
-        tokio::spawn(async move {
+        task::spawn(async move {
             if let Err(error) = connection.await {
                 tracing::debug!(peer = &*peer, error = %with_causes(&error), "connection ended");
             }
