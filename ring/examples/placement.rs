@@ -1,6 +1,6 @@
 //! Prints the tables of `docs/placement.md`: how evenly placement spreads copies, and how many move on a join or leave.
 //!
-//! `cargo run --release -p broky-ring --example placement`
+//! `cargo run --profile dist -p broky-ring --example placement`
 
 #![expect(clippy::print_stdout, reason = "an example writes to its terminal")]
 
@@ -65,8 +65,11 @@ fn memoryless(nodes: &[Candidate], vbuckets: VBucketCount, replicas: u8) -> Vec<
     let mut place = |vbucket| {
         let mut set = Vec::new();
         for node in ring.walk(range_start(vbucket, vbuckets)) {
+            if set.len() == replicas {
+                break;
+            }
             let load = loads.entry(node).or_default();
-            if set.len() < replicas && !set.contains(&node) && *load < most {
+            if !set.contains(&node) && *load < most {
                 *load += 1;
                 set.push(node);
             }
