@@ -8,7 +8,6 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; c
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
 /// A file of the status page.
-#[derive(PartialEq, Debug)]
 pub(crate) struct File {
     kind: &'static str,
     text: &'static str,

@@ -17,22 +17,34 @@ use percent_encoding::percent_decode_str;
 use crate::backend::{Answer, Backend, Query};
 use crate::page::{self, File};
 
-/// What a URL names.
-#[derive(PartialEq, Debug)]
+/// The handler of a path. A query is an error when its arguments are wrong.
 enum Route {
     File(File),
     Health,
     /// A query that changes nothing.
-    Report(Query),
+    Report(Result<Query, Answer>),
     /// A query that changes something.
-    Change(Query),
+    Change(Result<Query, Answer>),
 }
 
-/// Answers a request that the client may send.
+/// Answers an authorized request.
 pub(crate) async fn respond(node: Arc<dyn Backend>, request: Parts) -> Response<String> {
-    let mut response = match route(&request.uri) {
-        Ok(route) => follow(node, route, &request).await,
-        Err(refusal) => refusal.into_response(),
+    let Some(route) = route(&request.uri) else { return empty(StatusCode::NOT_FOUND) };
+    let (allowed, is_allowed) = match route {
+        Route::Change(_) => ("POST", request.method == Method::POST),
+        _ => ("GET,HEAD", [Method::GET, Method::HEAD].contains(&request.method)),
+    };
+    if !is_allowed {
+        let mut response = empty(StatusCode::METHOD_NOT_ALLOWED);
+        response.headers_mut().insert(header::ALLOW, HeaderValue::from_static(allowed));
+        return response;
+    }
+    let mut response = match route {
+        Route::File(file) => file.into_response(),
+        Route::Health => Answer::text(StatusCode::OK, "ok").into_response(),
+        Route::Report(Ok(query)) => node.answer(query).await.into_response(),
+        Route::Change(Ok(query)) => change(node, &request.headers, query).await.into_response(),
+        Route::Report(Err(refusal)) | Route::Change(Err(refusal)) => refusal.into_response(),
     };
     if request.method == Method::HEAD {
         let body = std::mem::take(response.body_mut());
@@ -41,49 +53,35 @@ pub(crate) async fn respond(node: Arc<dyn Backend>, request: Parts) -> Response<
     response
 }
 
-async fn follow(node: Arc<dyn Backend>, route: Route, request: &Parts) -> Response<String> {
-    match (route, &request.method) {
-        (Route::Change(query), &Method::POST) => change(node, &request.headers, query).await.into_response(),
-        (Route::Change(_), _) => wrong_method("POST"),
-        (Route::Report(query), &Method::GET | &Method::HEAD) => node.answer(query).await.into_response(),
-        (Route::Health, &Method::GET | &Method::HEAD) => Answer::text(StatusCode::OK, "ok").into_response(),
-        (Route::File(file), &Method::GET | &Method::HEAD) => file.into_response(),
-        (Route::Report(_) | Route::Health | Route::File(_), _) => wrong_method("GET,HEAD"),
-    }
-}
-
-fn route(url: &Uri) -> Result<Route, Answer> {
+fn route(url: &Uri) -> Option<Route> {
     let segments: Vec<_> = url.path().split('/').skip(1).collect();
-    Ok(match segments[..] {
+    let force = url.query() == Some("force=true");
+    Some(match segments[..] {
         [""] => Route::File(page::HTML),
         ["page.css"] => Route::File(page::CSS),
         ["page.js"] => Route::File(page::JS),
         ["healthz"] => Route::Health,
-        ["readyz"] => Route::Report(Query::Ready),
-        ["metrics"] => Route::Report(Query::Metrics),
-        ["status"] => Route::Report(Query::Status),
-        ["logs"] => Route::Report(Query::Logs),
-        ["overview"] => Route::Report(Query::Overview),
-        ["subscribers"] => Route::Report(Query::Subscribers),
-        ["groups"] => Route::Report(Query::Groups),
-        ["explain"] => Route::Report(explain(url.query().unwrap_or_default())?),
-        ["groups", group, "delete"] => Route::Change(Query::DeleteGroup(name(group)?)),
-        ["nodes", node, "can-stop"] => Route::Report(Query::CanStop(name(node)?)),
-        ["nodes", node, "drain"] => {
-            Route::Change(Query::Drain { node: name(node)?, force: url.query() == Some("force=true") })
-        }
-        ["nodes", node, "forget"] => Route::Change(Query::Forget(name(node)?)),
-        _ => return Err(not_found()),
+        ["readyz"] => Route::Report(Ok(Query::Ready)),
+        ["metrics"] => Route::Report(Ok(Query::Metrics)),
+        ["status"] => Route::Report(Ok(Query::Status)),
+        ["logs"] => Route::Report(Ok(Query::Logs)),
+        ["overview"] => Route::Report(Ok(Query::Overview)),
+        ["subscribers"] => Route::Report(Ok(Query::Subscribers)),
+        ["groups"] => Route::Report(Ok(Query::Groups)),
+        ["explain"] => Route::Report(explain(url.query().unwrap_or_default())),
+        [_, "", _] => return None,
+        ["groups", group, "delete"] => Route::Change(name(group).map(Query::DeleteGroup)),
+        ["nodes", node, "can-stop"] => Route::Report(name(node).map(Query::CanStop)),
+        ["nodes", node, "drain"] => Route::Change(name(node).map(|node| Query::Drain { node, force })),
+        ["nodes", node, "forget"] => Route::Change(name(node).map(Query::Forget)),
+        _ => return None,
     })
 }
 
 /// Decodes the name of a node or group from a segment of the path.
 fn name(segment: &str) -> Result<String, Answer> {
-    match percent_decode_str(segment).decode_utf8() {
-        Ok(name) if name.is_empty() => Err(not_found()),
-        Ok(name) => Ok(name.into_owned()),
-        Err(_) => Err(Answer::text(StatusCode::BAD_REQUEST, "the name in the path is not UTF-8")),
-    }
+    let name = percent_decode_str(segment).decode_utf8();
+    name.map(String::from).map_err(|_| Answer::text(StatusCode::BAD_REQUEST, "the name in the path is not UTF-8"))
 }
 
 /// Parses `key=K&partition=P`, where P is the key_partition. Both values are percent-encoded, so they can hold any
@@ -110,14 +108,9 @@ async fn change(node: Arc<dyn Backend>, headers: &HeaderMap, query: Query) -> An
     node.answer(query).await
 }
 
-fn not_found() -> Answer {
-    Answer::text(StatusCode::NOT_FOUND, "the admin port has no such page")
-}
-
-fn wrong_method(allowed: &'static str) -> Response<String> {
-    let answer = Answer::text(StatusCode::METHOD_NOT_ALLOWED, format!("this page allows only {allowed}"));
-    let mut response = answer.into_response();
-    response.headers_mut().insert(header::ALLOW, HeaderValue::from_static(allowed));
+fn empty(status: StatusCode) -> Response<String> {
+    let mut response = Response::default();
+    *response.status_mut() = status;
     response
 }
 
@@ -159,7 +152,7 @@ mod tests {
 
     #[tokio::test]
     async fn wrong_method_gets_the_allowed_ones() {
-        for (method, url, allowed) in [("GET", "/nodes/n1/drain", "POST"), ("POST", "/status", "GET,HEAD")] {
+        for (method, url, allowed) in [("GET", "/nodes/n1/drain", "POST"), ("POST", "/explain", "GET,HEAD")] {
             let response = send(method, url).await;
             assert_eq!(response.status(), StatusCode::METHOD_NOT_ALLOWED);
             assert_eq!(response.headers()[header::ALLOW], allowed);
