@@ -1,11 +1,11 @@
 //! Handles members that join and leave a consumer group. When the coordinator changes, the members rejoin, and tell the
 //! new coordinator which messages they hold.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use broky_proto::id::{Offset, Token, VBucketId};
 use broky_proto::time::Timestamp;
-use rustc_hash::FxHashSet;
 use thiserror::Error;
 
 use crate::group::Group;
@@ -184,7 +184,7 @@ impl Group {
 
     /// Takes all messages of a member back, except the messages that the member lists in `held`.
     fn keep_held(&mut self, member: Key<Member>, held: &[Held]) {
-        let held: FxHashSet<_> = held.iter().map(|held| (held.vbucket, held.offset)).collect();
+        let held: BTreeSet<_> = held.iter().map(|held| (held.vbucket, held.offset)).collect();
         for key in self.held_by(member) {
             if !held.contains(&(self.messages[key].vbucket, self.messages[key].offset)) {
                 self.fail(key, None);

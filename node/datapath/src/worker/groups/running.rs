@@ -1,6 +1,7 @@
 //! A running group: its state, and the task that reads its messages, sends them to members, and stores its progress.
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -45,7 +46,7 @@ pub(super) struct Running {
 struct State {
     group: Group,
     positions: Positions,
-    members: FxHashMap<MemberId, Connected>,
+    members: BTreeMap<MemberId, Connected>,
     next_call: CallId,
     out: Outbox,
     /// The number of dead letters that are not committed yet.
@@ -80,7 +81,7 @@ impl Running {
         let state = State {
             group,
             positions,
-            members: FxHashMap::default(),
+            members: BTreeMap::new(),
             next_call: CallId::default(),
             out: Outbox::default(),
             dead_letters: 0,
