@@ -4,6 +4,7 @@
 //! openraft's timer keeps running even while its ticks are disabled. If the timer fired between the pulses, it would
 //! wake an idle node five more times a second.
 
+use std::pin::Pin;
 use std::time::Duration;
 
 use openraft::{AsyncRuntime, OptionalSend, TokioRuntime};
@@ -41,7 +42,8 @@ impl AsyncRuntime for RaftRuntime {
         T: Future + OptionalSend + 'static,
         T::Output: OptionalSend + 'static,
     {
-        TokioRuntime::spawn(future)
+        // With the box, the compiler generates tokio's task code once per type of result, not once per future.
+        TokioRuntime::spawn::<Pin<Box<dyn Future<Output = T::Output> + Send>>>(Box::pin(future))
     }
 
     fn timeout<R, F: Future<Output = R> + OptionalSend>(duration: Duration, future: F) -> Timeout<F> {

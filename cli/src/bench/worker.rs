@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use std::sync::mpsc::Sender;
 
 use anyhow::{Context as _, Result};
+use futures_util::future::LocalBoxFuture;
 use hdrhistogram::Histogram;
 use tokio::task::LocalSet;
 
@@ -47,6 +48,11 @@ impl Share {
             connections: connections.collect(),
         }
     }
+}
+
+/// Starts a task on this thread. The box gives all tasks one type, so the compiler generates tokio's task code once.
+fn spawn(task: impl Future<Output = ()> + 'static) {
+    tokio::task::spawn_local::<LocalBoxFuture<'static, ()>>(Box::pin(task));
 }
 
 /// Runs a worker thread. Returns the recorded latencies when the run has finished.
@@ -112,7 +118,7 @@ impl<T: Target> Crew<T> {
     fn spawn_subscriber(&self, mut subscriber: impl Receive + 'static) {
         let mut sink = Sink::new(self.shared.clone(), self.worker, self.latencies.clone(), subscriber.subscribers());
         let reports = self.reports.clone();
-        tokio::task::spawn_local(async move {
+        spawn(async move {
             loop {
                 let received = subscriber.receive(&mut sink).await;
                 sink.settle();
@@ -126,7 +132,7 @@ impl<T: Target> Crew<T> {
 
     fn spawn_publisher(&self, id: u16, mut publisher: T::Publisher) {
         let (shared, worker, reports) = (self.shared.clone(), self.worker, self.reports.clone());
-        tokio::task::spawn_local(async move {
+        spawn(async move {
             let published = publish(&shared, worker, id, &mut publisher).await;
             shared.publishing.fetch_sub(1, Ordering::AcqRel);
             if let Err(error) = published {

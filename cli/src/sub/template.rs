@@ -27,7 +27,7 @@ pub(super) fn write_template(out: &mut impl Write, template: &Template, message:
 /// Writes the headers as `name=value`, separated by commas and sorted by name.
 fn write_headers(out: &mut impl Write, message: &MessageView<'_>) -> io::Result<()> {
     let mut headers: Vec<_> = message.headers().into_iter().collect();
-    headers.sort();
+    headers.sort_unstable();
     for (at, (name, value)) in headers.iter().enumerate() {
         let separator = if at > 0 { "," } else { "" };
         write!(out, "{separator}{name}=")?;

@@ -202,16 +202,16 @@ impl Pool {
 
     /// Returns every address like [`order`](Self::order), but addresses with a shared connection come first.
     pub(crate) fn order_shared(&self, avoid: Option<&str>) -> Vec<Arc<str>> {
-        let mut addresses = self.order(None, avoid);
+        let addresses = self.order(None, avoid);
         let is_connected = |address: &str| {
             let leads_there = |connection: &Connection| connection.is_usable() && **connection.address() == *address;
             lock(&self.kept).connections.iter().any(leads_there)
         };
-        addresses.sort_by_cached_key(|address| {
-            let is_fit = avoid != Some(&**address) && self.is_trusted(address);
-            !(is_fit && is_connected(address))
-        });
-        addresses
+        let is_preferred =
+            |address: &Arc<str>| avoid != Some(&**address) && self.is_trusted(address) && is_connected(address);
+        let (mut ordered, others): (Vec<_>, Vec<_>) = addresses.into_iter().partition(is_preferred);
+        ordered.extend(others);
+        ordered
     }
 
     /// Finds an open shared connection to this address, for receiving cluster maps. The [`Lease`] reserves one stream
