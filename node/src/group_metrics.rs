@@ -48,9 +48,8 @@ const METRICS: [Metric; 7] = [
     ),
 ];
 
-/// Adds the metrics of at most [`GROUPS_MAX`] consumer groups to a scrape.
+/// Adds the metrics of the first [`GROUPS_MAX`] consumer groups to a scrape. `groups` is sorted by name.
 pub(crate) fn record_groups(out: &mut MetricsText, mut groups: Vec<GroupReport>) {
-    groups.sort_by(|one, other| one.name.cmp(&other.name));
     groups.truncate(GROUPS_MAX);
     for (name, kind, help, value) in METRICS {
         for group in &groups {
@@ -72,7 +71,7 @@ mod tests {
     #[test]
     fn each_metric_has_one_line_for_each_group() {
         let group = |name: &str| GroupReport::of_idle(name.to_owned(), &broky_group::Options::default());
-        let text = render(vec![group("b"), group("a")]);
+        let text = render(vec![group("a"), group("b")]);
         assert!(text.contains(
             "broky_group_dead_letters_total{group=\"a\"} 0\nbroky_group_dead_letters_total{group=\"b\"} 0\n"
         ));

@@ -6,6 +6,10 @@
 //!
 //! Without a file, a client with a certificate of the cluster's CA may do everything, and so may every client of a port
 //! without TLS.
+//!
+//! The functions that run for each message are `#[inline]`, so that they are compiled and optimized with the data path.
+
+#![deny(missing_docs)]
 
 mod limit;
 mod permission;

@@ -41,15 +41,18 @@ impl Permission {
     }
 
     /// Whether this permission allows all keys, so that the caller need not check single keys.
+    #[inline]
     pub(crate) fn is_all(&self) -> bool {
         self.has_prefix(b"") && self.has_prefix(SYSTEM_PREFIX)
     }
 
+    #[inline]
     fn has_prefix(&self, wanted: &[u8]) -> bool {
         self.0.iter().any(|entry| matches!(entry, Entry::Prefix(prefix) if prefix == wanted))
     }
 
     /// Whether this permission includes a message key or group name.
+    #[inline]
     pub(crate) fn allows(&self, key: &[u8]) -> bool {
         self.0.iter().any(|entry| match entry {
             Entry::Exact(exact) => exact == key,
@@ -74,6 +77,7 @@ impl Permission {
 ///
 /// For example, the permission `*` excludes `!system/events/node`. A subscription to `*` does not match that key
 /// either, so allowing this subscription exposes no system key.
+#[inline]
 fn covers(prefix: &[u8], key: &[u8]) -> bool {
     key.starts_with(prefix) && (!is_system_key(key) || is_system_key(prefix))
 }

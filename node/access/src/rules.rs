@@ -107,6 +107,7 @@ impl User {
 
     /// Rejects those messages in `push` that have a key forbidden to this user. Returns how many messages this call
     /// rejected.
+    #[inline]
     pub fn reject_forbidden(&self, request: &[u8], push: &mut Push) -> usize {
         if self.push.is_all() {
             return 0;

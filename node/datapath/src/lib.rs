@@ -1,7 +1,7 @@
 //! The data path of a node: the worker threads, which move the bytes of messages between sockets and shards.
 //!
-//! Each worker owns a shard, which holds a subset of the vbuckets. It serves a share of the client connections (`grpc`),
-//! and its shard's links to other nodes (`data`), without a lock.
+//! Each worker owns a shard, which holds a subset of the vbuckets. It serves a share of the client connections
+//! (`grpc`), and its shard's links to other nodes (`data`), without a lock.
 //!
 //! The rest of the node starts a worker with [`spawn`], and then talks to it only through messages: [`ToWorker`] and
 //! [`FromWorker`].

@@ -10,8 +10,8 @@ use super::{Question, gather};
 use crate::admin::{Admin, ask};
 
 impl Admin {
-    /// The consumer groups that this node coordinates, sorted by name. If `is_running` is true, lists only running groups, and omits
-    /// those that only have stored progress. `None` when a worker does not answer.
+    /// The consumer groups that this node coordinates, sorted by name. If `is_running` is true, lists only running
+    /// groups, and omits those that only have stored progress. `None` when a worker does not answer.
     pub(crate) async fn own_groups(&self, is_running: bool) -> Option<Vec<GroupReport>> {
         let groups = self.ask_workers(|answer| ToWorker::Groups { is_running, answer }).await?;
         let mut groups: Vec<_> = groups.into_iter().flatten().collect();

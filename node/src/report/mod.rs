@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use broky_group::GroupName;
+use broky_node_datapath::{HeldLog, Lag, ReaderReport, ToWorker, WorkerStats};
 use broky_proto::id::{Token, VBucketId};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -21,7 +22,6 @@ use tokio::task::JoinSet;
 
 use crate::admin::Admin;
 use crate::topology::leaders;
-use broky_node_datapath::{HeldLog, Lag, ReaderReport, ToWorker, WorkerStats};
 use events::Event;
 pub(crate) use history::{History, keep_history};
 

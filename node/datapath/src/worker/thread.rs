@@ -16,7 +16,6 @@ use tokio::task::{JoinHandle, LocalSet};
 
 use super::inbox::{Inbox, ToWorker};
 use super::{FromWorker, Worker};
-
 use crate::task;
 
 /// When the node stops, the worker waits at most this long for open calls to end.

@@ -45,10 +45,9 @@ pub use report::{GroupReport, MemberReport};
 use super::Worker;
 use super::inbox::ToWorker;
 use crate::grpc::shutting_down;
+use crate::task;
 use join::Joining;
 use running::Running;
-
-use crate::task;
 
 /// The most groups that run at one worker.
 const GROUPS_MAX: usize = 1_024;
