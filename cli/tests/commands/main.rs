@@ -26,6 +26,7 @@ mod pipes;
 mod position;
 mod procedures;
 mod process;
+mod profiles;
 mod released;
 mod requests;
 mod restarted;

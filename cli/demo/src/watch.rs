@@ -2,10 +2,9 @@
 
 use std::time::{Duration, Instant};
 
+use broky_command::exit::{FAILED, fail};
 use broky_ops::admin::get;
 use broky_ops::status::{self, Node, Status};
-
-use crate::exit::{FAILED, fail};
 
 /// Time between two requests for the status, while the demo waits for a change.
 const PERIOD: Duration = Duration::from_millis(20);

@@ -12,10 +12,10 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
+use broky_command::exit::{CONFIG, FAILED, OrExit as _, fail};
 use broky_node::Ports;
 
 use super::watch::is_ready;
-use crate::exit::{CONFIG, FAILED, OrExit as _, fail};
 
 /// Memory of each node for messages.
 pub(super) const MEMORY_MIB: usize = 96;

@@ -11,6 +11,8 @@
 //! The demo also measures the *interruption*: the longest time between two acks at the producer. The measurement covers
 //! only the key_partitions that the killed node led, and ends when that node is restarted.
 
+#![deny(missing_docs)]
+
 mod acks;
 mod input;
 mod nodes;
@@ -27,6 +29,10 @@ use std::time::Duration;
 
 use broky_args::demo::DemoArgs;
 use broky_client::Client;
+use broky_command::exit::{FAILED, INTERRUPTED, fail};
+use broky_command::runtime::block_on;
+use broky_command::signals::Signals;
+use broky_command::units::show_count;
 use broky_ops::status::Status;
 use tokio::task::JoinHandle;
 
@@ -37,10 +43,6 @@ use self::readers::Readers;
 use self::report::Report;
 use self::tally::Verdict;
 use self::teller::{Teller, show_time};
-use crate::exit::{FAILED, INTERRUPTED, fail};
-use crate::runtime::block_on;
-use crate::signals::Signals;
-use crate::units::show_count;
 
 /// A subscription pattern, and a predicate that is true for the keys that the subscriber must receive.
 type Subscriber = (&'static str, fn(&[u8]) -> bool);
@@ -60,7 +62,11 @@ const RETURN_PERCENT: u64 = 60;
 /// How long the restarted node may take to copy all messages.
 const FULL_WITHIN: Duration = Duration::from_secs(30);
 
-pub(crate) fn run(args: &DemoArgs) -> anyhow::Result<()> {
+/// Runs the demo, and prints its report.
+///
+/// # Errors
+/// When a node cannot start, or when a message is lost, repeated or reordered.
+pub fn run(args: &DemoArgs) -> anyhow::Result<()> {
     let input = Arc::new(Input::open(args)?);
     block_on(async {
         // Install the signal handlers before the first node starts, so that an interrupted demo stops all its nodes

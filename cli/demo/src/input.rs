@@ -2,10 +2,9 @@
 
 use anyhow::Context as _;
 use broky_args::demo::DemoArgs;
+use broky_command::exit::{NO_INPUT, OrExit as _, fail};
 use bytes::Bytes;
 use svix_ksuid::{Ksuid, KsuidLike as _};
-
-use crate::exit::{NO_INPUT, OrExit as _, fail};
 
 /// The lines to push when the user names no file: broky's own `Cargo.lock`, as a text that is always available.
 const OWN: &str = include_str!("../../../Cargo.lock");

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::say::say;
+use broky_command::say::say;
 
 #[derive(Clone, Copy)]
 pub(super) struct Teller {

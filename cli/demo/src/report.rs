@@ -3,13 +3,14 @@
 use std::io::Write;
 use std::time::Duration;
 
+use broky_command::exit::{IO_ERROR, OrExit as _};
+use broky_command::stdio::Stdout;
+
 use super::SUBSCRIBERS;
 use super::acks::Interruption;
 use super::pusher::Pushed;
 use super::tally::Verdict;
 use super::teller::show_time;
-use crate::exit::{IO_ERROR, OrExit as _};
-use crate::stdio::Stdout;
 
 /// The results of the demo.
 pub(super) struct Report {
