@@ -41,10 +41,13 @@ fn everything_that_can_happen_does_and_breaks_no_rule() {
         all.add(&report.coverage);
     }
     let Coverage { pushed, acked, rejected, unknown, shown, elections, lineages, .. } = all;
-    let Coverage { deaths, faults, relayed, histories, gaps, missed, .. } = all;
+    let Coverage { deaths, faults, stalls, posts, relayed, histories, gaps, missed, .. } = all;
     let counts = [pushed, acked, rejected, unknown, shown, elections, lineages];
     assert!(
-        counts.into_iter().chain([deaths, faults, relayed, histories, gaps, missed]).all(|count| count > 0),
+        counts
+            .into_iter()
+            .chain([deaths, faults, stalls, posts, relayed, histories, gaps, missed])
+            .all(|count| count > 0),
         "{all}"
     );
 }

@@ -27,7 +27,7 @@ use crate::evict::{holders_of_evicted, overtake};
 use crate::feed::{Block, BlockSeq, Entry, FeedId};
 use crate::feeds::Feeds;
 use crate::fill::{Filling, Range};
-use crate::interest::{Interests, Want, WantId};
+use crate::interest::{Coverage, Interests, Want, WantId};
 use crate::matching::{Matcher, Matches};
 use crate::node_info::{DeliveryConfig, NodeInfo};
 use crate::poll::{Poll, Reader};
@@ -261,10 +261,10 @@ impl Delivery {
         std::mem::take(&mut self.interests.wants)
     }
 
-    /// Records that other nodes now relay all messages of the interest `want`, for the vbuckets of `feed`. Starts the
-    /// subscriptions that waited for these relays.
-    pub fn set_covered(&mut self, want: WantId, feed: FeedId, wake: &mut Vec<SubscriptionId>) {
-        if self.interests.cover(want, feed) {
+    /// Records the answer of the shard that owns `feed` to the interest `want`. Starts the subscriptions that waited
+    /// for this answer.
+    pub fn set_coverage(&mut self, want: WantId, feed: FeedId, coverage: Coverage, wake: &mut Vec<SubscriptionId>) {
+        if self.interests.cover(want, feed, coverage) {
             self.begin_waiting(wake);
         }
     }

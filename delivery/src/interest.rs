@@ -99,6 +99,20 @@ pub enum Want {
     Ended(WantId),
 }
 
+/// In which vbuckets of a feed the readers of an interest get every matching message. The shard that owns the feed
+/// reports this in answer to [`Want::Begun`].
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Coverage {
+    /// The owning shard may not know the interest yet. Its copy of a vbucket may fall out of sync meanwhile, and the
+    /// relay that replaces the copy would omit matching messages.
+    None,
+    /// The owning shard knows the interest, and passes it to every relay that it starts from now on. The vbuckets that
+    /// are in sync at this node are covered.
+    Local,
+    /// All leaders that relay vbuckets of the feed have confirmed the interest too. All vbuckets are covered.
+    Relayed,
+}
+
 /// An interest with at least this many patterns gets its own pattern index. A reader that is far behind checks each old
 /// message against its interest. Without the index, that check would try every pattern.
 const OWN_INDEX_PATTERNS_MIN: usize = 16;
@@ -120,9 +134,8 @@ pub(crate) struct Interest {
     users: u32,
     /// Number of local subscriptions that have this interest. Unlike `users`, it excludes relays to other nodes.
     readers: u32,
-    /// By feed: whether all leaders that relay vbuckets of the feed have confirmed this interest. Before that, relayed
-    /// blocks may omit matching messages.
-    pub(crate) covered: FeedMap<bool>,
+    /// By feed: the vbuckets in which readers get every matching message.
+    pub(crate) covered: FeedMap<Coverage>,
     /// By feed: the first block that arrived after this interest was created.
     since: FeedMap<BlockSeq>,
     /// By feed: the readers that have read the whole feed. The next block with a matching message wakes them.
@@ -309,20 +322,20 @@ impl Interests {
         let interest = self.at_mut(id);
         interest.readers -= 1;
         if interest.readers == 0 {
-            interest.covered = interest.covered.values().map(|_| false).collect();
+            interest.covered = interest.covered.values().map(|_| Coverage::None).collect();
             let generation = std::mem::replace(&mut interest.generation, next);
             self.wants.push(Want::Ended(WantId::new(id, generation)));
         }
     }
 
-    /// Records that other nodes now relay every message that matches an interest, for the vbuckets of one feed. Returns
-    /// false if this node has withdrawn the interest in the meantime.
-    pub(crate) fn cover(&mut self, want: WantId, feed: FeedId) -> bool {
+    /// Records the coverage of an interest in one feed. Returns false if this worker has withdrawn the interest in the
+    /// meantime.
+    pub(crate) fn cover(&mut self, want: WantId, feed: FeedId, coverage: Coverage) -> bool {
         #[expect(clippy::cast_possible_truncation, reason = "the lower half is the place in the table")]
         let id = InterestId(want.0 as u32);
         let interest = self.table.get_mut(id.0 as usize);
         let interest = interest.filter(|interest| WantId::new(id, interest.generation) == want);
-        interest.map(|interest| *interest.covered.at_mut(feed) = true).is_some()
+        interest.map(|interest| *interest.covered.at_mut(feed) = coverage).is_some()
     }
 
     /// Adds one user (a subscription or a relay) to the interest with these patterns and key_partitions. Creates the
@@ -347,7 +360,7 @@ impl Interests {
             own_index,
             users: 1,
             readers: 0,
-            covered: tails.values().map(|_| false).collect(),
+            covered: tails.values().map(|_| Coverage::None).collect(),
             live: tails.values().map(|_| Vec::new()).collect(),
             since: tails,
             matched_messages: 0,

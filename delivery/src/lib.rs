@@ -36,7 +36,7 @@ pub use delivery::{Delivery, ReaderProgress, is_expired};
 pub use feed::{ArenaId, Block, BlockSeq, Entry, FeedId, Run};
 pub use feeds::Feeds;
 pub use fill::{Filling, Range};
-pub use interest::{InterestKey, Want, WantId};
+pub use interest::{Coverage, InterestKey, Want, WantId};
 pub use node_info::DeliveryConfig;
 pub use pattern::{Pattern, PatternError, is_system_key};
 pub use poll::Poll;

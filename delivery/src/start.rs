@@ -2,6 +2,7 @@
 
 use broky_proto::error::Refusal;
 use broky_proto::id::{Lineage, Offset, VBucketId};
+use broky_proto::planted::Bug;
 use broky_proto::v1;
 use broky_proto::vbucket_map::VBucketMap;
 
@@ -9,7 +10,7 @@ use crate::feed::{BlockSeq, FeedId};
 use crate::feed_map::FeedMap;
 use crate::feeds::Feeds;
 use crate::fill::Range;
-use crate::interest::Interest;
+use crate::interest::{Coverage, Interest};
 use crate::subscription::{AWAITED, Position, Resuming};
 use crate::view::View;
 
@@ -152,14 +153,18 @@ impl Readiness {
 
     /// Whether this node can serve every vbucket that may hold messages for `interest`.
     pub(crate) fn is_enough_for(&self, interest: &Interest, feeds: &Feeds) -> bool {
+        // The only shard of a node learns of an interest before its next event. With a deliberate bug that tests the
+        // simulator, a worker assumes the same of other shards.
+        let local =
+            if feeds.count() == 1 || Bug::BeginBeforeKnown.is_planted() { Coverage::None } else { Coverage::Local };
+        let is_covered =
+            |feed, is_relayed| *interest.covered.at(feed) >= if is_relayed { Coverage::Relayed } else { local };
         let Some(vbuckets) = &interest.vbuckets else {
-            return self.is_complete
-                && self.relayed.iter().all(|(feed, relayed)| !relayed || *interest.covered.at(feed));
+            return self.is_complete && self.relayed.iter().all(|(feed, is_relayed)| is_covered(feed, *is_relayed));
         };
         vbuckets.iter().all(|vbucket| {
             let view = feeds.view(*vbucket);
-            let is_covered = !view.is_relayed() || *interest.covered.at(feeds.feed_of(*vbucket));
-            view.is_ready() && view.is_whole() && is_covered
+            view.is_ready() && view.is_whole() && is_covered(feeds.feed_of(*vbucket), view.is_relayed())
         })
     }
 }

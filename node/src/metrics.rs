@@ -55,6 +55,10 @@ fn record_worker_counters(out: &mut MetricsText, workers: &[WorkerStats]) {
         .help("Messages refused by a vbucket. Rising: look at the ISR, then for producers that share an id.");
     out.counter("broky_push_producers_forgotten_total", sum(|w| w.shard.forgotten_producers))
         .help("Producers forgotten for want of memory: their retries may be stored twice. Rising: raise --memory.");
+    out.counter("broky_push_worker_waits_total", sum(|w| w.shard.worker_waits)).help(
+        "Times that a shard took no messages until another worker had dropped evicted blocks. Rising: the node has \
+         more workers than free cores.",
+    );
     out.counter("broky_log_blocks_total", sum(|w| w.shard.blocks))
         .help("Blocks committed. Messages per block tell how well load is batched.");
     out.counter("broky_log_block_bytes_total", sum(|w| w.shard.block_bytes)).help("Bytes of the blocks committed.");

@@ -39,6 +39,10 @@ pub enum Bug {
     ResetOffsetAfterLoss,
     /// After a leader change, a node that receives relayed messages does not tell the new leader where to continue.
     RelayWithoutPosition,
+    /// When a copy falls out of sync, a worker keeps the readers' position only if it has subscriptions itself.
+    OwnReadersOnly,
+    /// A subscription begins before the node's other shards know its interest.
+    BeginBeforeKnown,
     /// A consumer group's stored progress marks messages as settled, although members still hold these messages.
     StoreBeforeSettled,
     /// A key_partition of a consumer group moves to another member while the previous member still holds messages.
@@ -52,7 +56,7 @@ pub struct NotInThisBuild;
 
 impl Bug {
     /// Every bug that the simulator can plant.
-    pub const ALL: [Self; 12] = [
+    pub const ALL: [Self; 14] = [
         Self::AckBeforeIsr,
         Self::TruncateByHw,
         Self::ForgetProducers,
@@ -63,6 +67,8 @@ impl Bug {
         Self::ServePastHw,
         Self::ResetOffsetAfterLoss,
         Self::RelayWithoutPosition,
+        Self::OwnReadersOnly,
+        Self::BeginBeforeKnown,
         Self::StoreBeforeSettled,
         Self::MoveHeldPartition,
     ];
@@ -81,6 +87,8 @@ impl Bug {
             Self::ServePastHw => "serve-past-hw",
             Self::ResetOffsetAfterLoss => "reset-offset-after-loss",
             Self::RelayWithoutPosition => "relay-without-position",
+            Self::OwnReadersOnly => "own-readers-only",
+            Self::BeginBeforeKnown => "begin-before-known",
             Self::StoreBeforeSettled => "store-before-settled",
             Self::MoveHeldPartition => "move-held-partition",
         }

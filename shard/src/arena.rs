@@ -68,6 +68,17 @@ impl Arenas {
         self.pinned_bytes
     }
 
+    /// Total size of the pinned buffers that hold the block `first` of the feed, or a later one.
+    pub(crate) fn pinned_bytes_from(&self, first: BlockSeq) -> usize {
+        self.pinned.iter().filter(|arena| arena.last >= Some(first)).map(|arena| arena.capacity).sum()
+    }
+
+    /// Total size of the empty buffers, without one that [`Arenas::open`] would reuse for `need` bytes.
+    pub(crate) fn spare_bytes(&self, need: Option<usize>) -> usize {
+        let is_used = need.is_some_and(|need| self.capacity_for(need) == self.standard_bytes);
+        self.spare.len().saturating_sub(usize::from(is_used)) * self.standard_bytes
+    }
+
     /// Finds the oldest buffer that is fully evicted, but that a transport may still reference. Returns the feed
     /// position of that buffer's newest block.
     pub(crate) fn oldest_pinned(&self) -> Option<BlockSeq> {
@@ -162,8 +173,7 @@ impl Arenas {
     ///
     /// Returns whether it freed one.
     pub(crate) fn release_spare(&mut self, need: Option<usize>) -> bool {
-        let is_used = need.is_some_and(|need| self.capacity_for(need) == self.standard_bytes);
-        if self.spare.len() <= usize::from(is_used) {
+        if self.spare_bytes(need) == 0 {
             return false;
         }
         self.spare.pop();

@@ -1,7 +1,5 @@
 //! The path of an open block to its readers: the shard seals, replicates, commits and delivers it.
 
-use std::sync::Arc;
-
 use broky_delivery::{FeedId, Kind, SubscriptionId};
 use broky_proto::error::Refusal;
 use broky_proto::planted::Bug;
@@ -11,8 +9,9 @@ use broky_replication::Replica;
 use crate::block::entries_of;
 use crate::memory::cost;
 use crate::open_block::Sealed;
-use crate::outbox::{Mirror, MirrorBlock, Outbox};
+use crate::outbox::Outbox;
 use crate::pending::Progress;
+use crate::post::Item;
 use crate::shard::Shard;
 use crate::writers::SetId;
 
@@ -112,66 +111,11 @@ impl Shard {
         if entries.is_empty() && kind != Kind::Hidden && self.delivery.needs_entries(&block) {
             entries = entries_of(&block);
         }
-        if self.config.shards > 1 {
-            let mirrored = MirrorBlock { kind, block: block.clone(), entries: Arc::from(entries.as_slice()) };
-            out.mirror.push(Mirror::Block(mirrored));
-        }
-        self.delivery.handle_block(feed, kind, block, &entries, &mut out.wake);
+        self.publish_block(kind, block, &entries, out);
         self.writers.recycle(entries);
         for waiter in waiting {
             self.replies.done(waiter.reply, &mut out.replies);
         }
-    }
-
-    /// Applies a change from another shard of this node, so that the readers of both shards see the same messages.
-    pub fn handle_mirror(&mut self, feed: FeedId, mirror: Mirror, out: &mut Outbox) {
-        match mirror {
-            Mirror::Block(MirrorBlock { kind, block, entries }) => {
-                if entries.is_empty() && kind != Kind::Hidden && self.delivery.needs_entries(&block) {
-                    let entries = entries_of(&block);
-                    self.delivery.handle_block(feed, kind, block, &entries, &mut out.wake);
-                } else {
-                    self.delivery.handle_block(feed, kind, block, &entries, &mut out.wake);
-                }
-                self.wake_relays(out);
-            }
-            Mirror::Retained(values) => {
-                values.iter().for_each(|(vbucket, stored)| self.delivery.retained_mut().take(*vbucket, stored));
-            }
-            Mirror::DropRetained { vbucket } => self.delivery.drop_retained(vbucket, &mut out.wake),
-            Mirror::Evicted => {
-                self.delivery.evict_oldest(feed, |_, _| {});
-            }
-            Mirror::View { vbucket, lineage, epoch, base } => {
-                self.delivery.set_view(vbucket, (lineage, epoch), base, &mut out.wake);
-            }
-            Mirror::Lineage { vbucket, lineage, epoch, base } => {
-                self.delivery.begin_lineage(vbucket, (lineage, epoch), base, &mut out.wake);
-            }
-            Mirror::Skip { vbucket, next } => self.delivery.skip_to(vbucket, next, &mut out.wake),
-            Mirror::Epoch { vbucket, epoch } => self.delivery.view_mut(vbucket).set_epoch(epoch),
-            Mirror::InSync { vbucket, is_in_sync } => {
-                self.delivery.set_in_sync(vbucket, is_in_sync, &mut out.wake);
-                self.wake_relays(out);
-            }
-            Mirror::LoseUntil { vbucket, next, reason } => {
-                self.delivery.lose_until(vbucket, next, reason, &mut out.wake);
-            }
-            Mirror::BeginRelayed { vbucket, history, next, gaps } => {
-                self.delivery.begin_relayed(vbucket, history, next, gaps, &mut out.wake);
-            }
-            Mirror::PassRelayed { vbucket, next } => self.delivery.view_mut(vbucket).pass_relayed_to(next),
-            Mirror::PauseRelayed { vbucket } => self.delivery.view_mut(vbucket).pause_relayed(),
-            Mirror::EndRelayed { vbucket } => self.delivery.view_mut(vbucket).end_relayed(),
-            Mirror::EndReaders { vbucket } => self.delivery.end_readers_of(vbucket, &mut out.wake),
-            Mirror::Wants { shard, wants } => self.handle_wants(shard, wants, out),
-            Mirror::Covered { shard, want } => {
-                if shard == self.config.shard {
-                    self.delivery.set_covered(want, feed, &mut out.wake);
-                }
-            }
-        }
-        self.settle_subscriptions(out);
     }
 
     /// Opens a subscription.
@@ -196,9 +140,8 @@ impl Shard {
     pub(crate) fn settle_subscriptions(&mut self, out: &mut Outbox) {
         let wants = self.delivery.take_wants();
         if !wants.is_empty() {
-            let shard = self.config.shard;
-            self.mirror(Mirror::Wants { shard, wants: wants.clone() }, out);
-            self.handle_wants(shard, wants, out);
+            self.post_to_all(|| Item::Wants(wants.clone()), out);
+            self.handle_wants(self.config.shard, wants, out);
         }
         self.ask_for_histories(out);
     }

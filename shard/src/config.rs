@@ -65,6 +65,12 @@ impl ShardConfig {
         self.shards == 1 || vbucket.0 % self.shards == self.shard.0
     }
 
+    /// The part of the memory budget that holds no readable messages, because evicted blocks wait in it until all
+    /// workers have dropped them ([`crate::releases`]). It is an eighth of the budget, but at most 32 MiB.
+    pub(crate) fn reserve_bytes(&self) -> usize {
+        if self.shards == 1 { 0 } else { (self.memory_bytes / 8).min(32 << 20) }
+    }
+
     /// Size of an arena, the buffer that holds many blocks, in bytes. It is a 64th of the memory budget, but at least
     /// 64 KiB and at most 4 MiB.
     pub(crate) fn arena_bytes(&self) -> usize {

@@ -8,6 +8,7 @@
 //! the budget. When such arenas exceed a quarter of the budget, the shard disconnects the readers that hold the oldest
 //! blocks.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use broky_delivery::{ArenaId, Block, BlockSeq, FeedId, Kind};
@@ -17,9 +18,12 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::arena::Arenas;
 use crate::block::APART;
-use crate::config::ShardConfig;
-use crate::outbox::{Mirror, Outbox};
+use crate::config::{ShardConfig, ShardId};
+use crate::mirror::Mirror;
+use crate::outbox::Outbox;
+use crate::post::{Handed, Item};
 use crate::producers::ProducerCounts;
+use crate::releases::Releases;
 use crate::shard::Shard;
 use crate::writers::SetId;
 
@@ -38,6 +42,9 @@ pub(crate) struct Memory {
     pub(crate) overhead_bytes: usize,
     pub(crate) received: Received,
     pub(crate) producers: ProducerCounts,
+    pub(crate) releases: Releases,
+    /// Requests that wait until the shard has room, oldest first. The workers that received them limit their size.
+    pub(crate) waiting: VecDeque<Handed>,
 }
 
 impl Memory {
@@ -47,6 +54,8 @@ impl Memory {
             overhead_bytes: 0,
             received: Received::default(),
             producers: ProducerCounts::new(config.vbuckets, config.memory_bytes),
+            releases: Releases::new(config),
+            waiting: VecDeque::new(),
         }
     }
 
@@ -68,6 +77,15 @@ impl Shard {
     #[must_use]
     pub fn memory_used(&self) -> usize {
         self.memory.used() + self.delivery.retained().bytes()
+    }
+
+    /// Whether the shard takes messages now. False while another worker of the node is slow to drop evicted blocks.
+    ///
+    /// The caller must then read no frames from leaders, neither replicated nor relayed ones. The result becomes true
+    /// again in [`Shard::handle_post`].
+    #[must_use]
+    pub fn has_room(&self) -> bool {
+        !self.memory.releases.is_overdue() && self.memory.waiting.is_empty()
     }
 
     /// Makes room for `need` bytes in the open block of a replica set. If the bytes do not fit into the block or into
@@ -143,31 +161,44 @@ impl Shard {
     /// Frees unused arenas, then evicts blocks, until the memory in use fits the budget. If `need` is given, an arena
     /// for `need` more bytes has to fit as well.
     ///
-    /// With several shards, eviction does not free an arena at once, because the other shards drop its blocks later. A
-    /// loop that waited for the memory in use to fall would therefore evict every block. So this call treats the arenas
-    /// that it has emptied as free. If they are still allocated at the next call, they count as used again.
+    /// Arenas that wait only for other shards cause no eviction: the reserve holds them ([`crate::releases`]).
     ///
     /// Returns false when the budget is still exceeded, and no further eviction can free an arena.
     fn free(&mut self, need: Option<usize>, out: &mut Outbox) -> bool {
         self.memory.arenas.reclaim();
-        let pinned = self.memory.arenas.pinned_bytes();
-        loop {
-            let growth = need.map_or(0, |need| self.memory.arenas.growth_for(need));
-            let leaving = match self.config.shards {
-                1 => 0,
-                _ => self.memory.arenas.pinned_bytes().saturating_sub(pinned),
-            };
-            if self.memory_used() + growth <= self.config.memory_bytes + leaving {
-                return true;
-            }
-            if self.memory.arenas.release_spare(need) {
+        let budget = self.config.memory_bytes;
+        let fits = loop {
+            let used = self.memory_used() + need.map_or(0, |need| self.memory.arenas.growth_for(need));
+            if used > budget && self.memory.arenas.release_spare(need) {
                 continue;
+            }
+            let Memory { arenas, releases, .. } = &self.memory;
+            if used - arenas.spare_bytes(need) - releases.leaving_bytes(arenas) <= budget - self.config.reserve_bytes()
+            {
+                break true;
             }
             // Stop when the shard still writes to all remaining arenas. Evicting their blocks would free no arena, and
             // readers would miss the newest messages.
             if !self.memory.arenas.has_closed() || !self.evict_oldest(out) {
-                return false;
+                break false;
             }
+        };
+        let had_room = self.has_room();
+        self.review_releases(out);
+        self.stats.worker_waits += u64::from(had_room && !self.has_room());
+        fits
+    }
+
+    /// Handles the notice that the shard `from` has dropped this shard's blocks below `below`.
+    pub(crate) fn handle_released(&mut self, from: ShardId, below: BlockSeq, out: &mut Outbox) {
+        self.memory.releases.handle_released(from, below);
+        self.memory.arenas.reclaim();
+        self.review_releases(out);
+    }
+
+    fn review_releases(&mut self, out: &mut Outbox) {
+        if self.memory.releases.review(&self.memory.arenas, self.delivery.feeds().oldest(self.feed())) {
+            self.post_to_all(|| Item::Release, out);
         }
     }
 
@@ -198,9 +229,7 @@ impl Shard {
         }
         self.memory.overhead_bytes -= freed;
         self.memory.arenas.note_gone(arena);
-        if self.config.shards > 1 {
-            out.mirror.push(Mirror::Evicted);
-        }
+        self.post_to_all(|| Item::Mirror(Mirror::Evicted), out);
         self.cut_holders(out);
         true
     }
@@ -208,18 +237,19 @@ impl Shard {
     /// Stalled readers can keep evicted blocks in memory. When the arenas of such blocks exceed a quarter of the
     /// budget, disconnects the readers that hold the oldest blocks.
     fn cut_holders(&mut self, out: &mut Outbox) {
-        if self.memory.arenas.pinned_bytes() <= self.config.memory_bytes / 4 {
+        let Memory { arenas, releases, .. } = &self.memory;
+        if arenas.pinned_bytes() - releases.leaving_bytes(arenas) <= self.config.memory_bytes / 4 {
             return;
         }
         let Some(through) = self.memory.arenas.oldest_pinned() else { return };
         // Readers of other shards may hold these blocks too. Ask those shards to disconnect such readers.
-        out.mirror_cut = Some(through);
-        self.handle_mirror_cut(self.feed(), through, out);
+        self.post_to_all(|| Item::Cut(through), out);
+        self.cut_holders_of(self.feed(), through, out);
     }
 
     /// Disconnects this shard's readers that hold evicted blocks of `feed`, up to the block `through`. This frees
     /// memory for the shard that owns the feed.
-    pub fn handle_mirror_cut(&mut self, feed: FeedId, through: BlockSeq, out: &mut Outbox) {
+    pub(crate) fn cut_holders_of(&mut self, feed: FeedId, through: BlockSeq, out: &mut Outbox) {
         out.cut.append(&mut self.delivery.end_holders_of_evicted(feed, through));
     }
 }

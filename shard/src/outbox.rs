@@ -1,15 +1,13 @@
 //! Actions that a shard requests, because it does no I/O itself. Its caller carries them out after each call.
 
-use std::sync::Arc;
-
-use broky_delivery::{Block, BlockSeq, Entry, History, Kind, RelayId, SubscriptionId, Want, WantId};
-use broky_proto::id::{Epoch, Lineage, Member, Offset, VBucketId};
-use broky_proto::v1::{Gap, GapReason};
+use broky_delivery::{RelayId, SubscriptionId};
+use broky_proto::id::{Epoch, Lineage, Member, VBucketId};
 use broky_ring::command::IsrChange;
 use bytes::Bytes;
 
 use crate::config::ShardId;
 use crate::outcome::PartOutcome;
+use crate::post::Posts;
 use crate::router::PartId;
 
 /// Identifies the request that waits for the outcome of pushed messages. A shard returns the ticket with the outcome.
@@ -59,141 +57,6 @@ pub struct Reply {
     pub outcome: PartOutcome,
 }
 
-/// A committed block for the readers of the node's other shards.
-#[derive(Clone, Debug)]
-pub struct MirrorBlock {
-    /// Whether readers see the block, and whether it belongs to a log or was relayed.
-    pub kind: Kind,
-    /// The block; its bytes are shared.
-    pub block: Block,
-    /// Position, key and token of each message. The list may be empty for a block from another node. Then the receiving
-    /// shard scans the block when needed.
-    pub entries: Arc<[Entry]>,
-}
-
-/// A change that a shard sends to the node's other shards. Each shard applies the changes in order, so that all readers
-/// of the node see the same messages.
-#[derive(Clone, Debug)]
-pub enum Mirror {
-    /// A block was committed.
-    Block(MirrorBlock),
-    /// Committed messages with `retain`, each with its vbucket. The bytes include the protobuf tag and length.
-    Retained(Arc<[(VBucketId, Bytes)]>),
-    /// This node no longer holds the retained values of a vbucket.
-    DropRetained {
-        /// The vbucket.
-        vbucket: VBucketId,
-    },
-    /// The oldest entry of the feed was evicted: a block, or a notice of a gap.
-    Evicted,
-    /// This node has a new, empty replica of a vbucket. Readers see its log only once the replica is in sync.
-    View {
-        /// The vbucket.
-        vbucket: VBucketId,
-        /// The copy's lineage: one unbroken history of the vbucket.
-        lineage: Lineage,
-        /// The leader epoch of the vbucket.
-        epoch: Epoch,
-        /// The first offset of the lineage.
-        base: Offset,
-    },
-    /// All copies of a vbucket were lost, so its log restarts at `base`, in a new lineage. Readers are notified of the
-    /// lost messages.
-    Lineage {
-        /// The vbucket.
-        vbucket: VBucketId,
-        /// The new lineage: one unbroken history of the vbucket.
-        lineage: Lineage,
-        /// The leader epoch of the vbucket.
-        epoch: Epoch,
-        /// The first offset of the lineage.
-        base: Offset,
-    },
-    /// This node's replica of a vbucket skipped offsets, and its log now starts at `next`. Readers are notified of the
-    /// gap.
-    Skip {
-        /// The vbucket.
-        vbucket: VBucketId,
-        /// The offset at which the vbucket continues.
-        next: Offset,
-    },
-    /// The leader epoch of a vbucket changed.
-    Epoch {
-        /// The vbucket.
-        vbucket: VBucketId,
-        /// The new leader epoch.
-        epoch: Epoch,
-    },
-    /// This node's copy of a vbucket came into sync, or fell out of sync. Readers see only a copy that is in sync.
-    InSync {
-        /// The vbucket.
-        vbucket: VBucketId,
-        /// Whether the copy is in sync.
-        is_in_sync: bool,
-    },
-    /// A vbucket's messages below `next` are lost or evicted. Readers get a gap, and continue at `next`.
-    LoseUntil {
-        /// The vbucket.
-        vbucket: VBucketId,
-        /// The offset at which readers continue.
-        next: Offset,
-        /// The reason for the gap.
-        reason: GapReason,
-    },
-    /// From now on, another node relays a vbucket to this node. Readers are notified of messages that they cannot get
-    /// any more.
-    BeginRelayed {
-        /// The vbucket.
-        vbucket: VBucketId,
-        /// Lineage, epoch and first offset of the vbucket at the other node.
-        history: History,
-        /// The first offset that the other node relays.
-        next: Offset,
-        /// Offsets before `next` that readers cannot get any more.
-        gaps: Vec<Gap>,
-    },
-    /// Readers continue at a higher offset of a relayed vbucket. They get no gap, because the skipped messages match
-    /// none of their subscriptions.
-    PassRelayed {
-        /// The vbucket.
-        vbucket: VBucketId,
-        /// The offset at which readers continue.
-        next: Offset,
-    },
-    /// At the moment, no node relays this vbucket. Its readers wait until a node relays it again.
-    PauseRelayed {
-        /// The vbucket.
-        vbucket: VBucketId,
-    },
-    /// No reader of this node needs the relay of a vbucket any more.
-    EndRelayed {
-        /// The vbucket.
-        vbucket: VBucketId,
-    },
-    /// This node cannot serve a vbucket. The shards end the subscriptions that read the vbucket, so that the clients
-    /// try another node.
-    EndReaders {
-        /// The vbucket.
-        vbucket: VBucketId,
-    },
-    /// The interests of the sending shard's subscriptions have changed. An interest is a set of patterns and
-    /// key_partitions.
-    Wants {
-        /// The sending shard.
-        shard: ShardId,
-        /// The interests that were added or dropped.
-        wants: Vec<Want>,
-    },
-    /// For the vbuckets of the sending shard, other nodes now relay every message that matches the interest `want`.
-    /// Subscriptions with that interest wait for this notice before they begin.
-    Covered {
-        /// The shard that has subscriptions with this interest.
-        shard: ShardId,
-        /// The interest.
-        want: WantId,
-    },
-}
-
 /// A gRPC message to send on a link, in two pieces. The second one shares the bytes of a block, so that the block is
 /// not copied.
 #[derive(Clone, Debug)]
@@ -219,11 +82,12 @@ pub struct Outbox {
     pub wake: Vec<SubscriptionId>,
     /// Readers to disconnect: their transport holds memory and makes no progress.
     pub cut: Vec<SubscriptionId>,
-    /// Changes for the node's other shards. Empty when the node has one shard.
-    pub mirror: Vec<Mirror>,
-    /// The number of a block that this shard has evicted. The other shards must disconnect readers that still hold that
-    /// block, or an older block of this shard.
-    pub mirror_cut: Option<BlockSeq>,
+    /// Messages for the node's other shards. The caller takes them with
+    /// [`Shard::take_posts`](crate::Shard::take_posts).
+    pub posts: Posts,
+    /// The subscriptions of the node have changed. The caller has to compare its links with
+    /// [`Shard::wanted_upstreams`](crate::Shard::wanted_upstreams).
+    pub has_new_wants: bool,
     /// Frames for followers.
     pub to_followers: Vec<(SessionId, Frame)>,
     /// Some followers have not been notified of commits yet. The caller has to call
@@ -255,8 +119,8 @@ impl Outbox {
             replies,
             wake,
             cut,
-            mirror,
-            mirror_cut,
+            posts,
+            has_new_wants,
             to_followers,
             has_late_notices,
             to_leaders,
@@ -268,7 +132,7 @@ impl Outbox {
             histories,
         } = self;
         let are_clients_quiet = replies.is_empty() && wake.is_empty() && cut.is_empty();
-        let are_shards_quiet = mirror.is_empty() && mirror_cut.is_none();
+        let are_shards_quiet = posts.is_empty() && !has_new_wants;
         let are_followers_quiet = to_followers.is_empty() && !has_late_notices && close_sessions.is_empty();
         let are_leaders_quiet = to_leaders.is_empty() && close_inbound.is_empty();
         let are_relays_quiet = to_owners.is_empty() && wake_relays.is_empty() && histories.is_empty();

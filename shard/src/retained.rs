@@ -5,8 +5,6 @@
 //! separately, and the follower joins the ISR only after it has them. Meanwhile the follower already gets new blocks.
 //! If a new block replaces or removes a value, the leader need not send the old value.
 
-use std::sync::Arc;
-
 use broky_proto::data_v1::{Ping, Values, to_follower};
 use broky_proto::id::{Epoch, Member, VBucketId};
 use broky_proto::replicate::{PeerError, encode_to_follower, vbucket as vbucket_of};
@@ -16,7 +14,8 @@ use broky_replication::Replica;
 use bytes::Bytes;
 
 use crate::block::stored_of;
-use crate::outbox::{Mirror, Outbox, SessionId};
+use crate::mirror::Mirror;
+use crate::outbox::{Outbox, SessionId};
 use crate::outcome::{Exception, ExceptionKind};
 use crate::sessions::{Ends, Lacking};
 use crate::shard::Shard;
@@ -38,16 +37,7 @@ impl Shard {
         // Copy each message, because a retained value must outlive its block. A slice would keep the block's memory
         // allocated after eviction.
         let values = retained.map(|stored| (stored.vbucket, Bytes::copy_from_slice(stored.bytes)));
-        self.keep_values(values.collect(), out);
-    }
-
-    fn keep_values(&mut self, values: Vec<(VBucketId, Bytes)>, out: &mut Outbox) {
-        for (vbucket, stored) in &values {
-            self.delivery.retained_mut().take(*vbucket, stored);
-        }
-        if self.config.shards > 1 && !values.is_empty() {
-            out.mirror.push(Mirror::Retained(Arc::from(values)));
-        }
+        self.publish(Mirror::Retained(values.collect()), out);
     }
 
     /// Whether `bytes` more bytes fit into the memory limit for retained values. Uncommitted values count as used
@@ -142,7 +132,6 @@ impl Shard {
     /// Drops the retained values of a vbucket. Called when this node discards its log of the vbucket.
     pub(crate) fn drop_values(&mut self, vbucket: VBucketId, out: &mut Outbox) {
         self.from_leaders.lacks_values.remove(&vbucket);
-        self.delivery.drop_retained(vbucket, &mut out.wake);
-        self.mirror(Mirror::DropRetained { vbucket }, out);
+        self.publish(Mirror::DropRetained { vbucket }, out);
     }
 }

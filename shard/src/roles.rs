@@ -10,7 +10,8 @@ use broky_ring::lineage::lineage_base;
 use broky_ring::map::ClusterMap;
 
 use crate::cluster_view::Assignment;
-use crate::outbox::{Mirror, Outbox, SessionId};
+use crate::mirror::Mirror;
+use crate::outbox::{Outbox, SessionId};
 use crate::sessions::Stage;
 use crate::shard::Shard;
 
@@ -78,20 +79,17 @@ impl Shard {
         let (lineage, epoch) = (assignment.lineage, assignment.epoch);
         match self.replica(id).map(|replica| replica.log().lineage()) {
             Some(known) if known == lineage => {
-                self.delivery.view_mut(id).set_epoch(epoch);
-                self.mirror(Mirror::Epoch { vbucket: id, epoch }, out);
+                self.publish(Mirror::Epoch { vbucket: id, epoch }, out);
                 return;
             }
             Some(_) => {
                 self.lose_waiters(id);
                 self.purge(id, Offset::ZERO);
                 self.drop_values(id, out);
-                self.delivery.begin_lineage(id, (lineage, epoch), base, &mut out.wake);
-                self.mirror(Mirror::Lineage { vbucket: id, lineage, epoch, base }, out);
+                self.publish(Mirror::Lineage { vbucket: id, lineage, epoch, base }, out);
             }
             None => {
-                self.delivery.set_view(id, (lineage, epoch), base, &mut out.wake);
-                self.mirror(Mirror::View { vbucket: id, lineage, epoch, base }, out);
+                self.publish(Mirror::View { vbucket: id, lineage, epoch, base }, out);
             }
         }
         *self.replicas.at_mut(id) = Some(Replica::new(lineage, base));

@@ -12,7 +12,6 @@ use crate::early::EarlyRejections;
 use crate::followers::Followers;
 use crate::following::FromLeaders;
 use crate::memory::Memory;
-use crate::outbox::{Mirror, Outbox};
 use crate::pending::Pending;
 use crate::replies::Replies;
 use crate::sessions::Sessions;
@@ -42,6 +41,8 @@ pub struct ShardStats {
     /// How often the shard dropped a producer's deduplication state to free memory. Retries of such a producer may be
     /// stored twice.
     pub forgotten_producers: u64,
+    /// How often the shard stopped taking messages, because another worker was slow to drop evicted blocks.
+    pub worker_waits: u64,
 }
 
 /// One core's share of the broker: its vbuckets, its subscriptions, and the memory for both.
@@ -137,14 +138,6 @@ impl Shard {
 
     pub(crate) fn replica_mut(&mut self, vbucket: VBucketId) -> Option<&mut Replica> {
         self.replicas.get_mut(vbucket).and_then(Option::as_mut)
-    }
-
-    /// Sends `mirror`, for example a committed block, to the node's other shards. So all readers of the node see the
-    /// same messages.
-    pub(crate) fn mirror(&self, mirror: Mirror, out: &mut Outbox) {
-        if self.config.shards > 1 {
-            out.mirror.push(mirror);
-        }
     }
 
     pub(crate) fn count_producers(&mut self, vbucket: VBucketId) {

@@ -15,7 +15,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use broky_delivery::{Block, History, InterestKey, Kind, Run, Want, WantId};
+use broky_delivery::{Block, Coverage, History, InterestKey, Kind, Run, Want, WantId};
 use broky_proto::data_v1::{
     self, RelayedBlock, Spans, Unwant, Unwatch, Watch, WatchVBucket, Watching, to_owner, to_relay,
 };
@@ -32,8 +32,10 @@ use crate::block::{Part, entries_of, part_of};
 use crate::config::ShardId;
 use crate::histories::Histories;
 use crate::memory::cost;
+use crate::mirror::Mirror;
 use crate::node_map::NodeMap;
-use crate::outbox::{Mirror, MirrorBlock, Outbox, UpstreamId};
+use crate::outbox::{Outbox, UpstreamId};
+use crate::post::Item;
 use crate::shard::Shard;
 
 /// When no node relays a needed vbucket for this long, the shard ends the subscriptions to that vbucket. Their clients
@@ -126,7 +128,8 @@ impl Upstreams {
         self.links.is_empty()
     }
 
-    fn wants(&self, vbucket: VBucketId) -> bool {
+    /// Whether a subscription of any worker of this node can match messages of the vbucket.
+    pub(crate) fn wants(&self, vbucket: VBucketId) -> bool {
         self.wide > 0 || *self.narrow.at(vbucket) > 0
     }
 
@@ -177,6 +180,7 @@ impl Shard {
                 Want::Ended(id) => self.end_want(from, id, out),
             }
         }
+        out.has_new_wants = true;
         self.note_readers(were_here, out);
         self.rewatch(out);
     }
@@ -201,9 +205,8 @@ impl Shard {
         };
         let Some(asked) = upstreams.asked.get_mut(&name) else { return };
         asked.holders.push((from, id));
-        if asked.pending.is_empty() {
-            self.cover(&[(from, id)], out);
-        }
+        let coverage = if asked.pending.is_empty() { Coverage::Relayed } else { Coverage::Local };
+        self.cover(&[(from, id)], coverage, out);
     }
 
     fn end_want(&mut self, from: ShardId, id: WantId, out: &mut Outbox) {
@@ -227,14 +230,13 @@ impl Shard {
         }
     }
 
-    /// Tells the shards in `holders` that all leaders have confirmed an interest. From now on, the leaders relay every
-    /// message that matches this interest.
-    fn cover(&mut self, holders: &[(ShardId, WantId)], out: &mut Outbox) {
+    /// Tells the shards in `holders` in which of this shard's vbuckets they get every message of an interest.
+    fn cover(&mut self, holders: &[(ShardId, WantId)], coverage: Coverage, out: &mut Outbox) {
         for (shard, want) in holders {
             if *shard == self.config.shard {
-                self.delivery.set_covered(*want, self.feed(), &mut out.wake);
+                self.delivery.set_coverage(*want, self.feed(), coverage, &mut out.wake);
             } else {
-                self.mirror(Mirror::Covered { shard: *shard, want: *want }, out);
+                self.post_to(*shard, Item::Covered(*want, coverage), out);
             }
         }
     }
@@ -275,14 +277,13 @@ impl Shard {
         asked.pending.swap_remove(at);
         if asked.pending.is_empty() {
             let holders = asked.holders.clone();
-            self.cover(&holders, out);
+            self.cover(&holders, Coverage::Relayed, out);
         }
     }
 
     fn leave_source(&mut self, vbucket: VBucketId, out: &mut Outbox) {
         if matches!(self.upstreams.sources.at(vbucket), Source::Attached(..)) {
-            self.delivery.view_mut(vbucket).pause_relayed();
-            self.mirror(Mirror::PauseRelayed { vbucket }, out);
+            self.publish(Mirror::PauseRelayed { vbucket }, out);
         }
         *self.upstreams.sources.at_mut(vbucket) = Source::None;
     }
@@ -335,11 +336,10 @@ impl Shard {
     /// [`PATIENCE`], ends their subscriptions.
     fn note_missing(&mut self, vbucket: VBucketId, out: &mut Outbox) {
         let is_wanted = self.upstreams.wants(vbucket);
-        let view = self.delivery.view_mut(vbucket);
+        let view = self.delivery.feeds().view(vbucket);
         let is_missing = is_wanted && !view.is_ready();
         if !is_wanted && view.is_relayed() {
-            view.end_relayed();
-            self.mirror(Mirror::EndRelayed { vbucket }, out);
+            self.publish(Mirror::EndRelayed { vbucket }, out);
         }
         self.upstreams.lacks_vbuckets |= is_missing;
         let now = self.now;
@@ -350,8 +350,7 @@ impl Shard {
         }
         if now.since(*since.get_or_insert(now)) >= PATIENCE {
             *since = Some(now);
-            self.delivery.end_readers_of(vbucket, &mut out.wake);
-            self.mirror(Mirror::EndReaders { vbucket }, out);
+            self.publish(Mirror::EndReaders { vbucket }, out);
         }
     }
 
@@ -403,8 +402,7 @@ impl Shard {
         let (lineage, epoch) = (Lineage(watching.lineage), Epoch(watching.epoch));
         let history = History { lineage, epoch, base: Offset(watching.base) };
         let next = Offset(watching.next);
-        self.mirror(Mirror::BeginRelayed { vbucket, history, next, gaps: gaps.clone() }, out);
-        self.delivery.begin_relayed(vbucket, history, next, gaps, &mut out.wake);
+        self.publish(Mirror::BeginRelayed { vbucket, history, next, gaps }, out);
         Ok(())
     }
 
@@ -432,8 +430,7 @@ impl Shard {
     /// Advances the relayed vbuckets to the ends of `spans`. No reader at this node wants a message in these ranges.
     fn skip_spans(&mut self, spans: Vec<Span>, out: &mut Outbox) {
         for Span { vbucket, end, .. } in spans {
-            self.delivery.view_mut(vbucket).pass_relayed_to(end);
-            self.mirror(Mirror::PassRelayed { vbucket, next: end }, out);
+            self.publish(Mirror::PassRelayed { vbucket, next: end }, out);
         }
     }
 
@@ -450,7 +447,9 @@ impl Shard {
             let first = Offset(first.0.max(end.0.saturating_sub(u64::from(u32::MAX))));
             #[expect(clippy::cast_possible_truncation, reason = "just made to fit")]
             let count = (end.0 - first.0) as u32;
-            self.delivery.view_mut(*vbucket).pass_relayed_to(first);
+            if first > self.delivery.feeds().view(*vbucket).seen().end() {
+                self.publish(Mirror::PassRelayed { vbucket: *vbucket, next: first }, out);
+            }
             runs.push(Run { vbucket: *vbucket, count, first });
         }
         let (arena, framed) = self.keep_copy(&block.messages, out);
@@ -486,11 +485,6 @@ impl Shard {
         self.stats.relayed_messages += u64::from(block.messages);
         self.memory.arenas.note_delivered(block.arena, self.delivery.feeds().tail(feed));
         let entries = if self.delivery.needs_entries(&block) { entries_of(&block) } else { Vec::new() };
-        if self.config.shards > 1 {
-            let mirrored =
-                MirrorBlock { kind: Kind::Relayed, block: block.clone(), entries: entries.as_slice().into() };
-            out.mirror.push(Mirror::Block(mirrored));
-        }
-        self.delivery.handle_block(feed, Kind::Relayed, block, &entries, &mut out.wake);
+        self.publish_block(Kind::Relayed, block, &entries, out);
     }
 }

@@ -7,8 +7,9 @@ use broky_proto::v1::GapReason;
 use broky_ring::lineage::lineage_base;
 
 use crate::block::{Part, PartBuilder, part_of, stored_of};
+use crate::mirror::Mirror;
 use crate::open_block::Sealed;
-use crate::outbox::{Mirror, Outbox};
+use crate::outbox::Outbox;
 use crate::shard::Shard;
 
 /// When readers switch from relayed messages to this node's log, the shard copies the messages that they lack into new
@@ -23,11 +24,14 @@ impl Shard {
         if is_in_sync == (view.is_ready() && !view.is_relayed()) {
             return;
         }
-        if is_in_sync && view.is_relayed() {
+        if !is_in_sync {
+            let is_read = self.upstreams.wants(vbucket);
+            return self.publish(Mirror::LeaveSync { vbucket, is_read }, out);
+        }
+        if view.is_relayed() {
             self.return_to_log(vbucket, out);
         }
-        self.delivery.set_in_sync(vbucket, is_in_sync, &mut out.wake);
-        self.mirror(Mirror::InSync { vbucket, is_in_sync }, out);
+        self.publish(Mirror::EnterSync { vbucket }, out);
     }
 
     /// Prepares the switch of readers from relayed messages to this node's log. The log may hold committed messages
@@ -55,8 +59,7 @@ impl Shard {
     }
 
     fn lose_until(&mut self, vbucket: VBucketId, next: Offset, reason: GapReason, out: &mut Outbox) {
-        self.delivery.lose_until(vbucket, next, reason, &mut out.wake);
-        self.mirror(Mirror::LoseUntil { vbucket, next, reason }, out);
+        self.publish(Mirror::LoseUntil { vbucket, next, reason }, out);
     }
 
     /// Copies a vbucket's committed messages in `from..end` into a new block, up to about `RETURN_BYTES`. Returns the

@@ -1,7 +1,6 @@
 //! The traffic between nodes and the control plane, and the start and end of node processes.
 
 use std::cmp::Ordering;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,11 +8,15 @@ use broky_proto::id::{MapVersion, Member};
 use broky_ring::map::MapDiff;
 use broky_shard::TICK;
 
+use super::inbox::{Sender, ToWorker};
 use super::metadata::{BEAT, WATCH};
 use super::network::Place;
-use super::node::{Process, Timer};
-use super::streams::Side;
+use super::node::{NodeTimer, Process};
+use super::worker::Timer;
 use super::world::{Event, Message, World};
+
+/// The pause between two attempts of a process to register.
+const REGISTER: Duration = Duration::from_millis(100);
 
 impl World {
     /// Starts a node's process. The process joins the cluster when the control plane has registered it.
@@ -24,7 +27,7 @@ impl World {
         (node.is_running, node.is_paused, node.boot) = (true, false, boot);
         self.say(|| format!("node {at} begins"));
         self.record_spawn(at);
-        self.timer(at, Duration::ZERO, Timer::Register);
+        self.node_timer(at, Duration::ZERO, NodeTimer::Register);
     }
 
     /// Kills a process, like `kill -9`.
@@ -58,27 +61,67 @@ impl World {
         if !std::mem::replace(&mut node.is_paused, false) {
             return;
         }
-        let deferred = std::mem::take(&mut node.deferred);
         self.say(|| format!("node {at} goes on"));
         self.record_continue(at);
+        self.handle_deferred(at);
+    }
+
+    /// Schedules the events and frames that have waited for a paused process or a stalled worker.
+    pub(super) fn handle_deferred(&mut self, at: usize) {
         let now = self.now();
-        deferred.into_iter().for_each(|event| self.schedule.at(now, event));
+        std::mem::take(&mut self.nodes[at].deferred).into_iter().for_each(|event| self.schedule.at(now, event));
         self.catch_up(|_, to| to == Place::Node(at));
     }
 
-    /// Creates the shard and the router of a process that has just registered as `member`, and starts its timers.
+    /// Creates the workers of a process that has just registered as `member`, and starts its timers.
     pub(super) fn begin(&mut self, at: usize, member: Member) {
         if self.nodes[at].process.is_some() {
             return;
         }
         self.say(|| format!("node {at} is {member}"));
         let seed = self.rngs.nodes.below(u64::MAX);
-        self.nodes[at].process = Some(Process::new(member, self.vbuckets, seed));
+        self.nodes[at].process = Some(Process::new(member, self.vbuckets, self.shards(), seed));
         self.note_birth(at, member);
-        // A random first delay, so that the timers of different nodes do not fire at the same moment.
-        for (timer, period) in [(Timer::Beat, BEAT), (Timer::Tick, TICK), (Timer::Heartbeat, BEAT)] {
+        // A random first delay, so that the timers of different threads do not fire at the same moment.
+        for (timer, period) in [(NodeTimer::Beat, BEAT), (NodeTimer::Gossip, TICK)] {
             let wait = self.rngs.nodes.within(Duration::ZERO, period);
-            self.timer(at, wait, timer);
+            self.node_timer(at, wait, timer);
+        }
+        for worker in self.workers_of(at) {
+            for (timer, period) in [(Timer::Tick, TICK), (Timer::Heartbeat, BEAT)] {
+                let wait = self.rngs.nodes.within(Duration::ZERO, period);
+                self.timer(worker, wait, timer);
+            }
+        }
+    }
+
+    /// Schedules a timer of a node's control thread. `wait` is measured by the node's own clock.
+    fn node_timer(&mut self, at: usize, wait: Duration, timer: NodeTimer) {
+        let node = &self.nodes[at];
+        self.schedule.after(node.clock.takes(wait), Event::Node(at, node.life, timer));
+    }
+
+    pub(super) fn handle_node_timer(&mut self, at: usize, timer: NodeTimer) {
+        let now = self.nodes[at].clock.shows(self.now());
+        match (timer, &mut self.nodes[at].process) {
+            (NodeTimer::Register, None) => {
+                self.tell(at, Message::Register(self.nodes[at].boot));
+                self.node_timer(at, REGISTER, timer);
+            }
+            (NodeTimer::Beat, Some(process)) => {
+                // If the node's cluster map is old, the raft leader answers with the changes.
+                let beat = Message::Beat(process.member, process.map.version());
+                self.tell(at, beat);
+                self.node_timer(at, BEAT, timer);
+            }
+            (NodeTimer::Gossip, Some(process)) => {
+                if now >= process.compares_at {
+                    process.compares_at = now.plus(process.rounds.next_wait());
+                    self.gossip(at);
+                }
+                self.node_timer(at, TICK, timer);
+            }
+            (NodeTimer::Register, Some(_)) | (NodeTimer::Beat | NodeTimer::Gossip, None) => {}
         }
     }
 
@@ -101,16 +144,8 @@ impl World {
         usize::from(!is_lost) + usize::from(is_twice)
     }
 
-    /// Sends a heartbeat to the raft leader. If the node's cluster map is old, the raft leader answers with the
-    /// changes.
-    pub(super) fn beat(&mut self, at: usize) {
-        let Some(process) = &self.nodes[at].process else { return };
-        let message = Message::Beat(process.member, process.map.version());
-        self.tell(at, message);
-    }
-
     /// Compares the cluster map of a node with that of another node. The node with the older map gets the changes.
-    pub(super) fn gossip(&mut self, at: usize) {
+    fn gossip(&mut self, at: usize) {
         let peers = (0..self.nodes.len()).filter(|peer| *peer != at).collect();
         let Some(process) = &mut self.nodes[at].process else { return };
         let Some(peer) = process.rounds.next_peer(&peers) else { return };
@@ -228,7 +263,7 @@ impl World {
         }
     }
 
-    /// Merges changes into a node's cluster map, and passes the new map to the node's shard and router.
+    /// Merges changes into a node's cluster map, and passes the new map to the node's workers.
     pub(super) fn learn(&mut self, at: usize, diff: &Arc<MapDiff>) {
         let Some(process) = &mut self.nodes[at].process else { return };
         // Ignore changes that bring nothing new, or that build on changes that this node has missed. In the second
@@ -236,25 +271,18 @@ impl World {
         if !process.map.merge(MapDiff::clone(diff)).unwrap_or(false) {
             return;
         }
-        let (map, member) = (process.map.clone(), process.member);
+        let (map, member) = (Arc::new(process.map.clone()), process.member);
         self.say(|| format!("node {at} learns of {}", map.version()));
         let now = self.nodes[at].clock.shows(self.now());
         if let Some(process) = &mut self.nodes[at].process {
             process.rounds.handle_news();
-            process.timers.compares_at = now.plus(process.rounds.next_wait());
+            process.compares_at = now.plus(process.rounds.next_wait());
         }
         if !map.is_current(member) {
             return self.leave(at);
         }
-        self.act(at, |shard, out, _| shard.handle_map(&map, out));
-        self.route(at, |router, now, out| router.handle_map(now, &map, out));
-        self.end_lost_groups(at);
-        let forwards: BTreeMap<_, _> = self.nodes[at].process.as_ref().unwrap().forwarding.outgoing.clone();
-        for (member, stream) in forwards.into_iter().filter(|(member, _)| !map.is_alive(*member)) {
-            self.nodes[at].process.as_mut().unwrap().forwarding.outgoing.remove(&member);
-            self.close(stream, Side::Dialler, false);
-            self.route(at, |router, now, out| router.handle_link_down(now, member, &[], out));
+        for worker in self.workers_of(at) {
+            self.post(Sender::Control, worker, ToWorker::Map(map.clone()));
         }
-        self.link_up(at);
     }
 }

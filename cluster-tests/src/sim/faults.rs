@@ -8,6 +8,7 @@ use broky_ring::map::Liveness;
 use super::network::Place;
 use super::rng::Rng;
 use super::streams::{Side, StreamId};
+use super::worker::WorkerId;
 use super::world::{Event, World};
 use crate::history::FaultPhase;
 
@@ -18,6 +19,9 @@ pub(super) enum Fault {
     Restart(usize),
     Pause,
     Resume(usize),
+    /// One worker stops, while the other threads of its process run on.
+    Stall,
+    EndStall(WorkerId),
     Cut,
     /// A one-way network partition: no frames pass from the first `Place` to the second.
     CutWay(Place, Place),
@@ -36,6 +40,7 @@ impl Fault {
         match self {
             Self::Kill | Self::Restart(_) => "kill",
             Self::Pause | Self::Resume(_) => "pause",
+            Self::Stall | Self::EndStall(_) => "stall",
             Self::Cut | Self::CutWay(..) => "cut",
             Self::Isolate => "isolate",
             Self::Clog | Self::ClogWay(..) => "clog",
@@ -61,6 +66,8 @@ impl Fault {
             Self::Total => 11,
             Self::Leaderless => 12,
             Self::Churn => 13,
+            Self::Stall => 14,
+            Self::EndStall(at) => 15 | at.code() << 8,
         }
     }
 }
@@ -88,6 +95,7 @@ impl World {
         for fault in [
             Fault::Kill,
             Fault::Pause,
+            Fault::Stall,
             Fault::Cut,
             Fault::Isolate,
             Fault::Clog,
@@ -105,6 +113,7 @@ impl World {
         let every = match fault {
             Fault::Kill => options.kill_every_ms,
             Fault::Pause => options.pause_every_ms,
+            Fault::Stall => options.stall_every_ms,
             Fault::Cut => options.cut_every_ms,
             Fault::Isolate => options.isolate_every_ms,
             Fault::Clog => options.clog_every_ms,
@@ -112,7 +121,7 @@ impl World {
             Fault::Total => options.total_every_ms,
             Fault::Leaderless => options.leaderless_every_ms,
             Fault::Churn => options.churn_every_ms,
-            Fault::Restart(_) | Fault::Resume(_) | Fault::CutWay(..) | Fault::ClogWay(..) => 0,
+            Fault::Restart(_) | Fault::Resume(_) | Fault::EndStall(_) | Fault::CutWay(..) | Fault::ClogWay(..) => 0,
         };
         if every > 0 {
             let wait = self.nemesis.rng.around(Duration::from_millis(every));
@@ -148,6 +157,12 @@ impl World {
                 let wait = self.lasting(Duration::from_secs(2));
                 self.schedule.after(wait, Event::Mend(Fault::Resume(node)));
             }
+            Fault::Stall => {
+                let worker = self.any_worker(node);
+                self.stall(worker);
+                let wait = self.lasting(Duration::from_secs(3));
+                self.schedule.after(wait, Event::Mend(Fault::EndStall(worker)));
+            }
             Fault::Cut => {
                 let (from, to) = self.some_way();
                 self.cut_way(from, to);
@@ -167,14 +182,14 @@ impl World {
                 self.metadata.lose_leader(until);
             }
             Fault::Churn => self.churn(),
-            Fault::Restart(_) | Fault::Resume(_) | Fault::CutWay(..) | Fault::ClogWay(..) => {}
+            Fault::Restart(_) | Fault::Resume(_) | Fault::EndStall(_) | Fault::CutWay(..) | Fault::ClogWay(..) => {}
         }
     }
 
     fn record_strike(&mut self, fault: Fault, node: usize) {
         let name = self.nodes[node].name.clone();
         let target = || match fault {
-            Fault::Kill | Fault::Pause | Fault::Isolate => name,
+            Fault::Kill | Fault::Pause | Fault::Stall | Fault::Isolate => name,
             _ => "any".to_owned(),
         };
         self.record_fault(fault.name(), target, FaultPhase::Start);
@@ -263,6 +278,7 @@ impl World {
         match fault {
             Fault::Restart(at) if !self.nodes[at].is_running => self.start_node(at),
             Fault::Resume(at) => self.resume_node(at),
+            Fault::EndStall(at) => self.end_stall(at),
             Fault::CutWay(from, to) => {
                 self.network.mend(from, to);
                 self.catch_up(|a, b| (a, b) == (from, to));
@@ -283,6 +299,7 @@ impl World {
         self.metadata.undrain();
         for at in 0..self.nodes.len() {
             self.resume_node(at);
+            self.workers_of(at).for_each(|worker| self.end_stall(worker));
             if !self.nodes[at].is_running {
                 self.start_node(at);
             }

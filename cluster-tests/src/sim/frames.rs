@@ -9,8 +9,8 @@ use broky_proto::{forward, frame};
 use broky_shard::{Frame, InboundId, PartOutcome};
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::network::Place;
 use super::streams::{Item, Kind, Side, StreamId};
+use super::worker::WorkerId;
 use super::world::{Event, World};
 
 /// A frame's bytes, as sent over the wire.
@@ -35,8 +35,8 @@ impl World {
     /// Handles a frame that arrived at one side of a connection.
     pub(super) fn take(&mut self, id: StreamId, side: Side, bytes: Bytes) {
         let stream = self.streams.get(id).unwrap();
-        let (kind, place) = (stream.kind.clone(), stream.end(side).place);
-        let Place::Node(at) = place else {
+        let (kind, place) = (stream.kind.clone(), stream.end(side).worker);
+        let Some(at) = place else {
             match kind {
                 Kind::Push { producer } => self.take_response(producer, id, bytes),
                 Kind::Subscribe { reader, .. } => self.take_delivery(reader, id, bytes),
@@ -50,7 +50,7 @@ impl World {
             (Kind::Replicate { inbound, .. }, Side::Listener) => self.take_block(at, inbound, message),
             (Kind::Replicate { session, .. }, Side::Dialler) => {
                 let frame = decode_to_leader(message).unwrap();
-                self.act(at, |shard, out, now| shard.handle_to_leader(now, session, frame, out)).unwrap().is_ok()
+                self.act(at, |shard, out, now| shard.handle_to_leader(now, session, frame, out)).is_ok()
             }
             (Kind::Forward { .. }, Side::Listener) => self.take_forwarded(at, id, message),
             (Kind::Forward { .. }, Side::Dialler) => {
@@ -63,13 +63,13 @@ impl World {
                 // Schedule a poll of the relay, in case it is new. The shard wakes a relay for new messages only after
                 // a poll of that relay has returned nothing. Without a first poll, a new relay would never be woken.
                 self.schedule.after(Duration::ZERO, Event::Pump(id));
-                self.act(at, |shard, out, _| shard.handle_to_owner(relay, frame, out)).unwrap().is_ok()
+                self.act(at, |shard, out, _| shard.handle_to_owner(relay, frame, out)).is_ok()
             }
             (Kind::Relay { upstream, .. }, Side::Dialler) => {
                 let frame = decode_to_relay(message).unwrap();
                 self.send(id, Side::Listener, Item::Room);
                 self.checks.coverage.relayed += 1;
-                self.act(at, |shard, out, _| shard.handle_to_relay(upstream, frame, out)).unwrap().is_ok()
+                self.act(at, |shard, out, _| shard.handle_to_relay(upstream, frame, out)).is_ok()
             }
             (Kind::History { name, .. }, Side::Dialler) => {
                 self.send(id, Side::Listener, Item::Room);
@@ -77,7 +77,10 @@ impl World {
                 true
             }
             (Kind::Push { .. }, Side::Listener) => self.take_push(at, id, message),
-            (Kind::Consume { member }, Side::Listener) => self.take_consume(at, id, member, message),
+            (Kind::Consume { member }, Side::Listener) => {
+                self.pass_to_coordinator(at, member, id, Some(message));
+                true
+            }
             (Kind::Relay { .. } | Kind::History { .. } | Kind::Subscribe { .. }, _) => true,
             (Kind::Push { .. } | Kind::Consume { .. }, _) => true,
         };
@@ -86,12 +89,12 @@ impl World {
         }
     }
 
-    /// Passes a replication frame from a leader to the follower at node `at`. Returns false if the follower rejects the
+    /// Passes a replication frame from a leader to the follower `at`. Returns false if the follower rejects the
     /// frame, and the caller then closes the connection. A rejection does not fail the run: a former leader keeps
     /// sending frames until it learns of the leader change.
-    fn take_block(&mut self, at: usize, inbound: InboundId, message: Bytes) -> bool {
+    fn take_block(&mut self, at: WorkerId, inbound: InboundId, message: Bytes) -> bool {
         let frame = decode_to_follower(message).unwrap();
-        self.act(at, |shard, out, now| shard.handle_to_follower(now, inbound, frame, out)).unwrap().is_ok()
+        self.act(at, |shard, out, now| shard.handle_to_follower(now, inbound, frame, out)).is_ok()
     }
 
     /// Simulates flow control: the side that opened the connection has read a frame, so the other side can send one
@@ -108,19 +111,19 @@ impl World {
     pub(super) fn pump(&mut self, id: StreamId) {
         let Some(stream) = self.streams.get(id) else { return };
         let end = stream.end(Side::Listener);
-        let Place::Node(at) = end.place else { return };
-        if !end.is_open || end.life != self.nodes[at].life || self.nodes[at].process.is_none() {
+        let Some(at) = end.worker else { return };
+        if !end.is_open || end.life != self.nodes[at.node].life || self.nodes[at.node].process.is_none() {
             return;
         }
-        if self.nodes[at].is_paused {
-            return self.nodes[at].deferred.push(Event::Pump(id));
+        if self.is_held_up(at) {
+            return self.nodes[at.node].deferred.push(Event::Pump(id));
         }
         loop {
             let stream = self.streams.get_mut(id).unwrap();
             if stream.unread >= self.options.window {
                 return;
             }
-            let shard = &mut self.nodes[at].process.as_mut().unwrap().shard;
+            let shard = &mut self.nodes[at.node].process.as_mut().unwrap().workers[usize::from(at.shard)].shard;
             let frame = match &stream.kind {
                 Kind::Relay { relay: Some(relay), .. } => match shard.poll_relay(*relay) {
                     Some(frame) => joined(&frame),

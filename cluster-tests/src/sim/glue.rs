@@ -1,4 +1,4 @@
-//! Drives a simulated node's shard and router: fires their timers, passes pushes to them, and carries out the actions
+//! Drives a simulated worker's shard and router: fires their timers, passes pushes to them, and carries out the actions
 //! that they request. In a real node, a worker thread does this work.
 
 use std::time::Duration;
@@ -10,73 +10,49 @@ use broky_proto::wire::{Push, scan_push};
 use broky_proto::{forward, frame};
 use broky_ring::command::Command;
 use broky_shard::{
-    Collector, NOTICE_DELAY, Outbox, Part, PartId, PartOutcome, Routed, Router, Shard, ShardId, TICK, Target, Ticket,
-    Waits, Whole,
+    Collector, NOTICE_DELAY, Outbox, Part, PartId, PartOutcome, Proposals, Routed, Router, Shard, TICK, Target, Waits,
+    Whole,
 };
 use bytes::Bytes;
 
 use super::frames::joined;
-use super::metadata::BEAT;
-use super::network::Place;
-use super::node::{Process, Timer, Waiting};
-use super::streams::{Item, Kind, Side, StreamId};
+use super::inbox::{Sender, ToWorker};
+use super::streams::{Item, Kind, Party, Side, StreamId};
+use super::worker::{Timer, Waiting, WorkerId};
 use super::world::{Event, Message, World};
 
 /// The largest message that a client may push, in bytes.
 const REQUEST_BYTES_MAX: usize = 4 << 20;
 const HEARTBEAT: Duration = Duration::from_millis(900 / HEARTBEAT_SLOTS as u64);
-const REGISTER: Duration = Duration::from_millis(100);
-
-/// Creates the ticket that the shard returns with the outcome of a push. `waits` identifies the waiting request. The
-/// ticket always names shard 0, because a simulated node has only one shard.
-pub(super) fn ticket(waits: Waits) -> Ticket {
-    Ticket { home: ShardId(0), waits }
-}
 
 impl World {
-    /// Schedules a timer of a node. `wait` is measured by the node's own clock.
-    pub(super) fn timer(&mut self, at: usize, wait: Duration, timer: Timer) {
-        let node = &self.nodes[at];
+    /// Schedules a timer of a worker. `wait` is measured by the node's own clock.
+    pub(super) fn timer(&mut self, at: WorkerId, wait: Duration, timer: Timer) {
+        let node = &self.nodes[at.node];
         let (wait, life) = (node.clock.takes(wait), node.life);
-        self.schedule.after(wait, Event::Node(at, life, timer));
+        self.schedule.after(wait, Event::Worker(at, life, timer));
     }
 
-    pub(super) fn handle_timer(&mut self, at: usize, timer: Timer) {
+    pub(super) fn handle_timer(&mut self, at: WorkerId, timer: Timer) {
         match timer {
-            Timer::Register => {
-                if self.nodes[at].process.is_none() {
-                    let boot = self.nodes[at].boot;
-                    self.tell(at, Message::Register(boot));
-                    self.timer(at, REGISTER, Timer::Register);
-                }
-            }
-            Timer::Beat => {
-                self.beat(at);
-                self.timer(at, BEAT, Timer::Beat);
-            }
             Timer::Tick => {
-                let now = self.nodes[at].clock.shows(self.now());
-                let process = self.process(at);
+                let now = self.clock(at);
+                let worker = self.worker_mut(at);
                 // This timer fires every `TICK`. But while all followers are in sync, the shard can ask for a longer
                 // pause between ticks. So tick only when that pause has passed.
-                let due = process.timers.ticked_at.plus(process.shard.tick_pause());
+                let due = worker.timers.ticked_at.plus(worker.shard.tick_pause());
                 if now >= due {
-                    process.timers.ticked_at = now;
+                    worker.timers.ticked_at = now;
                     self.act(at, |shard, out, now| shard.handle_tick(now, due, out));
-                }
-                let process = self.process(at);
-                if now >= process.timers.compares_at {
-                    process.timers.compares_at = now.plus(process.rounds.next_wait());
-                    self.gossip(at);
                 }
                 self.timer(at, TICK, Timer::Tick);
             }
             Timer::Flush => {
-                self.process(at).timers.is_flush_due = false;
+                self.worker_mut(at).timers.is_flush_due = false;
                 self.act(at, |shard, out, _| shard.flush(out));
             }
             Timer::Notice => {
-                self.process(at).timers.is_notice_due = false;
+                self.worker_mut(at).timers.is_notice_due = false;
                 self.act(at, |shard, out, _| shard.send_late_notices(out));
             }
             Timer::Heartbeat => {
@@ -84,41 +60,64 @@ impl World {
                 self.timer(at, HEARTBEAT, Timer::Heartbeat);
             }
             Timer::Reroute => {
-                self.process(at).timers.is_reroute_due = false;
+                self.worker_mut(at).timers.is_reroute_due = false;
                 self.route(at, |router, now, out| router.handle_timeout(now, out));
             }
             Timer::Link(purpose, member) => self.dial_link(at, purpose, member),
         }
     }
 
-    fn process(&mut self, at: usize) -> &mut Process {
-        self.nodes[at].process.as_mut().unwrap()
+    /// The wall clock, in Unix nanoseconds.
+    pub(super) fn wall_clock(&self) -> i64 {
+        i64::try_from(self.now().0).unwrap()
     }
 
-    /// Runs a step of a node's shard, checks the invariants, and carries out the effects.
-    pub(super) fn act<T>(&mut self, at: usize, act: impl FnOnce(&mut Shard, &mut Outbox, Timestamp) -> T) -> Option<T> {
-        let now = self.nodes[at].clock.shows(self.now());
-        let process = self.nodes[at].process.as_mut()?;
+    /// Runs a step of a worker's shard, checks the invariants, and carries out the effects.
+    pub(super) fn act<T>(&mut self, at: WorkerId, act: impl FnOnce(&mut Shard, &mut Outbox, Timestamp) -> T) -> T {
+        let now = self.clock(at);
+        let shard = &mut self.worker_mut(at).shard;
         let mut out = Outbox::default();
-        if process.shard.tick_pause() == broky_shard::IDLE_PERIOD {
-            process.shard.handle_time(now);
+        if shard.tick_pause() == broky_shard::IDLE_PERIOD {
+            shard.handle_time(now);
         }
-        let done = act(&mut process.shard, &mut out, now);
+        let done = act(shard, &mut out, now);
         self.look_at(at);
-        self.record_node(at);
-        if self.output.is_ruled
-            && let Some(process) = &self.nodes[at].process
-        {
-            process.shard.check_invariants();
+        self.record_node(at.node);
+        out.replies.iter().for_each(|reply| self.record_answer(at, &reply.outcome));
+        if self.output.is_ruled {
+            self.worker(at).shard.check_invariants();
         }
         self.carry_out(at, out);
-        Some(done)
+        done
     }
 
-    fn carry_out(&mut self, at: usize, mut out: Outbox) {
-        let process = self.nodes[at].process.as_mut().unwrap();
-        let groups = process.coordinators.reading(out.wake.iter().chain(&out.cut));
-        let connections = &process.connections;
+    fn carry_out(&mut self, at: WorkerId, mut out: Outbox) {
+        for (to, post) in self.worker(at).shard.take_posts(&mut out) {
+            self.post(Sender::Worker(at.shard), WorkerId { shard: to.0, ..at }, ToWorker::Post(post));
+        }
+        self.use_connections(at, &mut out);
+        self.propose(at, std::mem::take(&mut out.proposals));
+        for (name, member, request) in out.histories.drain(..) {
+            self.fetch_history(at, name, member, request);
+        }
+        if out.has_new_wants {
+            self.link_up(at);
+        }
+        for reply in out.replies.drain(..) {
+            self.reply(at, reply.ticket.waits, reply.outcome);
+        }
+        let worker = self.worker_mut(at);
+        if worker.shard.needs_flush() && !std::mem::replace(&mut worker.timers.is_flush_due, true) {
+            let wait = Duration::from_nanos(self.rngs.nodes.below(100_000));
+            self.timer(at, wait, Timer::Flush);
+        }
+    }
+
+    /// Carries out the actions that wake readers, send frames and close connections.
+    fn use_connections(&mut self, at: WorkerId, out: &mut Outbox) {
+        let worker = self.worker_mut(at);
+        let groups = worker.coordinators.reading(out.wake.iter().chain(&out.cut));
+        let connections = &worker.connections;
         let stream_of = |id| connections.subscriptions.get(&id).copied();
         let woken = out.wake.drain(..).filter_map(stream_of).collect::<Vec<_>>();
         let cut = out.cut.drain(..).filter_map(stream_of).collect::<Vec<_>>();
@@ -134,8 +133,7 @@ impl World {
         let closed: Vec<_> = sessions.map(|id| (id, Side::Dialler)).collect();
         let inbound = out.close_inbound.drain(..).filter_map(|(id, _)| connections.inbound.get(&id).copied());
         let closed: Vec<_> = closed.into_iter().chain(inbound.map(|id| (id, Side::Listener))).collect();
-        let leader = process.member;
-        if std::mem::take(&mut out.has_late_notices) && !std::mem::replace(&mut process.timers.is_notice_due, true) {
+        if std::mem::take(&mut out.has_late_notices) && !std::mem::replace(&mut worker.timers.is_notice_due, true) {
             self.timer(at, NOTICE_DELAY, Timer::Notice);
         }
         for id in woken.into_iter().chain(relays) {
@@ -147,126 +145,115 @@ impl World {
         }
         cut.into_iter().for_each(|id| self.close(id, Side::Listener, true));
         closed.into_iter().for_each(|(id, side)| self.close(id, side, false));
-        if !out.proposals.isr_changes.is_empty() {
-            self.tell(
-                at,
-                Message::Propose(Command::AlterIsr { leader, changes: std::mem::take(&mut out.proposals.isr_changes) }),
-            );
+    }
+
+    fn propose(&mut self, at: WorkerId, Proposals { isr_changes, resign, extend }: Proposals) {
+        let leader = self.worker(at).shard.config().me;
+        if !isr_changes.is_empty() {
+            self.tell(at.node, Message::Propose(Command::AlterIsr { leader, changes: isr_changes }));
         }
-        if !out.proposals.resign.is_empty() {
-            self.tell(
-                at,
-                Message::Propose(Command::Resign { leader, vbuckets: std::mem::take(&mut out.proposals.resign) }),
-            );
+        if !resign.is_empty() {
+            self.tell(at.node, Message::Propose(Command::Resign { leader, vbuckets: resign }));
         }
-        for (vbucket, epoch, end) in out.proposals.extend.drain(..) {
-            self.tell(at, Message::Propose(Command::ExtendLineage { leader, vbucket, epoch, end }));
-        }
-        for (name, member, request) in out.histories.drain(..) {
-            self.fetch_history(at, name, member, request);
-        }
-        for reply in out.replies.drain(..) {
-            self.reply(at, reply.ticket, reply.outcome);
-        }
-        let Some(process) = &mut self.nodes[at].process else { return };
-        if process.shard.needs_flush() && !std::mem::replace(&mut process.timers.is_flush_due, true) {
-            let wait = Duration::from_nanos(self.rngs.nodes.below(100_000));
-            self.timer(at, wait, Timer::Flush);
+        for (vbucket, epoch, end) in extend {
+            self.tell(at.node, Message::Propose(Command::ExtendLineage { leader, vbucket, epoch, end }));
         }
     }
 
-    fn fetch_history(&mut self, at: usize, name: broky_shard::HistoryId, member: Member, request: Bytes) {
+    fn fetch_history(&mut self, at: WorkerId, name: broky_shard::HistoryId, member: Member, request: Bytes) {
         let kind = Kind::History { member, name, request, subscription: None };
         match self.node_of(member) {
             Some(to) => {
-                let id = self.dial(kind, Place::Node(at), Place::Node(to));
-                self.process(at).connections.histories.insert(name, id);
+                let id = self.dial(kind, Party::Worker(at), WorkerId { node: to, ..at });
+                self.worker_mut(at).connections.histories.insert(name, id);
             }
-            None => drop(self.act(at, |shard, out, _| shard.handle_history_end(name, false, out))),
+            None => self.act(at, |shard, out, _| shard.handle_history_end(name, false, out)),
         }
     }
 
-    /// Runs a step of a node's router, and carries out the effects.
-    pub(super) fn route(&mut self, at: usize, decide: impl FnOnce(&mut Router, Timestamp, &mut Routed)) {
-        let now = self.nodes[at].clock.shows(self.now());
+    /// Runs a step of a worker's router, and carries out the effects.
+    pub(super) fn route(&mut self, at: WorkerId, decide: impl FnOnce(&mut Router, Timestamp, &mut Routed)) {
+        let now = self.clock(at);
         let mut routed = Routed::default();
-        decide(&mut self.process(at).router, now, &mut routed);
+        decide(&mut self.worker_mut(at).router, now, &mut routed);
         for done in routed.outcomes {
             self.tell_client(at, done.request, done.outcome);
         }
         if let Some(Whole { request, bytes, push }) = routed.whole {
-            self.store(at, &bytes, &push, ticket(Waits::Request(request)));
+            self.hand_out(at, &bytes, push, Waits::Request(request));
         }
         for Part { id, to, request, push } in routed.parts {
             match to {
-                Target::Shard(_) => self.store(at, &request, &push, ticket(Waits::Part(id))),
+                Target::Shard(owner) => {
+                    let wall = self.wall_clock();
+                    self.act(at, |shard, out, _| shard.hand_to(wall, owner, (&request, &push), Waits::Part(id), out));
+                }
                 Target::Node(member) => self.forward(at, member, id, &request, &push),
             }
         }
-        let process = self.nodes[at].process.as_mut().unwrap();
-        if let Some(next) = process.router.next_timeout()
-            && !std::mem::replace(&mut process.timers.is_reroute_due, true)
+        let worker = self.worker_mut(at);
+        if let Some(next) = worker.router.next_timeout()
+            && !std::mem::replace(&mut worker.timers.is_reroute_due, true)
         {
             self.timer(at, next.since(now).max(Duration::from_millis(1)), Timer::Reroute);
         }
     }
 
-    fn store(&mut self, at: usize, request: &Bytes, push: &Push, ticket: Ticket) {
-        let wall = i64::try_from(self.now().0).unwrap();
-        self.act(at, |shard, out, _| shard.push(wall, request, push, ticket, out));
+    fn hand_out(&mut self, at: WorkerId, request: &Bytes, push: Push, waits: Waits) {
+        let wall = self.wall_clock();
+        self.act(at, |shard, out, _| shard.hand_out(wall, request, push, waits, out));
     }
 
-    fn forward(&mut self, at: usize, member: Member, PartId(part): PartId, request: &Bytes, push: &Push) {
+    fn forward(&mut self, at: WorkerId, member: Member, PartId(part): PartId, request: &Bytes, push: &Push) {
         let frame = forward::encode(part, request, push);
-        let id = match self.process(at).forwarding.outgoing.get(&member).copied() {
+        let id = match self.worker_mut(at).forwarding.outgoing.get(&member).copied() {
             Some(id) => id,
             None => {
                 let Some(to) = self.node_of(member) else {
                     let unsent = [PartId(part)];
                     return self.route(at, |router, now, out| router.handle_link_down(now, member, &unsent, out));
                 };
-                let id = self.dial(Kind::Forward { member }, Place::Node(at), Place::Node(to));
-                self.process(at).forwarding.outgoing.insert(member, id);
+                let id = self.dial(Kind::Forward { member }, Party::Worker(at), WorkerId { node: to, ..at });
+                self.worker_mut(at).forwarding.outgoing.insert(member, id);
                 id
             }
         };
         if self.streams.get(id).is_some_and(|stream| stream.is_welcome) {
             self.send(id, Side::Listener, Item::Frame(frame));
         } else {
-            self.process(at).forwarding.unsent.entry(id).or_default().push(frame);
+            self.worker_mut(at).forwarding.unsent.entry(id).or_default().push(frame);
         }
     }
 
     /// Stores a part of a request that another node forwarded.
-    pub(super) fn take_forwarded(&mut self, at: usize, stream: StreamId, message: Bytes) -> bool {
+    pub(super) fn take_forwarded(&mut self, at: WorkerId, stream: StreamId, message: Bytes) -> bool {
         let Ok((part, request, push)) = forward::decode(message) else { return false };
-        let process = self.process(at);
-        let key = usize::try_from(process.next()).unwrap();
-        process.forwarding.waiting.insert(key, Waiting { part, stream, collector: Collector::new(&push) });
-        self.store(at, &request, &push, ticket(Waits::Forwarded(key)));
+        let worker = self.worker_mut(at);
+        let key = usize::try_from(worker.next()).unwrap();
+        worker.forwarding.waiting.insert(key, Waiting { part, stream, collector: Collector::new(&push) });
+        self.hand_out(at, &request, push, Waits::Forwarded(key));
         true
     }
 
     /// Handles a client's push request.
-    pub(super) fn take_push(&mut self, at: usize, stream: StreamId, request: Bytes) -> bool {
+    pub(super) fn take_push(&mut self, at: WorkerId, stream: StreamId, request: Bytes) -> bool {
         let Ok(push) = scan_push(&request, REQUEST_BYTES_MAX) else { return false };
-        let process = self.process(at);
-        let number = usize::try_from(process.next()).unwrap();
-        process.requests.add(number, stream, Collector::new(&push));
+        let worker = self.worker_mut(at);
+        let number = usize::try_from(worker.next()).unwrap();
+        worker.requests.add(number, stream, Collector::new(&push));
         self.route(at, |router, now, out| router.push(|| now, number, request, push, out));
         true
     }
 
-    fn reply(&mut self, at: usize, ticket: Ticket, outcome: PartOutcome) {
-        self.record_answer(at, &outcome);
-        match ticket.waits {
+    fn reply(&mut self, at: WorkerId, waits: Waits, outcome: PartOutcome) {
+        match waits {
             Waits::Part(id) => self.route(at, |router, now, out| router.handle_outcome(now, id, outcome, out)),
             Waits::Request(number) => self.tell_client(at, number, outcome),
             Waits::Forwarded(key) => {
-                let process = self.process(at);
-                let Some(waiting) = process.forwarding.waiting.get_mut(&key) else { return };
+                let worker = self.worker_mut(at);
+                let Some(waiting) = worker.forwarding.waiting.get_mut(&key) else { return };
                 if waiting.collector.take(outcome) {
-                    let Waiting { part, stream, collector } = process.forwarding.waiting.remove(&key).unwrap();
+                    let Waiting { part, stream, collector } = worker.forwarding.waiting.remove(&key).unwrap();
                     let told = frame::encode(&collector.into_part().into_forwarded(part));
                     self.send(stream, Side::Dialler, Item::Frame(told));
                 }
@@ -276,12 +263,12 @@ impl World {
 
     /// Adds an outcome to the response for a client's request. Then sends every complete response. Each connection gets
     /// its responses in the order of its requests.
-    fn tell_client(&mut self, at: usize, number: usize, outcome: PartOutcome) {
-        let process = self.process(at);
-        if process.coordinators.has_pushed(number) {
+    fn tell_client(&mut self, at: WorkerId, number: usize, outcome: PartOutcome) {
+        let worker = self.worker_mut(at);
+        if worker.coordinators.has_pushed(number) {
             return self.take_group_outcome(at, number, outcome);
         }
-        let Some((stream, responses)) = process.requests.handle_outcome(number, outcome) else { return };
+        let Some((stream, responses)) = worker.requests.handle_outcome(number, outcome) else { return };
         responses.into_iter().for_each(|response| self.send(stream, Side::Dialler, Item::Frame(response)));
     }
 }

@@ -12,8 +12,8 @@ use prost::Message as _;
 
 use super::frames::deframed;
 use super::network::Place;
-use super::node::{Link, Purpose, Timer};
-use super::streams::{Item, Kind, Side, StreamId};
+use super::streams::{End, Item, Kind, Party, Side, StreamId};
+use super::worker::{Link, Purpose, Timer, WorkerId};
 use super::world::{Event, World};
 
 /// Time limit for a listener to answer a new connection.
@@ -33,8 +33,9 @@ const ROOM: Duration = Duration::from_millis(10);
 
 impl World {
     /// Opens a connection. The connection is usable when the listener has accepted it.
-    pub(super) fn dial(&mut self, kind: Kind, from: Place, to: Place) -> StreamId {
-        let lives = (self.life_of(from), self.life_of(to));
+    pub(super) fn dial(&mut self, kind: Kind, from: Party, to: WorkerId) -> StreamId {
+        let to = Party::Worker(to);
+        let lives = (self.life_of(from.place()), self.life_of(to.place()));
         let id = self.streams.open(kind, (from, lives.0), (to, lives.1));
         self.send(id, Side::Listener, Item::Hello);
         self.schedule.after(DIAL_TIMEOUT, Event::DialTimeout(id));
@@ -57,7 +58,7 @@ impl World {
         let now = self.now();
         let Some(stream) = self.streams.get(id) else { return };
         let ((from, place), life) = (stream.way_to(side), stream.end(side).life);
-        if !self.network.passes(from, place) || matches!(place, Place::Node(at) if self.is_paused(at, life)) {
+        if !self.network.passes(from, place) || self.is_paused(stream.end(side)) {
             return;
         }
         if !self.has_room(id, side) {
@@ -82,21 +83,26 @@ impl World {
         }
     }
 
-    fn is_paused(&self, at: usize, life: u64) -> bool {
-        let node = &self.nodes[at];
-        node.is_running && node.is_paused && node.life == life
+    /// Whether one side of a connection belongs to a living worker that handles no events now.
+    fn is_paused(&self, end: &End) -> bool {
+        end.worker.is_some_and(|at| self.nodes[at.node].life == end.life && self.is_held_up(at))
     }
 
-    /// Whether one side of a connection can take the next item now. The result is false in two cases:
+    /// Whether one side of a connection can take the next item now. The result is false in three cases:
     /// - A node fetches past messages for a subscriber, and [`BACKLOG_MAX`] deliveries already wait for the subscriber.
+    /// - A shard has no room for the frames of a leader.
     /// - A slow reader is still busy with the previous delivery.
     fn has_room(&self, id: StreamId, side: Side) -> bool {
         let Some(stream) = self.streams.get(id) else { return true };
-        match (&stream.kind, side, stream.end(side).place) {
-            (Kind::History { name, .. }, Side::Dialler, Place::Node(at)) => {
-                let process = self.nodes[at].process.as_ref();
-                process.and_then(|it| it.shard.history_backlog(*name)).is_none_or(|backlog| backlog < BACKLOG_MAX)
+        let end = stream.end(side);
+        let is_alive = |at: &WorkerId| self.nodes[at.node].life == end.life && self.nodes[at.node].process.is_some();
+        let shard = end.worker.filter(is_alive).map(|at| &self.worker(at).shard);
+        match (&stream.kind, side, shard) {
+            (Kind::History { name, .. }, Side::Dialler, Some(shard)) => {
+                shard.history_backlog(*name).is_none_or(|backlog| backlog < BACKLOG_MAX)
             }
+            (Kind::Replicate { .. }, Side::Listener, Some(shard))
+            | (Kind::Relay { .. }, Side::Dialler, Some(shard)) => shard.has_room(),
             (Kind::Subscribe { reader, .. }, Side::Dialler, _) => self.readers[*reader].busy_until <= self.now(),
             _ => true,
         }
@@ -107,18 +113,18 @@ impl World {
         let Some(stream) = self.streams.get(id) else { return };
         let (dialler, listener) = (stream.end(Side::Dialler).place, stream.end(Side::Listener).clone());
         let kind = stream.kind.clone();
-        let Place::Node(at) = listener.place else { return };
+        let Some(at) = listener.worker else { return };
         if !stream.end(Side::Dialler).is_open {
             self.streams.get_mut(id).unwrap().end_mut(Side::Listener).is_open = false;
             return self.streams.forget(id);
         }
-        let life = self.nodes[at].life;
-        let is_here = self.nodes[at].is_at_work() && listener.life == life;
-        let is_meant = |member: &Member| self.nodes[at].member() == Some(*member);
+        let life = self.nodes[at.node].life;
+        let is_here = self.nodes[at.node].is_at_work() && listener.life == life;
+        let is_meant = |member: &Member| self.nodes[at.node].member() == Some(*member);
         let is_meant = match &kind {
             Kind::Replicate { member, .. } | Kind::Forward { member } => is_meant(member),
             Kind::Relay { member, .. } | Kind::History { member, .. } => is_meant(member),
-            Kind::Push { .. } | Kind::Subscribe { .. } | Kind::Consume { .. } => self.nodes[at].process.is_some(),
+            Kind::Push { .. } | Kind::Subscribe { .. } | Kind::Consume { .. } => self.nodes[at.node].process.is_some(),
         };
         if !is_here || !is_meant {
             self.streams.get_mut(id).unwrap().end_mut(Side::Listener).is_open = false;
@@ -129,42 +135,41 @@ impl World {
             Kind::Replicate { inbound, .. } => {
                 let Place::Node(from) = dialler else { return };
                 let Some(leader) = self.nodes[from].member() else { return };
-                self.nodes[at].process.as_mut().unwrap().connections.inbound.insert(inbound, id);
+                self.worker_mut(at).connections.inbound.insert(inbound, id);
                 self.act(at, |shard, out, _| shard.handle_inbound_open(inbound, leader, out));
             }
             Kind::Forward { .. } | Kind::Consume { .. } => {}
             Kind::Push { .. } => {
-                self.nodes[at].process.as_mut().unwrap().requests.order.insert(id, Default::default());
+                self.worker_mut(at).requests.order.insert(id, Default::default());
             }
             Kind::Relay { .. } => {
-                let opened = self.act(at, |shard, _, _| shard.open_relay()).unwrap();
-                self.nodes[at].process.as_mut().unwrap().connections.relays.insert(opened, id);
+                let opened = self.act(at, |shard, _, _| shard.open_relay());
+                self.worker_mut(at).connections.relays.insert(opened, id);
                 if let Kind::Relay { relay, .. } = &mut self.streams.get_mut(id).unwrap().kind {
                     *relay = Some(opened);
                 }
             }
             Kind::History { request, .. } => {
                 let history = decode_history(deframed(request)).unwrap();
-                let opened = self.act(at, |shard, _, _| shard.open_history(&history)).unwrap();
+                let opened = self.act(at, |shard, _, _| shard.open_history(&history));
                 self.serve(id, at, opened.ok());
             }
             Kind::Subscribe { open, .. } => {
                 let open = Open::decode(open).unwrap();
-                let opened = self.act(at, |shard, out, _| shard.open_subscription(&open, out)).unwrap();
+                let opened = self.act(at, |shard, out, _| shard.open_subscription(&open, out));
                 if let Err(refusal) = &opened {
                     let words = format!("{id:?} refused: {refusal:?}");
                     self.say(|| words);
                 }
                 self.serve(id, at, opened.ok());
-                self.link_up(at);
             }
         }
     }
 
     /// Starts to serve a subscription. If the shard rejected the subscription, closes the connection instead.
-    fn serve(&mut self, id: StreamId, at: usize, opened: Option<broky_delivery::SubscriptionId>) {
+    fn serve(&mut self, id: StreamId, at: WorkerId, opened: Option<broky_delivery::SubscriptionId>) {
         let Some(opened) = opened else { return self.close(id, Side::Listener, false) };
-        self.nodes[at].process.as_mut().unwrap().connections.subscriptions.insert(opened, id);
+        self.worker_mut(at).connections.subscriptions.insert(opened, id);
         if let Kind::Subscribe { subscription, .. } | Kind::History { subscription, .. } =
             &mut self.streams.get_mut(id).unwrap().kind
         {
@@ -178,33 +183,33 @@ impl World {
     fn welcome(&mut self, id: StreamId) {
         let stream = self.streams.get_mut(id).unwrap();
         stream.is_welcome = true;
-        let (kind, place) = (stream.kind.clone(), stream.end(Side::Dialler).place);
+        let (kind, place) = (stream.kind.clone(), stream.end(Side::Dialler).worker);
         match (kind, place) {
-            (Kind::Replicate { member, session, .. }, Place::Node(at)) => {
-                let process = self.nodes[at].process.as_mut().unwrap();
-                process.connections.sessions.insert(session, id);
+            (Kind::Replicate { member, session, .. }, Some(at)) => {
+                let worker = self.worker_mut(at);
+                worker.connections.sessions.insert(session, id);
                 self.note_linked(at, Purpose::Replicate, member);
                 self.act(at, |shard, out, now| shard.handle_session_open(now, session, member, out));
             }
-            (Kind::Relay { member, upstream, .. }, Place::Node(at)) => {
-                self.nodes[at].process.as_mut().unwrap().connections.upstreams.insert(upstream, id);
+            (Kind::Relay { member, upstream, .. }, Some(at)) => {
+                self.worker_mut(at).connections.upstreams.insert(upstream, id);
                 self.note_linked(at, Purpose::Relay, member);
                 self.act(at, |shard, out, _| shard.handle_upstream_open(upstream, member, out));
             }
-            (Kind::Forward { .. }, Place::Node(at)) => {
-                let unsent = self.nodes[at].process.as_mut().unwrap().forwarding.unsent.remove(&id).unwrap_or_default();
+            (Kind::Forward { .. }, Some(at)) => {
+                let unsent = self.worker_mut(at).forwarding.unsent.remove(&id).unwrap_or_default();
                 unsent.into_iter().for_each(|frame| self.send(id, Side::Listener, Item::Frame(frame)));
             }
             (Kind::Push { producer }, _) => self.connected(producer, id),
             (Kind::Consume { member }, _) => self.join_group(member, id),
             (Kind::History { .. } | Kind::Subscribe { .. }, _) => {}
-            (_, Place::Client(_) | Place::Control) => {}
+            (_, None) => {}
         }
     }
 
-    fn note_linked(&mut self, at: usize, purpose: Purpose, member: Member) {
-        let process = self.nodes[at].process.as_mut().unwrap();
-        if let Some(link) = process.links.get_mut(&(purpose, member)) {
+    fn note_linked(&mut self, at: WorkerId, purpose: Purpose, member: Member) {
+        let worker = self.worker_mut(at);
+        if let Some(link) = worker.links.get_mut(&(purpose, member)) {
             link.backoff = BACKOFF_MIN;
         }
     }
@@ -219,10 +224,10 @@ impl World {
         if stream.is_welcome || !end.is_open || self.life_of(end.place) != end.life {
             return;
         }
-        if let Place::Node(at) = end.place
-            && self.is_paused(at, end.life)
+        if let Some(at) = end.worker
+            && self.is_paused(end)
         {
-            return self.nodes[at].deferred.push(Event::DialTimeout(id));
+            return self.nodes[at.node].deferred.push(Event::DialTimeout(id));
         }
         self.lose(id, false);
         self.send(id, Side::Listener, Item::Closed);
@@ -234,46 +239,46 @@ impl World {
         if !std::mem::replace(&mut stream.end_mut(Side::Dialler).is_open, false) {
             return;
         }
-        let (kind, place, was_welcome) = (stream.kind.clone(), stream.end(Side::Dialler).place, stream.is_welcome);
+        let (kind, place, was_welcome) = (stream.kind.clone(), stream.end(Side::Dialler).worker, stream.is_welcome);
         self.streams.forget(id);
         match (kind, place) {
-            (Kind::Replicate { member, session, .. }, Place::Node(at)) => {
-                let process = self.nodes[at].process.as_mut().unwrap();
-                process.connections.sessions.remove(&session);
+            (Kind::Replicate { member, session, .. }, Some(at)) => {
+                let worker = self.worker_mut(at);
+                worker.connections.sessions.remove(&session);
                 if was_welcome {
                     self.act(at, |shard, _, now| shard.handle_session_closed(now, session, false));
                 } else {
                     self.act(at, |shard, _, _| shard.note_absent(member, is_refused));
-                    self.report(at, member, is_refused);
+                    self.report(at.node, member, is_refused);
                 }
                 self.link_again(at, Purpose::Replicate, member);
             }
-            (Kind::Relay { member, upstream, .. }, Place::Node(at)) => {
-                self.nodes[at].process.as_mut().unwrap().connections.upstreams.remove(&upstream);
+            (Kind::Relay { member, upstream, .. }, Some(at)) => {
+                self.worker_mut(at).connections.upstreams.remove(&upstream);
                 if was_welcome {
                     self.act(at, |shard, out, _| shard.handle_upstream_closed(upstream, out));
                 } else {
-                    self.report(at, member, is_refused);
+                    self.report(at.node, member, is_refused);
                 }
                 self.link_again(at, Purpose::Relay, member);
             }
-            (Kind::Forward { member }, Place::Node(at)) => {
-                let process = self.nodes[at].process.as_mut().unwrap();
-                process.forwarding.unsent.remove(&id);
-                if process.forwarding.outgoing.get(&member) == Some(&id) {
-                    process.forwarding.outgoing.remove(&member);
-                    let unsent = if was_welcome { Vec::new() } else { process.router.unanswered_at(member) };
+            (Kind::Forward { member }, Some(at)) => {
+                let worker = self.worker_mut(at);
+                worker.forwarding.unsent.remove(&id);
+                if worker.forwarding.outgoing.get(&member) == Some(&id) {
+                    worker.forwarding.outgoing.remove(&member);
+                    let unsent = if was_welcome { Vec::new() } else { worker.router.unanswered_at(member) };
                     if !was_welcome {
-                        self.report(at, member, is_refused);
+                        self.report(at.node, member, is_refused);
                     }
                     self.route(at, |router, now, out| router.handle_link_down(now, member, &unsent, out));
                 }
             }
-            (Kind::History { name, .. }, Place::Node(at)) => self.end_history(at, name, false),
+            (Kind::History { name, .. }, Some(at)) => self.end_history(at, name, false),
             (Kind::Push { producer }, _) => self.disconnected(producer, id),
             (Kind::Subscribe { reader, .. }, _) => self.unsubscribed(reader, id),
             (Kind::Consume { member }, _) => self.lose_group(member, id),
-            (_, Place::Client(_) | Place::Control) => {}
+            (_, None) => {}
         }
     }
 
@@ -285,29 +290,28 @@ impl World {
         }
         let (kind, end) = (stream.kind.clone(), stream.end(Side::Listener).clone());
         self.streams.forget(id);
-        let Place::Node(at) = end.place else { return };
-        if self.nodes[at].life != end.life || self.nodes[at].process.is_none() {
+        let Some(at) = end.worker else { return };
+        if self.nodes[at.node].life != end.life || self.nodes[at.node].process.is_none() {
             return;
         }
-        let process = self.nodes[at].process.as_mut().unwrap();
+        let worker = self.worker_mut(at);
         match kind {
             Kind::Replicate { inbound, .. } => {
-                process.connections.inbound.remove(&inbound);
+                worker.connections.inbound.remove(&inbound);
                 self.act(at, |shard, _, _| shard.handle_inbound_closed(inbound));
             }
-            Kind::Forward { .. } => process.forwarding.waiting.retain(|_, waiting| waiting.stream != id),
-            Kind::Push { .. } => drop(process.requests.order.remove(&id)),
+            Kind::Forward { .. } => worker.forwarding.waiting.retain(|_, waiting| waiting.stream != id),
+            Kind::Push { .. } => drop(worker.requests.order.remove(&id)),
             Kind::Relay { relay: Some(relay), .. } => {
-                process.connections.relays.remove(&relay);
+                worker.connections.relays.remove(&relay);
                 self.act(at, |shard, _, _| shard.close_relay(relay));
             }
             Kind::History { subscription: Some(subscription), .. }
             | Kind::Subscribe { subscription: Some(subscription), .. } => {
-                process.connections.subscriptions.remove(&subscription);
+                worker.connections.subscriptions.remove(&subscription);
                 self.act(at, |shard, out, _| shard.close_subscription(subscription, out));
-                self.link_up(at);
             }
-            Kind::Consume { member } => self.end_member(at, member, id),
+            Kind::Consume { member } => self.pass_to_coordinator(at, member, id, None),
             Kind::Relay { .. } | Kind::History { .. } | Kind::Subscribe { .. } => {}
         }
     }
@@ -352,10 +356,10 @@ impl World {
         if !is_starving || !end.is_open || self.life_of(end.place) != end.life {
             return;
         }
-        if let Place::Node(at) = end.place
-            && self.is_paused(at, end.life)
+        if let Some(at) = end.worker
+            && self.is_paused(&end)
         {
-            return self.nodes[at].deferred.push(Event::Starve(id, side));
+            return self.nodes[at.node].deferred.push(Event::Starve(id, side));
         }
         self.close(id, side, true);
     }
@@ -392,8 +396,7 @@ impl World {
     fn finish_history(&mut self, id: StreamId) {
         let stream = self.streams.get_mut(id).unwrap();
         stream.end_mut(Side::Dialler).is_open = false;
-        let (Kind::History { name, .. }, Place::Node(at)) = (stream.kind.clone(), stream.end(Side::Dialler).place)
-        else {
+        let (Kind::History { name, .. }, Some(at)) = (stream.kind.clone(), stream.end(Side::Dialler).worker) else {
             return;
         };
         self.streams.forget(id);
@@ -401,26 +404,26 @@ impl World {
         self.end_history(at, name, true);
     }
 
-    fn end_history(&mut self, at: usize, name: HistoryId, is_whole: bool) {
-        self.nodes[at].process.as_mut().unwrap().connections.histories.remove(&name);
+    fn end_history(&mut self, at: WorkerId, name: HistoryId, is_whole: bool) {
+        self.worker_mut(at).connections.histories.remove(&name);
         self.act(at, |shard, out, _| shard.handle_history_end(name, is_whole, out));
     }
 
-    /// Makes the links of node `at` match the needs of its shard: opens missing links, and closes unneeded ones.
-    pub(super) fn link_up(&mut self, at: usize) {
-        let Some(process) = &mut self.nodes[at].process else { return };
-        let replicate = process.shard.wanted_sessions().iter().map(|member| (Purpose::Replicate, *member));
-        let relay = process.shard.wanted_upstreams().into_iter().map(|member| (Purpose::Relay, member));
+    /// Makes the links of a worker match the needs of its shard: opens missing links, and closes unneeded ones.
+    pub(super) fn link_up(&mut self, at: WorkerId) {
+        let worker = self.worker_mut(at);
+        let replicate = worker.shard.wanted_sessions().iter().map(|member| (Purpose::Replicate, *member));
+        let relay = worker.shard.wanted_upstreams().into_iter().map(|member| (Purpose::Relay, member));
         let wanted: Vec<_> = replicate.chain(relay).collect();
-        let unwanted: Vec<_> = process.links.keys().filter(|link| !wanted.contains(link)).copied().collect();
+        let unwanted: Vec<_> = worker.links.keys().filter(|link| !wanted.contains(link)).copied().collect();
         for link in unwanted {
-            let process = self.nodes[at].process.as_mut().unwrap();
-            let stream = process.links.remove(&link).and_then(|link| link.stream);
+            let worker = self.worker_mut(at);
+            let stream = worker.links.remove(&link).and_then(|link| link.stream);
             stream.into_iter().for_each(|id| self.close(id, Side::Dialler, false));
         }
         for link in wanted {
-            let process = self.nodes[at].process.as_mut().unwrap();
-            if let Entry::Vacant(place) = process.links.entry(link) {
+            let worker = self.worker_mut(at);
+            if let Entry::Vacant(place) = worker.links.entry(link) {
                 place.insert(Link { stream: None, backoff: BACKOFF_MIN });
                 self.dial_link(at, link.0, link.1);
             }
@@ -428,11 +431,11 @@ impl World {
     }
 
     /// Opens a link to another node, unless the link is in use or the shard no longer needs it.
-    pub(super) fn dial_link(&mut self, at: usize, purpose: Purpose, member: Member) {
+    pub(super) fn dial_link(&mut self, at: WorkerId, purpose: Purpose, member: Member) {
         let to = self.node_of(member);
-        let Some(process) = &mut self.nodes[at].process else { return };
-        let (session, name) = (process.next(), process.next());
-        if process.links.get(&(purpose, member)).is_none_or(|link| link.stream.is_some()) {
+        let worker = self.worker_mut(at);
+        let (session, name) = (worker.next(), worker.next());
+        if worker.links.get(&(purpose, member)).is_none_or(|link| link.stream.is_some()) {
             return;
         }
         let Some(to) = to else { return self.link_again(at, purpose, member) };
@@ -441,22 +444,19 @@ impl World {
             // each node chooses its own id. Here the leader chooses both. It puts its node index into the `InboundId`,
             // so that ids from different leaders do not collide at the follower.
             Purpose::Replicate => {
-                let inbound = InboundId((at as u64) << 32 | name);
+                let inbound = InboundId((at.node as u64) << 32 | name);
                 Kind::Replicate { member, session: SessionId(session), inbound }
             }
             Purpose::Relay => Kind::Relay { member, upstream: UpstreamId(session), relay: None },
         };
-        let id = self.dial(kind, Place::Node(at), Place::Node(to));
-        let process = self.nodes[at].process.as_mut().unwrap();
-        process.links.get_mut(&(purpose, member)).unwrap().stream = Some(id);
+        let id = self.dial(kind, Party::Worker(at), WorkerId { node: to, ..at });
+        let worker = self.worker_mut(at);
+        worker.links.get_mut(&(purpose, member)).unwrap().stream = Some(id);
     }
 
     /// Schedules the next attempt to reopen a link that ended.
-    fn link_again(&mut self, at: usize, purpose: Purpose, member: Member) {
-        let node = &mut self.nodes[at];
-        let Some(link) = node.process.as_mut().and_then(|process| process.links.get_mut(&(purpose, member))) else {
-            return;
-        };
+    fn link_again(&mut self, at: WorkerId, purpose: Purpose, member: Member) {
+        let Some(link) = self.worker_mut(at).links.get_mut(&(purpose, member)) else { return };
         link.stream = None;
         let wait = link.backoff;
         link.backoff = (link.backoff * 2).min(BACKOFF_MAX);

@@ -18,6 +18,9 @@ pub(super) const RECORDS: &str = "!system/group/g";
 /// The key of a group's dead letters: this text, followed by the group's number.
 pub(super) const DEAD_LETTERS: &str = "dead";
 
+/// Producers use this many keys for each vbucket and tag.
+pub(super) const KEYS_PER_VBUCKET: u64 = 2;
+
 /// A flag in `MessageId::producer`: the message holds the stored state of a consumer group.
 const IS_RECORD: u64 = 1 << 63;
 /// A flag in `MessageId::producer`: the message is a dead letter.
@@ -84,13 +87,13 @@ impl MessageId {
             _ => b'!',
         }
     }
+}
 
-    /// A key that begins with the byte [`Self::tag`] and belongs to `vbucket`. Many keys fulfil both conditions, and
-    /// `which` selects one of them.
-    pub(super) fn key(self, vbuckets: VBucketCount, vbucket: VBucketId, which: u64) -> Bytes {
-        let key = |number: u16| [&[self.tag()], number.to_be_bytes().as_slice()].concat();
-        let is_of = |number: &u16| vbuckets.vbucket_of(Token::of(b"", &key(*number))) == vbucket;
-        let which = usize::try_from(which).unwrap_or_default();
-        (0..u16::MAX).filter(is_of).nth(which).map(key).unwrap_or_default().into()
-    }
+/// A key that begins with the byte `tag` and belongs to `vbucket`. Many keys fulfil both conditions, and `which` selects
+/// one of them.
+pub(super) fn key_of(tag: u8, vbuckets: VBucketCount, vbucket: VBucketId, which: u64) -> Bytes {
+    let key = |number: u16| [&[tag], number.to_be_bytes().as_slice()].concat();
+    let is_of = |number: &u16| vbuckets.vbucket_of(Token::of(b"", &key(*number))) == vbucket;
+    let which = usize::try_from(which).unwrap_or_default();
+    (0..u16::MAX).filter(is_of).nth(which).map(key).unwrap_or_default().into()
 }

@@ -1,7 +1,8 @@
 //! A deterministic simulator: a whole cluster, its clients, its network and all faults, in virtual time.
 //!
 //! The simulator runs the real shards, routers and cluster state, and their frames pass through the real codecs. It
-//! leaves out sockets, threads, and raft itself ([`metadata`]).
+//! leaves out sockets and raft itself ([`metadata`]). The seed decides the order in which a node's workers run
+//! ([`inbox`]).
 //!
 //! The same seed always gives the same run, so a seed is enough to repeat a failure. All randomness comes from the
 //! seed. Each part, such as the network or the faults, has its own random number generator.
@@ -27,6 +28,7 @@ mod faults;
 mod frames;
 mod glue;
 mod groups;
+mod inbox;
 mod links;
 mod message;
 mod metadata;
@@ -40,6 +42,7 @@ mod rng;
 mod schedule;
 mod streams;
 mod trace;
+mod worker;
 mod world;
 
 use std::cell::Cell;

@@ -16,6 +16,10 @@ pub struct Options {
     pub seed: u64,
     /// The number of nodes at the beginning, 1 to 6.
     pub nodes: u64,
+    /// The number of workers of each node, 1 to 7.
+    pub workers: u64,
+    /// The mean time that a message waits in a worker's inbox, in microseconds.
+    pub inbox_delay_us: u64,
     /// The number of vbuckets, 1 to 16. With few vbuckets, concurrent events more often affect the same vbucket.
     pub vbuckets: u64,
     /// The number of copies of each vbucket, 1 to 3.
@@ -49,12 +53,16 @@ pub struct Options {
     pub drift_ppm: u64,
     /// The probability that a subscriber reads slowly, in thousandths.
     pub slow_per_mille: u64,
+    /// The probability that a subscriber reconnects at one of its periodic steps, in thousandths.
+    pub resubscribe_per_mille: u64,
     /// Maximum number of frames in flight to a subscriber or a relay. When the limit is reached, the sender waits.
     pub window: u64,
     /// The mean time between two kills of a node, in milliseconds. 0 means never.
     pub kill_every_ms: u64,
     /// The mean time between two pauses of a node (SIGSTOP), in milliseconds. 0 means never.
     pub pause_every_ms: u64,
+    /// The mean time between two stalls of a single worker, in milliseconds. 0 means never.
+    pub stall_every_ms: u64,
     /// The mean time between two network partitions, in milliseconds. 0 means never. A partition blocks one direction
     /// between two nodes, or between a node and the control plane.
     pub cut_every_ms: u64,
@@ -94,8 +102,13 @@ impl Options {
         // Draw the number of groups from a separate random stream, so that this draw does not change the seed's other
         // options.
         let mut of_groups = Rng::stream(seed, "group options");
+        let mut of_workers = Rng::stream(seed, "worker options");
         Self {
             seed,
+            workers: of_workers.between(1, 7),
+            inbox_delay_us: of_workers.pick(&[5, 200, 5_000, 30_000]).unwrap(),
+            stall_every_ms: if of_workers.chance(400) { of_workers.between(500, 10_000) } else { 0 },
+            resubscribe_per_mille: if of_workers.chance(400) { of_workers.between(20, 300) } else { 5 },
             groups: if of_groups.chance(500) { of_groups.between(1, 2) } else { 0 },
             kill_every_ms: often(500, 1_500, 15_000),
             pause_every_ms: often(400, 2_000, 15_000),
@@ -133,9 +146,11 @@ impl Options {
         Duration::from_secs(self.seconds)
     }
 
-    fn fields(&mut self) -> [(&'static str, &mut u64); 28] {
+    fn fields(&mut self) -> [(&'static str, &mut u64); 32] {
         [
             ("nodes", &mut self.nodes),
+            ("workers", &mut self.workers),
+            ("inbox_delay_us", &mut self.inbox_delay_us),
             ("vbuckets", &mut self.vbuckets),
             ("replicas", &mut self.replicas),
             ("min_isr", &mut self.min_isr),
@@ -152,9 +167,11 @@ impl Options {
             ("twice_per_mille", &mut self.twice_per_mille),
             ("drift_ppm", &mut self.drift_ppm),
             ("slow_per_mille", &mut self.slow_per_mille),
+            ("resubscribe_per_mille", &mut self.resubscribe_per_mille),
             ("window", &mut self.window),
             ("kill_every_ms", &mut self.kill_every_ms),
             ("pause_every_ms", &mut self.pause_every_ms),
+            ("stall_every_ms", &mut self.stall_every_ms),
             ("cut_every_ms", &mut self.cut_every_ms),
             ("isolate_every_ms", &mut self.isolate_every_ms),
             ("clog_every_ms", &mut self.clog_every_ms),
@@ -200,7 +217,7 @@ mod tests {
         let mut again = Options { seed: 7, ..Options::of(8) };
         options.to_string().split(' ').skip(1).for_each(|assignment| again.set(assignment).unwrap());
         assert_eq!(again, options);
-        assert_eq!(options.to_string().split(' ').count(), 29);
+        assert_eq!(options.to_string().split(' ').count(), 33);
         assert!(again.set("nodes").is_err() && again.set("nodes=x").is_err() && again.set("node=1").is_err());
     }
 }

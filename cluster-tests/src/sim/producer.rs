@@ -19,9 +19,8 @@ use bytes::Bytes;
 use prost::Message as _;
 
 use super::checks::Place as Position;
-use super::message::MessageId;
-use super::network::Place;
-use super::streams::{Item, Kind, Side, StreamId};
+use super::message::{KEYS_PER_VBUCKET, MessageId, key_of};
+use super::streams::{Item, Kind, Party, Side, StreamId};
 use super::world::{Event, World};
 
 /// Maximum number of unanswered requests on one connection.
@@ -134,12 +133,12 @@ impl World {
     pub(super) fn add_message(&mut self, at: usize) {
         let all: Vec<VBucketId> = self.vbuckets.iter().collect();
         let vbucket = self.rngs.clients.pick(&all).unwrap();
-        let which = self.rngs.clients.below(2);
+        let which = self.rngs.clients.below(KEYS_PER_VBUCKET);
         let (now, vbuckets) = (self.now(), self.vbuckets);
         let this = &mut self.producers[at];
         this.sequence += 1;
         let id = MessageId { producer: this.id, sequence: this.sequence };
-        let key = id.key(vbuckets, vbucket, which);
+        let key = key_of(id.tag(), vbuckets, vbucket, which);
         this.queue.push_back(Message { id, key: key.clone(), begun: now, is_in_doubt: false });
         self.record_push(id, &key);
         self.checks.note_pushed(id, vbucket);
@@ -193,7 +192,8 @@ impl World {
         let known = leader.and_then(|leader| self.node_of(leader)).filter(|_| self.rngs.clients.chance(700));
         let any = self.rngs.clients.below(self.nodes.len() as u64);
         let to = known.unwrap_or(usize::try_from(any).unwrap());
-        let id = self.dial(Kind::Push { producer: at }, Place::Client(at), Place::Node(to));
+        let to = self.any_worker(to);
+        let id = self.dial(Kind::Push { producer: at }, Party::Client(at), to);
         self.producers[at].stream = Some(id);
     }
 

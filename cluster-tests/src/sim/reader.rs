@@ -10,9 +10,10 @@ use bytes::Bytes;
 use prost::Message as _;
 
 use super::checks::{Broken, Place as Position, Sight};
+use super::message::{KEYS_PER_VBUCKET, key_of};
 use super::metadata::CLUSTER;
-use super::network::Place;
-use super::streams::{Item, Kind, Side, StreamId};
+use super::streams::{Item, Kind, Party, Side, StreamId};
+use super::worker::WorkerId;
 use super::world::{Event, World};
 use crate::history::{CloseReason, ReaderRole};
 
@@ -39,6 +40,8 @@ pub(super) struct Reader {
     start: start::Start,
     /// The first byte of the keys that the reader wants. `None` means all keys.
     pub(super) tag: Option<u8>,
+    /// The only vbucket that the reader wants. The reader then subscribes to its key_partitions.
+    only: Option<VBucketId>,
     on_slow: OnSlow,
     pub(super) cursors: BTreeMap<u16, Cursor>,
     role: ReaderRole,
@@ -57,12 +60,24 @@ impl World {
         let tag = self.rngs.clients.chance(300).then_some(b'a');
         let is_slow = self.rngs.clients.chance(self.options.slow_per_mille);
         let on_slow = if self.rngs.clients.chance(800) { OnSlow::DropOldest } else { OnSlow::Disconnect };
-        self.open_reader(start, tag, if is_slow { ReaderRole::Slow } else { ReaderRole::Plain }, on_slow)
+        let at = self.open_reader(start, tag, if is_slow { ReaderRole::Slow } else { ReaderRole::Plain }, on_slow);
+        let vbuckets: Vec<VBucketId> = self.vbuckets.iter().collect();
+        self.readers[at].only =
+            self.rngs.clients.pick(&vbuckets).filter(|_| tag.is_some() && self.rngs.clients.chance(400));
+        at
     }
 
     /// Adds a reader that reads the whole log, from the oldest message on.
     pub(super) fn add_final_reader(&mut self) -> usize {
         self.open_reader(start::Start::Earliest(Earliest {}), None, ReaderRole::Final, OnSlow::DropOldest)
+    }
+
+    /// Like [`World::add_final_reader`], but the reader first subscribes at this worker.
+    #[cfg(test)]
+    pub(super) fn add_reader_at(&mut self, worker: WorkerId) -> usize {
+        let at = self.add_final_reader();
+        self.subscribe_at(at, worker);
+        at
     }
 
     fn open_reader(&mut self, start: start::Start, tag: Option<u8>, role: ReaderRole, on_slow: OnSlow) -> usize {
@@ -73,6 +88,7 @@ impl World {
             node: usize::MAX,
             start,
             tag,
+            only: None,
             on_slow,
             cursors: BTreeMap::new(),
             role,
@@ -91,7 +107,7 @@ impl World {
         let now = self.now();
         let wait = self.rngs.clients.around(PERIOD);
         self.schedule.after(wait, Event::Reader(at));
-        let is_restless = !self.nemesis.is_calm && self.rngs.clients.chance(5);
+        let is_restless = !self.nemesis.is_calm && self.rngs.clients.chance(self.options.resubscribe_per_mille);
         let this = &self.readers[at];
         let is_deaf = now.since(this.heard.max(this.busy_until)) > SILENCE;
         if let Some(stream) = this.stream.filter(|_| is_restless || is_deaf) {
@@ -106,7 +122,12 @@ impl World {
     fn subscribe(&mut self, at: usize) {
         let running: Vec<usize> = (0..self.nodes.len()).filter(|node| self.nodes[*node].process.is_some()).collect();
         let Some(node) = self.rngs.clients.pick(&running) else { return };
-        let now = self.now();
+        let to = self.any_worker(node);
+        self.subscribe_at(at, to);
+    }
+
+    fn subscribe_at(&mut self, at: usize, to: WorkerId) {
+        let (now, vbuckets, node) = (self.now(), self.vbuckets, to.node);
         let this = &mut self.readers[at];
         let cursors = this.cursors.iter().map(|(vbucket, cursor)| v1::Cursor {
             vbucket: u32::from(*vbucket),
@@ -116,7 +137,9 @@ impl World {
         });
         let resume = Resume { cluster_id: CLUSTER.0.to_vec().into(), cursors: cursors.collect(), ..Resume::default() };
         let start = if this.cursors.is_empty() { this.start.clone() } else { start::Start::Resume(resume) };
+        let keys = |(tag, only)| (0..KEYS_PER_VBUCKET).map(move |which| key_of(tag, vbuckets, only, which));
         let open = Open {
+            key_partitions: this.tag.zip(this.only).into_iter().flat_map(keys).collect(),
             patterns: vec![this.tag.map_or(vec![b'*'], |tag| vec![tag, b'*']).into()],
             start: Some(Start { start: Some(start) }),
             on_slow: this.on_slow.into(),
@@ -126,7 +149,8 @@ impl World {
         let role = this.role;
         self.record_subscribe(at, node, &open, role);
         let kind = Kind::Subscribe { reader: at, open: open.encode_to_vec().into(), subscription: None };
-        let id = self.dial(kind, Place::Client(FIRST_CLIENT + at), Place::Node(node));
+        self.say(|| format!("reader {at} subscribes at {to}"));
+        let id = self.dial(kind, Party::Client(FIRST_CLIENT + at), to);
         self.readers[at].stream = Some(id);
     }
 
@@ -245,6 +269,9 @@ impl World {
     /// Whether a reader has read a vbucket up to the offset `end`.
     pub(super) fn has_read_all(&self, at: usize, vbucket: VBucketId, end: u64) -> bool {
         let this = &self.readers[at];
+        if this.only.is_some_and(|only| only != vbucket) {
+            return true;
+        }
         // A reader below `end` has also read everything, if no remaining message is meant for it. A reader gets neither
         // the messages outside its filter nor the stored state of consumer groups.
         let may_skip = this.tag.is_some() || self.options.groups > 0;

@@ -14,6 +14,7 @@ use broky_shard::{HistoryId, InboundId, SessionId, UpstreamId};
 use bytes::Bytes;
 
 use super::network::Place;
+use super::worker::WorkerId;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(super) struct StreamId(pub(super) u64);
@@ -89,10 +90,29 @@ pub(super) enum Kind {
     },
 }
 
+/// The owner of one side of a connection.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Party {
+    Worker(WorkerId),
+    /// A client, by its number.
+    Client(usize),
+}
+
+impl Party {
+    pub(super) fn place(self) -> Place {
+        match self {
+            Self::Worker(worker) => Place::Node(worker.node),
+            Self::Client(number) => Place::Client(number),
+        }
+    }
+}
+
 /// The state of one side of a connection.
 #[derive(Clone, Debug)]
 pub(super) struct End {
     pub(super) place: Place,
+    /// The worker that serves this side. `None` for a client.
+    pub(super) worker: Option<WorkerId>,
     /// The value of `World::life_of` for this side when the connection opened. A restart of the node changes that
     /// value, so a mismatch shows that the connection is dead.
     pub(super) life: u64,
@@ -134,8 +154,12 @@ impl Stream {
 }
 
 impl End {
-    fn new(place: Place, life: u64) -> Self {
-        Self { place, life, is_open: true, inbox: VecDeque::new() }
+    fn new(party: Party, life: u64) -> Self {
+        let worker = match party {
+            Party::Worker(worker) => Some(worker),
+            Party::Client(_) => None,
+        };
+        Self { place: party.place(), worker, life, is_open: true, inbox: VecDeque::new() }
     }
 
     /// Queues an item for this side behind all earlier items. The item arrives at `at` or later. Returns the arrival
@@ -171,7 +195,7 @@ pub(super) struct Streams {
 }
 
 impl Streams {
-    pub(super) fn open(&mut self, kind: Kind, dialler: (Place, u64), listener: (Place, u64)) -> StreamId {
+    pub(super) fn open(&mut self, kind: Kind, dialler: (Party, u64), listener: (Party, u64)) -> StreamId {
         self.next += 1;
         let id = StreamId(self.next);
         let (dialler, listener) = (End::new(dialler.0, dialler.1), End::new(listener.0, listener.1));

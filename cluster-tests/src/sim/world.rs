@@ -13,9 +13,10 @@ use super::How;
 use super::checks::Checks;
 use super::faults::{Fault, Nemesis};
 use super::groups::Groups;
+use super::inbox::Sender;
 use super::metadata::{Metadata, WATCH};
 use super::network::{Clock, Network, Place};
-use super::node::{Node, Timer};
+use super::node::{Node, NodeTimer};
 use super::options::Options;
 use super::producer::Producer;
 use super::reader::Reader;
@@ -24,13 +25,14 @@ use super::rng::Rng;
 use super::schedule::Schedule;
 use super::streams::{Side, StreamId, Streams};
 use super::trace::Trace;
+use super::worker::{Timer, WorkerId};
 
 /// The virtual time at which a run starts: one day, in nanoseconds. Timestamps are unsigned, so a start at zero would
 /// leave no room for earlier times.
 const START: Timestamp = Timestamp(86_400_000_000_000);
 
 /// A scheduled event. In variants that begin with `usize, u64`, these two fields identify a process. They are the index
-/// of its node, and the node's restart counter ([`World::life_of`]).
+/// of its node, and the node's restart counter ([`World::life_of`]). Events of one worker name that worker instead.
 #[derive(Clone, Debug)]
 pub(super) enum Event {
     /// A frame or a signal, such as a close, may have arrived at this side of a connection.
@@ -41,8 +43,12 @@ pub(super) enum Event {
     Starve(StreamId, Side),
     /// The side that accepted a connection sends the frames that are ready.
     Pump(StreamId),
-    /// A timer of a node fires.
-    Node(usize, u64, Timer),
+    /// A timer of a node's control thread fires.
+    Node(usize, u64, NodeTimer),
+    /// A timer of a worker fires.
+    Worker(WorkerId, u64, Timer),
+    /// A worker takes the next message of this sender from its inbox.
+    Inbox(WorkerId, u64, Sender),
     /// A node gets changes to its cluster map.
     News(usize, u64, Arc<MapDiff>),
     /// A process learns that the control plane has registered it, and gets its node id and incarnation.
@@ -57,8 +63,8 @@ pub(super) enum Event {
     /// A producer connects, or sends its waiting messages.
     PushOn(usize),
     Reader(usize),
-    /// A node runs one step of a consumer group that it coordinates.
-    Group(usize, u64, usize),
+    /// A worker runs one step of a consumer group that it coordinates.
+    Group(WorkerId, u64, usize),
     /// A member of a consumer group runs its periodic step.
     Member(usize),
     Fault(Fault),
@@ -109,6 +115,8 @@ pub(super) struct Rngs {
     pub(super) clients: Rng,
     /// Random numbers for messages to and from the control plane.
     pub(super) control: Rng,
+    /// Random numbers for the inboxes of workers, and for the worker that gets a connection.
+    pub(super) workers: Rng,
 }
 
 /// The output of a run, as [`How`] requests it: the trace, the history, and the first broken rule.
@@ -218,7 +226,11 @@ impl World {
             Event::Starve(id, side) => self.starve(id, side),
             Event::Pump(id) => self.pump(id),
             Event::Node(at, life, timer) if self.is_for(at, life, || Event::Node(at, life, timer)) => {
-                self.handle_timer(at, timer);
+                self.handle_node_timer(at, timer);
+            }
+            Event::Worker(at, life, timer) if self.is_for_worker(at, life, &event) => self.handle_timer(at, timer),
+            Event::Inbox(at, life, from) if self.is_for_worker(at, life, &event) => {
+                self.take_from_inbox(at, from);
             }
             Event::News(at, life, diff) if self.is_for(at, life, || Event::News(at, life, diff.clone())) => {
                 self.learn(at, &diff);
@@ -226,10 +238,11 @@ impl World {
             Event::Registered(at, life, member) if self.is_for(at, life, || Event::Registered(at, life, member)) => {
                 self.begin(at, member);
             }
-            Event::Group(at, life, group) if self.is_for(at, life, || Event::Group(at, life, group)) => {
+            Event::Group(at, life, group) if self.is_for_worker(at, life, &event) => {
                 self.coordinate(at, group);
             }
-            Event::Node(..) | Event::News(..) | Event::Registered(..) | Event::Group(..) => {}
+            Event::Node(..) | Event::News(..) | Event::Registered(..) => {}
+            Event::Worker(..) | Event::Inbox(..) | Event::Group(..) => {}
             Event::Told(at, life, message) => self.hear(at, life, message),
             Event::Watch => self.watch(),
             Event::Broadcast => self.broadcast(),
@@ -259,6 +272,18 @@ impl World {
         !node.is_paused
     }
 
+    /// Like [`World::is_for`], but the event also waits while the worker is stalled.
+    fn is_for_worker(&mut self, at: WorkerId, life: u64, event: &Event) -> bool {
+        if !self.is_for(at.node, life, || event.clone()) {
+            return false;
+        }
+        let is_stalled = self.worker(at).is_stalled;
+        if is_stalled {
+            self.nodes[at.node].deferred.push(event.clone());
+        }
+        !is_stalled
+    }
+
     /// Identifies a node's current process: the number grows with each restart. Always 0 for clients and the control
     /// plane. A connection is dead if this number has changed since the connection opened.
     pub(super) fn life_of(&self, place: Place) -> u64 {
@@ -275,6 +300,7 @@ impl Rngs {
             nodes: Rng::stream(seed, "nodes"),
             clients: Rng::stream(seed, "work"),
             control: Rng::stream(seed, "control"),
+            workers: Rng::stream(seed, "workers"),
         }
     }
 }
@@ -306,7 +332,10 @@ fn facts(event: &Event) -> [u64; 4] {
         Event::DialTimeout(id) => [2, id.0, 0, 0],
         Event::Starve(id, side) => [3, id.0, u64::from(*side == Side::Dialler), 0],
         Event::Pump(id) => [4, id.0, 0, 0],
-        Event::Node(at, life, timer) => [5, number(*at), *life, timer_code(*timer)],
+        Event::Node(at, life, timer) => [5, number(*at), *life, *timer as u64],
+        Event::Worker(at, life, timer) => [18, at.code(), *life, timer_code(*timer)],
+        Event::Inbox(at, life, Sender::Control) => [19, at.code(), *life, 0],
+        Event::Inbox(at, life, Sender::Worker(from)) => [20, at.code(), *life, u64::from(*from)],
         Event::News(at, life, diff) => [6, number(*at), *life, diff.version.0],
         Event::Registered(at, life, member) => [7, number(*at), *life, member.incarnation.0],
         Event::Told(at, life, message) => [8, number(*at), *life, message_code(message)],
@@ -317,15 +346,13 @@ fn facts(event: &Event) -> [u64; 4] {
         Event::Reader(at) => [12, number(*at), 0, 0],
         Event::Fault(fault) => [13, fault.code(), 0, 0],
         Event::Mend(fault) => [14, fault.code(), 0, 0],
-        Event::Group(at, life, group) => [16, number(*at), *life, number(*group)],
+        Event::Group(at, life, group) => [16, at.code(), *life, number(*group)],
         Event::Member(at) => [17, number(*at), 0, 0],
     }
 }
 
 fn timer_code(timer: Timer) -> u64 {
     match timer {
-        Timer::Register => 1,
-        Timer::Beat => 2,
         Timer::Tick => 4,
         Timer::Flush => 5,
         Timer::Notice => 6,

@@ -6,6 +6,7 @@
 
 use broky_proto::error::Refusal;
 use broky_proto::id::{Epoch, Lineage, Offset, VBucketId};
+use broky_proto::planted::Bug;
 use broky_proto::v1::{self, ErrorCode, GapReason};
 
 use super::Delivery;
@@ -15,7 +16,7 @@ use crate::view::{History, Line, View};
 
 impl Delivery {
     /// Starts an empty log at offset `base` for this node's replica of a vbucket. Readers see the log once the replica
-    /// is in sync ([`Delivery::set_in_sync`]).
+    /// is in sync ([`Delivery::enter_sync`]).
     pub fn set_view(
         &mut self,
         vbucket: VBucketId,
@@ -31,17 +32,23 @@ impl Delivery {
         self.feeds.note_stale(vbucket);
     }
 
-    /// Sets whether this node's log of a vbucket is in sync. Readers see the log only while it is. Otherwise they get
-    /// no new messages until another node relays the vbucket ([`Delivery::begin_relayed`]).
-    pub fn set_in_sync(&mut self, vbucket: VBucketId, is_in_sync: bool, wake: &mut Vec<SubscriptionId>) {
+    /// Lets readers see this node's log of a vbucket, because the log has come into sync.
+    pub fn enter_sync(&mut self, vbucket: VBucketId, wake: &mut Vec<SubscriptionId>) {
+        self.feeds.view_mut(vbucket).return_to_log();
+        self.begin_waiting(wake);
+    }
+
+    /// Hides this node's log of a vbucket, because the log has fallen out of sync. Readers get no new messages until
+    /// another node relays the vbucket ([`Delivery::begin_relayed`]).
+    ///
+    /// `is_read` says whether a subscription of any worker reads the vbucket. If so, the view keeps the offset at which
+    /// the relay must continue.
+    pub fn leave_sync(&mut self, vbucket: VBucketId, is_read: bool, wake: &mut Vec<SubscriptionId>) {
+        // A deliberate bug that tests the simulator: each worker considers only its own subscriptions.
+        let is_read = if Bug::OwnReadersOnly.is_planted() { self.readers.len() > 0 } else { is_read };
         let view = self.feeds.view_mut(vbucket);
-        if is_in_sync {
-            view.return_to_log();
-            self.begin_waiting(wake);
-            return;
-        }
         let was_ready = view.is_ready();
-        if view.leave_log(self.readers.len() > 0) {
+        if view.leave_log(is_read) {
             self.feeds.note_stale(vbucket);
         }
         if was_ready {

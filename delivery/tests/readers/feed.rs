@@ -39,7 +39,7 @@ impl Feed {
             cursor_interval_bytes: 1 << 20,
         });
         delivery.set_view(VBUCKET, (Lineage(2), Epoch(1)), Offset(base), &mut Vec::new());
-        delivery.set_in_sync(VBUCKET, true, &mut Vec::new());
+        delivery.enter_sync(VBUCKET, &mut Vec::new());
         Self { delivery, next: base, payload: String::new() }
     }
 
@@ -83,7 +83,8 @@ impl Feed {
     /// Makes the node's copy fall out of sync. Returns the readers to wake.
     pub(crate) fn fall_behind(&mut self) -> Vec<SubscriptionId> {
         let mut wake = Vec::new();
-        self.delivery.set_in_sync(VBUCKET, false, &mut wake);
+        let is_read = self.delivery.subscriptions() > 0;
+        self.delivery.leave_sync(VBUCKET, is_read, &mut wake);
         wake
     }
 
@@ -131,7 +132,7 @@ impl Feed {
                 }
                 Relayed::Wanted(name, spans) => {
                     spans.iter().for_each(|span| self.delivery.view_mut(span.vbucket).pass_relayed_to(span.end));
-                    self.delivery.set_covered(WantId(name), FEED, &mut wake);
+                    self.delivery.set_coverage(WantId(name), FEED, broky_delivery::Coverage::Relayed, &mut wake);
                 }
                 Relayed::Passed(spans) => {
                     spans.iter().for_each(|span| self.delivery.view_mut(span.vbucket).pass_relayed_to(span.end));

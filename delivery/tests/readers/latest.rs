@@ -90,7 +90,7 @@ fn node_without_a_copy_gets_the_values_from_the_leader() {
     let id = other.delivery.open(&open).unwrap();
     let wants = other.delivery.take_wants();
     let [broky_delivery::Want::Begun(want, _)] = wants[..] else { panic!("one interest") };
-    other.delivery.set_covered(want, broky_delivery::FeedId(0), &mut Vec::new());
+    other.delivery.set_coverage(want, broky_delivery::FeedId(0), broky_delivery::Coverage::Relayed, &mut Vec::new());
     assert!(other.read(id).confirmed.is_some());
     let (asked, ranges) = other.delivery.take_fills().pop().unwrap();
     let range = Range { lineage: Lineage(2), from: Some(Offset(3)), to: Offset(3), is_latest: true };

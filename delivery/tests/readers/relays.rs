@@ -125,13 +125,18 @@ fn reader_goes_on_where_its_node_falls_out_of_sync_and_returns() {
     let reader = subscribe(&mut again, "*");
     for want in again.delivery.take_wants() {
         let broky_delivery::Want::Begun(want, _) = want else { panic!("nothing was closed") };
-        again.delivery.set_covered(want, broky_delivery::FeedId(0), &mut Vec::new());
+        again.delivery.set_coverage(
+            want,
+            broky_delivery::FeedId(0),
+            broky_delivery::Coverage::Relayed,
+            &mut Vec::new(),
+        );
     }
     again.read(reader);
     again.block_as(Kind::Hidden, &["a", "b"]);
     assert_eq!(again.read_all(reader), []);
     again.delivery.lose_until(VBUCKET, Offset(3), GapReason::Evicted, &mut Vec::new());
-    again.delivery.set_in_sync(VBUCKET, true, &mut Vec::new());
+    again.delivery.enter_sync(VBUCKET, &mut Vec::new());
     again.block(&["c"]);
     assert_eq!(again.read_all(reader), [3]);
 }
@@ -144,7 +149,12 @@ fn reader_of_the_earliest() -> (Feed, broky_delivery::SubscriptionId) {
     let reader = subscribe_from(&mut relay, "*", earliest());
     for want in relay.delivery.take_wants() {
         let broky_delivery::Want::Begun(want, _) = want else { panic!("nothing was closed") };
-        relay.delivery.set_covered(want, broky_delivery::FeedId(0), &mut Vec::new());
+        relay.delivery.set_coverage(
+            want,
+            broky_delivery::FeedId(0),
+            broky_delivery::Coverage::Relayed,
+            &mut Vec::new(),
+        );
     }
     (relay, reader)
 }
@@ -234,7 +244,12 @@ fn reader_that_is_overtaken_before_notes_of_gaps_is_told_of_each_offset_once() {
         let reader = subscribe(&mut feed, "*");
         for want in feed.delivery.take_wants() {
             let broky_delivery::Want::Begun(want, _) = want else { panic!("nothing was closed") };
-            feed.delivery.set_covered(want, broky_delivery::FeedId(0), &mut Vec::new());
+            feed.delivery.set_coverage(
+                want,
+                broky_delivery::FeedId(0),
+                broky_delivery::Coverage::Relayed,
+                &mut Vec::new(),
+            );
         }
         assert!(feed.read(reader).confirmed.is_some());
         [3, 5, 9].into_iter().for_each(|next| feed.lose_until(next));
@@ -267,7 +282,7 @@ fn reader_of_history_that_is_overtaken_is_told_whatever_notes_stand_behind_of_wh
     feed.block_as(Kind::Hidden, &["c"]);
     // Readers of relayed blocks receive a gap for offset 0. After it, they receive the messages of the log.
     feed.lose_until(1);
-    feed.delivery.set_in_sync(VBUCKET, true, &mut Vec::new());
+    feed.delivery.enter_sync(VBUCKET, &mut Vec::new());
     feed.block_as(Kind::Relayed, &["b", "c"]);
     let gaps = |told: v1::Delivery| told.gaps.iter().map(|gap| (gap.from, gap.to)).collect::<Vec<_>>();
     let (first, second) = (resume(CLUSTER, 2, 1), resume(CLUSTER, 2, 1));
@@ -298,7 +313,7 @@ fn reader_of_history_is_not_told_of_what_only_those_missed_who_read_what_was_rel
     feed.block_as(Kind::Hidden, &["c"]);
     feed.go_on_at(2);
     feed.block_as(Kind::Relayed, &["c"]);
-    feed.delivery.set_in_sync(VBUCKET, true, &mut Vec::new());
+    feed.delivery.enter_sync(VBUCKET, &mut Vec::new());
     feed.block(&["d"]);
     let (ahead, overtaken) = (feed.open(&["*"], earliest(), 0), feed.open(&["*"], earliest(), 0));
     assert_eq!(feed.read_all_told(ahead), [Told::Message(0), Told::Message(1), Told::Message(2), Told::Message(3)]);
@@ -320,7 +335,7 @@ fn log_that_begins_anew_unseen_has_no_hole() {
     feed.block_as(Kind::Hidden, &["d"]);
     let log = feed.delivery.feeds().view(VBUCKET).log();
     assert_eq!((log.start(), log.end()), (Offset(3), Offset(4)));
-    feed.delivery.set_in_sync(VBUCKET, true, &mut Vec::new());
+    feed.delivery.enter_sync(VBUCKET, &mut Vec::new());
     let earliest = feed.open(&["*"], earliest(), 0);
     assert_eq!(feed.read_all(earliest), [3]);
 }

@@ -10,7 +10,8 @@ use broky_proto::replicate::{encode_to_leader, vbucket as vbucket_of};
 use broky_replication::{AttachError, Attachment, Role};
 
 use super::{InboundError, detach};
-use crate::outbox::{InboundId, Mirror, Outbox};
+use crate::mirror::Mirror;
+use crate::outbox::{InboundId, Outbox};
 use crate::shard::Shard;
 
 impl Shard {
@@ -112,8 +113,7 @@ impl Shard {
             self.purge(vbucket, kept);
         }
         if entry.restart && after.start() > before.high_watermark() {
-            self.delivery.skip_to(vbucket, after.start(), &mut out.wake);
-            self.mirror(Mirror::Skip { vbucket, next: after.start() }, out);
+            self.publish(Mirror::Skip { vbucket, next: after.start() }, out);
             self.drop_values(vbucket, out);
             self.from_leaders.lacks_values.insert(vbucket);
         }

@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use broky_delivery::{BlockSeq, FeedId, Poll, SubscriptionId};
+use broky_delivery::{Coverage, FeedId, Poll, SubscriptionId, Want};
 use broky_proto::id::{ClusterId, VBucketCount, VBucketId};
 use broky_proto::v1::{self, Acks, ErrorCode, OutcomeKind};
 use broky_proto::wire::{Push, scan_push};
-use broky_shard::{Collector, Mirror, Outbox, Shard, ShardConfig, ShardId, Ticket, Waits, shards_of};
+use broky_shard::{Collector, Outbox, Post, Shard, ShardConfig, ShardId, Ticket, Waits, shards_of};
 use bytes::Bytes;
 use prost::Message as _;
 
@@ -21,14 +21,6 @@ pub(crate) const MESSAGE_BYTES_MAX: usize = 400 << 10;
 /// Minimum history that a shard has to keep for slow readers, in bytes. It is less than the budget, because arenas are
 /// not filled to the last byte.
 const HISTORY_BYTES_MIN: usize = MEMORY_BYTES / 3;
-
-/// Changes that one shard sends to another.
-#[derive(Clone)]
-struct Mirrored {
-    from: usize,
-    news: Vec<Mirror>,
-    cut: Option<BlockSeq>,
-}
 
 /// A request that was pushed.
 pub(crate) struct Pushed {
@@ -52,7 +44,7 @@ pub(crate) struct World {
     /// Per shard: numbers of requests with messages that the shard has not stored yet.
     parts: Vec<VecDeque<u64>>,
     /// Per shard: changes from other shards that the shard has not applied yet.
-    mirrored: Vec<VecDeque<Mirrored>>,
+    mirrored: Vec<VecDeque<Post>>,
     pub(crate) logs: Logs,
     pub(crate) readers: Vec<Reader>,
     pub(crate) pushed: BTreeMap<u64, Pushed>,
@@ -81,7 +73,7 @@ impl World {
             shards: (0..shards).map(shard).collect(),
             vbuckets,
             parts: vec![VecDeque::new(); usize::from(shards)],
-            mirrored: vec![VecDeque::new(); usize::from(shards)],
+            mirrored: (0..shards).map(|_| VecDeque::new()).collect(),
             logs: Logs::new(vbuckets),
             readers: Vec::new(),
             pushed: BTreeMap::new(),
@@ -138,7 +130,8 @@ impl World {
                 pushed.expected[entry.index as usize] = self.logs.offer(producer, message, self.now);
             }
             let mut out = Outbox::default();
-            self.shards[shard].push(self.now, &pushed.bytes, &pushed.scanned, ticket_of(ticket), &mut out);
+            let ticket = Ticket { home: self.shards[shard].config().shard, ..ticket_of(ticket) };
+            self.shards[shard].push(self.now, &pushed.bytes, &pushed.scanned, ticket, &mut out);
             self.carry_out(shard, out);
         }
     }
@@ -179,22 +172,16 @@ impl World {
     /// Makes a shard apply up to `count` sets of changes from other shards.
     pub(crate) fn hear(&mut self, shard: usize, count: usize) {
         for _ in 0..count {
-            let Some(Mirrored { from, news, cut }) = self.mirrored[shard].pop_front() else { return };
-            let feed = FeedId(u16::try_from(from).unwrap());
+            let Some(post) = self.mirrored[shard].pop_front() else { return };
             let mut out = Outbox::default();
-            for mirror in news {
-                self.shards[shard].handle_mirror(feed, mirror, &mut out);
-            }
-            if let Some(through) = cut {
-                self.shards[shard].handle_mirror_cut(feed, through, &mut out);
-            }
+            self.shards[shard].handle_post(self.now, post, &mut out);
             self.carry_out(shard, out);
         }
     }
 
     /// Opens a subscription.
     pub(crate) fn open(&mut self, shard: usize, open: v1::Open) -> usize {
-        let id = self.shards[shard].delivery_mut().open(&open).unwrap();
+        let id = open_at_once(&mut self.shards[shard], &open);
         let opened = self.all_bounds(shard);
         self.readers.push(Reader::new(open, shard, id, opened));
         self.readers.len() - 1
@@ -219,7 +206,7 @@ impl World {
             v1::Resume { cluster_id: CLUSTER.0.to_vec().into(), cursors: reader.cursors(), ..v1::Resume::default() };
         let start = Some(v1::Start { start: Some(v1::start::Start::Resume(resume)) });
         let open = v1::Open { start, ..reader.open.clone() };
-        let id = self.shards[shard].delivery_mut().open(&open).unwrap();
+        let id = open_at_once(&mut self.shards[shard], &open);
         reader.resumed(open, shard, id, opened);
     }
 
@@ -294,12 +281,8 @@ impl World {
 
     /// Carries out the effects of a shard, as a worker does.
     fn carry_out(&mut self, shard: usize, mut out: Outbox) {
-        let cut = out.mirror_cut.take();
-        if !out.mirror.is_empty() || cut.is_some() {
-            let news = Mirrored { from: shard, news: std::mem::take(&mut out.mirror), cut };
-            for other in (0..self.shards.len()).filter(|other| *other != shard) {
-                self.mirrored[other].push_back(news.clone());
-            }
+        for (to, post) in self.shards[shard].take_posts(&mut out) {
+            self.mirrored[usize::from(to.0)].push_back(post);
         }
         for id in out.wake {
             let reader = self.readers.iter_mut().find(|reader| (reader.shard, reader.id) == (shard, Some(id)));
@@ -326,7 +309,7 @@ impl World {
 
     /// Disconnects a reader, and drops the frames that its transport holds.
     fn cut_off(&mut self, shard: usize, id: SubscriptionId) {
-        // A shard sees only that its memory is still in use. The holder is a transport or a lagging shard.
+        // A shard that lags may get the request to cut after the transports have released their frames.
         let may_pin = !self.held.is_empty() || !self.is_lockstep;
         assert!(may_pin, "a reader is cut off although no frame is held");
         let reader = self.readers.iter().position(|reader| (reader.shard, reader.id) == (shard, Some(id)));
@@ -438,6 +421,21 @@ fn check_positions(pushed: &Pushed, response: &v1::PushResponse) {
         }
     }
     assert!(told.is_empty(), "positions of messages that are not in the request");
+}
+
+/// Opens a subscription without waiting for the other shards, so that they can lag behind. A lone node relays nothing,
+/// so these shards need not know the interest.
+fn open_at_once(shard: &mut Shard, open: &v1::Open) -> SubscriptionId {
+    let feeds = shard.config().shards;
+    let delivery = shard.delivery_mut();
+    let id = delivery.open(open).unwrap();
+    for want in delivery.take_wants() {
+        if let Want::Begun(want, _) = want {
+            (0..feeds).for_each(|feed| delivery.set_coverage(want, FeedId(feed), Coverage::Local, &mut Vec::new()));
+        }
+    }
+    assert!(delivery.has_begun(id));
+    id
 }
 
 fn bounds(shard: &Shard, vbucket: usize) -> Bounds {

@@ -9,6 +9,7 @@ use broky_proto::id::{Member, VBucketCount, VBucketId};
 
 use super::one_leader::Change;
 use super::{Broken, MessageId, Place};
+use crate::sim::worker::WorkerId;
 use crate::sim::world::World;
 
 /// The acknowledged messages of a run.
@@ -40,7 +41,7 @@ fn check_copy(world: &World, at: usize, vbucket: VBucketId) -> Result<(), Broken
     let end = world.checks.acked_kept.ends[usize::from(vbucket.0)];
     let map = world.metadata.map().vbucket(vbucket).unwrap();
     let Some(process) = &world.nodes[at].process else { return Ok(()) };
-    let Some(log) = process.shard.log(vbucket).filter(|log| log.lineage() == map.lineage) else { return Ok(()) };
+    let Some(log) = process.log(vbucket).filter(|log| log.lineage() == map.lineage) else { return Ok(()) };
     if log.end().0 < end && end > broky_ring::lineage::lineage_base(map.lineage).0 {
         let words =
             format!("vbucket {vbucket}: {} is in sync and ends at {}, acked is up to {end}", process.member, log.end());
@@ -51,11 +52,11 @@ fn check_copy(world: &World, at: usize, vbucket: VBucketId) -> Result<(), Broken
 
 /// Runs after each event of a node. In every vbucket that has the node in its ISR, the node must have all acknowledged
 /// messages.
-pub(super) fn look(world: &World, at: usize) -> Result<(), Broken> {
-    let Some(member) = world.nodes[at].member() else { return Ok(()) };
+pub(super) fn look(world: &World, at: WorkerId) -> Result<(), Broken> {
+    let config = world.worker(at).shard.config();
     for (vbucket, known) in world.metadata.map().vbuckets() {
-        if known.isr.contains(&member) {
-            check_copy(world, at, vbucket)?;
+        if config.owns(vbucket) && known.isr.contains(&config.me) {
+            check_copy(world, at.node, vbucket)?;
         }
     }
     Ok(())
@@ -92,7 +93,7 @@ pub(super) fn finish(world: &World) -> Result<(), Broken> {
             return Err(("acked is kept", format!("{id:?} at {offset} of vbucket {vbucket} is {found:?}")));
         }
         for node in &world.nodes {
-            let Some(log) = node.process.as_ref().and_then(|process| process.shard.log(*vbucket)) else { continue };
+            let Some(log) = node.process.as_ref().and_then(|process| process.log(*vbucket)) else { continue };
             if log.lineage() == map.lineage && log.high_watermark().0 <= *offset {
                 return Err((
                     "acked is kept",

@@ -4,6 +4,7 @@
 use broky_proto::id::{Lineage, VBucketCount, VBucketId};
 
 use super::Broken;
+use crate::sim::worker::WorkerId;
 use crate::sim::world::World;
 
 /// For each vbucket: the offset after the newest message that any node has shown to its readers.
@@ -15,13 +16,13 @@ impl CommittedOnly {
     }
 }
 
-/// Checks that every ISR member has the messages that the node `at` shows to its readers. Runs after each event of the
-/// node. Each message is checked only once, when the first node shows it.
-pub(super) fn look(world: &mut World, at: usize) -> Result<(), Broken> {
-    let Some(process) = &world.nodes[at].process else { return Ok(()) };
+/// Checks that every ISR member has the messages that a worker shows to its readers. Runs after each event of the
+/// worker. Each message is checked only once, when the first node shows it.
+pub(super) fn look(world: &mut World, at: WorkerId) -> Result<(), Broken> {
     for vbucket in world.vbuckets.iter() {
-        let Some(log) = process.shard.log(vbucket) else { continue };
-        let (shown, lineage) = (process.shard.delivery().feeds().view(vbucket).log().end(), log.lineage());
+        let shard = &world.worker(at).shard;
+        let Some(log) = shard.log(vbucket) else { continue };
+        let (shown, lineage) = (shard.delivery().feeds().view(vbucket).log().end(), log.lineage());
         let known = &mut world.checks.committed_only.0[usize::from(vbucket.0)];
         if shown.0 > *known {
             *known = shown.0;
@@ -31,16 +32,16 @@ pub(super) fn look(world: &mut World, at: usize) -> Result<(), Broken> {
     Ok(())
 }
 
-fn check_holders(world: &World, at: usize, vbucket: VBucketId, lineage: Lineage, shown: u64) -> Result<(), Broken> {
+fn check_holders(world: &World, at: WorkerId, vbucket: VBucketId, lineage: Lineage, shown: u64) -> Result<(), Broken> {
     let map = world.metadata.map().vbucket(vbucket).unwrap();
     if map.lineage != lineage {
         return Ok(());
     }
     for member in &map.isr {
         let holder = world.nodes.iter().find(|node| node.member() == Some(*member));
-        let log = holder.and_then(|node| node.process.as_ref()?.shard.log(vbucket));
+        let log = holder.and_then(|node| node.process.as_ref()?.log(vbucket));
         if let Some(log) = log.filter(|log| log.lineage() == lineage && log.end().0 < shown) {
-            let words = format!("vbucket {vbucket}: node {at} shows up to {shown}, {member} has up to {}", log.end());
+            let words = format!("vbucket {vbucket}: {at} shows up to {shown}, {member} has up to {}", log.end());
             return Err(("only committed is seen", words));
         }
     }

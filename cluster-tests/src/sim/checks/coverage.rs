@@ -24,6 +24,10 @@ pub struct Coverage {
     pub deaths: u64,
     /// Number of faults of any kind.
     pub faults: u64,
+    /// Number of times that a single worker stalled.
+    pub stalls: u64,
+    /// Number of posts that the shards of a node sent to each other.
+    pub posts: u64,
     /// Number of frames that nodes relayed to each other for subscribers.
     pub relayed: u64,
     /// Number of times that a node fetched past messages from another node's log for a subscriber.
@@ -66,6 +70,8 @@ impl Coverage {
             (&mut self.lineages, other.lineages),
             (&mut self.deaths, other.deaths),
             (&mut self.faults, other.faults),
+            (&mut self.stalls, other.stalls),
+            (&mut self.posts, other.posts),
             (&mut self.relayed, other.relayed),
             (&mut self.histories, other.histories),
             (&mut self.gaps, other.gaps),
@@ -95,12 +101,15 @@ impl GroupCoverage {
 impl fmt::Display for Coverage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { pushed, acked, rejected, unknown, shown, elections, lineages, deaths, faults, .. } = self;
-        let Self { relayed, histories, gaps, .. } = self;
+        let Self { stalls, posts, relayed, histories, gaps, .. } = self;
         write!(f, "{pushed} messages pushed, {acked} acked, {rejected} rejected, {unknown} unknown; {shown} shown, ")?;
-        write!(f, "{relayed} frames relayed, {histories} histories fetched, {gaps} gaps; ")?;
+        write!(
+            f,
+            "{posts} posts between shards, {relayed} frames relayed, {histories} histories fetched, {gaps} gaps; "
+        )?;
         let GroupCoverage { processed, redelivered, dead_letters, gaps_sent, gaps_received, take_overs } = self.groups;
         write!(f, "groups: {processed} processed, {redelivered} redelivered, {dead_letters} dead letters, ")?;
         write!(f, "{gaps_received} of {gaps_sent} gap notices received, {take_overs} coordinators replaced; ")?;
-        write!(f, "{faults} faults, {deaths} deaths, {elections} elections, {lineages} lineages lost")
+        write!(f, "{faults} faults, {stalls} stalls, {deaths} deaths, {elections} elections, {lineages} lineages lost")
     }
 }

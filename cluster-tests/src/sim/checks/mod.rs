@@ -24,6 +24,7 @@ use broky_proto::id::{Member, VBucketCount, VBucketId};
 pub use self::coverage::{Coverage, GroupCoverage};
 pub(super) use self::groups::View;
 use super::message::MessageId;
+use super::worker::WorkerId;
 use super::world::World;
 use acked_kept::AckedKept;
 use committed_only::CommittedOnly;
@@ -182,8 +183,8 @@ impl World {
         }
     }
 
-    /// Checks a node after each event of its shard.
-    pub(super) fn look_at(&mut self, at: usize) {
+    /// Checks a worker after each event of its shard.
+    pub(super) fn look_at(&mut self, at: WorkerId) {
         let sound = replicas_agree::look(self, at)
             .and_then(|()| acked_kept::look(self, at))
             .and_then(|()| committed_only::look(self, at));

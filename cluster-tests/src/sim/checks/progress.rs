@@ -32,8 +32,8 @@ impl World {
         }
         for (at, node) in self.nodes.iter().enumerate().filter(|(_, node)| node.is_running) {
             let Some(process) = &node.process else { return Some(format!("node {at} does not take part")) };
-            if process.map.version() != map.version() {
-                return Some(format!("node {at} knows map {}, not {}", process.map.version(), map.version()));
+            if let Some(known) = process.workers.iter().map(|it| it.map.version()).find(|it| *it != map.version()) {
+                return Some(format!("a worker of node {at} knows map {known}, not {}", map.version()));
             }
         }
         None
@@ -44,7 +44,7 @@ impl World {
         self.metadata.map().vbuckets().all(|(id, vb)| {
             let mut logs = self.nodes.iter().filter_map(|node| {
                 let process = node.process.as_ref().filter(|process| vb.isr.contains(&process.member))?;
-                process.shard.log(id)
+                process.log(id)
             });
             self.has_read_all(at, id, logs.next().map_or(0, |log| log.high_watermark().0))
         })
@@ -59,7 +59,7 @@ impl World {
             let mut ends = Vec::new();
             for node in &self.nodes {
                 let Some(process) = node.process.as_ref().filter(|it| vb.isr.contains(&it.member)) else { continue };
-                let Some(log) = process.shard.log(id) else { return Some(format!("{} lacks vbucket {id}", node.name)) };
+                let Some(log) = process.log(id) else { return Some(format!("{} lacks vbucket {id}", node.name)) };
                 ends.extend([log.end(), log.high_watermark()]);
             }
             if ends.windows(2).any(|pair| pair[0] != pair[1]) {

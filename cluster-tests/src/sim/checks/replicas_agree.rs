@@ -12,6 +12,7 @@ use prost::Message as _;
 
 use super::{Broken, Checks, Place};
 use crate::sim::message::{DEAD_LETTERS, RECORDS};
+use crate::sim::worker::WorkerId;
 use crate::sim::world::World;
 
 /// For each node and vbucket: the offset up to which the simulator has checked the node's messages.
@@ -36,14 +37,18 @@ struct Held {
 
 /// Checks the messages that a node has committed since the previous check. At every offset, the node must hold the same
 /// message as the other nodes.
-pub(super) fn look(world: &mut World, at: usize) -> Result<(), Broken> {
+pub(super) fn look(world: &mut World, worker: WorkerId) -> Result<(), Broken> {
+    let at = worker.node;
     for vbucket in world.vbuckets.iter() {
-        let Some(process) = &world.nodes[at].process else { return Ok(()) };
-        let Some(log) = process.shard.log(vbucket) else {
+        let shard = &world.worker(worker).shard;
+        if !shard.config().owns(vbucket) {
+            continue;
+        }
+        let Some(log) = shard.log(vbucket) else {
             world.checks.replicas_agree.0.remove(&(at, vbucket));
             continue;
         };
-        let end = process.shard.delivery().feeds().view(vbucket).log().end();
+        let end = shard.delivery().feeds().view(vbucket).log().end();
         let seen = world.checks.replicas_agree.0.get(&(at, vbucket)).copied().unwrap_or_default();
         if end.0 <= seen {
             continue;
@@ -52,7 +57,7 @@ pub(super) fn look(world: &mut World, at: usize) -> Result<(), Broken> {
         // Start no lower than the log's first offset. A follower can restart its log at a higher offset, when its
         // leader has evicted the messages in between. Those offsets must not count as missing.
         let from = seen.max(log.start().0);
-        let held = read(&process.shard, vbucket, lineage, from, end.0);
+        let held = read(shard, vbucket, lineage, from, end.0);
         world.checks.replicas_agree.0.insert((at, vbucket), end.0);
         world.record_held(
             at,
@@ -85,7 +90,7 @@ pub(super) fn look(world: &mut World, at: usize) -> Result<(), Broken> {
 
 /// The messages that a replica holds from the offset `from` up to, but not including, `to`.
 fn read(shard: &Shard, vbucket: VBucketId, lineage: u64, from: u64, to: u64) -> Vec<Held> {
-    let (feeds, feed) = (shard.delivery().feeds(), FeedId(0));
+    let (feeds, feed) = (shard.delivery().feeds(), FeedId(shard.config().shard.0));
     let mut held = Vec::new();
     let Some(mut seq) = feeds.search_from(vbucket, Offset(from)) else { return held };
     while seq < feeds.tail(feed) {

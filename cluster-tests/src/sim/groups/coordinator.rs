@@ -23,7 +23,8 @@ use super::deliveries::Response;
 use super::pushes::{Content, Push};
 use crate::sim::checks::View;
 use crate::sim::metadata::CLUSTER;
-use crate::sim::streams::{Item, Side, StreamId};
+use crate::sim::streams::StreamId;
+use crate::sim::worker::WorkerId;
 use crate::sim::world::{Event, World};
 
 /// The interval between two heartbeats to each member.
@@ -178,37 +179,32 @@ impl Running {
 }
 
 impl World {
-    /// The time that a node's clock shows.
-    pub(super) fn clock(&self, at: usize) -> Timestamp {
-        self.nodes[at].clock.shows(self.now())
-    }
-
     /// Schedules a run of a coordinator after `wait`, unless an earlier run is already scheduled.
-    pub(in crate::sim) fn give_turn(&mut self, at: usize, group: usize, wait: Duration) {
-        let (turn, life) = (self.now().plus(wait), self.nodes[at].life);
-        let Some(process) = &mut self.nodes[at].process else { return };
-        if process.coordinators.turns.get(&group).is_none_or(|known| turn < *known) {
-            process.coordinators.turns.insert(group, turn);
+    pub(in crate::sim) fn give_turn(&mut self, at: WorkerId, group: usize, wait: Duration) {
+        let (turn, life) = (self.now().plus(wait), self.nodes[at.node].life);
+        let worker = self.worker_mut(at);
+        if worker.coordinators.turns.get(&group).is_none_or(|known| turn < *known) {
+            worker.coordinators.turns.insert(group, turn);
             self.schedule.at(turn, Event::Group(at, life, group));
         }
     }
 
     /// The epoch in which a node leads a vbucket, as far as the node knows.
-    fn led_epoch(&self, at: usize, vbucket: VBucketId) -> Option<Epoch> {
-        let process = self.nodes[at].process.as_ref()?;
-        let known = process.map.vbucket(vbucket)?;
-        (known.leader == Some(process.member)).then_some(known.epoch)
+    fn led_epoch(&self, at: WorkerId, vbucket: VBucketId) -> Option<Epoch> {
+        let worker = self.worker(at);
+        let known = worker.map.vbucket(vbucket)?;
+        (known.leader == Some(worker.shard.config().me)).then_some(known.epoch)
     }
 
     /// Handles a request of a member. Returns false when this node does not coordinate the group.
-    pub(in crate::sim) fn take_consume(&mut self, at: usize, id: StreamId, member: usize, message: Bytes) -> bool {
+    pub(super) fn take_consume(&mut self, at: WorkerId, id: StreamId, member: usize, message: Bytes) -> bool {
         let group = self.groups.members[member].group;
         let vbucket = self.groups.all[group].vbucket;
         let Some(epoch) = self.led_epoch(at, vbucket) else { return false };
         let now = self.clock(at);
-        let process = self.nodes[at].process.as_mut().unwrap();
-        let log_end = process.shard.log(vbucket).map_or(Offset::ZERO, broky_replication::Log::end);
-        let coordinator = process.coordinators.all.entry(group).or_insert_with(|| Coordinator {
+        let worker = self.worker_mut(at);
+        let log_end = worker.shard.log(vbucket).map_or(Offset::ZERO, broky_replication::Log::end);
+        let coordinator = worker.coordinators.all.entry(group).or_insert_with(|| Coordinator {
             epoch,
             begun_at: now,
             log_end,
@@ -232,23 +228,23 @@ impl World {
     }
 
     /// Handles the end of a member's call. The member leaves, unless it has already joined again on another call.
-    pub(in crate::sim) fn end_member(&mut self, at: usize, member: usize, id: StreamId) {
+    pub(super) fn end_member(&mut self, at: WorkerId, member: usize, id: StreamId) {
         let group = self.groups.members[member].group;
-        let process = self.nodes[at].process.as_mut().unwrap();
-        let Some(coordinator) = process.coordinators.all.get_mut(&group) else { return };
+        let worker = self.worker_mut(at);
+        let Some(coordinator) = worker.coordinators.all.get_mut(&group) else { return };
         coordinator.joining.retain(|(joining, _)| *joining != id);
         coordinator.running.iter_mut().for_each(|running| running.leave(id));
         self.give_turn(at, group, Duration::ZERO);
     }
 
     /// Ends each group that a node no longer coordinates: its vbucket has another leader, or another epoch.
-    pub(in crate::sim) fn end_lost_groups(&mut self, at: usize) {
-        let Some(process) = &self.nodes[at].process else { return };
-        let epochs: Vec<_> = process.coordinators.all.iter().map(|(group, it)| (*group, it.epoch)).collect();
+    pub(in crate::sim) fn end_lost_groups(&mut self, at: WorkerId) {
+        let worker = self.worker(at);
+        let epochs: Vec<_> = worker.coordinators.all.iter().map(|(group, it)| (*group, it.epoch)).collect();
         for (group, epoch) in epochs {
             if self.led_epoch(at, self.groups.all[group].vbucket) != Some(epoch) {
-                let process = self.nodes[at].process.as_mut().unwrap();
-                let coordinator = process.coordinators.all.remove(&group).unwrap();
+                let worker = self.worker_mut(at);
+                let coordinator = worker.coordinators.all.remove(&group).unwrap();
                 self.end_coordinator(at, coordinator);
             }
         }
@@ -256,30 +252,30 @@ impl World {
 
     /// Closes the members' connections and the group's subscription. The group's stored state remains, for the next
     /// coordinator.
-    fn end_coordinator(&mut self, at: usize, coordinator: Coordinator) {
+    fn end_coordinator(&mut self, at: WorkerId, coordinator: Coordinator) {
         let mut streams: Vec<_> = coordinator.joining.iter().map(|(id, _)| *id).collect();
         if let Some(mut running) = coordinator.running {
             streams.extend(running.members.values());
             self.close_source(at, &mut running);
         }
-        streams.into_iter().for_each(|id| self.close(id, Side::Listener, false));
+        streams.into_iter().for_each(|id| self.pass_to_member(at, id, None));
     }
 
     /// Runs a coordinator, after an input or a timeout.
-    pub(in crate::sim) fn coordinate(&mut self, at: usize, group: usize) {
+    pub(in crate::sim) fn coordinate(&mut self, at: WorkerId, group: usize) {
         let now = self.now();
-        let Some(process) = &mut self.nodes[at].process else { return };
+        let worker = self.worker_mut(at);
         // Ignore an outdated event. When `give_turn` moves a turn to an earlier time, the old event stays in the
         // schedule.
-        if process.coordinators.turns.get(&group).is_none_or(|turn| *turn > now) {
+        if worker.coordinators.turns.get(&group).is_none_or(|turn| *turn > now) {
             return;
         }
-        process.coordinators.turns.remove(&group);
-        let Some(mut coordinator) = process.coordinators.all.remove(&group) else { return };
+        worker.coordinators.turns.remove(&group);
+        let Some(mut coordinator) = worker.coordinators.all.remove(&group) else { return };
         match self.turn(at, group, &mut coordinator) {
             Some(next) => {
-                let wait = self.nodes[at].clock.takes(next.since(self.clock(at)));
-                self.nodes[at].process.as_mut().unwrap().coordinators.all.insert(group, coordinator);
+                let wait = self.nodes[at.node].clock.takes(next.since(self.clock(at)));
+                self.worker_mut(at).coordinators.all.insert(group, coordinator);
                 self.give_turn(at, group, wait.max(Duration::from_micros(10)));
             }
             None => self.end_coordinator(at, coordinator),
@@ -288,7 +284,7 @@ impl World {
 
     /// Does everything that a coordinator can do now. Returns the time of its next run by the node's clock. `None` when
     /// the coordinator must end, because it is idle or has failed to start.
-    fn turn(&mut self, at: usize, group: usize, coordinator: &mut Coordinator) -> Option<Timestamp> {
+    fn turn(&mut self, at: WorkerId, group: usize, coordinator: &mut Coordinator) -> Option<Timestamp> {
         let now = self.clock(at);
         let has_begun = coordinator.running.as_ref().is_some_and(|running| running.has_begun);
         if !has_begun && now.since(coordinator.begun_at) > START_TIMEOUT {
@@ -305,7 +301,7 @@ impl World {
             return None;
         }
         if running.has_begun {
-            coordinator.joining.drain(..).for_each(|(id, join)| self.admit(now, running, id, join));
+            coordinator.joining.drain(..).for_each(|(id, join)| self.admit(at, running, id, join));
         }
         loop {
             running.group.handle_timeout(now);
@@ -330,7 +326,8 @@ impl World {
     }
 
     /// Adds a member to its group, and confirms that to the member.
-    fn admit(&mut self, now: Timestamp, running: &mut Running, id: StreamId, join: v1::Join) {
+    fn admit(&mut self, at: WorkerId, running: &mut Running, id: StreamId, join: v1::Join) {
+        let now = self.clock(at);
         let group = join.group.clone();
         let options = running.group.options().clone();
         let held = join.held.iter().map(|held| broky_group::Held {
@@ -349,14 +346,14 @@ impl World {
         let joined =
             Some(Joined { epoch: running.group.epoch().0, cluster_id: CLUSTER.0.to_vec().into(), ..Joined::default() });
         let response = frame::encode(&ConsumeResponse { joined, ..ConsumeResponse::default() });
-        self.send(id, Side::Dialler, Item::Frame(response));
+        self.pass_to_member(at, id, Some(response));
         if let Some(earlier) = running.members.insert(member, id) {
-            self.close(earlier, Side::Listener, false);
+            self.pass_to_member(at, earlier, None);
         }
     }
 
     /// Carries out all actions that the group requests, and checks them.
-    fn flush_group(&mut self, at: usize, group: usize, running: &mut Running) {
+    fn flush_group(&mut self, at: WorkerId, group: usize, running: &mut Running) {
         let (now, mut out) = (self.clock(at), Outbox::default());
         running.group.flush(now, &mut out);
         let mut responses = BTreeMap::<MemberId, Response>::new();
@@ -380,7 +377,7 @@ impl World {
         }
         for (member, response) in responses {
             let frame = response.into_frame();
-            self.send(running.members[&member], Side::Dialler, Item::Frame(frame));
+            self.pass_to_member(at, running.members[&member], Some(frame));
         }
         if !out.progress.is_empty() || out.roster.is_some() {
             let request = self.records_of(group, &mut running.records, &mut out);
@@ -406,7 +403,7 @@ impl World {
 
     /// Reads the next delivery of the group's subscription. Returns false if no delivery is ready, or if the group
     /// accepts no more messages now.
-    fn read_next(&mut self, at: usize, group: usize, running: &mut Running) -> bool {
+    fn read_next(&mut self, at: WorkerId, group: usize, running: &mut Running) -> bool {
         let now = self.clock(at);
         if running.source.is_none() && running.reopen_at <= now {
             running.reopen_at = now.plus(REOPEN_PERIOD);
@@ -414,8 +411,8 @@ impl World {
         }
         let wants_more = if running.has_begun { running.group.wants_more() } else { !running.has_read };
         let Some(source) = running.source.filter(|_| wants_more) else { return false };
-        let process = self.nodes[at].process.as_mut().unwrap();
-        match process.shard.delivery_mut().poll(source) {
+        let worker = self.worker_mut(at);
+        match worker.shard.delivery_mut().poll(source) {
             Poll::Frame(frame) => {
                 running.has_read = true;
                 self.take_read(group, running, frame);

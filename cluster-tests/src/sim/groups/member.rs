@@ -16,9 +16,8 @@ use rustc_hash::FxHashSet;
 use super::Groups;
 use super::ledger::{Decision, Delivery, Ledger, MessageId};
 use super::recent::Unstored;
-use crate::sim::network::Place;
 use crate::sim::rng::Rng;
-use crate::sim::streams::{Item, Kind, Side, StreamId};
+use crate::sim::streams::{Item, Kind, Party, Side, StreamId};
 use crate::sim::world::{Event, World};
 
 /// The client number of the first member. Producers and readers have lower client numbers.
@@ -178,7 +177,8 @@ impl World {
         let known = leader.and_then(|leader| self.node_of(leader)).filter(|_| self.groups.rng.chance(950));
         let any = self.groups.rng.below(self.nodes.len() as u64);
         let to = known.unwrap_or(usize::try_from(any).unwrap());
-        let id = self.dial(Kind::Consume { member: at }, Place::Client(FIRST_CLIENT + at), Place::Node(to));
+        let to = self.any_worker(to);
+        let id = self.dial(Kind::Consume { member: at }, Party::Client(FIRST_CLIENT + at), to);
         let now = self.now();
         let this = &mut self.groups.members[at];
         (this.stream, this.heard) = (Some(id), now);

@@ -7,8 +7,10 @@
 //! Members track their messages with the client library's own code ([`member`]). At random, they ack or nack messages,
 //! extend or miss deadlines, hang, leave, die and join again.
 //!
-//! Members connect to the coordinator itself. The simulator leaves out the nodes that relay the calls of members.
+//! Members connect to any worker of the coordinator's node ([`calls`]). The simulator leaves out the nodes that relay
+//! the calls of members.
 
+mod calls;
 mod coordinator;
 mod deliveries;
 mod member;
@@ -29,6 +31,7 @@ use broky_group::{GroupName, Options};
 use broky_proto::id::{Token, VBucketCount, VBucketId};
 use broky_proto::time::Timestamp;
 
+pub(super) use self::calls::Call;
 pub(super) use self::coordinator::Coordinators;
 use self::member::Member;
 use super::message::{DEAD_LETTERS, RECORDS};

@@ -9,12 +9,12 @@ use broky_proto::id::{Epoch, Offset, VBucketId};
 use broky_proto::limits::MESSAGE_BYTES_HARD_MAX;
 use broky_proto::v1::{Message, OutcomeKind, PushRequest};
 use broky_proto::wire::{scan_push, stored_messages};
-use broky_shard::{Collector, PartOutcome, ValueLimit, Waits};
+use broky_shard::{Collector, PartOutcome, ShardId, Ticket, ValueLimit, Waits};
 use bytes::Bytes;
 use prost::Message as _;
 
 use super::coordinator::Running;
-use crate::sim::glue::ticket;
+use crate::sim::worker::WorkerId;
 use crate::sim::world::World;
 
 /// How long a coordinator waits before it repeats a push that failed.
@@ -94,26 +94,26 @@ impl World {
     /// Pushes a consumer group's records, or one of its dead letters. Records go directly to the local shard, which
     /// rejects them if the vbucket's leader epoch has changed. Dead letters pass through the router, like the messages
     /// of clients.
-    pub(super) fn push_for_group(&mut self, at: usize, push: Push) {
+    pub(super) fn push_for_group(&mut self, at: WorkerId, push: Push) {
         let (request, content, epoch) = (push.request.clone(), push.content, push.epoch);
         let mut scanned = scan_push(&request, MESSAGE_BYTES_HARD_MAX).unwrap();
-        let process = self.nodes[at].process.as_mut().unwrap();
-        let number = usize::try_from(process.next()).unwrap();
+        let worker = self.worker_mut(at);
+        let number = usize::try_from(worker.next()).unwrap();
         let push = Push { collector: Some(Collector::new(&scanned)), is_committed: None, ..push };
-        process.coordinators.pushes.insert(number, push);
+        worker.coordinators.pushes.insert(number, push);
         if let Content::DeadLetter(..) = content {
             return self.route(at, |router, now, out| router.push(|| now, number, request, scanned, out));
         }
         scanned.epochs = vec![epoch; scanned.entries.len()];
-        let wall = i64::try_from(self.now().0).unwrap();
-        let ticket = ticket(Waits::Request(number));
+        let wall = self.wall_clock();
+        let ticket = Ticket { home: ShardId(at.shard), waits: Waits::Request(number) };
         self.act(at, |shard, out, _| shard.push_with(ValueLimit::Ignored, wall, &request, &scanned, ticket, out));
     }
 
     /// Adds an outcome to a group's push. When all outcomes are known, schedules a run of the coordinator.
-    pub(in crate::sim) fn take_group_outcome(&mut self, at: usize, number: usize, outcome: PartOutcome) {
-        let process = self.nodes[at].process.as_mut().unwrap();
-        let push = process.coordinators.pushes.get_mut(&number).unwrap();
+    pub(in crate::sim) fn take_group_outcome(&mut self, at: WorkerId, number: usize, outcome: PartOutcome) {
+        let worker = self.worker_mut(at);
+        let push = worker.coordinators.pushes.get_mut(&number).unwrap();
         if !push.collector.as_mut().is_some_and(|collector| collector.take(outcome)) {
             return;
         }
@@ -126,9 +126,9 @@ impl World {
 
     /// Passes the outcomes of finished pushes to the group, and retries failed pushes. Returns false if a new group
     /// failed to store its start positions.
-    pub(super) fn take_pushed(&mut self, at: usize, group: usize, running: &mut Running) -> bool {
+    pub(super) fn take_pushed(&mut self, at: WorkerId, group: usize, running: &mut Running) -> bool {
         let now = self.clock(at);
-        let pushes = &mut self.nodes[at].process.as_mut().unwrap().coordinators.pushes;
+        let pushes = &mut self.worker_mut(at).coordinators.pushes;
         let finished = pushes.extract_if(.., |_, push| push.group == group && push.is_committed.is_some());
         let epoch = running.group.epoch();
         let finished: Vec<_> = finished.map(|(_, push)| push).filter(|push| push.epoch == epoch).collect();

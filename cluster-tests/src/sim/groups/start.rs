@@ -12,26 +12,27 @@ use broky_proto::wire::{Fields, stored_messages};
 use super::coordinator::Running;
 use crate::sim::checks::View;
 use crate::sim::metadata::CLUSTER;
+use crate::sim::worker::WorkerId;
 use crate::sim::world::World;
 
 impl World {
-    /// Whether node `at` can read the group's records up to the offset `log_end`, exclusive. A new leader's high
+    /// Whether worker `at` can read the group's records up to the offset `log_end`, exclusive. A new leader's high
     /// watermark can lag behind records that the former leader has committed. A coordinator that started before these
     /// records are readable would load outdated progress.
-    pub(super) fn are_records_readable(&self, at: usize, group: usize, log_end: Offset) -> bool {
-        let process = self.nodes[at].process.as_ref().unwrap();
-        process.shard.delivery().feeds().view(self.groups.all[group].vbucket).log().end() >= log_end
+    pub(super) fn are_records_readable(&self, at: WorkerId, group: usize, log_end: Offset) -> bool {
+        let worker = self.worker(at);
+        worker.shard.delivery().feeds().view(self.groups.all[group].vbucket).log().end() >= log_end
     }
 
     /// Starts a group from its records, or creates it.
-    pub(super) fn start_group(&mut self, at: usize, group: usize, epoch: Epoch) -> Running {
+    pub(super) fn start_group(&mut self, at: WorkerId, group: usize, epoch: Epoch) -> Running {
         let now = self.clock(at);
         let (found, spec) = (self.find_records(at, group), &self.groups.all[group]);
         let view = View::new(spec.ack_deadline, spec.has_affinity);
         let options = spec.options.clone();
         let sound = self.checks.groups.check_found(group, found.as_ref().map(|(_, records)| records));
         self.judge(sound);
-        self.say(|| format!("node {at} coordinates group {group} in epoch {epoch}, from {found:?}"));
+        self.say(|| format!("{at} coordinates group {group} in epoch {epoch}, from {found:?}"));
         match found {
             Some((roster, records)) => {
                 self.checks.coverage.groups.take_overs += 1;
@@ -47,12 +48,12 @@ impl World {
         }
     }
 
-    /// Reads a group's roster (options and members) and its progress per vbucket from the retained values of node `at`.
+    /// Reads a group's roster (options and members) and its progress per vbucket from the retained values of worker `at`.
     /// `None` when there is no roster.
-    fn find_records(&self, at: usize, group: usize) -> Option<(Roster, BTreeMap<VBucketId, Progress>)> {
+    fn find_records(&self, at: WorkerId, group: usize) -> Option<(Roster, BTreeMap<VBucketId, Progress>)> {
         let spec = &self.groups.all[group];
         let (mut roster, mut records) = (None, BTreeMap::new());
-        let retained = self.nodes[at].process.as_ref()?.shard.delivery().retained();
+        let retained = self.worker(at).shard.delivery().retained();
         for (_, stored) in retained.from(spec.vbucket, Offset::ZERO) {
             let (_, message) = stored_messages(stored).next()?.unwrap();
             let fields = Fields::scan(message).unwrap();
@@ -68,7 +69,7 @@ impl World {
 
     /// Opens the subscription from which a group gets its messages. For a new group, the option `start` selects either
     /// the oldest message or only new messages. An existing group resumes at the offsets from [`Group::positions`].
-    pub(super) fn open_source(&mut self, at: usize, group: usize, running: &Running) -> Option<SubscriptionId> {
+    pub(super) fn open_source(&mut self, at: WorkerId, group: usize, running: &Running) -> Option<SubscriptionId> {
         let cursor = |(vbucket, lineage, offset): (VBucketId, broky_proto::id::Lineage, Offset)| Cursor {
             vbucket: u32::from(vbucket.0),
             lineage: lineage.0,
@@ -89,17 +90,15 @@ impl World {
             name: format!("group {}", self.groups.all[group].name),
             ..Open::default()
         };
-        let opened = self.act(at, |shard, out, _| shard.open_subscription(&open, out)).unwrap();
-        self.link_up(at);
+        let opened = self.act(at, |shard, out, _| shard.open_subscription(&open, out));
         let source = opened.ok()?;
-        self.nodes[at].process.as_mut().unwrap().coordinators.sources.insert(source, group);
+        self.worker_mut(at).coordinators.sources.insert(source, group);
         Some(source)
     }
 
-    pub(super) fn close_source(&mut self, at: usize, running: &mut Running) {
+    pub(super) fn close_source(&mut self, at: WorkerId, running: &mut Running) {
         let Some(source) = running.source.take() else { return };
-        self.nodes[at].process.as_mut().unwrap().coordinators.sources.remove(&source);
+        self.worker_mut(at).coordinators.sources.remove(&source);
         self.act(at, |shard, out, _| shard.close_subscription(source, out));
-        self.link_up(at);
     }
 }

@@ -16,6 +16,7 @@ use crate::history::{
     RoleChange, Spawn, Stop, Truncate,
 };
 use crate::sim::node::Process;
+use crate::sim::worker::WorkerId;
 use crate::sim::world::World;
 
 /// Number of committed messages between two recorded hashes of a log.
@@ -110,9 +111,9 @@ impl World {
         self.record(|| Event::IncarnationStart(IncarnationStart { node, pid, cluster, member }));
     }
 
-    /// Records that node `at` acknowledges the committed messages of a push. Skips vbuckets that the node no longer
+    /// Records that a worker acknowledges the committed messages of a push. Skips vbuckets that the node no longer
     /// leads, because an `AckSent` event describes a leader and its epoch.
-    pub(in crate::sim) fn record_answer(&mut self, at: usize, outcome: &PartOutcome) {
+    pub(in crate::sim) fn record_answer(&mut self, at: WorkerId, outcome: &PartOutcome) {
         if self.output.recorder.is_none() {
             return;
         }
@@ -124,11 +125,11 @@ impl World {
             let mut committed = (0..position.count).rev().filter(|number| !is_excepted(position.first + number));
             let Some(last) = committed.next() else { continue };
             let vbucket = VBucketId(u16::try_from(position.vbucket).unwrap());
-            let Some(process) = &self.nodes[at].process else { return };
-            let leader = process.shard.replica(vbucket).and_then(Replica::leader);
+            let shard = &self.worker(at).shard;
+            let leader = shard.replica(vbucket).and_then(Replica::leader);
             let Some(epoch) = leader.map(broky_replication::Leader::epoch) else { continue };
             let offset = Offset(position.offset + u64::from(last));
-            let (cluster, member, lineage) = (CLUSTER.to_owned(), process.member, Lineage(position.lineage));
+            let (cluster, member, lineage) = (CLUSTER.to_owned(), shard.config().me, Lineage(position.lineage));
             self.record(|| Event::AckSent(AckSent { cluster, member, vbucket, lineage, epoch, offset }));
         }
     }
@@ -140,7 +141,7 @@ impl World {
         let mut events = Vec::new();
         for vbucket in self.vbuckets.iter() {
             let known = recorder.nodes.seen.get(&(at, vbucket)).copied();
-            match process.shard.replica(vbucket) {
+            match process.shard_of(vbucket).replica(vbucket) {
                 Some(replica) => {
                     let seen = look_at(process, vbucket, replica, known, &mut events);
                     recorder.nodes.seen.insert((at, vbucket), seen);

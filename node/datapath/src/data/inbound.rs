@@ -71,19 +71,18 @@ impl Service<Request<Incoming>> for DataService {
 async fn follow(worker: Rc<Worker>, leader: Member, mut body: Incoming, queue: FrameQueue) {
     let mut deframer = Deframer::new(MESSAGE_BYTES_MAX);
     let (id, ended) = worker.open_inbound(leader, queue.clone());
-    let mut ended = std::pin::pin!(ended);
-    loop {
-        let message = tokio::select! {
-            biased;
-            _ = &mut ended => break,
-            message = std::future::poll_fn(|cx| poll_message(&mut body, &mut deframer, cx)) => message,
-        };
-        let Some(message) = message else { break };
-        let taken = message.map_err(|error| error.to_string()).and_then(|message| worker.take_from_leader(id, message));
-        if let Err(error) = taken {
-            tracing::info!(leader = worker.peers.name_of(leader), error, "a replication link begins anew");
-            break;
+    let taking = async {
+        while let Some(message) = std::future::poll_fn(|cx| poll_message(&mut body, &mut deframer, cx)).await {
+            worker.take_from_leader(id, message.map_err(|error| error.to_string())?).await?;
         }
+        Ok::<(), String>(())
+    };
+    tokio::select! {
+        biased;
+        _ = ended => {}
+        taken = taking => if let Err(error) = taken {
+            tracing::info!(leader = worker.peers.name_of(leader), error, "a replication link begins anew");
+        },
     }
     worker.close_inbound(id);
     queue.close();

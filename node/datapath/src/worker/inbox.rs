@@ -5,16 +5,15 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use broky_control::{DataConnection, Permit};
-use broky_delivery::{BlockSeq, DeliveryStats, FeedId};
+use broky_delivery::DeliveryStats;
 use broky_group::GroupName;
 use broky_proto::id::{Lineage, Offset, VBucketId};
-use broky_proto::wire::Push;
 use broky_ring::map::ClusterMap;
-use broky_shard::{Mirror, PartOutcome, ShardId, ShardStats, Ticket};
+use broky_shard::{Post, ShardStats};
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 
-use super::{Deletion, GroupReport, Lag, Latencies, MemberCall, ReaderReport, Worker};
+use super::{Deletion, GroupReport, Lag, Latencies, MemberCall, ReaderReport, Worker, now_unix_ns};
 use crate::task;
 
 /// A worker's inbox. It is unbounded, but its senders limit their requests in flight: a worker stops reading push
@@ -26,14 +25,8 @@ pub type Inbox = mpsc::UnboundedSender<ToWorker>;
 pub enum ToWorker {
     /// Serve this client connection.
     Connection { stream: TcpStream, permit: Permit },
-    /// Store the messages of this request that belong to this shard.
-    Push { request: Bytes, push: Arc<Push>, ticket: Ticket },
-    /// The outcome of the messages that another shard has stored.
-    Reply { ticket: Ticket, outcome: PartOutcome },
-    /// The shard `from` reports changes in its committed blocks, or in the patterns and key_partitions that its readers
-    /// subscribe to. If `cut` is set, that shard needs memory: disconnect the readers that still hold its evicted
-    /// blocks, up to and including the block `cut`.
-    Mirror { from: ShardId, news: Vec<Mirror>, cut: Option<BlockSeq> },
+    /// Pass these messages of another shard to this worker's shard.
+    Post(Post),
     /// A newer cluster map.
     Map(Arc<ClusterMap>),
     /// Serve a connection that another node has opened to this worker, for example to replicate blocks or forward
@@ -117,9 +110,7 @@ impl Worker {
         while let Some(message) = inbox.recv().await {
             match message {
                 ToWorker::Connection { stream, permit } => self.serve(stream, permit),
-                ToWorker::Push { request, push, ticket } => self.store(&request, &push, ticket),
-                ToWorker::Reply { ticket, outcome } => self.reply(ticket, outcome),
-                ToWorker::Mirror { from, news, cut } => self.take_mirror(from, news, cut),
+                ToWorker::Post(post) => self.act(|shard, out| shard.handle_post(now_unix_ns(), post, out)),
                 ToWorker::Map(map) => self.take_map(map),
                 ToWorker::Peer(connection) => self.serve_peer(connection),
                 ToWorker::Member(call) => self.serve_member(call),
@@ -146,25 +137,6 @@ impl Worker {
                 ToWorker::Publish(request) => drop(task::spawn(self.clone().publish(request))),
                 ToWorker::Stop => return,
             }
-        }
-    }
-
-    fn take_mirror(self: &Rc<Self>, from: ShardId, news: Vec<Mirror>, cut: Option<BlockSeq>) {
-        let feed = FeedId(from.0);
-        // `Mirror::Wants` means that the subscriptions of another worker have changed. They may now want vbuckets of
-        // which this node has no replica. So this worker must update its relay links, on which it reads such vbuckets
-        // from their leaders.
-        let has_wants = news.iter().any(|mirror| matches!(mirror, Mirror::Wants { .. }));
-        self.act(|shard, out| {
-            for mirror in news {
-                shard.handle_mirror(feed, mirror, out);
-            }
-            if let Some(through) = cut {
-                shard.handle_mirror_cut(feed, through, out);
-            }
-        });
-        if has_wants {
-            self.look_after_upstreams();
         }
     }
 

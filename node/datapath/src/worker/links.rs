@@ -22,10 +22,6 @@ const BACKOFF_MAX: Duration = Duration::from_millis(500);
 pub(super) struct Links(RefCell<FxHashMap<Member, AbortHandle>>);
 
 impl Links {
-    pub(super) fn is_empty(&self) -> bool {
-        self.0.borrow().is_empty()
-    }
-
     /// Spawns the task `keep` for each process in `wanted` that has no task. Aborts the tasks of processes that are not
     /// in `wanted`.
     pub(super) fn update<F>(&self, wanted: &[Member], keep: impl Fn(Member) -> F)

@@ -121,32 +121,29 @@ impl Worker {
     /// on its way to its subscribers before the producer gets its answer.
     fn dispatch(self: &Rc<Self>) {
         self.shard.take_actions(|outbox| {
-            self.mirror(outbox);
+            self.send_posts(outbox);
             self.readers.wake(outbox.wake.drain(..));
             for id in outbox.cut.drain(..) {
                 self.clients.cut(self.readers.connection_of(id));
             }
             self.peers.dispatch(outbox);
             self.dispatch_relays(outbox);
+            if std::mem::take(&mut outbox.has_new_wants) {
+                self.look_after_upstreams();
+            }
             for reply in outbox.replies.drain(..) {
-                self.reply(reply.ticket, reply.outcome);
+                self.reply(reply.ticket.waits, reply.outcome);
             }
         });
+        self.shard.notify_room();
         self.resume_ticks();
     }
 
-    fn mirror(&self, outbox: &mut Outbox) {
-        let cut = outbox.mirror_cut.take();
-        if outbox.mirror.is_empty() && cut.is_none() {
-            return;
-        }
-        let news = std::mem::take(&mut outbox.mirror);
-        for (at, inbox) in self.inboxes.iter().enumerate() {
-            if at != usize::from(self.id().0) {
-                let message = ToWorker::Mirror { from: self.id(), news: news.clone(), cut };
-                // The send fails when the other worker has ended. That worker needs no changes any more.
-                let _ = inbox.send(message);
-            }
+    fn send_posts(&self, outbox: &mut Outbox) {
+        for (to, post) in self.shard.read().take_posts(outbox) {
+            #[expect(clippy::indexing_slicing, reason = "every shard of the node has an inbox")]
+            // The send fails only when the node stops.
+            let _ = self.inboxes[usize::from(to.0)].send(ToWorker::Post(post));
         }
     }
 }

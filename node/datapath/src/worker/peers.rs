@@ -266,8 +266,9 @@ impl Worker {
         (id, is_ended)
     }
 
-    /// Handles a replication frame that a leader has sent.
-    pub(crate) fn take_from_leader(self: &Rc<Self>, id: InboundId, message: Bytes) -> Result<(), String> {
+    /// Handles a replication frame that a leader has sent. Waits until the shard has room for the frame.
+    pub(crate) async fn take_from_leader(self: &Rc<Self>, id: InboundId, message: Bytes) -> Result<(), String> {
+        self.shard.until_room().await;
         let frame = decode_to_follower(message).map_err(|error| error.to_string())?;
         let now = self.peers.now();
         self.spin.note_work();
@@ -300,19 +301,9 @@ impl Worker {
         }
     }
 
-    /// Runs the shard's periodic check, which times out links and updates ISRs. The check runs only while the worker
-    /// has replication or relay links, or fetches older messages for a subscription.
+    /// Runs the shard's periodic check, which times out links and updates ISRs.
     pub(super) async fn keep_ticking(self: Rc<Self>) {
         loop {
-            let is_alone = {
-                let peers = &self.peers;
-                let has_links = !peers.links.is_empty() || !peers.inbound.borrow().is_empty();
-                !has_links && self.relays.links.is_empty() && !self.shard.read().has_histories()
-            };
-            if is_alone {
-                self.peers.links_changed.notified().await;
-                continue;
-            }
             let pause = self.shard.read().tick_pause();
             self.peers.is_idle.set(pause == IDLE_PERIOD);
             let mut due = self.peers.now().plus(pause);

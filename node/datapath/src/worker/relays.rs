@@ -88,6 +88,7 @@ impl Worker {
         });
         self.act(|shard, out| shard.handle_upstream_open(id, member, out));
         while let Some(message) = stream.next().await {
+            self.shard.until_room().await;
             let taken = message
                 .and_then(decode_to_relay)
                 .and_then(|frame| self.act(|shard, out| shard.handle_to_relay(id, frame, out)));

@@ -6,7 +6,6 @@
 
 use std::cell::RefCell;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
@@ -17,14 +16,13 @@ use broky_proto::limits::MESSAGE_BYTES_HARD_MAX;
 use broky_proto::v1::PushResponse;
 use broky_proto::wire::{Push, scan_push};
 use broky_shard::{
-    Collector, Part, PartOutcome, RequestOutcome, Routed, Router, ShardConfig, ShardId, Target, Ticket, ValueLimit,
-    Waits, Whole, shards_of,
+    Collector, Outbox, Part, PartOutcome, RequestOutcome, Routed, Router, Shard, Target, Ticket, ValueLimit, Waits,
+    Whole,
 };
 use bytes::Bytes;
 use slab::Slab;
 use tokio::sync::Notify;
 
-use super::inbox::ToWorker;
 use super::latency::Timer;
 use super::request_bytes::RequestBytes;
 use super::{Worker, WorkerConfig, now_unix_ns};
@@ -154,7 +152,8 @@ impl Worker {
         let mut push = scan(&request, MESSAGE_BYTES_HARD_MAX)?;
         push.epochs = vec![epoch; push.entries.len()];
         let key = self.pushes.begin(&push, request.len());
-        self.store_with(value_limit, &request, &push, self.ticket(Waits::Request(key)));
+        let ticket = Ticket { home: self.id(), waits: Waits::Request(key) };
+        self.store(|shard, out| shard.push_with(value_limit, now_unix_ns(), &request, &push, ticket, out));
         self.pushes.release(key);
         Ok(PushTicket { requests: self.pushes.requests.clone(), key, is_done: false })
     }
@@ -173,7 +172,11 @@ impl Worker {
         }
         for Part { id, to, request, push } in routed.parts {
             match to {
-                Target::Shard(owner) => self.hand_to(owner, &request, &push, self.ticket(Waits::Part(id))),
+                Target::Shard(owner) => {
+                    self.store(|shard, out| {
+                        shard.hand_to(now_unix_ns(), owner, (&request, &push), Waits::Part(id), out)
+                    });
+                }
                 Target::Node(member) => self.forward(member, id, &request, &push),
             }
         }
@@ -197,70 +200,29 @@ impl Worker {
         }
     }
 
-    /// Passes a scanned request to the shards of this node that own its messages. Returns whether the shard of another
-    /// worker needs the request.
+    /// Passes a scanned request to the shards of this node that own its messages. Returns whether a shard still holds
+    /// the request's bytes.
     pub(super) fn hand_out(self: &Rc<Self>, request: &Bytes, push: Push, waits: Waits) -> bool {
-        let ticket = self.ticket(waits);
-        let ShardConfig { vbuckets, shards, .. } = *self.shard.read().config();
-        match shards_of(&push, vbuckets, shards).as_slice() {
-            [] => false,
-            [owner] if *owner == ticket.home => {
-                self.store(request, &push, ticket);
-                false
-            }
-            owners => {
-                let push = Arc::new(push);
-                owners.iter().for_each(|owner| self.hand_to(*owner, request, &push, ticket));
-                true
-            }
-        }
+        self.store(|shard, out| shard.hand_out(now_unix_ns(), request, push, waits, out))
     }
 
-    /// Passes messages to one shard of this node.
-    fn hand_to(self: &Rc<Self>, owner: ShardId, request: &Bytes, push: &Arc<Push>, ticket: Ticket) {
-        if owner == self.id() {
-            self.store(request, push, ticket);
-        } else if let Some(inbox) = self.inboxes.get(usize::from(owner.0)) {
-            // The send fails only when the node stops. No client waits for the outcome then.
-            let _ = inbox.send(ToWorker::Push { request: request.clone(), push: push.clone(), ticket });
-        }
-    }
-
-    /// Stores the messages of a request that belong to this shard.
-    pub(super) fn store(self: &Rc<Self>, request: &[u8], push: &Push, ticket: Ticket) {
-        self.store_with(ValueLimit::Enforced, request, push, ticket);
-    }
-
-    fn store_with(self: &Rc<Self>, value_limit: ValueLimit, request: &[u8], push: &Push, ticket: Ticket) {
-        let is_urgent = self.shard.change(|shard, out| {
-            shard.push_with(value_limit, now_unix_ns(), request, push, ticket, out);
-            !out.replies.is_empty() || !out.wake.is_empty() || !out.to_followers.is_empty()
-        });
-        if is_urgent {
+    /// Like [`Worker::act`], for a push. A push needs no monotonic clock, and often leaves the outbox empty.
+    fn store<T>(self: &Rc<Self>, push: impl FnOnce(&mut Shard, &mut Outbox) -> T) -> T {
+        let (done, has_actions) = self.shard.change(|shard, out| (push(shard, out), !out.is_empty()));
+        if has_actions {
             self.dispatch();
         }
         self.shard.request_flush();
+        done
     }
 
-    /// Handles the outcome of messages, or passes it to the worker that waits for it.
-    pub(super) fn reply(self: &Rc<Self>, ticket: Ticket, outcome: PartOutcome) {
-        if ticket.home != self.id() {
-            if let Some(inbox) = self.inboxes.get(usize::from(ticket.home.0)) {
-                let _ = inbox.send(ToWorker::Reply { ticket, outcome });
-            }
-            return;
-        }
-        match ticket.waits {
+    /// Handles the outcome of messages that this worker has passed to a shard.
+    pub(super) fn reply(self: &Rc<Self>, waits: Waits, outcome: PartOutcome) {
+        match waits {
             Waits::Request(key) => self.pushes.tell(key, outcome),
             Waits::Part(id) => self.route(|router, out| router.handle_outcome(self.peers.now(), id, outcome, out)),
             Waits::Forwarded(key) => self.forwards.tell(key, outcome),
         }
-    }
-
-    /// Creates the ticket of a push: the return address for its outcome. The ticket names this worker, and `waits`
-    /// identifies the request within this worker.
-    fn ticket(&self, waits: Waits) -> Ticket {
-        Ticket { home: self.id(), waits }
     }
 }
 

@@ -29,7 +29,6 @@ impl Worker {
         let id = self.act(|shard, out| shard.open_subscription(open, out))?;
         let name = if open.name.is_empty() { agent } else { &open.name };
         self.readers.open(id, connection, name);
-        self.look_after_upstreams();
         Ok(id)
     }
 
@@ -94,7 +93,6 @@ impl Worker {
     /// Closes a subscription when its reader ends.
     pub(crate) fn close_subscription(self: &Rc<Self>, id: SubscriptionId) {
         self.act(|shard, out| shard.close_subscription(id, out));
-        self.look_after_upstreams();
         self.relays.room.notify_waiters();
         self.readers.close(id);
     }

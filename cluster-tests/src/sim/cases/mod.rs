@@ -3,6 +3,8 @@
 //! Each script starts with all copies in sync, and without random faults or messages. The script injects its own
 //! faults, and runs the simulation until a condition holds. The rules of [`super::checks`] hold here too.
 
+mod workers;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +16,7 @@ use broky_shard::{IDLE_PERIOD, LAG_MAX, NOTICE_DELAY, TICK};
 
 use super::How;
 use super::faults::Fault;
+use super::inbox::Sender;
 use super::network::Place;
 use super::options::Options;
 use super::streams::{Kind, Side};
@@ -32,7 +35,8 @@ impl World {
         world
     }
 
-    /// A cluster of `nodes` nodes. It has one vbucket with three copies, one producer, and links that take 0.1 ms.
+    /// A cluster of `nodes` nodes with four workers each. It has one vbucket with three copies, one producer, and links
+    /// that take 0.1 ms.
     fn small(nodes: u64) -> Self {
         Self::small_with_groups(nodes, 0)
     }
@@ -42,7 +46,16 @@ impl World {
         let (delay_min_us, delay_mean_us, stalls_per_mille, drift_ppm) = (100, 100, 0, 0);
         let (vbuckets, replicas, min_isr, producers, readers) = (1, 3, 2, 1, 0);
         let options = Options { nodes, vbuckets, replicas, min_isr, producers, readers, groups, ..Options::of(1) };
-        Self::at_rest(&Options { delay_min_us, delay_mean_us, stalls_per_mille, drift_ppm, ..options })
+        let (workers, inbox_delay_us) = (4, 5);
+        Self::at_rest(&Options {
+            workers,
+            inbox_delay_us,
+            delay_min_us,
+            delay_mean_us,
+            stalls_per_mille,
+            drift_ppm,
+            ..options
+        })
     }
 
     /// Handles events until `is_so` returns true. The test fails after `limit`, or when a rule is broken.
@@ -77,7 +90,7 @@ impl World {
 
     /// The end and the high watermark of the log at a node.
     fn ends(&self, at: usize) -> (u64, u64) {
-        let log = self.nodes[at].process.as_ref().unwrap().shard.log(VBUCKET).unwrap();
+        let log = self.nodes[at].process.as_ref().unwrap().log(VBUCKET).unwrap();
         (log.end().0, log.high_watermark().0)
     }
 
@@ -86,6 +99,9 @@ impl World {
         self.metadata.apply(command);
         let diff = Arc::new(self.metadata.map().diff(MapVersion(0)));
         self.learn(told, &diff);
+        for worker in self.workers_of(told) {
+            while self.take_from_inbox(worker, Sender::Control) {}
+        }
     }
 }
 
@@ -262,7 +278,9 @@ fn distant_follower_joins_the_isr_under_constant_load() {
 fn idle_cluster() -> (World, [usize; 3]) {
     let mut world = World::small(3);
     let roles @ [leader, ..] = world.roles();
-    world.until(PATIENCE, |world| world.nodes[leader].process.as_ref().unwrap().shard.tick_pause() == IDLE_PERIOD);
+    world.until(PATIENCE, |world| {
+        world.nodes[leader].process.as_ref().unwrap().shard_of(VBUCKET).tick_pause() == IDLE_PERIOD
+    });
     world.run_until(world.now().plus(LAG_MAX + TICK));
     (world, roles)
 }

@@ -1,0 +1,94 @@
+//! The inboxes of workers: messages between the threads of one node.
+//!
+//! Each sender's messages arrive in order, and nothing else is promised. The seed decides how long each message waits.
+//! So a message can arrive after later messages of other workers, after a newer map, and after frames of other nodes.
+//!
+//! The simulator does not look into the [`Post`]s of shards. It stays valid when the shards change what they exchange.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use broky_ring::map::ClusterMap;
+use broky_shard::Post;
+
+use super::groups::Call;
+use super::streams::Side;
+use super::worker::WorkerId;
+use super::world::{Event, World};
+
+/// The thread that sent a message.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum Sender {
+    Control,
+    /// The worker with this shard number.
+    Worker(u16),
+}
+
+/// A message to a worker.
+pub(super) enum ToWorker {
+    Post(Post),
+    Map(Arc<ClusterMap>),
+    /// A part of a group member's call, between the worker with the connection and the group's coordinator.
+    Call(Call),
+}
+
+/// The messages that a worker has not taken yet, by sender.
+#[derive(Default)]
+pub(super) struct Inbox(BTreeMap<Sender, VecDeque<ToWorker>>);
+
+impl World {
+    /// Puts a message into a worker's inbox.
+    pub(super) fn post(&mut self, from: Sender, to: WorkerId, message: ToWorker) {
+        self.worker_mut(to).inbox.0.entry(from).or_default().push_back(message);
+        let wait = self.rngs.workers.around(Duration::from_micros(self.options.inbox_delay_us));
+        self.schedule.after(wait, Event::Inbox(to, self.nodes[to.node].life, from));
+    }
+
+    /// Handles a sender's oldest message in a worker's inbox. Returns false if there is none.
+    pub(super) fn take_from_inbox(&mut self, at: WorkerId, from: Sender) -> bool {
+        match self.worker_mut(at).inbox.0.get_mut(&from).and_then(VecDeque::pop_front) {
+            None => return false,
+            Some(ToWorker::Post(post)) => {
+                self.checks.coverage.posts += 1;
+                let wall = self.wall_clock();
+                self.act(at, |shard, out, _| shard.handle_post(wall, post, out));
+            }
+            Some(ToWorker::Map(map)) => self.take_map(at, map),
+            Some(ToWorker::Call(call)) => self.take_call(at, call),
+        }
+        true
+    }
+
+    /// Passes a newer cluster map to a worker's shard and router.
+    fn take_map(&mut self, at: WorkerId, map: Arc<ClusterMap>) {
+        self.say(|| format!("{at} takes map {}", map.version()));
+        self.worker_mut(at).map = map.clone();
+        self.act(at, |shard, out, _| shard.handle_map(&map, out));
+        self.route(at, |router, now, out| router.handle_map(now, &map, out));
+        self.end_lost_groups(at);
+        let forwards = self.worker(at).forwarding.outgoing.clone();
+        for (member, stream) in forwards.into_iter().filter(|(member, _)| !map.is_alive(*member)) {
+            self.worker_mut(at).forwarding.outgoing.remove(&member);
+            self.close(stream, Side::Dialler, false);
+            self.route(at, |router, now, out| router.handle_link_down(now, member, &[], out));
+        }
+        self.link_up(at);
+    }
+
+    /// Stops a worker, while the other threads of its process run on.
+    pub(super) fn stall(&mut self, at: WorkerId) {
+        if self.nodes[at.node].process.is_some() {
+            self.say(|| format!("{at} stalls"));
+            self.checks.coverage.stalls += 1;
+            self.worker_mut(at).is_stalled = true;
+        }
+    }
+
+    pub(super) fn end_stall(&mut self, at: WorkerId) {
+        if self.nodes[at.node].process.is_some() && std::mem::take(&mut self.worker_mut(at).is_stalled) {
+            self.say(|| format!("{at} runs again"));
+            self.handle_deferred(at.node);
+        }
+    }
+}

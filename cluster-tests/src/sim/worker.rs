@@ -1,0 +1,237 @@
+//! A simulated worker thread, with the real shard and router in it.
+//!
+//! The simulator replaces a real worker's thread and its sockets. The protocol logic is still the real one, because a
+//! worker thread only carries out the decisions of the shard and the router.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use broky_delivery::{RelayId, SubscriptionId};
+use broky_proto::frame;
+use broky_proto::id::Member;
+use broky_proto::time::Timestamp;
+use broky_proto::v1::PushResponse;
+use broky_ring::map::ClusterMap;
+use broky_shard::{Collector, HistoryId, InboundId, PartOutcome, Router, SessionId, Shard, ShardConfig, UpstreamId};
+use bytes::Bytes;
+
+use super::groups::Coordinators;
+use super::inbox::Inbox;
+use super::streams::StreamId;
+use super::world::World;
+
+/// Identifies a worker by the index of its node and the number of its shard.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct WorkerId {
+    pub(super) node: usize,
+    pub(super) shard: u16,
+}
+
+impl WorkerId {
+    /// A number that identifies the worker in the hash of a trace.
+    pub(super) fn code(self) -> u64 {
+        (self.node as u64) << 16 | u64::from(self.shard)
+    }
+}
+
+impl fmt::Display for WorkerId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "worker {} of node {}", self.shard, self.node)
+    }
+}
+
+/// The timers of a worker.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum Timer {
+    Tick,
+    Flush,
+    Notice,
+    Heartbeat,
+    Reroute,
+    Link(Purpose, Member),
+}
+
+/// The purpose of a permanent link, which the worker reopens after each break.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum Purpose {
+    Replicate,
+    Relay,
+}
+
+/// A link that the worker's shard needs. The link is open, or the worker is dialling it, or the worker waits for the next
+/// attempt.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Link {
+    pub(super) stream: Option<StreamId>,
+    pub(super) backoff: Duration,
+}
+
+/// A client's push request.
+struct Request {
+    stream: StreamId,
+    collector: Option<Collector>,
+    response: Option<PushResponse>,
+}
+
+/// A part of a push request that another node forwarded. The other node waits for the outcome.
+pub(super) struct Waiting {
+    pub(super) part: u64,
+    pub(super) stream: StreamId,
+    pub(super) collector: Collector,
+}
+
+pub(super) struct Worker {
+    pub(super) shard: Shard,
+    pub(super) router: Router,
+    /// The newest cluster map that the worker has taken from its inbox.
+    pub(super) map: Arc<ClusterMap>,
+    pub(super) inbox: Inbox,
+    /// Whether the thread does not run, while the other threads of its process do.
+    pub(super) is_stalled: bool,
+    pub(super) timers: Timers,
+    pub(super) links: BTreeMap<(Purpose, Member), Link>,
+    pub(super) connections: Connections,
+    pub(super) forwarding: Forwarding,
+    pub(super) requests: Requests,
+    pub(super) coordinators: Coordinators,
+    /// The counter for the ids of links and requests.
+    next: u64,
+}
+
+/// The state of a worker's timers. A flag `is_*_due` is set while that [`Timer`] is scheduled, so that the worker
+/// does not schedule it twice.
+#[derive(Default)]
+pub(super) struct Timers {
+    /// When the shard had its previous tick, by the node's own clock.
+    pub(super) ticked_at: Timestamp,
+    pub(super) is_flush_due: bool,
+    pub(super) is_notice_due: bool,
+    pub(super) is_reroute_due: bool,
+}
+
+/// The connections of a worker's shard. Each table maps an id that the shard uses to the simulated connection.
+#[derive(Default)]
+pub(super) struct Connections {
+    pub(super) sessions: BTreeMap<SessionId, StreamId>,
+    pub(super) inbound: BTreeMap<InboundId, StreamId>,
+    pub(super) upstreams: BTreeMap<UpstreamId, StreamId>,
+    pub(super) relays: BTreeMap<RelayId, StreamId>,
+    pub(super) histories: BTreeMap<HistoryId, StreamId>,
+    pub(super) subscriptions: BTreeMap<SubscriptionId, StreamId>,
+}
+
+/// The parts of push requests that a worker forwards to other nodes, or receives from them.
+#[derive(Default)]
+pub(super) struct Forwarding {
+    /// For each other node: the connection on which this worker forwards parts.
+    pub(super) outgoing: BTreeMap<Member, StreamId>,
+    /// Parts of push requests for other nodes. They wait here until the other node accepts the connection.
+    pub(super) unsent: BTreeMap<StreamId, Vec<Bytes>>,
+    /// Parts from other nodes that have no complete outcome yet.
+    pub(super) waiting: BTreeMap<usize, Waiting>,
+}
+
+/// The push requests of clients that a worker has not answered yet.
+#[derive(Default)]
+pub(super) struct Requests {
+    by_number: BTreeMap<usize, Request>,
+    /// For each client connection: its unanswered push requests, oldest first, as keys of `by_number`.
+    pub(super) order: BTreeMap<StreamId, VecDeque<usize>>,
+}
+
+impl Worker {
+    pub(super) fn new(config: ShardConfig) -> Self {
+        Self {
+            router: Router::new(config.me, config.shards, config.vbuckets),
+            shard: Shard::new(config).unwrap(),
+            map: Arc::default(),
+            inbox: Inbox::default(),
+            is_stalled: false,
+            timers: Timers::default(),
+            links: BTreeMap::new(),
+            connections: Connections::default(),
+            forwarding: Forwarding::default(),
+            requests: Requests::default(),
+            coordinators: Coordinators::default(),
+            // It skips 0, because a real node reserves 0 for streams without an id.
+            next: 1,
+        }
+    }
+
+    pub(super) fn next(&mut self) -> u64 {
+        self.next += 1;
+        self.next
+    }
+}
+
+impl World {
+    /// A worker of a worker that runs.
+    pub(super) fn worker(&self, at: WorkerId) -> &Worker {
+        &self.nodes[at.node].process.as_ref().unwrap().workers[usize::from(at.shard)]
+    }
+
+    pub(super) fn worker_mut(&mut self, at: WorkerId) -> &mut Worker {
+        &mut self.nodes[at.node].process.as_mut().unwrap().workers[usize::from(at.shard)]
+    }
+
+    /// The number of workers of each node.
+    pub(super) fn shards(&self) -> u16 {
+        u16::try_from(self.options.workers).unwrap()
+    }
+
+    /// All workers of a node.
+    pub(super) fn workers_of(&self, node: usize) -> impl Iterator<Item = WorkerId> + use<> {
+        (0..self.shards()).map(move |shard| WorkerId { node, shard })
+    }
+
+    /// The worker of a node that gets a client's new connection.
+    pub(super) fn any_worker(&mut self, node: usize) -> WorkerId {
+        WorkerId { node, shard: u16::try_from(self.rngs.workers.below(self.options.workers)).unwrap() }
+    }
+
+    /// Whether a worker handles no events now, because it is stalled or its process is paused.
+    pub(super) fn is_held_up(&self, at: WorkerId) -> bool {
+        let node = &self.nodes[at.node];
+        node.is_paused || node.process.is_some() && self.worker(at).is_stalled
+    }
+
+    /// The time that the clock of a worker's node shows.
+    pub(super) fn clock(&self, at: WorkerId) -> Timestamp {
+        self.nodes[at.node].clock.shows(self.now())
+    }
+}
+
+impl Requests {
+    /// Adds a request that has arrived on the connection `stream`.
+    pub(super) fn add(&mut self, number: usize, stream: StreamId, collector: Collector) {
+        self.by_number.insert(number, Request { stream, collector: Some(collector), response: None });
+        self.order.entry(stream).or_default().push_back(number);
+    }
+
+    /// Adds an outcome to the response for request `number`. When that response is complete, returns the request's
+    /// connection and the encoded responses that are next in order. Returns `None` if the connection has closed.
+    pub(super) fn handle_outcome(&mut self, number: usize, outcome: PartOutcome) -> Option<(StreamId, Vec<Bytes>)> {
+        let request = self.by_number.get_mut(&number)?;
+        if !request.collector.as_mut().is_some_and(|collector| collector.take(outcome)) {
+            return None;
+        }
+        request.response = request.collector.take().map(Collector::into_response);
+        let stream = request.stream;
+        let Some(queue) = self.order.get_mut(&stream) else {
+            self.by_number.remove(&number);
+            return None;
+        };
+        let mut responses = Vec::new();
+        while let Some(first) = queue.front() {
+            let Some(response) = self.by_number.get_mut(first).and_then(|request| request.response.take()) else {
+                break;
+            };
+            self.by_number.remove(first);
+            queue.pop_front();
+            responses.push(frame::encode(&response));
+        }
+        Some((stream, responses))
+    }
+}
