@@ -42,6 +42,7 @@ x-environment: &environment
   BROKY_EXPECT: "3"
   BROKY_DATA_DIR: /data
   BROKY_MEMORY: ${BROKY_MEMORY:-256MiB}
+  BROKY_WORKERS: ${BROKY_WORKERS:-}
   # The network between the containers is theirs alone, and ports are published for this machine alone.
   BROKY_INSECURE: "true"
 

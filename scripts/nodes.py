@@ -11,6 +11,9 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from typing import Self
 
+# Flags for a small node in the shape that users run.
+FOUR_WORKERS = ("--workers", "4", "--memory", "64MiB")
+
 
 def wait_for(what: str, condition: Callable[[], Any], seconds: float = 60) -> float:
     """Returns how long the condition took to become true; fails after the deadline."""

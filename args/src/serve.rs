@@ -76,8 +76,8 @@ pub struct ServeArgs {
     #[arg(long, env = "BROKY_VBUCKETS", value_name = "COUNT", default_value_t = 1024, value_parser = number::<u32>())]
     pub vbuckets: u32,
     /// Worker threads of each node. Fixed when the cluster is founded. Default: one less than the number of cores, or
-    /// fewer when --memory is small.
-    #[arg(long, env = "BROKY_WORKERS", value_name = "COUNT", hide = true, value_parser = number::<u16>())]
+    /// fewer when --memory has less than 16 MiB for each.
+    #[arg(long, env = "BROKY_WORKERS", value_name = "COUNT", value_parser = number::<u16>())]
     pub workers: Option<u16>,
     /// Allow addresses that other hosts can reach, although there is no encryption and no authentication.
     #[arg(long, env = "BROKY_INSECURE", value_parser = SWITCH)]

@@ -59,7 +59,7 @@ impl Input {
     /// Returns the default input, with this many lines.
     #[cfg(test)]
     pub(super) fn of_own(lines: u64) -> Self {
-        Self::open(&DemoArgs { file: None, lines }).unwrap()
+        Self::open(&DemoArgs { file: None, lines, workers: None }).unwrap()
     }
 
     /// The uid of the message with this number.

@@ -74,7 +74,7 @@ pub fn run(args: &DemoArgs) -> anyhow::Result<()> {
         let mut signals = Signals::of_command()?;
         let teller = Teller::new();
         tokio::select! {
-            outcome = demo(&input, teller) => outcome,
+            outcome = demo(&input, args.workers.unwrap_or_else(nodes::default_workers), teller) => outcome,
             _ = signals.next() => Err(interrupted(teller)),
         }
     })
@@ -85,9 +85,11 @@ fn interrupted(teller: Teller) -> anyhow::Error {
     fail(INTERRUPTED, "interrupted")
 }
 
-async fn demo(input: &Arc<Input>, teller: Teller) -> anyhow::Result<()> {
-    teller.say(format_args!("starting three nodes on this machine, {MEMORY_MIB} MiB for messages each"));
-    let mut nodes = Nodes::start(&NAMES).await?;
+async fn demo(input: &Arc<Input>, workers: u16, teller: Teller) -> anyhow::Result<()> {
+    teller.say(format_args!(
+        "starting three nodes on this machine, with {MEMORY_MIB} MiB for messages and {workers} worker(s) each"
+    ));
+    let mut nodes = Nodes::start(&NAMES, workers).await?;
     let outcome = async { Demo::start(input, teller, &nodes).await?.run(&mut nodes).await }.await;
     if outcome.is_err() {
         teller.say(format_args!("what the nodes said is in {}", nodes.keep_logs().display()));

@@ -33,6 +33,7 @@ const ATTEMPTS: usize = 3;
 pub(super) struct Nodes {
     nodes: Vec<DemoNode>,
     join: String,
+    workers: u16,
     logs: Logs,
 }
 
@@ -61,12 +62,12 @@ enum Failure {
 
 impl Nodes {
     /// Starts nodes with these names, and waits until they have formed a cluster and accept requests.
-    pub(super) async fn start(names: &[&str]) -> anyhow::Result<Self> {
+    pub(super) async fn start(names: &[&str], workers: u16) -> anyhow::Result<Self> {
         let mut ports = Ports::of_this_process();
         let mut attempts = 0;
         loop {
             attempts += 1;
-            let mut nodes = Self::spawn(names, &mut ports)?;
+            let mut nodes = Self::spawn(names, workers, &mut ports)?;
             match nodes.until_ready().await {
                 Ok(()) => return Ok(nodes),
                 Err(Failure::Ended(_, status)) if status.code() == Some(CONFIG.into()) && attempts < ATTEMPTS => {}
@@ -75,7 +76,7 @@ impl Nodes {
         }
     }
 
-    fn spawn(names: &[&str], ports: &mut Ports) -> anyhow::Result<Self> {
+    fn spawn(names: &[&str], workers: u16, ports: &mut Ports) -> anyhow::Result<Self> {
         let logs = Logs::new().context("cannot make a directory for the nodes' logs").or_exit(CONFIG)?;
         let ports = (0..3 * names.len())
             .map(|_| ports.free())
@@ -92,7 +93,7 @@ impl Nodes {
         };
         let nodes: Vec<_> = names.iter().zip(ports.as_chunks().0).map(node).collect();
         let join: Vec<_> = nodes.iter().map(|node| node.peer.to_string()).collect();
-        let mut nodes = Self { nodes, join: join.join(","), logs };
+        let mut nodes = Self { nodes, join: join.join(","), workers, logs };
         (0..names.len()).try_for_each(|at| nodes.start_one(at))?;
         Ok(nodes)
     }
@@ -105,7 +106,7 @@ impl Nodes {
             // Wait for the end of the killed process, because its ports are free only then.
             let _ = killed.wait();
         }
-        let process = node.command(&self.join, &expect).and_then(|mut command| command.spawn());
+        let process = node.command(&self.join, &expect, self.workers).and_then(|mut command| command.spawn());
         node.process = Some(process.with_context(|| format!("cannot start {}", node.name)).or_exit(CONFIG)?);
         Ok(())
     }
@@ -183,7 +184,7 @@ impl Drop for Nodes {
 }
 
 impl DemoNode {
-    fn command(&self, join: &str, expect: &str) -> io::Result<Command> {
+    fn command(&self, join: &str, expect: &str, workers: u16) -> io::Result<Command> {
         let mut command = Command::new(std::env::current_exe()?);
         // Remove the user's `BROKY_*` variables. They are for the user's own nodes, not for the nodes of the demo.
         for (name, _) in std::env::vars_os().filter(|(name, _)| name != "BROKY_LOG") {
@@ -195,7 +196,7 @@ impl DemoNode {
         command.args(["serve", "--stop-with-stdin", "--name", &self.name, "--join", join, "--expect", expect]);
         command.args(["--listen", &self.client.to_string(), "--peer-listen", &self.peer.to_string()]);
         command.args(["--admin-listen", &self.admin, "--memory", &format!("{MEMORY_MIB}MiB")]);
-        command.args(["--workers", &workers().to_string()]);
+        command.args(["--workers", &workers.to_string()]);
         command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(log);
         Ok(command)
     }
@@ -208,9 +209,9 @@ impl DemoNode {
     }
 }
 
-/// Number of worker threads for each node. It is small, because all nodes and the demo share this machine.
-fn workers() -> usize {
-    (std::thread::available_parallelism().map_or(1, usize::from) / 4).clamp(1, 4)
+/// The default number of worker threads for each node. It is small, because all nodes and the demo share this machine.
+pub(super) fn default_workers() -> u16 {
+    u16::try_from(std::thread::available_parallelism().map_or(1, usize::from) / 4).map_or(4, |it| it.clamp(1, 4))
 }
 
 impl Logs {

@@ -26,7 +26,7 @@ pub(crate) fn http(address: &str, request: &str) -> String {
 }
 
 fn serve(name: &str, flags: &[&str]) -> Process {
-    let mut args = vec!["serve", "--name", name, "--workers", "1", "--memory", "16MiB", "--vbuckets", "16"];
+    let mut args = vec!["serve", "--name", name, "--workers", "4", "--memory", "64MiB", "--vbuckets", "16"];
     args.extend(["--listen", "127.0.0.1:0"]);
     args.extend(flags);
     Process::start(&mut command(&args))

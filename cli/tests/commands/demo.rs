@@ -34,11 +34,12 @@ fn is_gone(pid: &str) -> bool {
 
 #[test]
 fn demo_kills_the_busiest_node_and_nothing_is_lost() {
-    let ended = demo(&["--lines", "20000"]).wait().with_code(0);
+    let ended = demo(&["--lines", "20000", "--workers", "4"]).wait().with_code(0);
     let text = stdout(&ended);
     assert!(text.contains("pushed 20000, acked 20000"), "{text}");
     assert!(text.contains("lost 0, duplicated 0, reordered 0"), "{text}");
     assert!(text.contains("verdict: nothing lost, nothing repeated, order kept"), "{text}");
+    assert!(ended.stderr.contains("4 worker(s) each"), "{}", ended.stderr);
     let told: Vec<_> = ["kill -9", "others lead in its place", "is started again", "has caught up"]
         .iter()
         .map(|words| ended.stderr.find(words))

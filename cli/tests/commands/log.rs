@@ -74,7 +74,7 @@ fn dropped_lines(admin: &str) -> Option<u64> {
 /// The arguments of a node with these addresses. The tests must choose the addresses, because they cannot read them
 /// from the log.
 fn serve_at<'a>(client: &'a str, admin: &'a str, flags: &[&'a str]) -> Vec<&'a str> {
-    let addresses = ["serve", "--workers", "1", "--vbuckets", "16", "--listen", client, "--admin-listen", admin];
+    let addresses = ["serve", "--vbuckets", "16", "--listen", client, "--admin-listen", admin];
     [&addresses, flags].concat()
 }
 

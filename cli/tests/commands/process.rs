@@ -29,10 +29,15 @@ pub(crate) fn until<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> 
     }
 }
 
-/// A `broky` command with these arguments, and without environment variables.
+/// A `broky` command with these arguments, and without the environment variables of the test.
+///
+/// A node gets four workers, whatever the cores of this machine. A test that sets `--memory` chooses the number itself.
 pub(crate) fn command(args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_broky"));
     command.args(args).env_clear();
+    if args.first() == Some(&"serve") && !args.contains(&"--memory") {
+        command.env("BROKY_WORKERS", "4");
+    }
     command
 }
 

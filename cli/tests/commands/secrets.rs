@@ -125,7 +125,7 @@ impl Shown {
 /// Starts the nodes n1 and n2 of one cluster. They log everything.
 fn start_nodes(folder: &Folder, access: &str) -> [ServedNode; 2] {
     let peer = free(1).remove(0);
-    let common = ["--tls", folder.path(), "--access", access, "--log", "trace", "--workers", "1", "--vbuckets", "16"];
+    let common = ["--tls", folder.path(), "--access", access, "--log", "trace", "--vbuckets", "16"];
     let first = ServedNode::start_with(&[&["--name", "n1", "--peer-listen", &peer], &common[..]].concat());
     let second = ServedNode::start_with(&[&["--name", "n2", "--join", &peer], &common[..]].concat());
     [first, second]

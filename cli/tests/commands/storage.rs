@@ -81,7 +81,7 @@ impl Drop for Folder {
 
 /// Starts a node of a cluster, with these additional flags.
 fn serve(name: &str, peer: &str, admin: &str, join: &str, flags: &[&str]) -> Process {
-    let mut args = vec!["serve", "--name", name, "--workers", "1", "--memory", "16MiB", "--vbuckets", "16"];
+    let mut args = vec!["serve", "--name", name, "--workers", "4", "--memory", "64MiB", "--vbuckets", "16"];
     args.extend(["--listen", "127.0.0.1:0", "--peer-listen", peer, "--admin-listen", admin, "--join", join]);
     args.extend(flags);
     Process::start(&mut command(&args))

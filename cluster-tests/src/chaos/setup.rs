@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use broky_shard::ShardConfig;
+
 use super::{Conditions, Scenario, Verdict};
 use crate::check::{CheckOptions, Report};
 use crate::history::{Expectations, Run};
@@ -55,9 +57,9 @@ pub struct ClusterSetup {
     pub is_direct: bool,
     /// Number of vbuckets. Default 64.
     pub vbuckets: u32,
-    /// Each node's memory for messages, in the format of `--memory`. The default holds all messages of the default
-    /// load, so nodes evict no message.
-    pub memory: String,
+    /// Each node's memory for messages, in MiB. A node gets more when its workers need more. The default holds all
+    /// messages of the default load, so nodes evict no message.
+    pub memory_mib: u64,
 }
 
 /// The load that the producers of a run push.
@@ -102,7 +104,7 @@ impl Setup {
                 is_durable: false,
                 is_direct: false,
                 vbuckets: 64,
-                memory: roomy(conditions.faults_for),
+                memory_mib: roomy(conditions.faults_for),
             },
             load: Load { producers: 8, rate_per_second: 5_000, payload_bytes: 1_024 },
             subscribers: Subscribers { readers: 4, filtered: 2, slow: 0, herd: 0 },
@@ -124,6 +126,12 @@ impl Setup {
         self.faults = faults.iter().map(ToString::to_string).collect();
     }
 
+    /// Each node's memory for messages.
+    #[must_use]
+    pub fn memory_bytes(&self) -> u64 {
+        (self.cluster.memory_mib << 20).max(u64::from(self.conditions.workers) * ShardConfig::MEMORY_BYTES_MIN as u64)
+    }
+
     pub(super) fn cluster_options(&self) -> ClusterOptions {
         ClusterOptions {
             host: self.conditions.host.clone(),
@@ -131,18 +139,20 @@ impl Setup {
             nodes: self.cluster.nodes,
             is_durable: self.cluster.is_durable,
             vbuckets: self.cluster.vbuckets,
-            memory: self.cluster.memory.clone(),
+            memory: format!("{}MiB", self.memory_bytes() >> 20),
+            workers: self.conditions.workers,
             proxy_seed: (!self.cluster.is_direct).then_some(self.conditions.seed),
         }
     }
 
-    /// The text for the report that says whether the nodes run as processes or in containers.
-    pub(super) fn host_words(&self) -> &'static str {
-        match self.conditions.host {
+    /// The text for the report that says how the nodes run.
+    pub(super) fn host_words(&self) -> String {
+        let host = match self.conditions.host {
             Host::Processes { .. } if self.cluster.is_direct => "processes",
             Host::Processes { .. } => "processes behind the proxy",
             Host::Containers { .. } => "containers of docker-compose.yml",
-        }
+        };
+        format!("{host}, --workers {}", self.conditions.workers)
     }
 
     pub(super) fn head(&self) -> Run {
@@ -150,7 +160,7 @@ impl Setup {
             run: format!("{}-{}-{}", self.scenario, self.conditions.seed, std::process::id()),
             scenario: self.scenario.to_owned(),
             seed: self.conditions.seed,
-            options: self.host_words().to_owned(),
+            options: self.host_words(),
             vbuckets: self.cluster.vbuckets,
             replicas: Some(3),
             faults: self.faults.clone(),
@@ -160,13 +170,13 @@ impl Setup {
     }
 }
 
-/// Returns a value for `--memory` that is large enough to avoid evictions at the default load. It covers the fault
+/// Returns a value for `--memory`, in MiB, that is large enough to avoid evictions at the default load. It covers the fault
 /// phase and 30 s of recovery.
 ///
 /// This memory must also hold the messages that other nodes relay to the node for its subscribers.
-fn roomy(faults_for: Duration) -> String {
+fn roomy(faults_for: Duration) -> u64 {
     let mib_per_second = 6;
-    format!("{}MiB", 512 + mib_per_second * faults_for.as_secs().saturating_add(30))
+    512 + mib_per_second * faults_for.as_secs().saturating_add(30)
 }
 
 /// Time limits for a busy machine: the cluster must recover, but may take a minute.

@@ -49,6 +49,7 @@ impl Processes {
         flag("--join", join.join(","));
         flag("--vbuckets", self.options.vbuckets.to_string());
         flag("--memory", self.options.memory.clone());
+        flag("--workers", self.options.workers.to_string());
         flag("--audit", audit.display().to_string());
         if let Some(advertised) = node.advertised {
             flag("--advertise", advertised.to_string());

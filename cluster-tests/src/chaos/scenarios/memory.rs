@@ -7,14 +7,13 @@ use crate::error::HarnessError;
 
 /// Resident memory that a node may use in addition to the memory for messages (`--memory`).
 const BESIDE_BYTES: u64 = 160 << 20;
-const BUDGET_BYTES: u64 = 64 << 20;
 
 pub(super) const SCENARIO: Scenario = Scenario {
     name: "memory",
     about: "a memory of 64 MiB under all the load there can be; resident memory stays bounded, evictions are told",
     setup: |setup| {
         setup.plan(&["kill"]);
-        setup.cluster.memory = "64MiB".to_owned();
+        setup.cluster.memory_mib = 64;
         setup.load.payload_bytes = 8_192;
         setup.load.rate_per_second = 12_000;
         setup.subscribers.slow = 2;
@@ -39,7 +38,7 @@ async fn run(arena: &mut Arena) -> Result<(), HarnessError> {
             arena.start(at)?;
         }
     }
-    let limit = BUDGET_BYTES + BESIDE_BYTES;
+    let limit = arena.setup.memory_bytes() + BESIDE_BYTES;
     arena.verdict.rule(format!("resident memory of a node <= {} MiB", limit >> 20), most >> 20, most <= limit);
     Ok(())
 }

@@ -12,7 +12,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
     setup: |setup| {
         setup.plan(&["kill"]);
         setup.subscribers.slow = 3;
-        setup.cluster.memory = "32MiB".to_owned();
+        setup.cluster.memory_mib = 32;
         setup.load.payload_bytes = 4_096;
         setup.expect.evictions = true;
     },

@@ -68,7 +68,7 @@ impl Project {
             let mut command = Command::new(first);
             command.args(rest).arg("--project-directory").arg(root);
             command.arg("--file").arg(root.join("docker-compose.yml")).arg("--file").arg(&file).args(arguments);
-            command.envs(environment(&name, binary, &options.memory, ports));
+            command.envs(environment(&name, binary, (&options.memory, options.workers), ports));
             command
         };
         let down = compose(&["down", "--volumes", "--remove-orphans", "--timeout", "0", "--rmi", "all"]);
@@ -115,7 +115,12 @@ fn project_name(ports: &[NodePorts]) -> String {
 }
 
 /// Environment variables that `docker-compose.yml` reads.
-fn environment(name: &str, binary: &Path, memory: &str, ports: &[NodePorts]) -> Vec<(String, PathBuf)> {
+fn environment(
+    name: &str,
+    binary: &Path,
+    (memory, workers): (&str, u16),
+    ports: &[NodePorts],
+) -> Vec<(String, PathBuf)> {
     let fixed = [
         ("COMPOSE_PROJECT_NAME", Path::new(name)),
         ("BROKY_IMAGE", Path::new(name)),
@@ -124,6 +129,7 @@ fn environment(name: &str, binary: &Path, memory: &str, ports: &[NodePorts]) -> 
         ("BROKY_MEMORY", Path::new(memory)),
     ];
     let mut all: Vec<_> = fixed.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
+    all.push(("BROKY_WORKERS".to_owned(), workers.to_string().into()));
     for (name, ports) in NAMES.iter().zip(ports) {
         let name = name.to_uppercase();
         all.push((format!("{name}_PORT"), ports.client.port().to_string().into()));
@@ -174,7 +180,7 @@ mod tests {
 
     #[test]
     fn environment_names_every_port_and_the_image() {
-        let all = environment("p", Path::new("target/static/dev/broky"), "64MiB", &ports());
+        let all = environment("p", Path::new("target/static/dev/broky"), ("64MiB", 4), &ports());
         let get = |key: &str| all.iter().find(|(name, _)| name == key).map(|(_, value)| value.display().to_string());
         assert_eq!(get("N3_PORT").as_deref(), Some("300"));
         assert_eq!(get("N1_ADMIN").as_deref(), Some("102"));
