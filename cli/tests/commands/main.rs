@@ -26,7 +26,6 @@ mod pipes;
 mod position;
 mod procedures;
 mod process;
-mod profiles;
 mod released;
 mod requests;
 mod restarted;
