@@ -30,8 +30,12 @@ impl World {
         let (found, spec) = (self.find_records(at, group), &self.groups.all[group]);
         let view = View::new(spec.ack_deadline, spec.has_affinity);
         let options = spec.options.clone();
-        let sound = self.checks.groups.check_found(group, found.as_ref().map(|(_, records)| records));
-        self.judge(sound);
+        // A worker with an outdated map can start a coordinator after the vbucket has moved on. It may find old records,
+        // but cannot store any, because its epoch is fenced.
+        if self.metadata.map().vbucket(spec.vbucket).is_some_and(|vbucket| vbucket.epoch == epoch) {
+            let sound = self.checks.groups.check_found(group, found.as_ref().map(|(_, records)| records));
+            self.judge(sound);
+        }
         self.say(|| format!("{at} coordinates group {group} in epoch {epoch}, from {found:?}"));
         match found {
             Some((roster, records)) => {
