@@ -264,8 +264,8 @@ impl Delivery {
     /// Records the answer of the shard that owns `feed` to the interest `want`. Starts the subscriptions that waited
     /// for this answer.
     pub fn set_coverage(&mut self, want: WantId, feed: FeedId, coverage: Coverage, wake: &mut Vec<SubscriptionId>) {
-        if self.interests.cover(want, feed, coverage) {
-            self.begin_waiting(wake);
+        if let Some(interest) = self.interests.cover(want, feed, coverage) {
+            self.begin_waiting_for(interest, wake);
         }
     }
 

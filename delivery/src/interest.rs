@@ -328,14 +328,14 @@ impl Interests {
         }
     }
 
-    /// Records the coverage of an interest in one feed. Returns false if this worker has withdrawn the interest in the
+    /// Records the coverage of an interest in one feed. `None` if this worker has withdrawn the interest in the
     /// meantime.
-    pub(crate) fn cover(&mut self, want: WantId, feed: FeedId, coverage: Coverage) -> bool {
+    pub(crate) fn cover(&mut self, want: WantId, feed: FeedId, coverage: Coverage) -> Option<InterestId> {
         #[expect(clippy::cast_possible_truncation, reason = "the lower half is the place in the table")]
         let id = InterestId(want.0 as u32);
         let interest = self.table.get_mut(id.0 as usize);
         let interest = interest.filter(|interest| WantId::new(id, interest.generation) == want);
-        interest.map(|interest| *interest.covered.at_mut(feed) = coverage).is_some()
+        interest.map(|interest| *interest.covered.at_mut(feed) = coverage).map(|()| id)
     }
 
     /// Adds one user (a subscription or a relay) to the interest with these patterns and key_partitions. Creates the

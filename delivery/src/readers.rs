@@ -1,9 +1,12 @@
 //! The subscriptions of one core.
 
+use std::collections::BTreeSet;
+
 use broky_proto::error::Refusal;
 use slab::Slab;
 
 use crate::feed::{BlockSeq, FeedId};
+use crate::interest::InterestId;
 use crate::subscription::{Subscription, SubscriptionId};
 
 /// The subscriptions are divided into this many slots, so that their heartbeats are not all due at once. Each call of
@@ -17,8 +20,9 @@ pub(crate) struct Readers {
     table: Slab<(u32, Subscription)>,
     generation: u32,
     heartbeat_slot: usize,
-    /// Subscriptions that cannot start yet, because a vbucket that may hold matching messages is not readable.
-    pub(crate) waiting: Vec<SubscriptionId>,
+    /// Subscriptions that cannot start yet, because a vbucket that may hold matching messages is not readable. Also
+    /// those whose interest another shard has not confirmed yet.
+    pub(crate) waiting: BTreeSet<(InterestId, SubscriptionId)>,
 }
 
 impl Readers {
@@ -32,8 +36,7 @@ impl Readers {
     }
 
     pub(crate) fn remove(&mut self, id: SubscriptionId) -> Option<Subscription> {
-        self.get(id)?;
-        self.waiting.retain(|waiting| *waiting != id);
+        self.waiting.remove(&(self.get(id)?.interest, id));
         Some(self.table.remove(id.index()).1)
     }
 

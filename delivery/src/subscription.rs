@@ -23,6 +23,9 @@ pub struct SubscriptionId {
 }
 
 impl SubscriptionId {
+    pub(crate) const MIN: Self = Self { index: 0, generation: 0 };
+    pub(crate) const MAX: Self = Self { index: u32::MAX, generation: u32::MAX };
+
     /// A small number that is unique among the *open* subscriptions. Use it to index other tables.
     #[must_use]
     pub fn index(self) -> usize {

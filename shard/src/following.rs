@@ -88,6 +88,13 @@ pub(crate) struct FromLeaders {
     pub(crate) lacks_values: BTreeSet<VBucketId>,
 }
 
+impl FromLeaders {
+    /// Whether no leader has a link to this shard.
+    pub(crate) fn is_unused(&self) -> bool {
+        self.links.is_empty()
+    }
+}
+
 impl Shard {
     /// Handles a newly opened link from a leader. Closes an older link from the same node.
     pub fn handle_inbound_open(&mut self, id: InboundId, leader: Member, out: &mut Outbox) {

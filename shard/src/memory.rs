@@ -79,12 +79,15 @@ impl Shard {
         self.memory.used() + self.delivery.retained().bytes()
     }
 
-    /// Whether the shard takes messages now. False while another worker of the node is slow to drop evicted blocks.
-    ///
-    /// The caller must then read no frames from leaders, neither replicated nor relayed ones. The result becomes true
-    /// again in [`Shard::handle_post`].
+    /// Whether the shard takes frames from leaders now, replicated or relayed ones. False while another worker of the
+    /// node is slow to drop evicted blocks. The result becomes true again in [`Shard::handle_post`].
     #[must_use]
     pub fn has_room(&self) -> bool {
+        self.memory.releases.has_room_for_frames()
+    }
+
+    /// Whether the shard stores a push at once. If not, the push waits in [`Memory::waiting`].
+    pub(crate) fn takes_pushes(&self) -> bool {
         !self.memory.releases.is_overdue() && self.memory.waiting.is_empty()
     }
 
@@ -123,6 +126,7 @@ impl Shard {
     /// these blocks may exceed the budget. The excess is limited, because each leader limits its unacknowledged bytes.
     pub(crate) fn keep_copy(&mut self, messages: &[u8], out: &mut Outbox) -> (ArenaId, Bytes) {
         let need = PREFIX_LEN + messages.len();
+        self.memory.releases.note_frame(need);
         if self.memory.received.buffer.capacity() < need {
             if let Some(arena) = self.memory.received.arena.take() {
                 self.memory.received.buffer = BytesMut::new();
@@ -183,9 +187,9 @@ impl Shard {
                 break false;
             }
         };
-        let had_room = self.has_room();
+        let was_overdue = self.memory.releases.is_overdue();
         self.review_releases(out);
-        self.stats.worker_waits += u64::from(had_room && !self.has_room());
+        self.stats.worker_waits += u64::from(!was_overdue && self.memory.releases.is_overdue());
         fits
     }
 
@@ -197,7 +201,8 @@ impl Shard {
     }
 
     fn review_releases(&mut self, out: &mut Outbox) {
-        if self.memory.releases.review(&self.memory.arenas, self.delivery.feeds().oldest(self.feed())) {
+        let has_leaders = !self.from_leaders.is_unused() || !self.upstreams.is_unused();
+        if self.memory.releases.review(&self.memory.arenas, self.delivery.feeds().oldest(self.feed()), has_leaders) {
             self.post_to_all(|| Item::Release, out);
         }
     }

@@ -74,7 +74,7 @@ impl Shard {
         let home = self.config.shard;
         match shards_of(&push, self.config.vbuckets, self.config.shards).as_slice() {
             [] => false,
-            [owner] if *owner == home && self.has_room() => {
+            [owner] if *owner == home && self.takes_pushes() => {
                 self.push(now_unix_ns, request, &push, Ticket { home, waits }, out);
                 false
             }
@@ -152,7 +152,7 @@ impl Shard {
 
     /// Stores a request. While the shard has no room, the request waits behind the earlier ones.
     fn store_handed(&mut self, now_unix_ns: i64, handed: Handed, out: &mut Outbox) {
-        if self.has_room() {
+        if self.takes_pushes() {
             self.push(now_unix_ns, &handed.request, &handed.push, handed.ticket, out);
         } else {
             self.memory.waiting.push_back(handed);

@@ -4,8 +4,11 @@
 //! Until then, the block's arena is *leaving*. Evicting more blocks would not help: that worker holds them too.
 //!
 //! So a shard keeps a *reserve* of its budget free of messages, and takes new arenas from the reserve while old ones
-//! are leaving. When more than the reserve is leaving, the release is *overdue*. The shard then takes no more messages
-//! until the other shards answer. A slow worker thus delays producers, and costs neither messages nor memory.
+//! are leaving. When more than the reserve is leaving, the release is *overdue*. Pushes then wait until the other
+//! shards answer. A slow worker thus delays producers, and costs neither messages nor memory.
+//!
+//! A shard with links from leaders keeps three quarters of the reserve for their frames. Otherwise the waiting pushes
+//! would take all memory that an answer frees, and this node would fall out of the ISRs that it follows.
 //!
 //! An arena that is still in use after all shards have answered is held by a stalled reader ([`crate::memory`]).
 
@@ -23,6 +26,8 @@ pub(crate) struct Releases {
     asked: BlockSeq,
     reserve_bytes: usize,
     is_overdue: bool,
+    /// How many more bytes of frames the shard takes while the release is overdue.
+    frame_bytes_left: usize,
 }
 
 impl Releases {
@@ -33,11 +38,22 @@ impl Releases {
             asked: BlockSeq(0),
             reserve_bytes: config.reserve_bytes(),
             is_overdue: false,
+            frame_bytes_left: 0,
         }
     }
 
     pub(crate) fn is_overdue(&self) -> bool {
         self.is_overdue
+    }
+
+    /// Whether the shard takes another frame from a leader.
+    pub(crate) fn has_room_for_frames(&self) -> bool {
+        !self.is_overdue || self.frame_bytes_left > 0
+    }
+
+    /// Records that the shard has stored a frame from a leader.
+    pub(crate) fn note_frame(&mut self, bytes: usize) {
+        self.frame_bytes_left = self.frame_bytes_left.saturating_sub(bytes);
     }
 
     /// Total size of the arenas whose evicted blocks another shard may still hold.
@@ -53,11 +69,15 @@ impl Releases {
     /// Decides whether the release is overdue. Returns whether the shard must ask the other shards to confirm the
     /// release of all blocks below `oldest`.
     ///
-    /// It asks once for each half of the reserve. So an overdue release always has an unanswered request, and the
-    /// answer ends the wait.
-    pub(crate) fn review(&mut self, arenas: &Arenas, oldest: BlockSeq) -> bool {
-        self.is_overdue = self.leaving_bytes(arenas) > self.reserve_bytes;
-        let must_ask = !self.released.is_empty() && arenas.pinned_bytes_from(self.asked) > self.reserve_bytes / 2;
+    /// It asks when half of the room for pushes is used. So an overdue release always has an unanswered request, and
+    /// the answer ends the wait.
+    pub(crate) fn review(&mut self, arenas: &Arenas, oldest: BlockSeq, has_leaders: bool) -> bool {
+        let for_pushes = if has_leaders { self.reserve_bytes / 4 } else { self.reserve_bytes };
+        self.is_overdue = self.leaving_bytes(arenas) > for_pushes;
+        if !self.is_overdue {
+            self.frame_bytes_left = self.reserve_bytes - for_pushes;
+        }
+        let must_ask = !self.released.is_empty() && arenas.pinned_bytes_from(self.asked) > for_pushes / 2;
         if must_ask {
             self.asked = oldest;
         }

@@ -1,5 +1,7 @@
 //! Opening a subscription: validation, start position and confirmation.
 
+use std::ops::RangeBounds;
+
 use broky_proto::error::Refusal;
 use broky_proto::frame;
 use broky_proto::id::{Offset, VBucketId};
@@ -12,7 +14,7 @@ use crate::feed::Feed;
 use crate::feed_map::FeedMap;
 use crate::feeds::vbucket_of;
 use crate::fill::{Filling, Range};
-use crate::interest::InterestKey;
+use crate::interest::{InterestId, InterestKey};
 use crate::latest::Latest;
 use crate::start::{Begin, Readiness};
 use crate::subscription::{Position, Resuming, Subscription, SubscriptionId};
@@ -34,7 +36,8 @@ impl Delivery {
         let interest = self.interests.at(subscription.interest);
         if !Readiness::new(&self.feeds).is_enough_for(interest, &self.feeds) {
             subscription.opening = Some(Box::new(open.clone()));
-            self.readers.waiting.push(id);
+            let interest = subscription.interest;
+            self.readers.waiting.insert((interest, id));
         } else if let Err(refusal) = self.begin(id, open) {
             self.close(id);
             return Err(refusal);
@@ -91,17 +94,29 @@ impl Delivery {
 
     /// Starts each waiting subscription if this node can now serve all vbuckets of that subscription.
     pub(super) fn begin_waiting(&mut self, wake: &mut Vec<SubscriptionId>) {
+        self.begin_waiting_in(.., wake);
+    }
+
+    /// Like [`Delivery::begin_waiting`], for the subscriptions with one interest.
+    pub(super) fn begin_waiting_for(&mut self, interest: InterestId, wake: &mut Vec<SubscriptionId>) {
+        self.begin_waiting_in((interest, SubscriptionId::MIN)..=(interest, SubscriptionId::MAX), wake);
+    }
+
+    fn begin_waiting_in(
+        &mut self,
+        range: impl RangeBounds<(InterestId, SubscriptionId)>,
+        wake: &mut Vec<SubscriptionId>,
+    ) {
         if self.readers.waiting.is_empty() {
             return;
         }
         let readiness = Readiness::new(&self.feeds);
-        for id in std::mem::take(&mut self.readers.waiting) {
-            let Some(subscription) = self.readers.get_mut(id) else { continue };
-            if !readiness.is_enough_for(self.interests.at(subscription.interest), &self.feeds) {
-                self.readers.waiting.push(id);
-                continue;
-            }
-            let Some(open) = subscription.opening.take() else { continue };
+        let is_ready =
+            |(interest, _): &(InterestId, _)| readiness.is_enough_for(self.interests.at(*interest), &self.feeds);
+        for (_, id) in self.readers.waiting.extract_if(range, is_ready).collect::<Vec<_>>() {
+            let Some(open) = self.readers.get_mut(id).and_then(|subscription| subscription.opening.take()) else {
+                unreachable!("{id:?} waits without a request to open it");
+            };
             if let Err(refusal) = self.begin(id, &open) {
                 self.end(id, refusal);
             }

@@ -8,6 +8,7 @@ use broky_shard::ShardConfig;
 use super::{PATIENCE, VBUCKET};
 use crate::sim::faults::Fault;
 use crate::sim::network::Place;
+use crate::sim::options::Options;
 use crate::sim::streams::{Kind, Side};
 use crate::sim::worker::WorkerId;
 use crate::sim::world::World;
@@ -106,4 +107,17 @@ fn stalled_worker_costs_neither_the_log_nor_more_memory() {
         let reader = &world.readers[reader];
         assert_eq!(reader.received + reader.missed, world.checks.coverage.acked);
     }
+}
+
+#[test]
+fn waiting_pushes_do_not_push_a_node_with_slow_workers_out_of_the_isr() {
+    let options = World::small(3).options;
+    let (workers, inbox_delay_us, vbuckets, producers, batch_max) = (2, 60_000, 8, 16, 8);
+    let mut world = World::at_rest(&Options { workers, inbox_delay_us, vbuckets, producers, batch_max, ..options });
+    (world.options.payload_bytes, world.options.push_every_ms) = (PAYLOAD_BYTES as u64, 5);
+    (world.options.lost_per_mille, world.nemesis.is_calm) = (0, false);
+    let (version, end) = (world.metadata.map().version(), world.now().plus(Duration::from_secs(3)));
+    world.until(PATIENCE, |world| world.now() >= end);
+    assert!(world.worker(WorkerId { node: 0, shard: 0 }).shard.stats().worker_waits > 10);
+    assert_eq!(world.metadata.map().version(), version, "an ISR has changed");
 }

@@ -61,9 +61,10 @@ impl OwnShard {
         }
     }
 
-    /// Waits until the shard takes messages from other nodes ([`Shard::has_room`]).
+    /// Waits until the shard takes messages from other nodes ([`Shard::has_room`]). A woken task does not check
+    /// again, so that each link gets one frame in before the first link has used up the room.
     pub(super) async fn until_room(&self) {
-        while !self.read().has_room() {
+        if !self.read().has_room() {
             self.is_room_awaited.set(true);
             self.room.notified().await;
         }
