@@ -53,6 +53,7 @@ fn blanks_and_empty_elements_in_variables_are_ignored() {
             ("BROKY_JOIN", &join),
             ("BROKY_EXPECT", " 2 "),
             ("BROKY_MEMORY", " 32 MiB "),
+            ("BROKY_WORKERS", " 2 "),
             ("BROKY_INSECURE", " yes "),
         ];
         Process::start(command(&["serve", "--listen", "127.0.0.1:0", "--vbuckets", "16"]).envs(variables))
