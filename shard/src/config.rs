@@ -66,7 +66,7 @@ impl ShardConfig {
     }
 
     /// The part of the memory budget that holds no readable messages, because evicted blocks wait in it until all
-    /// workers have dropped them ([`crate::releases`]). It is an eighth of the budget, but at most 32 MiB.
+    /// workers have dropped them ([`crate::memory::releases`]). It is an eighth of the budget, but at most 32 MiB.
     pub(crate) fn reserve_bytes(&self) -> usize {
         if self.shards == 1 { 0 } else { (self.memory_bytes / 8).min(32 << 20) }
     }

@@ -6,9 +6,9 @@ use broky_ring::command::IsrChange;
 use bytes::Bytes;
 
 use crate::config::ShardId;
-use crate::outcome::PartOutcome;
 use crate::post::Posts;
-use crate::router::PartId;
+use crate::route::router::PartId;
+use crate::store::outcome::PartOutcome;
 
 /// Identifies the request that waits for the outcome of pushed messages. A shard returns the ticket with the outcome.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]

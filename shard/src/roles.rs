@@ -10,9 +10,9 @@ use broky_ring::lineage::lineage_base;
 use broky_ring::map::ClusterMap;
 
 use crate::cluster_view::Assignment;
-use crate::mirror::Mirror;
+use crate::leader::sessions::Stage;
 use crate::outbox::{Outbox, SessionId};
-use crate::sessions::Stage;
+use crate::post::mirror::Mirror;
 use crate::shard::Shard;
 
 impl Shard {

@@ -7,16 +7,16 @@ use broky_proto::vbucket_map::VBucketMap;
 use broky_replication::{Replica, Role};
 
 use crate::cluster_view::ClusterView;
+use crate::commit::pending::Pending;
 use crate::config::{ConfigError, ShardConfig};
-use crate::early::EarlyRejections;
-use crate::followers::Followers;
-use crate::following::FromLeaders;
+use crate::follower::FromLeaders;
+use crate::leader::followers::Followers;
+use crate::leader::sessions::Sessions;
 use crate::memory::Memory;
-use crate::pending::Pending;
-use crate::replies::Replies;
-use crate::sessions::Sessions;
-use crate::upstream::Upstreams;
-use crate::writers::Writers;
+use crate::relay::upstream::Upstreams;
+use crate::store::early::EarlyRejections;
+use crate::store::replies::Replies;
+use crate::store::writers::Writers;
 
 /// Counters of a shard since its start.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]

@@ -3,7 +3,7 @@
 use broky_proto::id::Epoch;
 use broky_proto::wire::Entry;
 
-use crate::router::Target;
+use super::router::Target;
 
 /// The messages of a batch, grouped by the shard or node that stores them. Most batches have only one such target. The
 /// variant `One` handles them without a copy: it borrows the batch's `entries`, and `seen` counts those added so far.

@@ -6,17 +6,19 @@
 //! The caller guarantees one thing: the posts from one shard to another arrive in order. A post can arrive arbitrarily
 //! late. It can arrive after later posts of a third shard, after a newer cluster map, and after frames of other nodes.
 
+pub(crate) mod mirror;
+
 use std::sync::Arc;
 
 use broky_delivery::{BlockSeq, Coverage, FeedId, Want, WantId};
 use broky_proto::wire::Push;
 use bytes::Bytes;
 
+use self::mirror::Mirror;
 use crate::config::ShardId;
-use crate::mirror::Mirror;
 use crate::outbox::{Outbox, Reply, Ticket, Waits};
-use crate::push::shards_of;
 use crate::shard::Shard;
+use crate::store::push::shards_of;
 
 /// Messages from one shard to another shard of the same node. The receiver passes them to [`Shard::handle_post`].
 #[derive(Debug)]

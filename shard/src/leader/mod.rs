@@ -3,6 +3,11 @@
 //! First the leader *attaches* each follower: it determines the offset at which the follower's log continues. Then the
 //! leader sends blocks and handles the acknowledgements. When blocks are committed, it notifies the followers.
 
+pub(crate) mod catch_up;
+pub(crate) mod followers;
+pub(crate) mod isr;
+pub(crate) mod sessions;
+
 use std::time::Duration;
 
 use broky_delivery::Block;
@@ -18,12 +23,12 @@ use broky_proto::time::Timestamp;
 use broky_proto::vbucket_map::VBucketMap;
 use broky_replication::{Attachment, EpochHistory, LogSummary, Replica};
 
-use crate::block::{Part, origins_of, part_of};
-use crate::open_block::{Origin, Sealed};
+use self::sessions::{Ends, Session, Stage, Turn};
+use crate::commit::block::{Part, origins_of, part_of};
 use crate::outbox::{Frame, Outbox, SessionId};
-use crate::sessions::{Ends, Session, Stage, Turn};
 use crate::shard::Shard;
-use crate::writers::SetId;
+use crate::store::open_block::{Origin, Sealed};
+use crate::store::writers::SetId;
 
 /// The nominal size of a frame without messages, such as a ping. The leader uses it when it counts a link's
 /// unacknowledged bytes.

@@ -8,7 +8,7 @@ use broky_delivery::{ArenaId, Entry};
 use broky_proto::id::{NodeId, VBucketCount, VBucketId};
 use broky_proto::vbucket_map::VBucketMap;
 
-use crate::open_block::OpenBlock;
+use super::open_block::OpenBlock;
 
 /// Identifies a replica set: the nodes that hold copies of a vbucket.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]

@@ -10,8 +10,8 @@ use broky_proto::replicate::{encode_to_leader, vbucket as vbucket_of};
 use broky_replication::{AttachError, Attachment, Role};
 
 use super::{InboundError, detach};
-use crate::mirror::Mirror;
 use crate::outbox::{InboundId, Outbox};
+use crate::post::mirror::Mirror;
 use crate::shard::Shard;
 
 impl Shard {

@@ -28,14 +28,14 @@ use broky_proto::v1::Gap;
 use broky_proto::vbucket_map::VBucketMap;
 use rustc_hash::FxHashMap;
 
-use crate::block::{Part, entries_of, part_of};
+use super::histories::Histories;
+use crate::commit::block::{Part, entries_of, part_of};
 use crate::config::ShardId;
-use crate::histories::Histories;
 use crate::memory::cost;
-use crate::mirror::Mirror;
 use crate::node_map::NodeMap;
 use crate::outbox::{Outbox, UpstreamId};
 use crate::post::Item;
+use crate::post::mirror::Mirror;
 use crate::shard::Shard;
 
 /// When no node relays a needed vbucket for this long, the shard ends the subscriptions to that vbucket. Their clients

@@ -14,7 +14,7 @@
 //!   lead could reject an earlier message and store a later one.
 //!
 //! When a message fails with a retryable error, the router rejects its producer's later messages for that vbucket until
-//! the retry arrives ([`crate::rows`]).
+//! the retry arrives ([`super::order`]).
 //!
 //! If a message has no producer id, a leader cannot recognise a duplicate of it. If such a message may have been
 //! stored, the router does not resend it, and reports the outcome `unknown`.
@@ -36,10 +36,10 @@ use broky_replication::Append;
 use broky_ring::map::ClusterMap;
 use bytes::Bytes;
 
+use super::order::Rows;
+use super::targets::Groups;
 use crate::config::ShardId;
-use crate::groups::Groups;
-use crate::outcome::{Exception, ExceptionKind, PartOutcome, exception};
-use crate::rows::Rows;
+use crate::store::outcome::{Exception, ExceptionKind, PartOutcome, exception};
 
 /// How long the router keeps resending a message that has a producer id. An attempt that is unanswered at the deadline
 /// may take another second. The sum must stay below 3 s, the time after which a client switches to another node.

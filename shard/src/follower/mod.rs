@@ -25,11 +25,11 @@ use broky_proto::wire::{Fields, stored_messages};
 use broky_replication::{Following, ProducerState, Replica, Role, SequenceRun};
 use thiserror::Error;
 
-use crate::block::{Part, origins_of, part_of};
+use crate::commit::block::{Part, origins_of, part_of};
 use crate::node_map::NodeMap;
-use crate::open_block::{Origin, Sealed};
 use crate::outbox::{Frame, InboundId, Outbox};
 use crate::shard::Shard;
+use crate::store::open_block::{Origin, Sealed};
 
 /// Why the follower closes a link from a leader. The follower keeps the messages that it has already stored, and the
 /// leader opens another link.

@@ -13,12 +13,12 @@ use broky_proto::wire::{self, Fields};
 use broky_replication::Replica;
 use bytes::Bytes;
 
-use crate::block::stored_of;
-use crate::mirror::Mirror;
+use super::block::stored_of;
+use crate::leader::sessions::{Ends, Lacking};
 use crate::outbox::{Outbox, SessionId};
-use crate::outcome::{Exception, ExceptionKind};
-use crate::sessions::{Ends, Lacking};
+use crate::post::mirror::Mirror;
 use crate::shard::Shard;
+use crate::store::outcome::{Exception, ExceptionKind};
 
 /// The leader sends retained values to a follower in frames of about this size: 256 KiB.
 const FRAME_BYTES: usize = 256 << 10;

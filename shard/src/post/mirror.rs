@@ -13,7 +13,7 @@ use broky_proto::id::{Epoch, Lineage, Offset, VBucketId};
 use broky_proto::v1::{Gap, GapReason};
 use bytes::Bytes;
 
-use crate::block::entries_of;
+use crate::commit::block::entries_of;
 use crate::outbox::Outbox;
 use crate::post::Item;
 use crate::shard::Shard;

@@ -8,6 +8,10 @@
 //! the budget. When such arenas exceed a quarter of the budget, the shard disconnects the readers that hold the oldest
 //! blocks.
 
+pub(crate) mod arena;
+pub(crate) mod producers;
+pub(crate) mod releases;
+
 use std::collections::VecDeque;
 use std::sync::Arc;
 
@@ -16,16 +20,16 @@ use broky_proto::frame::{PREFIX_LEN, prefix};
 use broky_replication::Replica;
 use bytes::{BufMut, Bytes, BytesMut};
 
-use crate::arena::Arenas;
-use crate::block::APART;
+use self::arena::Arenas;
+use self::producers::ProducerCounts;
+use self::releases::Releases;
+use crate::commit::block::APART;
 use crate::config::{ShardConfig, ShardId};
-use crate::mirror::Mirror;
 use crate::outbox::Outbox;
+use crate::post::mirror::Mirror;
 use crate::post::{Handed, Item};
-use crate::producers::ProducerCounts;
-use crate::releases::Releases;
 use crate::shard::Shard;
-use crate::writers::SetId;
+use crate::store::writers::SetId;
 
 /// The buffer into which the shard copies blocks from other nodes, and the arena of that buffer.
 #[derive(Debug, Default)]
@@ -165,7 +169,7 @@ impl Shard {
     /// Frees unused arenas, then evicts blocks, until the memory in use fits the budget. If `need` is given, an arena
     /// for `need` more bytes has to fit as well.
     ///
-    /// Arenas that wait only for other shards cause no eviction: the reserve holds them ([`crate::releases`]).
+    /// Arenas that wait only for other shards cause no eviction: the reserve holds them ([`self::releases`]).
     ///
     /// Returns false when the budget is still exceeded, and no further eviction can free an arena.
     fn free(&mut self, need: Option<usize>, out: &mut Outbox) -> bool {

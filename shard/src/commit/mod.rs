@@ -1,19 +1,23 @@
 //! The path of an open block to its readers: the shard seals, replicates, commits and delivers it.
 
+pub(crate) mod block;
+pub(crate) mod pending;
+pub(crate) mod retained;
+
 use broky_delivery::{FeedId, Kind, SubscriptionId};
 use broky_proto::error::Refusal;
 use broky_proto::planted::Bug;
 use broky_proto::v1::Open;
 use broky_replication::Replica;
 
-use crate::block::entries_of;
+use self::block::entries_of;
+use self::pending::Progress;
 use crate::memory::cost;
-use crate::open_block::Sealed;
 use crate::outbox::Outbox;
-use crate::pending::Progress;
 use crate::post::Item;
 use crate::shard::Shard;
-use crate::writers::SetId;
+use crate::store::open_block::Sealed;
+use crate::store::writers::SetId;
 
 impl Shard {
     /// Seals the open blocks, sends them to followers, and delivers all committed messages.

@@ -13,8 +13,8 @@ use std::collections::VecDeque;
 use broky_delivery::{ArenaId, Run};
 use broky_proto::id::{Offset, VBucketId};
 
-use crate::block::{Part, entries_of, origins_of, part_of};
-use crate::open_block::{Sealed, Waiter};
+use super::block::{Part, entries_of, origins_of, part_of};
+use crate::store::open_block::{Sealed, Waiter};
 
 /// How much of a block is committed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -6,11 +6,11 @@ use broky_proto::id::{Offset, VBucketId};
 use broky_proto::v1::GapReason;
 use broky_ring::lineage::lineage_base;
 
-use crate::block::{Part, PartBuilder, part_of, stored_of};
-use crate::mirror::Mirror;
-use crate::open_block::Sealed;
+use crate::commit::block::{Part, PartBuilder, part_of, stored_of};
 use crate::outbox::Outbox;
+use crate::post::mirror::Mirror;
 use crate::shard::Shard;
+use crate::store::open_block::Sealed;
 
 /// When readers switch from relayed messages to this node's log, the shard copies the messages that they lack into new
 /// blocks. Each block has about this size: 1 MiB.

@@ -26,12 +26,12 @@ use broky_proto::vbucket_map::VBucketMap;
 use broky_replication::{Attachment, Replica};
 use prost::Message as _;
 
-use crate::block::{PartBuilder, StoredMessage, add_origin, origins_of, stored_of};
-use crate::leading::note_origins;
-use crate::open_block::Origin;
+use super::note_origins;
+use super::sessions::{Ends, Pass, Session, Stage, Turn};
+use crate::commit::block::{PartBuilder, StoredMessage, add_origin, origins_of, stored_of};
 use crate::outbox::{Frame, Outbox, SessionId};
-use crate::sessions::{Ends, Pass, Session, Stage, Turn};
 use crate::shard::Shard;
+use crate::store::open_block::Origin;
 
 /// The leader collects missing messages into a chunk, and sends the chunk at this size: 256 KiB.
 const CHUNK_BYTES: usize = 256 << 10;

@@ -1,4 +1,4 @@
-//! The open block of a replica set ([`crate::writers`]). The shard appends messages until it seals the block.
+//! The open block of a replica set ([`super::writers`]). The shard appends messages until it seals the block.
 
 use broky_delivery::{ArenaId, Block, Entry, Run};
 use broky_proto::frame::{PREFIX_LEN, prefix};
@@ -7,9 +7,9 @@ use broky_proto::vbucket_map::VBucketMap;
 use broky_proto::wire::{self, Stored, append_stored};
 use bytes::{BufMut, BytesMut};
 
-use crate::block::add_origin;
+use super::replies::ReplyKey;
+use crate::commit::block::add_origin;
 use crate::outbox::SessionId;
-use crate::replies::ReplyKey;
 
 /// The producer and the request of consecutive messages in a block. The messages are consecutive in the request, too.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -9,13 +9,13 @@ use broky_proto::v1::{self, Acks, ErrorCode};
 use broky_proto::wire::{self, Push, stored_len_max};
 use broky_replication::{Append, Replica};
 
+use super::open_block::{OpenBlock, Source, StoredAt, Waiter};
+use super::outcome::{Exception, ExceptionKind, PartOutcome, exception};
+use super::replies::{Replies, ReplyKey};
+use super::writers::SetId;
 use crate::config::ShardId;
-use crate::open_block::{OpenBlock, Source, StoredAt, Waiter};
 use crate::outbox::{Outbox, Reply, Ticket};
-use crate::outcome::{Exception, ExceptionKind, PartOutcome, exception};
-use crate::replies::{Replies, ReplyKey};
 use crate::shard::Shard;
-use crate::writers::SetId;
 
 /// The shards that own messages of a request, ascending.
 #[must_use]
@@ -313,7 +313,7 @@ impl Storing<'_> {
 }
 
 /// Builds the rejection for a message that was sent for a leader epoch that this shard does not know yet. Used only
-/// when [`crate::early`] has no room to remember the message.
+/// when [`super::early`] has no room to remember the message.
 ///
 /// The code is `Overloaded`, so that the forwarding node reports the rejection to the producer. With the usual
 /// `NotLeader`, that node would resend the message itself. This shard has no record of the message, so it could store

@@ -13,7 +13,7 @@ use broky_proto::wire::{Fields, stored_messages};
 use bytes::{BufMut, BytesMut};
 use rustc_hash::FxHashMap;
 
-use crate::open_block::Origin;
+use crate::store::open_block::Origin;
 
 /// The arena id of blocks that do not lie in an arena, but have a buffer of their own.
 pub(crate) const APART: ArenaId = ArenaId(0);

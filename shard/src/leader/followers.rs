@@ -1,13 +1,13 @@
 //! Decides which followers are out of sync, and when the shard proposes ISR changes to the control plane.
 //!
-//! A follower is in sync or out of sync as a whole, for all vbuckets on its link. [`crate::isr`] has the rules.
+//! A follower is in sync or out of sync as a whole, for all vbuckets on its link. [`super::isr`] has the rules.
 
 use std::time::Duration;
 
 use broky_proto::id::{Member, NodeId};
 use broky_proto::time::Timestamp;
 
-use crate::isr::PING_PERIOD;
+use super::isr::PING_PERIOD;
 use crate::node_map::NodeMap;
 
 /// A follower that acknowledges nothing for this long is out of sync.

@@ -50,7 +50,7 @@ pub(crate) enum Stage {
 /// How soon the leader sends the messages that a follower lacks in a vbucket.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Turn {
-    /// The vbucket waits for the leader's next scan of the committed blocks ([`crate::catch_up`]).
+    /// The vbucket waits for the leader's next scan of the committed blocks ([`super::catch_up`]).
     Waits,
     /// The leader sends the missing messages in its current scan of the committed blocks.
     InPass,

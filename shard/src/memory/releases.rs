@@ -14,7 +14,7 @@
 
 use broky_delivery::BlockSeq;
 
-use crate::arena::Arenas;
+use super::arena::Arenas;
 use crate::config::{ShardConfig, ShardId};
 
 /// How far the other shards have dropped this shard's evicted blocks.

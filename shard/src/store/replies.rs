@@ -3,8 +3,8 @@
 use broky_proto::v1::ErrorCode;
 use slab::Slab;
 
+use super::outcome::{Exception, ExceptionKind, PartOutcome};
 use crate::outbox::{Reply, Ticket};
-use crate::outcome::{Exception, ExceptionKind, PartOutcome};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct ReplyKey(usize);

@@ -29,9 +29,9 @@ use broky_proto::time::Timestamp;
 use broky_ring::command::{BATCH_MAX, IsrChange};
 use broky_ring::lineage::extension_due;
 
-use crate::followers::{LAG_MAX, PROPOSE_AGAIN, Round};
+use super::followers::{LAG_MAX, PROPOSE_AGAIN, Round};
+use super::sessions::{Session, Stage};
 use crate::outbox::{Outbox, SessionId};
-use crate::sessions::{Session, Stage};
 use crate::shard::Shard;
 
 /// When the leader has sent no frame for this long, it pings the follower.

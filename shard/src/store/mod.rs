@@ -1,0 +1,8 @@
+//! Storing: a leader appends pushed messages to open blocks, and reports the outcome of each message.
+
+pub(crate) mod early;
+pub(crate) mod open_block;
+pub(crate) mod outcome;
+pub(crate) mod push;
+pub(crate) mod replies;
+pub(crate) mod writers;
