@@ -6,7 +6,7 @@ use broky_proto::id::{Incarnation, Member, NodeId};
 use broky_proto::peer_v1 as pb;
 use openraft::CommittedLeaderId;
 
-use super::types::{GroupId, LogId, RaftId};
+use crate::raft::types::{GroupId, LogId, RaftId};
 
 pub(super) fn random<const N: usize>() -> io::Result<[u8; N]> {
     let mut bytes = [0; N];

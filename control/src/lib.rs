@@ -23,49 +23,30 @@
 
 #![deny(missing_docs)]
 
-mod acquaintances;
-mod audit;
-mod comeback;
-mod contact;
-mod detector;
-mod detour;
-mod evidence;
-mod founding;
+mod forming;
 mod gossip;
-mod group;
-mod groups;
-mod handover;
-mod heard;
-mod heartbeat;
 mod ids;
-mod links;
+mod liveness;
 mod local_node;
-mod network;
 mod peer;
 mod port;
-mod propose;
-mod pull;
-mod pulse;
-mod quiet;
-mod refound;
-mod reports;
-mod runtime;
-mod seek;
+mod raft;
+mod report;
 mod seldom;
-mod server;
-mod settings;
 mod shared;
-mod status;
 mod steward;
-mod stopping;
-mod store;
 #[cfg(test)]
 mod tests;
 mod timing;
-mod types;
-mod voters;
-mod waiting;
 
+use crate::forming::refound;
+use crate::forming::seek;
+use crate::liveness::detector;
+use crate::liveness::heartbeat;
+use crate::peer::links;
+use crate::peer::server;
+use crate::raft::store;
+use crate::raft::types;
 use std::fmt;
 use std::path::Path;
 use std::pin::Pin;
@@ -80,23 +61,23 @@ use thiserror::Error;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 
-use group::{Group, GroupError};
 use ids::random;
 use peer::{Link, accept_peers};
+use raft::group::{Group, GroupError};
+use raft::store::{DataDirectory, StoreError};
 use shared::Shared;
-use store::{DataDirectory, StoreError};
 
-pub use audit::{Audit, AuditEvent, AuditRecord};
-pub use evidence::NoAnswer;
+pub use liveness::evidence::NoAnswer;
 pub use local_node::End;
 pub use peer::{DataConnection, DialError, PeerStats, greet};
 pub use port::{Permit, Port, PortStats, bind};
-pub use propose::ProposeError;
-pub use reports::Reporter;
+pub use raft::propose::ProposeError;
+pub use report::audit::{Audit, AuditEvent, AuditRecord};
+pub use report::exchange::Reporter;
+pub use report::status::{ClusterStatus, NodeStatus, RaftStatus};
 pub use seldom::Seldom;
 pub use shared::ControlConfig;
-pub use status::{ClusterStatus, NodeStatus, RaftStatus};
-pub use stopping::{NoVerdict, Obstacle, Verdict};
+pub use steward::stopping::{NoVerdict, Obstacle, Verdict};
 pub use timing::{DEAD_AFTER, FIRST_BEAT, rest};
 
 type Client = ControlClient<Link>;

@@ -15,9 +15,9 @@ use broky_ring::member::BootId;
 use thiserror::Error;
 use tokio::sync::watch;
 
-use super::store::DataDirectory;
-use super::waiting::Waiting;
-use crate::audit::Audit;
+use crate::forming::waiting::Waiting;
+use crate::raft::store::DataDirectory;
+use crate::report::audit::Audit;
 
 /// Why this process must not continue as a member of the cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]

@@ -15,18 +15,20 @@ use broky_ring::member::{Addresses, BootId, Copies, Zone};
 use broky_tls::{NodeTls, Stream};
 use tokio::sync::mpsc;
 
-use super::acquaintances::Acquaintances;
-use super::contact::Losses;
-use super::evidence::{Evidence, Suspicion};
-use super::groups::Groups;
-use super::links::Links;
 use super::local_node::{LocalNode, standing};
-use super::quiet::Quiet;
-use super::reports::Reporter;
-use super::store::DataDirectory;
-use super::{pulse, settings, timing};
-use crate::audit::Audit;
+use super::timing;
+use crate::forming::contact::Losses;
+use crate::forming::known_peers::Acquaintances;
+use crate::forming::settings;
+use crate::liveness::evidence::{Evidence, Suspicion};
+use crate::liveness::pulse;
+use crate::liveness::quiet::Quiet;
+use crate::peer::links::Links;
 use crate::peer::{Gate, PeerStats};
+use crate::raft::groups::Groups;
+use crate::raft::store::DataDirectory;
+use crate::report::audit::Audit;
+use crate::report::exchange::Reporter;
 
 /// The configuration of the control plane.
 #[derive(Clone, Debug)]

@@ -84,7 +84,7 @@ pub(crate) const RETRY: Duration = Duration::from_millis(50);
 pub(crate) const MEET: Duration = Duration::from_millis(100);
 /// During the search for a cluster, information about another process expires after this time.
 pub(crate) const MET: Duration = Duration::from_millis(1500);
-/// The founder of a raft group asks each process to promise that it joins no other new group ([`super::founding`]). The
+/// The founder of a raft group asks each process to promise that it joins no other new group ([`crate::forming::founding`]). The
 /// promise expires after this time, unless the process already has a log entry of the group.
 pub(crate) const PROMISE: Duration = Duration::from_secs(3);
 /// When the raft leader is silent for this long, this process treats the raft group as leaderless.

@@ -5,8 +5,11 @@
 //! passes those of the data plane to the workers, together with their hello.
 
 mod carry;
+pub(crate) mod detour;
 mod dial;
+pub(crate) mod links;
 mod listener;
+pub(crate) mod server;
 
 pub use dial::{DialError, greet};
 pub(crate) use dial::{Ending, Link, dial, dial_through};

@@ -2,7 +2,7 @@
 
 use broky_ring::command::Effect;
 
-use super::super::links::CallError;
+use crate::peer::links::CallError;
 
 use super::*;
 
@@ -56,7 +56,7 @@ fn process_that_was_started_in_the_raft_leaders_place_is_not_taken_for_it() {
     let mut spec = specs[first].clone();
     spec.config.join = vec![free_address().to_string()];
     let _stranger = spec.start();
-    let beat = super::super::heartbeat::beat(shared, &group, follower.me(), &leader);
+    let beat = crate::liveness::heartbeat::beat(shared, &group, follower.me(), &leader);
     let answer = follower.runtime.as_ref().unwrap().block_on(beat);
     assert!(matches!(&answer, Err(CallError::Dial(error)) if error.is_gone()), "{answer:?}");
 }

@@ -4,12 +4,12 @@
 //! Blocking the only thread of its runtime corresponds to `SIGSTOP`: its sockets stay open, but nothing answers.
 
 pub(super) mod cluster;
-mod comeback;
 mod death;
 mod forming;
 mod peers;
 mod quiet;
 mod quorum;
+pub(crate) mod rejoin;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

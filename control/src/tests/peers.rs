@@ -127,7 +127,7 @@ fn process_to_which_there_is_no_way_is_silent() {
     until("the others know it", || instances[1].map().is_current(member).then_some(()));
     let shared = &instances[0].control().0;
     let others = vec![(instances[1].me(), specs[1].address.to_string())];
-    let opinions = super::super::detector::second_opinions(shared, member, "nowhere", others);
+    let opinions = crate::liveness::detector::second_opinions(shared, member, "nowhere", others);
     let opinions = instances[0].runtime.as_ref().unwrap().block_on(opinions);
     assert_eq!(opinions, [Some(pb::Reach::Silent)]);
 }

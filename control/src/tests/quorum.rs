@@ -3,7 +3,7 @@
 use broky_proto::id::Lineage;
 
 use super::*;
-use crate::store::Scratch;
+use crate::raft::store::Scratch;
 
 #[test]
 fn lost_majority_is_re_founded_by_the_survivor_when_all_are_accounted_for() {

@@ -1,0 +1,109 @@
+//! The other processes that this process has heard of recently. A process without a cluster has no cluster map. It
+//! finds other processes by this list and by the addresses of `--join`.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+use std::time::Instant;
+
+use broky_proto::peer_v1 as pb;
+use broky_ring::member::BootId;
+
+use crate::shared::lock;
+use crate::timing;
+
+/// How many other processes a process remembers at most. The same limit applies to the addresses that peers have
+/// reported.
+const PROCESSES_MAX: usize = 1024;
+
+/// The other processes that this process has heard of recently.
+pub(crate) struct Acquaintances {
+    /// The boot id of this process: a random id that each process draws at its start.
+    me: BootId,
+    /// Processes with which this process has exchanged messages, by boot id.
+    met: Mutex<BTreeMap<Vec<u8>, Acquaintance>>,
+    /// Addresses of other processes that peers have reported, with the time of the report.
+    reported: Mutex<BTreeMap<String, Instant>>,
+}
+
+#[derive(Clone, Debug)]
+struct Acquaintance {
+    process: pb::Process,
+    heard: Instant,
+}
+
+impl Acquaintance {
+    fn is_recent(&self) -> bool {
+        self.heard.elapsed() < timing::MET
+    }
+}
+
+impl Acquaintances {
+    pub(crate) fn new(me: BootId) -> Self {
+        Self { me, met: Mutex::default(), reported: Mutex::default() }
+    }
+
+    /// Records that this process has just exchanged messages with `process`. Also deletes the records that are too old.
+    pub(crate) fn meet(&self, process: pb::Process) {
+        if process.boot.as_ref() == self.me.0 {
+            return;
+        }
+        let mut met = lock(&self.met);
+        met.retain(|_, acquaintance| acquaintance.is_recent());
+        if met.len() < PROCESSES_MAX {
+            met.insert(process.boot.to_vec(), Acquaintance { process, heard: Instant::now() });
+        }
+    }
+
+    /// Records the addresses of the processes that a peer knows, so that the search for a cluster contacts them.
+    pub(crate) fn note_reported(&self, processes: Vec<pb::Process>) {
+        let mut reported = lock(&self.reported);
+        reported.retain(|_, at| at.elapsed() < timing::MET);
+        for process in processes.into_iter().filter(|process| process.boot.as_ref() != self.me.0) {
+            if reported.len() < PROCESSES_MAX {
+                reported.insert(process.address, Instant::now());
+            }
+        }
+    }
+
+    /// Addresses that peers have reported recently.
+    pub(crate) fn reported(&self) -> Vec<String> {
+        let reported = lock(&self.reported);
+        reported.iter().filter(|(_, at)| at.elapsed() < timing::MET).map(|(address, _)| address.clone()).collect()
+    }
+
+    /// The processes with which this process has exchanged messages recently.
+    pub(crate) fn recent(&self) -> Vec<pb::Process> {
+        lock(&self.met).values().filter(|it| it.is_recent()).map(|it| it.process.clone()).collect()
+    }
+
+    /// Of the recently contacted processes with the node name `name`, returns the one with the latest contact. Its
+    /// address can be newer than the one in the cluster map, because a restart can change a node's address.
+    pub(crate) fn latest(&self, name: &str) -> Option<pb::Process> {
+        let met = lock(&self.met);
+        let named = met.values().filter(|it| it.process.name == name && it.is_recent());
+        named.max_by_key(|it| it.heard).map(|it| it.process.clone())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn latest_process_of_a_name_counts() {
+        let acquaintances = Acquaintances::new(BootId([9; 16]));
+        let process = |boot: u8, address: &str| pb::Process {
+            boot: vec![boot; 16].into(),
+            name: "n1".to_owned(),
+            address: address.to_owned(),
+            ..pb::Process::default()
+        };
+        // The processes "old" and "new" both belong to the node n1. "new" has the smaller boot id, so this test fails
+        // if `latest` chooses the highest boot id.
+        for (boot, address) in [(2, "old"), (1, "new"), (9, "self")] {
+            acquaintances.meet(process(boot, address));
+        }
+        assert_eq!(acquaintances.latest("n1").map(|process| process.address), Some("new".to_owned()));
+        assert_eq!((acquaintances.recent().len(), acquaintances.latest("n2")), (2, None));
+    }
+}

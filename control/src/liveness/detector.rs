@@ -1,0 +1,207 @@
+//! Failure detection: the raft leader decides which members of the cluster are dead.
+//!
+//! It declares a process dead in two cases:
+//!
+//! - The connection to the process breaks, its port refuses new connections, and a second node is also refused. The
+//!   second node is needed because the leader's own firewall may cause the refusal.
+//! - The process has sent no heartbeat for a second. It may only be paused, and can become alive again without a
+//!   restart.
+//!
+//! The leader then *fences* the process: one raft entry marks it as dead for all its vbuckets.
+//!
+//! The hard case is a leader that is itself paused, starved of CPU or cut off. Then healthy members seem silent. So
+//! when its own loop runs late, the leader restarts the heartbeat timeout of every member. And before it declares a
+//! silent member dead, it asks a quorum whether it still leads.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use broky_proto::id::Member;
+use broky_proto::peer_v1 as pb;
+use broky_ring::command::Command;
+use broky_ring::map::ClusterMap;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use super::evidence::{NoAnswer, Suspicion};
+use crate::ids::pb_member;
+use crate::peer::DialError;
+use crate::raft::group::Group;
+use crate::raft::types::Request;
+use crate::shared::Shared;
+use crate::timing;
+
+/// How many suspected nodes the raft leader checks at the same time. At this limit, the raft leader ignores further
+/// suspicions.
+const INQUIRIES_MAX: usize = 64;
+
+/// Looks for dead nodes while this process is the raft leader and there are other nodes. Never returns.
+pub(crate) async fn keep_watch(shared: Arc<Shared>, group: Arc<Group>) {
+    let (mut metrics, mut maps) = (group.raft.server_metrics(), group.replicated.map());
+    let (mut last, mut was_leader) = (Instant::now(), false);
+    loop {
+        let map = maps.borrow_and_update().clone();
+        let me = shared.node.me().filter(|_| group.is_leader() && map.nodes().count() > 1);
+        let Some(me) = me else {
+            was_leader = false;
+            tokio::select! {
+                _ = metrics.changed() => {}
+                _ = maps.changed() => {}
+                () = shared.quiet.rest(timing::SILENCE) => {}
+            }
+            last = Instant::now();
+            continue;
+        };
+        let now = Instant::now();
+        let was_paused = shared.quiet.elapsed(last) > timing::PAUSED;
+        let lost = shared.evidence.take_lost_leader();
+        {
+            let mut heard = shared.evidence.heard();
+            heard.follow(&map, now);
+            // Record a heartbeat for the raft leader itself, which sends none. The map may list the leader as dead, by
+            // mistake or from before its election. Without heartbeats, it would never be declared alive again.
+            heard.note(me, now);
+            if was_paused || !was_leader {
+                heard.restart_all(now);
+            }
+            // `lost` is the former raft leader, which a majority of the voters found silent. Count its silence from
+            // when this process last heard it (`since`), not from the election.
+            if let Some((member, since)) = lost.filter(|_| !was_paused) {
+                heard.move_back(member, since);
+            }
+        }
+        if !was_leader {
+            shared.evidence.suspect_refusers();
+        }
+        was_leader = true;
+        watch_once(&shared, &group, &map, me, now).await;
+        // Take this time after the checks. Otherwise the next round would mistake long checks for a pause of this
+        // process.
+        last = Instant::now();
+        let next = shared.evidence.heard().next_look(me, last);
+        shared.quiet.rest(next - last).await;
+    }
+}
+
+async fn watch_once(shared: &Arc<Shared>, group: &Arc<Group>, map: &ClusterMap, me: Member, now: Instant) {
+    let silent = shared.evidence.heard().silent(map, me, now);
+    if !silent.is_empty() && still_leads(group).await {
+        // Look for silent members again: during the quorum check, a heartbeat may have arrived.
+        let still = shared.evidence.heard().silent(map, me, Instant::now());
+        for member in still.into_iter().filter(|member| silent.contains(member)) {
+            tracing::warn!(node = map.name_of(member.node), "the node is dead: it sent no heartbeat for a second");
+            decide(group, Command::Fence { member }).await;
+        }
+    }
+    let (returned, lost) = {
+        let heard = shared.evidence.heard();
+        (heard.returned(now), heard.lost(map, shared.config.dead_after, now))
+    };
+    for member in returned {
+        tracing::info!(node = map.name_of(member.node), "the node is alive again");
+        decide(group, Command::Unfence { member }).await;
+    }
+    for member in lost {
+        tracing::warn!(
+            node = map.name_of(member.node),
+            "the node is dead for so long that its copies are rebuilt elsewhere"
+        );
+        decide(group, Command::Evict { member }).await;
+    }
+}
+
+/// Whether a quorum confirms that this process is still the raft leader.
+async fn still_leads(group: &Group) -> bool {
+    matches!(tokio::time::timeout(timing::CALL, group.raft.ensure_linearizable()).await, Ok(Ok(_)))
+}
+
+async fn decide(group: &Group, command: Command) {
+    if let Err(error) = group.write(Request::Command(command)).await {
+        tracing::debug!(%error, "a decision about a member could not be recorded; it will be looked at again");
+    }
+}
+
+/// Checks the members that `suspicions` reports as possibly dead, while this process is the raft leader. Each member
+/// has at most one check at a time. Ends when the channel closes.
+pub(crate) async fn keep_inquiring(shared: Arc<Shared>, mut suspicions: mpsc::UnboundedReceiver<Suspicion>) {
+    let mut inquiries: JoinSet<Member> = JoinSet::new();
+    let mut under_way = BTreeSet::new();
+    loop {
+        let suspicion = tokio::select! {
+            Some(done) = inquiries.join_next() => {
+                if let Ok(member) = done {
+                    under_way.remove(&member);
+                }
+                continue;
+            }
+            suspicion = suspicions.recv() => suspicion,
+        };
+        let Some(Suspicion { member, how, by }) = suspicion else { return };
+        let Some(group) = shared.groups.joined().filter(|group| group.is_leader()) else { continue };
+        let is_new =
+            shared.node.map().is_alive(member) && shared.node.me() != Some(member) && !under_way.contains(&member);
+        // The raft leader detects missed heartbeats itself, so it only checks reports of refused connections.
+        if how == NoAnswer::Refused && is_new && under_way.len() < INQUIRIES_MAX {
+            under_way.insert(member);
+            let shared = shared.clone();
+            inquiries.spawn(async move {
+                if is_gone(&shared, member, by).await {
+                    tracing::warn!(
+                        node = shared.node.map().name_of(member.node),
+                        "the node is dead: it refuses connections"
+                    );
+                    decide(&group, Command::Fence { member }).await;
+                }
+                member
+            });
+        }
+    }
+}
+
+/// Dials `member` to find out whether it is dead. Another process at its address proves that.
+///
+/// A refused connection proves it only when a second node is also refused. If the reporter `by` is another node, its
+/// report is that confirmation. If there is no live node to ask, no confirmation is needed.
+async fn is_gone(shared: &Arc<Shared>, member: Member, by: Option<Member>) -> bool {
+    let map = shared.node.map();
+    let Some(node) = map.node(member.node) else { return false };
+    let address = node.addresses.peer.clone();
+    match shared.probe(member, &address).await {
+        Err(DialError::Refused) => {}
+        // Another process answers at the address of `member`, so `member` is dead.
+        Err(error) if error.is_gone() => return true,
+        Ok(()) | Err(_) => return false,
+    }
+    let me = shared.node.me();
+    if by.is_some() && by != me {
+        return true;
+    }
+    let others: Vec<_> = map
+        .nodes()
+        .filter_map(|(id, node)| Some((map.alive(id)?, node.addresses.peer.clone())))
+        .filter(|(other, _)| Some(*other) != me && *other != member)
+        .collect();
+    let verdicts = second_opinions(shared, member, &address, others).await;
+    verdicts.is_empty() || verdicts.into_iter().any(|reach| reach == Some(pb::Reach::Refused))
+}
+
+/// Asks each process in `others` to dial `member`. Returns their answers in any order, with `None` for a process that
+/// does not answer.
+pub(crate) async fn second_opinions(
+    shared: &Arc<Shared>,
+    member: Member,
+    address: &str,
+    others: Vec<(Member, String)>,
+) -> Vec<Option<pb::Reach>> {
+    let mut asking = JoinSet::new();
+    for (_, other) in others {
+        let shared = shared.clone();
+        let request = pb::ProbeRequest { member: Some(pb_member(member)), address: address.to_owned() };
+        asking.spawn(async move {
+            let call = |mut client: crate::Client| async move { client.probe(request).await };
+            shared.ask(&other, timing::PROBE * 2, call).await.ok().map(|response| response.reach())
+        });
+    }
+    asking.join_all().await
+}

@@ -1,0 +1,185 @@
+//! The heartbeats that the raft leader has received. They show which members of the cluster are silent, which have
+//! returned, and which are dead for so long that their replicas must be rebuilt.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use broky_proto::id::Member;
+use broky_ring::map::{ClusterMap, Liveness};
+use tokio::time::Instant;
+
+use crate::timing;
+
+/// For each member, when the raft leader last heard it.
+#[derive(Debug, Default)]
+pub(crate) struct Heard(BTreeMap<Member, Life>);
+
+#[derive(Clone, Copy, Debug)]
+struct Life {
+    /// The time from which the member's heartbeat timeout runs: usually its last heartbeat. The timeout also restarts
+    /// when this process resumes after a pause, or becomes the raft leader.
+    heard: Instant,
+    /// The time of the member's last heartbeat to this process.
+    beat: Option<Instant>,
+    /// How many heartbeats the member has sent since it was fenced, that is, declared dead.
+    beats: u32,
+    /// When this process saw that the member was fenced. `None` while the member counts as alive.
+    fenced: Option<Instant>,
+}
+
+/// How many heartbeats a fenced member must send before the leader declares it alive again.
+const BEATS_TO_RETURN: u32 = 2;
+
+impl Life {
+    fn new(heard: Instant) -> Self {
+        Self { heard, beat: None, beats: 0, fenced: None }
+    }
+}
+
+impl Heard {
+    pub(crate) fn note(&mut self, member: Member, now: Instant) {
+        let life = self.0.entry(member).or_insert(Life::new(now));
+        life.heard = now;
+        life.beat = Some(now);
+        life.beats = life.beats.saturating_add(1);
+    }
+
+    /// Backdates the start of a member's heartbeat timeout to `since`, so that it expires sooner. If the member has
+    /// sent a heartbeat after `since`, the timeout runs from that heartbeat.
+    pub(crate) fn move_back(&mut self, member: Member, since: Instant) {
+        if let Some(life) = self.0.get_mut(&member) {
+            let since = life.beat.map_or(since, |beat| beat.max(since));
+            life.heard = life.heard.min(since);
+        }
+    }
+
+    /// Treats every member as heard at `now`. Call this after this process was paused, or has become the raft leader.
+    pub(crate) fn restart_all(&mut self, now: Instant) {
+        for life in self.0.values_mut() {
+            life.heard = now;
+        }
+    }
+
+    /// Updates the tracked members from the cluster map: adds new members, removes former ones, and records which are
+    /// fenced.
+    pub(crate) fn follow(&mut self, map: &ClusterMap, now: Instant) {
+        self.0.retain(|member, _| map.is_current(*member));
+        for (id, node) in map.nodes() {
+            let member = Member { node: id, incarnation: node.incarnation };
+            let life = self.0.entry(member).or_insert(Life::new(now));
+            match node.liveness {
+                Liveness::Alive => life.fenced = None,
+                Liveness::Fenced | Liveness::Evicted if life.fenced.is_none() => {
+                    life.fenced = Some(now);
+                    life.beats = 0;
+                }
+                Liveness::Fenced | Liveness::Evicted => {}
+            }
+        }
+    }
+
+    /// Members that are alive according to the map, but have been silent for too long.
+    pub(crate) fn silent(&self, map: &ClusterMap, me: Member, now: Instant) -> Vec<Member> {
+        let is_silent = |life: &Life| now.duration_since(life.heard) > timing::SILENCE;
+        let silent = self.0.iter().filter(|(member, life)| **member != me && map.is_alive(**member) && is_silent(life));
+        silent.map(|(member, _)| *member).collect()
+    }
+
+    /// Members that were fenced (declared dead), but send heartbeats again.
+    pub(crate) fn returned(&self, now: Instant) -> Vec<Member> {
+        let is_back = |life: &Life| {
+            life.fenced.is_some()
+                && life.beats >= BEATS_TO_RETURN
+                && now.duration_since(life.heard) < timing::HEARTBEAT * 2
+        };
+        self.0.iter().filter(|(_, life)| is_back(life)).map(|(member, _)| *member).collect()
+    }
+
+    /// When to check the members' heartbeats next: as soon as a member could have been silent for [`timing::SILENCE`].
+    /// The wait is between `timing::WATCH` and [`timing::HEARTBEAT`]. While a member is fenced, the shortest wait
+    /// applies, to notice its return quickly.
+    pub(crate) fn next_look(&self, me: Member, now: Instant) -> Instant {
+        let soon = now + timing::WATCH;
+        if self.0.values().any(|life| life.fenced.is_some()) {
+            return soon;
+        }
+        let others = self.0.iter().filter(|(member, _)| **member != me);
+        let silent = others.map(|(_, life)| life.heard + timing::SILENCE).min().unwrap_or(soon);
+        silent.clamp(soon, now + timing::HEARTBEAT)
+    }
+
+    /// Members that have been fenced (declared dead) for longer than `after`. The cluster then rebuilds their replicas
+    /// on other nodes.
+    pub(crate) fn lost(&self, map: &ClusterMap, after: Duration, now: Instant) -> Vec<Member> {
+        let is_fenced = |member: &Member| map.node(member.node).is_some_and(|node| node.liveness == Liveness::Fenced);
+        let is_lost = |life: &Life| life.fenced.is_some_and(|since| now.duration_since(since) > after);
+        self.0.iter().filter(|(member, life)| is_fenced(member) && is_lost(life)).map(|(member, _)| *member).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use broky_proto::id::{Incarnation, NodeId};
+    use broky_ring::member::Copies;
+
+    use super::*;
+    use crate::tests::cluster::Cluster;
+
+    fn member(node: u32) -> Member {
+        Member { node: NodeId(node), incarnation: Incarnation(1) }
+    }
+
+    #[tokio::test]
+    async fn fenced_member_returns_after_two_heartbeats_and_not_on_an_old_one() {
+        let (mut heard, start) = (Heard::default(), Instant::now());
+        heard.note(member(1), start);
+        heard.0.get_mut(&member(1)).unwrap().fenced = Some(start);
+        heard.0.get_mut(&member(1)).unwrap().beats = 0;
+        assert!(heard.returned(start).is_empty());
+        heard.note(member(1), start + timing::HEARTBEAT);
+        assert!(heard.returned(start + timing::HEARTBEAT).is_empty());
+        heard.note(member(1), start + timing::HEARTBEAT * 2);
+        assert_eq!(heard.returned(start + timing::HEARTBEAT * 2), [member(1)]);
+        assert!(heard.returned(start + timing::HEARTBEAT * 5).is_empty());
+    }
+
+    #[tokio::test]
+    async fn lost_leader_is_silent_since_its_last_answer_and_not_since_the_election() {
+        let cluster = Cluster::new(Copies::DEFAULT, &["me", "old"]);
+        let (map, me, old) = (cluster.map(), cluster.member("me"), cluster.member("old"));
+        let (mut heard, elected) = (Heard::default(), Instant::now() + timing::SILENCE * 2);
+        heard.follow(map, elected);
+        heard.restart_all(elected);
+        assert!(heard.silent(map, me, elected).is_empty());
+        heard.move_back(old, elected - timing::SILENCE * 2);
+        assert_eq!(heard.silent(map, me, elected), [old]);
+    }
+
+    #[tokio::test]
+    async fn next_check_is_at_the_first_timeout_or_soon_while_a_member_is_fenced() {
+        let (mut heard, start) = (Heard::default(), Instant::now());
+        let late = start + timing::HEARTBEAT;
+        heard.note(member(1), start);
+        heard.note(member(2), late);
+        // Member 3 is this process itself. It sends itself no heartbeats, so its silence must not count.
+        heard.note(member(3), start - timing::SILENCE);
+        assert_eq!(heard.next_look(member(3), late), late + timing::HEARTBEAT);
+        let nearly = start + timing::SILENCE - timing::WATCH * 2;
+        assert_eq!(heard.next_look(member(3), nearly), start + timing::SILENCE);
+        assert_eq!(heard.next_look(member(3), start + timing::SILENCE), start + timing::SILENCE + timing::WATCH);
+        heard.0.get_mut(&member(2)).unwrap().fenced = Some(late);
+        assert_eq!(heard.next_look(member(3), late), late + timing::WATCH);
+    }
+
+    #[tokio::test]
+    async fn lost_leader_that_was_heard_since_is_not_silent() {
+        let cluster = Cluster::new(Copies::DEFAULT, &["me", "old"]);
+        let (map, me, old) = (cluster.map(), cluster.member("me"), cluster.member("old"));
+        let (mut heard, elected) = (Heard::default(), Instant::now() + timing::SILENCE * 2);
+        heard.follow(map, elected);
+        heard.note(old, elected);
+        heard.move_back(old, elected - timing::SILENCE * 2);
+        assert!(heard.silent(map, me, elected + timing::SILENCE).is_empty());
+        assert_eq!(heard.silent(map, me, elected + timing::SILENCE * 2), [old]);
+    }
+}

@@ -1,0 +1,204 @@
+//! Sends heartbeats to the raft leader, and detects its death.
+//!
+//! When the connection for heartbeats breaks and cannot be opened again, the voters do not wait for raft's election
+//! timeout. They ask one another whether they reach the leader. If a majority does not, they begin elections at once,
+//! one voter after the other.
+//!
+//! One candidate is not enough. A voter that has recently heard the old leader rejects every candidate, until it has
+//! been a candidate itself.
+//!
+//! The many candidates do not split the vote. In openraft 0.9, a candidate changes its vote to a candidate of the same
+//! term with a higher raft id. The voters begin in ascending order of their ids, so each candidate wins the votes of
+//! the earlier ones.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use broky_proto::id::{MapVersion, Member};
+use broky_proto::peer_v1 as pb;
+use tokio::time::Instant;
+
+use super::detector::second_opinions;
+use super::evidence::NoAnswer;
+use crate::ids::pb_member;
+use crate::peer::links::{CallError, Use};
+use crate::raft::group::Group;
+use crate::raft::types::{Peer, RaftId};
+use crate::shared::Shared;
+use crate::timing;
+
+/// How many elections a voter begins at most to replace one lost raft leader. After that, raft begins new elections by
+/// its own timeout.
+const ELECTIONS_MAX: u32 = 6;
+
+/// The raft leader to which this process sends its heartbeats.
+struct Seen {
+    raft: RaftId,
+    /// The moment from which this process measures the leader's silence: usually the leader's latest answer.
+    answered: Instant,
+    /// Whether this process has already logged that the leader refuses connections.
+    is_known_gone: bool,
+}
+
+/// Sends heartbeats to the raft leader until this process has to end.
+pub(crate) async fn keep_beating(shared: Arc<Shared>) {
+    let mut seen: Option<Seen> = None;
+    let mut last = Instant::now();
+    while !shared.node.has_ended() {
+        let mut link = match (&seen, shared.groups.joined().and_then(|group| group.leader())) {
+            // Watch the connection to the leader, so that the wait below ends when it breaks. If none is open, do not
+            // dial. That can take a second, and `was_paused` below would mistake the delay for a pause of this process.
+            (Some(seen), Some((raft, peer))) if seen.raft == raft => {
+                shared.links.path(&peer.address, Use::Other).link().map(|link| link.ending())
+            }
+            _ => None,
+        };
+        let is_broken = tokio::select! {
+            () = shared.quiet.rest(timing::HEARTBEAT) => false,
+            () = shared.evidence.heartbeat_due.notified() => false,
+            () = async { match &mut link { Some(link) => link.reached().await, None => std::future::pending().await } } => true,
+        };
+        let was_paused = shared.quiet.elapsed(last) > timing::PAUSED + timing::HEARTBEAT;
+        last = Instant::now();
+        let (Some(group), Some(me)) = (shared.groups.joined(), shared.node.me()) else { continue };
+        let Some((raft, peer)) = group.leader().filter(|_| !group.is_leader()) else {
+            seen = None;
+            continue;
+        };
+        let leader = match &mut seen {
+            Some(leader) if leader.raft == raft => leader,
+            _ => seen.insert(Seen { raft, answered: last, is_known_gone: false }),
+        };
+        if was_paused {
+            leader.answered = last;
+        }
+        if is_broken {
+            tokio::spawn(shared.clone().look_around(group.clone()));
+        }
+        match beat(&shared, &group, me, &peer).await {
+            Ok(()) => {
+                (leader.answered, leader.is_known_gone) = (Instant::now(), false);
+                shared.evidence.forget_lost_leader();
+            }
+            Err(CallError::Dial(error)) if error.is_gone() => {
+                // The raft leader is dead, so check whether other voters have died too. The `is_broken` case above
+                // starts the same check, but misses a connection that breaks during a heartbeat.
+                tokio::spawn(shared.clone().look_around(group.clone()));
+                if !std::mem::replace(&mut leader.is_known_gone, true) {
+                    tracing::warn!(node = peer.name, "the raft leader refuses connections");
+                }
+                replace_leader(&shared, &group, raft, &peer, NoAnswer::Refused, last).await;
+            }
+            Err(error) => {
+                tracing::debug!(%error, is_broken, "the raft leader did not take a heartbeat");
+                let silent = leader.answered.elapsed().min(group.leaderless().unwrap_or_default());
+                if silent > timing::SILENCE {
+                    let now = Instant::now();
+                    leader.answered = now;
+                    replace_leader(&shared, &group, raft, &peer, NoAnswer::Silent, now - silent).await;
+                }
+            }
+        }
+        last = Instant::now();
+    }
+}
+
+/// Sends one heartbeat to the raft leader and handles the answer.
+///
+/// If the leader's port refuses connections, or a newer process answers there, the leader is dead. `DialError::is_gone`
+/// is then true for the returned error.
+pub(crate) async fn beat(shared: &Arc<Shared>, group: &Group, me: Member, leader: &Peer) -> Result<(), CallError> {
+    let sent = Instant::now();
+    let MapVersion(map_version) = shared.node.map().version();
+    let request = pb::HeartbeatRequest {
+        me: Some(pb_member(me)),
+        map_version,
+        refused: shared.evidence.unreachable(NoAnswer::Refused),
+        silent: shared.evidence.unreachable(NoAnswer::Silent),
+    };
+    let call = |mut client: crate::Client| async move { client.heartbeat(request).await };
+    let response = shared.ask(&leader.address, timing::HEARTBEAT, call).await?;
+    if response.standing() == pb::Standing::NotLeader
+        && let Some((member, address)) = shared.node.node_called(&leader.name)
+        && let Err(error) = shared.probe(member, &address).await
+        && error.is_gone()
+    {
+        return Err(error.into());
+    }
+    if let Some(age) = response.quorum_age_ms {
+        group.note_answer(sent, age, MapVersion(response.map_version));
+    }
+    let may_stay = match response.standing() {
+        pb::Standing::Ok | pb::Standing::NotLeader | pb::Standing::Unspecified => true,
+        pb::Standing::Replaced | pb::Standing::Forgotten => false,
+    };
+    // Pull the leader's cluster map in two cases:
+    // - The leader has a newer map. Raft usually delivers it, but is slower when this process is new or raft cannot
+    //   reach it.
+    // - The leader reports that this node was removed, or that a newer process has taken its name. This process shuts
+    //   down when it sees that in a map, but raft no longer sends it any.
+    if (response.map_version > map_version || !may_stay)
+        && let Err(error) = shared.pull_map(&leader.address).await
+    {
+        tracing::debug!(%error, "the map could not be pulled from the raft leader");
+    }
+    Ok(())
+}
+
+/// Begins elections to replace the raft leader `old`, if a majority of the voters confirms that `old` is gone or
+/// silent. `since` is the time at which `old` fell silent.
+async fn replace_leader(
+    shared: &Arc<Shared>,
+    group: &Arc<Group>,
+    old: RaftId,
+    peer: &Peer,
+    how: NoAnswer,
+    since: Instant,
+) {
+    let Some((member, _)) = shared.node.node_called(&peer.name) else { return };
+    shared.evidence.note_unreachable(member, how);
+    let voters = group.voters();
+    if !voters.contains(&group.raft_id) || !is_agreed(shared, group, &voters, old, member, peer).await {
+        return;
+    }
+    if how == NoAnswer::Silent {
+        shared.evidence.note_lost_leader(member, since);
+    }
+    let rank = voters.iter().filter(|id| **id != old && **id < group.raft_id).count();
+    let rank = u32::try_from(rank).unwrap_or_default();
+    let others = u32::try_from(voters.len()).unwrap_or(1);
+    tokio::time::sleep(timing::ELECTION_STAGGER * rank).await;
+    for _ in 0..ELECTIONS_MAX {
+        if group.leader().is_some_and(|(leader, _)| leader != old) || shared.node.has_ended() {
+            return;
+        }
+        tracing::info!(rank, "the raft leader is gone; an election begins");
+        if group.raft.trigger().elect().await.is_err() {
+            return;
+        }
+        tokio::time::sleep(timing::ELECTION_STAGGER * others).await;
+    }
+}
+
+/// Whether a majority of the voters, including this process, cannot reach the raft leader. Only then may this process
+/// start an early election.
+///
+/// Without this check, an isolated voter would start election after election, and raise its term each time. When the
+/// network heals, that higher term would force a healthy leader to step down.
+async fn is_agreed(
+    shared: &Arc<Shared>,
+    group: &Arc<Group>,
+    voters: &BTreeSet<RaftId>,
+    old: RaftId,
+    member: Member,
+    leader: &Peer,
+) -> bool {
+    let metrics = group.metrics();
+    let others = voters.iter().filter(|id| **id != old && **id != group.raft_id).filter_map(|id| {
+        let peer = metrics.membership_config.membership().get_node(id)?;
+        shared.node.node_called(&peer.name)
+    });
+    let verdicts = second_opinions(shared, member, &leader.address, others.collect()).await;
+    let agree = verdicts.iter().filter(|reach| matches!(reach, Some(pb::Reach::Refused | pb::Reach::Silent))).count();
+    agree + 1 > voters.len() / 2
+}

@@ -1,0 +1,135 @@
+//! The raft leader's side of pulses, the one-byte heartbeats of a stable cluster. The leader sends the pulses, and
+//! decides when *quiet mode* begins. In that mode, raft's timer and the periodic tasks sleep.
+
+use std::convert::Infallible;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use broky_proto::id::Member;
+use broky_proto::peer::{Hello, Purpose};
+use broky_tls::Stream;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::{Offer, receive, send};
+use crate::peer::greet;
+use crate::peer::links::Use;
+use crate::raft::group::Group;
+use crate::shared::Shared;
+use crate::timing;
+
+/// The raft leader begins to send pulses only after its vote, log and cluster map have been unchanged for this long.
+const STABLE: Duration = Duration::from_secs(1);
+/// The longest pause before the raft leader tries quiet mode again. The pause doubles each time that an attempt fails
+/// within `PAUSE_MAX` of its start.
+const PAUSE_MAX: Duration = Duration::from_secs(16);
+
+/// The leader's connection for pulses to one node.
+struct Follower {
+    member: Member,
+    address: String,
+    stream: Stream,
+}
+
+/// Sends pulses whenever this process is the raft leader and the raft log is idle. Never returns.
+pub(crate) async fn keep_pulsing(shared: Arc<Shared>, group: Arc<Group>) {
+    let mut pause = STABLE;
+    loop {
+        let before = offer(&shared, &group);
+        shared.quiet.rest(pause).await;
+        let Some(offer) = offer(&shared, &group).filter(|offer| before == Some(*offer)) else {
+            pause = STABLE;
+            continue;
+        };
+        let (begun, mut metrics) = (Instant::now(), group.raft.metrics());
+        pause = tokio::select! {
+            // `biased` checks for a change of the raft state before the next pulse can be sent. A pulse after a change
+            // would wrongly tell the followers that `offer` is still current.
+            biased;
+            _ = metrics.wait_for(|metrics| !offer.matches(metrics)) => STABLE,
+            Err(error) = pulse(&shared, &group, offer) => {
+                tracing::debug!(%error, "the raft leader stops its pulses");
+                if begun.elapsed() > PAUSE_MAX { STABLE } else { (pause * 2).min(PAUSE_MAX) }
+            }
+        };
+        // Resume raft's heartbeats without waiting for its timer. This fails only when raft has stopped.
+        let _ = group.raft.trigger().heartbeat().await;
+    }
+}
+
+/// The state that the raft leader announces before it sends pulses. `None` unless this process is the raft leader, all
+/// nodes are alive, and all have the whole raft log.
+fn offer(shared: &Shared, group: &Group) -> Option<Offer> {
+    let (metrics, map) = (group.metrics(), shared.node.map());
+    let offer = Offer { group: group.id, vote: metrics.vote, last: metrics.last_applied?, map: map.version() };
+    // Only a raft leader has replication metrics. They show the log end of every raft member.
+    let logs = metrics.replication.as_ref()?;
+    let has_log = |node| {
+        let raft = group.replicated.with(|machine| machine.raft_id(node));
+        raft.is_some_and(|raft| logs.get(&raft) == Some(&Some(offer.last)))
+    };
+    let is_whole =
+        logs.len() == map.nodes().count() && map.nodes().all(|(id, _)| map.alive(id).is_some() && has_log(id));
+    // Do not enter quiet mode if this leader is no longer a voter. It must step down, which raft does on its timer, and
+    // quiet mode stops that timer.
+    let is_voter = group.voters().contains(&group.raft_id);
+    (is_whole && is_voter && shared.node.me().is_some() && offer.matches(&metrics)).then_some(offer)
+}
+
+/// Connects to all other nodes, and keeps this process in quiet mode until one of them fails to answer a pulse.
+async fn pulse(shared: &Arc<Shared>, group: &Group, offer: Offer) -> io::Result<Infallible> {
+    let mut followers = connect(shared).await?;
+    let mut sent = Instant::now();
+    exchange(shared, &mut followers, &offer.encode()?, sent).await?;
+    let quiet = shared.quiet.begin(&group.raft).ok_or(io::ErrorKind::ResourceBusy)?;
+    while !shared.node.has_ended() {
+        // The pulse's byte says how long the leader waited for all answers in the previous round, in milliseconds and
+        // rounded up.
+        let millis = u8::try_from(sent.elapsed().as_millis() + 1).map_err(|_| io::ErrorKind::TimedOut)?;
+        group.note_followed_by_all(sent);
+        quiet.note_pulse(sent);
+        timing::until_pulse(sent + timing::PULSE).await;
+        sent = Instant::now();
+        exchange(shared, &mut followers, &[millis], sent).await?;
+    }
+    Err(io::Error::other("this process has to end"))
+}
+
+/// Opens a direct connection to each other node.
+async fn connect(shared: &Shared) -> io::Result<Vec<Follower>> {
+    let mut followers = Vec::new();
+    for (id, node) in shared.node.map().nodes() {
+        let (member, address) = (Member { node: id, incarnation: node.incarnation }, node.addresses.peer.clone());
+        if shared.node.me() != Some(member) {
+            let hello = Hello { purpose: Purpose::Pulse, ..shared.hello(Some(member)) };
+            let stream = timeout(timing::DIAL, greet(&address, &hello, shared.tls())).await?;
+            followers.push(Follower { member, address, stream: stream.map_err(io::Error::other)? });
+        }
+    }
+    Ok(followers)
+}
+
+/// Sends `bytes` to all followers, and waits for all answers. Each answer counts as a heartbeat.
+async fn exchange(shared: &Arc<Shared>, followers: &mut [Follower], bytes: &[u8], now: Instant) -> io::Result<()> {
+    // These writes need no timeout. Each follower has answered the previous message, so the socket's buffer is empty
+    // and the write does not block.
+    for follower in followers.iter_mut() {
+        send(&mut follower.stream, bytes).await?;
+    }
+    let mut outcome = Ok(());
+    for follower in followers {
+        match timeout_at(now + timing::PULSE_LATE, receive(&mut follower.stream)).await {
+            Ok(Ok(_)) => shared.evidence.note_heard(follower.member),
+            Ok(Err(error)) => return Err(error),
+            Err(late) => {
+                // The follower may still be reachable through a third node, so search for such a path. A timed-out
+                // request normally starts this search, but quiet mode sends only pulses.
+                if shared.quiet.is_on() {
+                    shared.note_silence(&follower.address, Use::Raft);
+                }
+                outcome = Err(late.into());
+            }
+        }
+    }
+    outcome
+}

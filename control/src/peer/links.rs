@@ -1,0 +1,247 @@
+//! Connections of the control plane, and requests over them.
+//!
+//! Raft has connections of its own, so that a large map on its way to a peer does not delay a vote. When a peer does
+//! not answer, [`super::detour`] looks for another path.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use broky_proto::id::Member;
+use broky_proto::peer_v1::control_client::ControlClient;
+use broky_tls::NodeTls;
+use http::Uri;
+use thiserror::Error;
+use tonic::{Response, Status};
+
+use super::detour::Path;
+use crate::liveness::evidence::{NoAnswer, Suspicion};
+use crate::peer::{DialError, Link, dial};
+use crate::shared::{Shared, lock};
+use crate::timing;
+
+/// The size limit of a gRPC message between control planes, in bytes. Even the largest cluster map or initial cluster
+/// state fits into one message.
+pub(crate) const MESSAGE_BYTES_MAX: usize = 64 << 20;
+
+/// The purpose of a connection between control planes. Each purpose has its own connection.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub(crate) enum Use {
+    /// Raft's requests. No other request delays them.
+    Raft,
+    /// All other requests of the control plane.
+    Other,
+}
+
+/// The connections to peers: one per address and [`Use`]. The addresses come from the cluster map, from `--join`, and
+/// from other peers.
+#[derive(Debug, Default)]
+pub(crate) struct Links(Mutex<HashMap<(String, Use), Arc<Path>>>);
+
+impl Links {
+    /// The [`Path`] to an address for one purpose. The first call for an address creates the path.
+    pub(crate) fn path(&self, address: &str, how: Use) -> Arc<Path> {
+        lock(&self.0).entry((address.to_owned(), how)).or_default().clone()
+    }
+
+    /// Closes and removes the connections to all addresses that are not in `known`. But a connection that a request has
+    /// needed recently stays open.
+    pub(crate) fn forget_unknown(&self, known: &BTreeSet<String>) {
+        lock(&self.0).retain(|(address, _), path| {
+            let is_kept = known.contains(address) || path.is_wanted();
+            if !is_kept {
+                path.close();
+            }
+            is_kept
+        });
+    }
+}
+
+/// Why a request has no answer.
+#[derive(Debug, Error)]
+pub(crate) enum CallError {
+    /// There is no connection, so the request was not sent.
+    #[error(transparent)]
+    Dial(#[from] DialError),
+    /// The connection broke, or the peer rejected the request. The peer may have carried out the request.
+    #[error("{0}")]
+    Status(Box<Status>),
+    /// The peer did not answer in time. The peer may have carried out the request.
+    #[error("no answer within {0:?}")]
+    Silent(Duration),
+}
+
+impl Shared {
+    /// Returns the open connection to `address`, or dials a new one. If dialling takes long, this also starts a search
+    /// for a detour, a connection through a third node.
+    pub(crate) async fn link(self: &Arc<Self>, address: &str, how: Use) -> Result<Link, DialError> {
+        let path = self.links.path(address, how);
+        path.note_asked();
+        if let Some(link) = path.link() {
+            return Ok(link);
+        }
+        tokio::select! {
+            link = path.found() => Ok(link),
+            dialled = self.dial_once(address, how, &path) => dialled,
+        }
+    }
+
+    async fn dial_once(self: &Arc<Self>, address: &str, how: Use, path: &Path) -> Result<Link, DialError> {
+        let _turn = path.dialling.lock().await;
+        if let Some(link) = path.link() {
+            return Ok(link);
+        }
+        let hello = self.hello(None);
+        let mut dialling = std::pin::pin!(dial(address, &hello, timing::DIAL, self.tls()));
+        // If the dial takes longer than `HEAD_START`, also search for a connection through a third node. Do not wait
+        // for the dial to fail, because the caller may time out before that.
+        let dialled = match tokio::time::timeout(timing::HEAD_START, &mut dialling).await {
+            Ok(dialled) => dialled,
+            Err(_) => {
+                self.seek_way(address, how);
+                dialling.await
+            }
+        };
+        match &dialled {
+            Ok(link) => {
+                path.take_direct(link.clone());
+                self.watch(address, how, link);
+            }
+            Err(DialError::Reply(reply)) => self.node.note_reply(*reply),
+            Err(DialError::Silent(_) | DialError::Io(_)) => self.seek_way(address, how),
+            Err(DialError::Refused | DialError::Stranger(_) | DialError::Http(_) | DialError::Tls(_)) => {}
+        }
+        dialled
+    }
+
+    /// Watches `link`, if it is a connection of raft. When it breaks, reports the peer as possibly dead.
+    pub(crate) fn watch(self: &Arc<Self>, address: &str, how: Use, link: &Link) {
+        if how == Use::Raft {
+            let (shared, path, address) = (self.clone(), self.links.path(address, how), address.to_owned());
+            let mut ending = link.ending();
+            tokio::spawn(async move {
+                ending.reached().await;
+                // Suspect the peer only if no newer connection has replaced the one that ended.
+                if path.is_in_use(&ending) {
+                    shared.suspect(&address);
+                }
+            });
+        }
+    }
+
+    /// Reports the member behind a broken raft connection as possibly dead.
+    fn suspect(self: Arc<Self>, address: &str) {
+        let map = self.node.map();
+        let node = map.nodes().find(|(_, node)| node.addresses.peer == address);
+        if let Some((id, node)) = node {
+            let member = Member { node: id, incarnation: node.incarnation };
+            if let Some(group) = self.groups.joined() {
+                tokio::spawn(self.clone().look_around(group));
+            }
+            self.evidence.suspect(Suspicion { member, how: NoAnswer::Refused, by: self.node.me() });
+        }
+    }
+
+    /// Sends a request to the process at `address`. `deadline` applies twice: first to connecting, and then to the wait
+    /// for the answer. After a timeout, a search for another path to the process runs in the background.
+    pub(crate) async fn ask<A, F>(
+        self: &Arc<Self>,
+        address: &str,
+        deadline: Duration,
+        call: impl FnOnce(ControlClient<Link>) -> F,
+    ) -> Result<A, CallError>
+    where
+        F: Future<Output = Result<Response<A>, Status>>,
+    {
+        let link = tokio::time::timeout(deadline, self.link(address, Use::Other)).await;
+        let link = link.unwrap_or(Err(DialError::Silent(deadline)))?;
+        let answer = ask_over(link.clone(), deadline, call).await;
+        self.note_answer(address, Use::Other, &link, answer)
+    }
+
+    /// Returns `answer` unchanged. When the peer did not answer in time, starts a search for another path to it.
+    pub(crate) fn note_answer<A>(
+        self: &Arc<Self>,
+        address: &str,
+        how: Use,
+        link: &Link,
+        answer: Result<A, CallError>,
+    ) -> Result<A, CallError> {
+        match &answer {
+            Ok(_) => self.links.path(address, how).trust(link),
+            Err(CallError::Silent(_)) => {
+                self.links.path(address, how).doubt(link);
+                self.note_silence(address, how);
+            }
+            Err(CallError::Dial(_) | CallError::Status(_)) => {}
+        }
+        answer
+    }
+
+    /// Starts a search for another path to a peer that did not answer in time.
+    pub(crate) fn note_silence(self: &Arc<Self>, address: &str, how: Use) {
+        self.links.path(address, how).note_asked();
+        self.seek_way(address, how);
+    }
+
+    /// The certificate of this node. `None` when the connections between nodes use no TLS.
+    pub(crate) fn tls(&self) -> Option<&NodeTls> {
+        self.config.tls.as_deref()
+    }
+
+    /// Dials a process on a new connection, to find out whether it can be reached.
+    pub(crate) async fn probe(&self, member: Member, address: &str) -> Result<(), DialError> {
+        dial(address, &self.hello(Some(member)), timing::PROBE, self.tls()).await.map(drop)
+    }
+}
+
+/// Sends a request over `link`, and waits for the answer until the deadline.
+pub(crate) async fn ask_over<A, F>(
+    link: Link,
+    deadline: Duration,
+    call: impl FnOnce(ControlClient<Link>) -> F,
+) -> Result<A, CallError>
+where
+    F: Future<Output = Result<Response<A>, Status>>,
+{
+    // HTTP/2 requires an authority, but the peer ignores it.
+    let client = ControlClient::with_origin(link, Uri::from_static("http://peer"))
+        .max_decoding_message_size(MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(MESSAGE_BYTES_MAX);
+    match tokio::time::timeout(deadline, call(client)).await {
+        Ok(Ok(response)) => Ok(response.into_inner()),
+        Ok(Err(status)) => Err(CallError::Status(Box::new(status))),
+        Err(_) => Err(CallError::Silent(deadline)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use broky_proto::peer_v1 as pb;
+    use tokio::net::TcpListener;
+
+    use super::*;
+    use crate::tests::lone_shared;
+
+    #[tokio::test]
+    async fn address_is_forgotten_when_nothing_names_it_and_no_request_needs_it() {
+        let links = Links::default();
+        let [_, wanted, _] = ["named", "wanted", "gone"].map(|address| links.path(address, Use::Other));
+        wanted.note_asked();
+        links.forget_unknown(&BTreeSet::from(["named".to_owned()]));
+        let left: BTreeSet<String> = lock(&links.0).keys().map(|(address, _)| address.clone()).collect();
+        assert_eq!(left, BTreeSet::from(["named", "wanted"].map(str::to_owned)));
+    }
+
+    #[tokio::test]
+    async fn request_deadline_includes_the_time_to_connect() {
+        let shared = Arc::new(lone_shared("n0"));
+        // The system accepts connections, but no process answers on them.
+        let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = silent.local_addr().unwrap().to_string();
+        let deadline = timing::HEARTBEAT;
+        let call = |mut client: crate::Client| async move { client.heartbeat(pb::HeartbeatRequest::default()).await };
+        let error = shared.ask(&address, deadline, call).await.unwrap_err();
+        assert!(matches!(error, CallError::Dial(DialError::Silent(after)) if after == deadline), "{error}");
+    }
+}

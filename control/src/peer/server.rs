@@ -1,0 +1,281 @@
+//! Handles the control plane's requests from peers.
+
+use std::sync::Arc;
+
+use broky_proto::id::MapVersion;
+use broky_proto::peer_v1 as pb;
+use broky_proto::peer_v1::control_server::Control;
+use broky_ring::command::{Command, Outcome};
+use broky_ring::map::MapDiff;
+use broky_ring::member::{Addresses, BootId, Zone};
+use broky_ring::state::RegisterRefusal;
+use openraft::error::RaftError;
+use serde::Serialize;
+use tokio::sync::watch;
+use tonic::{Request, Response, Status};
+
+use crate::ids::{member, pb_log_id, pb_member};
+use crate::liveness::evidence::{NoAnswer, Suspicion};
+use crate::local_node::standing;
+use crate::peer::DialError;
+use crate::raft::group::Group;
+use crate::raft::propose::ProposeError;
+use crate::raft::types::{Answer, RaftId, Request as Entry};
+use crate::shared::Shared;
+
+/// Handles the requests that peers send to the control plane of this node.
+#[derive(Clone)]
+pub(crate) struct Server {
+    pub(crate) shared: Arc<Shared>,
+    /// When a peer's request shows that the peer has a newer map, the server sends the peer's address here. The gossip
+    /// task then pulls the map from that peer.
+    pub(crate) ahead: watch::Sender<Option<String>>,
+}
+
+type Answered<T> = Result<Response<T>, Status>;
+
+fn encode(value: &impl Serialize) -> Result<bytes::Bytes, Status> {
+    postcard::to_stdvec(value).map(Into::into).map_err(|_| Status::internal("cannot be encoded"))
+}
+
+fn decode<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T, Status> {
+    postcard::from_bytes(bytes).map_err(|_| Status::invalid_argument("cannot be decoded"))
+}
+
+fn stopped(error: impl std::fmt::Display) -> Status {
+    Status::unavailable(error.to_string())
+}
+
+#[tonic::async_trait]
+impl Control for Server {
+    async fn raft(&self, request: Request<pb::RaftRequest>) -> Answered<pb::RaftResponse> {
+        let request = request.into_inner();
+        let refuse = |refusal: pb::RaftRefusal| {
+            Ok(Response::new(pb::RaftResponse { refusal: refusal.into(), payload: bytes::Bytes::new() }))
+        };
+        let Some(group) = self.shared.groups.by_id(&request.group) else { return refuse(pb::RaftRefusal::OtherGroup) };
+        if group.raft_id.0 != request.to {
+            return refuse(pb::RaftRefusal::NotMe);
+        }
+        if request.has_quorum {
+            group.note_led();
+        }
+        let payload = match request.kind() {
+            pb::RaftKind::Append => {
+                encode(&group.raft.append_entries(decode(&request.payload)?).await.map_err(stopped)?)?
+            }
+            pb::RaftKind::Vote => {
+                // Reject vote requests from processes outside the raft group. A removed member may not know of its
+                // removal, and keep starting elections. Their higher terms would unseat the leader again and again.
+                if !is_member(&group, RaftId(request.from)) {
+                    return refuse(pb::RaftRefusal::UnknownSender);
+                }
+                encode(&group.raft.vote(decode(&request.payload)?).await.map_err(stopped)?)?
+            }
+            pb::RaftKind::Snapshot => match group.raft.install_snapshot(decode(&request.payload)?).await {
+                Ok(response) => encode(&Ok::<_, openraft::error::InstallSnapshotError>(response))?,
+                Err(RaftError::APIError(error)) => {
+                    encode(&Err::<openraft::raft::InstallSnapshotResponse<RaftId>, _>(error))?
+                }
+                Err(RaftError::Fatal(error)) => return Err(stopped(error)),
+            },
+            pb::RaftKind::Unspecified => return Err(Status::invalid_argument("no kind")),
+        };
+        Ok(Response::new(pb::RaftResponse { refusal: pb::RaftRefusal::None.into(), payload }))
+    }
+
+    async fn propose(&self, request: Request<pb::ProposeRequest>) -> Answered<pb::ProposeResponse> {
+        let request = request.into_inner();
+        let group = self.shared.groups.joined().filter(|group| group.id.0 == *request.group && group.is_leader());
+        let written = match group {
+            Some(group) => group.write(decode(&request.request)?).await,
+            None => Err(ProposeError::NoLeader),
+        };
+        let (proposal, answer) = match written {
+            Ok(answer) => (pb::Proposal::Applied, encode(&answer)?),
+            Err(ProposeError::NoLeader) => (pb::Proposal::NotLeader, bytes::Bytes::new()),
+            Err(ProposeError::Unknown) => (pb::Proposal::Unknown, bytes::Bytes::new()),
+        };
+        Ok(Response::new(pb::ProposeResponse { proposal: proposal.into(), answer }))
+    }
+
+    async fn meet(&self, request: Request<pb::MeetRequest>) -> Answered<pb::MeetResponse> {
+        let request = request.into_inner();
+        if let Some(process) = request.me {
+            self.shared.acquaintances.meet(process);
+        }
+        self.shared.acquaintances.note_reported(request.known);
+        Ok(Response::new(self.shared.introduction()))
+    }
+
+    async fn promise(&self, request: Request<pb::PromiseRequest>) -> Answered<pb::PromiseResponse> {
+        Ok(Response::new(self.shared.handle_promise(request.into_inner()).await))
+    }
+
+    async fn join(&self, request: Request<pb::JoinRequest>) -> Answered<pb::JoinResponse> {
+        Ok(Response::new(self.join(request.into_inner()).await))
+    }
+
+    async fn heartbeat(&self, request: Request<pb::HeartbeatRequest>) -> Answered<pb::HeartbeatResponse> {
+        let request = request.into_inner();
+        let from = member(&request.me.unwrap_or_default());
+        let map = self.shared.node.map();
+        let standing = match standing(&map, from) {
+            pb::Standing::Ok if !self.shared.groups.joined().is_some_and(|group| group.is_leader()) => {
+                pb::Standing::NotLeader
+            }
+            standing => standing,
+        };
+        if standing == pb::Standing::Ok {
+            self.shared.evidence.note_heard(from);
+            let reports = [(request.refused, NoAnswer::Refused), (request.silent, NoAnswer::Silent)];
+            for (members, how) in reports {
+                for about in members.iter().map(member).filter(|about| *about != from).take(REPORTS_MAX) {
+                    self.shared.evidence.suspect(Suspicion { member: about, how, by: Some(from) });
+                }
+            }
+        }
+        let MapVersion(map_version) = map.version();
+        let quorum_age_ms = self.shared.groups.joined().and_then(|group| group.quorum_age_ms());
+        Ok(Response::new(pb::HeartbeatResponse { standing: standing.into(), map_version, quorum_age_ms }))
+    }
+
+    async fn succeed(&self, request: Request<pb::SucceedRequest>) -> Answered<pb::SucceedResponse> {
+        self.shared.succeed(&request.into_inner());
+        Ok(Response::new(pb::SucceedResponse {}))
+    }
+
+    async fn pull_map(&self, request: Request<pb::PullMapRequest>) -> Answered<pb::PullMapResponse> {
+        let request = request.into_inner();
+        let since = MapVersion(request.since);
+        let map = self.shared.node.map();
+        if since > map.version() && !request.address.is_empty() {
+            self.ahead.send_replace(Some(request.address));
+        }
+        let diff: MapDiff = map.diff(since);
+        Ok(Response::new(pb::PullMapResponse { diff: encode(&diff)? }))
+    }
+
+    async fn report(&self, request: Request<pb::ReportRequest>) -> Answered<pb::ReportResponse> {
+        let report = match self.shared.reporter.get() {
+            Some(reporter) => reporter(request.into_inner().question).await,
+            None => None,
+        };
+        Ok(Response::new(pb::ReportResponse { report: report.unwrap_or_default() }))
+    }
+
+    async fn probe(&self, request: Request<pb::ProbeRequest>) -> Answered<pb::ProbeResponse> {
+        let request = request.into_inner();
+        let about = member(&request.member.unwrap_or_default());
+        // Probe only addresses of the map. Otherwise a peer could use this node as a port scanner.
+        let is_known = self.shared.node.map().nodes().any(|(_, node)| node.addresses.peer == request.address);
+        if !is_known {
+            return Err(Status::not_found("no node has this address"));
+        }
+        let reach = match self.shared.probe(about, &request.address).await {
+            Ok(()) => pb::Reach::Ok,
+            Err(error) if error.is_gone() => pb::Reach::Refused,
+            Err(DialError::Silent(_)) => pb::Reach::Silent,
+            // An I/O error, such as a missing route or a failed name lookup, may be this node's own fault. So ignore
+            // the error if the probed process is the raft leader and has just contacted this node.
+            Err(DialError::Io(_)) if self.shared.hears(about) => pb::Reach::Ok,
+            Err(DialError::Io(_)) => pb::Reach::Silent,
+            // All other errors mean that some process answers at the address. That may be the probed process, so report
+            // it as reachable.
+            Err(_) => pb::Reach::Ok,
+        };
+        Ok(Response::new(pb::ProbeResponse { reach: reach.into() }))
+    }
+}
+
+/// How many unreachable peers one heartbeat may report at most.
+const REPORTS_MAX: usize = 64;
+
+/// Whether the raft id `from` belongs to a member of the group. A process that does not know the members yet accepts
+/// every sender.
+fn is_member(group: &Group, from: RaftId) -> bool {
+    let metrics = group.metrics();
+    let membership = metrics.membership_config.membership();
+    membership.nodes().next().is_none() || membership.get_node(&from).is_some()
+}
+
+impl Shared {
+    /// The answer to a peer's `Meet` request. It describes this process, its raft group, and the processes that it
+    /// knows.
+    pub(crate) fn introduction(&self) -> pb::MeetResponse {
+        let group = self.groups.joined();
+        let promised = self.groups.promised().map(|promised| promised.group);
+        let cluster = group.as_ref().map(|group| group.cluster.0.to_vec()).unwrap_or_default();
+        let last = group.as_ref().and_then(|group| group.log.last());
+        // Report the raft group to which this process is bound. That is the joined group, if there is one. Otherwise it
+        // is `promised`, a group that this process has agreed to help found. The promise binds only after this process
+        // has stored a log entry of that group.
+        let bound = group.clone().or(promised.filter(|group| group.log.has_entries()));
+        pb::MeetResponse {
+            me: Some(self.process()),
+            known: self.acquaintances.recent(),
+            cluster: cluster.into(),
+            raft: bound.as_ref().map_or(0, |group| group.raft_id.0),
+            group: bound.map(|group| group.id.0.to_vec()).unwrap_or_default().into(),
+            last: last.map(pb_log_id),
+            knew_every_decision: group.as_ref().is_some_and(|group| self.knew_every_decision(group)),
+            has_leader: group.is_some_and(|group| group.living_leader().is_some()),
+        }
+    }
+}
+
+impl Server {
+    async fn join(&self, request: pb::JoinRequest) -> pb::JoinResponse {
+        if let Some(process) = &request.me {
+            self.shared.acquaintances.meet(process.clone());
+        }
+        let answer = |joining: pb::Joining| pb::JoinResponse { joining: joining.into(), ..Default::default() };
+        let Some(group) = self.shared.groups.joined().filter(|group| group.is_seeded()) else {
+            return answer(pb::Joining::Later);
+        };
+        if !group.is_leader() {
+            return match group.leader().filter(|_| group.living_leader().is_some()) {
+                Some((_, leader)) => pb::JoinResponse { leader: leader.address, ..answer(pb::Joining::Redirect) },
+                None => answer(pb::Joining::Later),
+            };
+        }
+        let Some(entry) = registration(&request) else {
+            return pb::JoinResponse { reason: "malformed".to_owned(), ..answer(pb::Joining::Refused) };
+        };
+        match group.write(entry).await {
+            Ok(Answer::Outcome(Outcome::Register(Ok(registration)))) => {
+                group.steward_due.notify_one();
+                self.shared.evidence.note_heard(registration.member);
+                let map = group.replicated.with(|machine| machine.state().map().diff(MapVersion(0)));
+                pb::JoinResponse {
+                    cluster: group.cluster.0.to_vec().into(),
+                    group: group.id.0.to_vec().into(),
+                    member: Some(pb_member(registration.member)),
+                    map: postcard::to_stdvec(&map).unwrap_or_default().into(),
+                    ..answer(pb::Joining::Done)
+                }
+            }
+            Ok(Answer::Outcome(Outcome::Register(Err(RegisterRefusal::Replaced { current })))) => {
+                let reason = current.to_string();
+                pb::JoinResponse { reason, ..answer(pb::Joining::Replaced) }
+            }
+            Ok(Answer::Outcome(Outcome::Register(Err(refusal)))) => {
+                pb::JoinResponse { reason: refusal.to_string(), ..answer(pb::Joining::Refused) }
+            }
+            Ok(Answer::Outcome(_) | Answer::None | Answer::Seeded) | Err(_) => answer(pb::Joining::Later),
+        }
+    }
+}
+
+/// The log entry that registers the process that has sent this join request. `None` when the request is malformed.
+fn registration(request: &pb::JoinRequest) -> Option<Entry> {
+    let process = request.me.as_ref()?;
+    let addresses = request.addresses.clone()?;
+    let command = Command::Register {
+        name: process.name.clone(),
+        boot: BootId(process.boot.as_ref().try_into().ok()?),
+        addresses: Addresses { client: addresses.client, peer: addresses.peer, admin: addresses.admin },
+        zone: Zone(request.zone.clone()),
+    };
+    Some(Entry::Register { command, raft: RaftId(request.raft) })
+}

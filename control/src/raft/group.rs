@@ -1,0 +1,440 @@
+//! One raft group that this process takes part in.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use broky_proto::id::{ClusterId, MapVersion};
+use broky_ring::member::LogIndex;
+use openraft::error::{ClientWriteError, RaftError};
+use openraft::{Config, EntryPayload, LogIdOptionExt as _, ServerState, SnapshotPolicy};
+use thiserror::Error;
+use tokio::sync::Notify;
+use tokio::task::AbortHandle;
+use tokio::time::Instant;
+
+use super::network::Network;
+use super::propose::ProposeError;
+use super::store::{Header, LogStore, MachineStore, Replicated, Store, StoreError};
+use super::types::{Answer, GroupId, Machine, Metrics, Peer, Raft, RaftId, Request, Vote};
+use crate::forming::contact::{Contacts, Followed};
+use crate::liveness::{detector, pulse};
+use crate::shared::{Shared, lock};
+use crate::{steward, timing};
+
+/// Raft stores a snapshot after this many new log entries. Then it deletes the log before the snapshot, except the last
+/// [`KEPT_ENTRIES`].
+const SNAPSHOT_ENTRIES: u64 = 256;
+/// Raft keeps this many log entries from before the latest snapshot. So a member of the raft group that lacks only a
+/// few entries needs no snapshot.
+const KEPT_ENTRIES: u64 = 64;
+const BEHIND_ENTRIES: u64 = 2 * SNAPSHOT_ENTRIES;
+const PAYLOAD_ENTRIES: u64 = 64;
+
+/// Why this process cannot take part in a raft group.
+#[derive(Debug, Error)]
+pub(crate) enum GroupError {
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error("raft: {0}")]
+    Raft(String),
+    #[error(transparent)]
+    System(#[from] std::io::Error),
+}
+
+pub(crate) struct Group {
+    pub(crate) id: GroupId,
+    pub(crate) cluster: ClusterId,
+    pub(crate) raft_id: RaftId,
+    pub(crate) raft: Raft,
+    pub(crate) replicated: Arc<Replicated>,
+    pub(crate) log: LogStore,
+    store: Store,
+    /// The initial state of the cluster, for the group's first log entry. `None` unless this process took part in the
+    /// founding.
+    pub(crate) seed: Option<Machine>,
+    /// When this process last heard from a raft leader that was in contact with a quorum.
+    led: Mutex<Option<Instant>>,
+    followed: Mutex<Followed>,
+    contacts: Mutex<Contacts>,
+    tasks: Mutex<Vec<AbortHandle>>,
+    /// Wakes the [`steward`] task, which adds and removes raft members to match the registered nodes.
+    pub(crate) steward_due: Notify,
+    /// Set when this node has restarted with its old data directory. Before it registers, it must then check that no
+    /// replacement runs under its name ([`crate::forming::rejoin`]).
+    pub(crate) is_reopened: AtomicBool,
+}
+
+impl Group {
+    /// Creates an empty raft database, and starts raft on it as the member `raft_id` of the group `id`.
+    pub(crate) async fn create(
+        shared: &Arc<Shared>,
+        cluster: ClusterId,
+        id: GroupId,
+        raft_id: RaftId,
+        seed: Option<Machine>,
+    ) -> Result<Arc<Self>, GroupError> {
+        let header = Header::new(cluster, id, raft_id, shared.config.name.clone());
+        let store = Store::create(shared.config.data_dir.as_deref(), &header)?;
+        Self::start(shared, store, header, seed).await
+    }
+
+    /// Opens the raft database that this node wrote before its restart, and continues under the stored raft id.
+    pub(crate) async fn reopen(shared: &Arc<Shared>, path: &Path) -> Result<Arc<Self>, GroupError> {
+        let (store, header) = Store::open(path)?;
+        let (ours, theirs) = (shared.config.name.clone(), header.name.clone());
+        if ours != theirs {
+            return Err(StoreError::OtherNode { path: path.to_owned(), ours, theirs }.into());
+        }
+        let group = Self::start(shared, store, header, None).await?;
+        group.is_reopened.store(true, Ordering::Relaxed);
+        Ok(group)
+    }
+
+    async fn start(
+        shared: &Arc<Shared>,
+        store: Store,
+        header: Header,
+        seed: Option<Machine>,
+    ) -> Result<Arc<Self>, GroupError> {
+        let log = LogStore::new(store.clone());
+        let machine = MachineStore::load(store.clone(), shared.config.audit.clone())?;
+        let replicated = machine.replicated();
+        let network = Network { shared: shared.clone(), group: header.group, me: header.raft };
+        let raft = Raft::new(header.raft, Arc::new(raft_config()), network, log.clone(), machine).await;
+        let raft = raft.map_err(|error| GroupError::Raft(error.to_string()))?;
+        let group = Arc::new(Self {
+            id: header.group,
+            cluster: header.cluster,
+            raft_id: header.raft,
+            raft,
+            replicated,
+            log,
+            store,
+            seed,
+            led: Mutex::default(),
+            followed: Mutex::default(),
+            contacts: Mutex::default(),
+            tasks: Mutex::default(),
+            steward_due: Notify::new(),
+            is_reopened: AtomicBool::new(false),
+        });
+        *lock(&group.tasks) = vec![
+            tokio::spawn(steward::keep_in_order(shared.clone(), group.clone())).abort_handle(),
+            tokio::spawn(detector::keep_watch(shared.clone(), group.clone())).abort_handle(),
+            tokio::spawn(pulse::keep_pulsing(shared.clone(), group.clone())).abort_handle(),
+            tokio::spawn(follow(shared.clone(), group.clone())).abort_handle(),
+        ];
+        Ok(group)
+    }
+
+    /// Stops raft for this group permanently, and deletes the group's database.
+    pub(crate) async fn retire(&self) {
+        self.halt().await;
+        self.store.delete();
+    }
+
+    /// Stops raft for this group. The database stays, so that [`resume`](Self::resume) can continue.
+    pub(crate) async fn halt(&self) {
+        for task in lock(&self.tasks).drain(..) {
+            task.abort();
+        }
+        if let Err(error) = self.raft.shutdown().await {
+            tracing::warn!(%error, group = %self.id, "raft did not end in order");
+        }
+    }
+
+    /// Starts raft again from the database, after [`halt`](Self::halt).
+    pub(crate) async fn resume(&self, shared: &Arc<Shared>) -> Result<Arc<Self>, GroupError> {
+        let header = Header::new(self.cluster, self.id, self.raft_id, shared.config.name.clone());
+        Self::start(shared, self.store.clone(), header, self.seed.clone()).await
+    }
+
+    /// A copy of raft's metrics. It is a copy because raft blocks while a caller borrows the metrics.
+    pub(crate) fn metrics(&self) -> Metrics {
+        self.raft.metrics().borrow().clone()
+    }
+
+    pub(crate) fn is_seeded(&self) -> bool {
+        self.replicated.with(Machine::is_seeded)
+    }
+
+    /// The cluster state after applying the whole local log, including entries that may be uncommitted.
+    ///
+    /// When the raft group loses its majority, the survivors start a new group from this state. No entry may be left
+    /// out, because the dead members may have committed it without notifying this process.
+    ///
+    /// An entry that was never committed also takes effect in this way. That contradicts no survivor's state, because
+    /// no survivor has applied a different entry at that index.
+    pub(crate) fn newest_state(&self) -> Result<Machine, StoreError> {
+        let (mut machine, applied) = self.replicated.snapshot();
+        for entry in self.log.behind(applied)? {
+            if let EntryPayload::Normal(request) = entry.payload {
+                machine.apply(entry.log_id.index, request);
+            }
+        }
+        Ok(machine)
+    }
+
+    pub(crate) fn is_leader(&self) -> bool {
+        self.raft.metrics().borrow().state == ServerState::Leader
+    }
+
+    /// The raft leader, as far as this member knows. The leader may be dead.
+    pub(crate) fn leader(&self) -> Option<(RaftId, Peer)> {
+        let metrics = self.metrics();
+        let leader = metrics.current_leader?;
+        let peer = metrics.membership_config.membership().get_node(&leader)?.clone();
+        Some((leader, peer))
+    }
+
+    /// The id of the raft leader, or `None` if no leader has recently shown that it works. A follower requires a recent
+    /// message from a leader with a quorum. The leader itself requires recent answers from a quorum.
+    pub(crate) fn living_leader(&self) -> Option<RaftId> {
+        let metrics = self.metrics();
+        let leader = metrics.current_leader?;
+        let limit = timing::LEADERLESS;
+        let lives = if leader == self.raft_id {
+            let is_alone = metrics.membership_config.voter_ids().count() == 1;
+            let is_acked = metrics.millis_since_quorum_ack.is_some_and(|millis| Duration::from_millis(millis) < limit);
+            // `is_acked` covers only raft's own messages. A stable cluster sends one-byte heartbeats (pulses) instead,
+            // which raft's metrics do not show. So also check `followed`, which records the answers to pulses.
+            is_alone || is_acked || lock(&self.followed).by_quorum().is_some_and(|at| at.elapsed() < limit)
+        } else {
+            lock(&self.led).is_some_and(|at| at.elapsed() < limit)
+        };
+        lives.then_some(leader)
+    }
+
+    /// Records that this process has just heard from a raft leader that is in contact with a quorum.
+    pub(crate) fn note_led(&self) {
+        *lock(&self.led) = Some(Instant::now());
+    }
+
+    /// The time since this process last heard a leader. `None` when it never has.
+    pub(crate) fn leaderless(&self) -> Option<Duration> {
+        lock(&self.led).map(|at| at.elapsed())
+    }
+
+    /// Records a contact with the raft leader, which has answered a request that this process sent at `sent`. `map` is
+    /// the version of the leader's cluster map.
+    ///
+    /// The leader last reached a quorum `quorum_age_ms` before it answered. Another leader may have been elected since,
+    /// so the answer says nothing about later decisions. Therefore the recorded time of contact is `sent` minus this
+    /// age.
+    pub(crate) fn note_answer(&self, sent: Instant, quorum_age_ms: u64, map: MapVersion) {
+        if let Some(at) = sent.checked_sub(Duration::from_millis(quorum_age_ms)) {
+            lock(&self.contacts).note(at, map);
+        }
+    }
+
+    /// Records that the raft member `by` has accepted this process as its leader, in the term of `vote`. `asked` is the
+    /// send time of the request that the member answered.
+    pub(crate) fn note_followed(&self, vote: Vote, by: RaftId, asked: Instant) {
+        let membership = self.raft.metrics().borrow().membership_config.membership().clone();
+        lock(&self.followed).note(vote, by, asked, self.raft_id, &membership);
+    }
+
+    /// Records that all members have answered the pulse (one-byte heartbeat) that this process sent at `asked`.
+    pub(crate) fn note_followed_by_all(&self, asked: Instant) {
+        lock(&self.followed).note_all(asked);
+    }
+
+    /// How long ago this process, the raft leader, was last in contact with a quorum, in milliseconds. `None` when this
+    /// process does not lead.
+    pub(crate) fn quorum_age_ms(&self) -> Option<u64> {
+        let followed = lock(&self.followed).by_quorum().filter(|_| self.is_leader())?;
+        u64::try_from(followed.elapsed().as_millis()).ok()
+    }
+
+    /// The latest moment at which this process was certainly up to date with all decisions of the raft group.
+    pub(crate) fn last_contact(&self) -> Option<Instant> {
+        let index = self.log.last().index().unwrap_or_default();
+        let LogIndex(known) = self.replicated.with(|machine| machine.index_of(index));
+        lock(&self.contacts).latest(MapVersion(known)).max(lock(&self.followed).by_quorum())
+    }
+
+    pub(crate) fn voters(&self) -> BTreeSet<RaftId> {
+        self.raft.metrics().borrow().membership_config.voter_ids().collect()
+    }
+
+    /// Appends an entry to the log, and waits for the entry's outcome. Only the raft leader can do this.
+    pub(crate) async fn write(&self, request: Request) -> Result<Answer, ProposeError> {
+        write(&self.raft, &self.log, request, timing::COMMIT).await
+    }
+}
+
+async fn write(raft: &Raft, log: &LogStore, request: Request, limit: Duration) -> Result<Answer, ProposeError> {
+    let truncations = log.truncations();
+    match tokio::time::timeout(limit, raft.client_write(request)).await {
+        Ok(Ok(response)) => Ok(response.data),
+        // `ForwardToLeader` from openraft has two meanings:
+        // - The entry was never appended, so the proposal has certainly failed.
+        // - The entry was appended, and a new leader then truncated the local log. Another voter may still hold the
+        //   entry and commit it later, so the outcome is unknown.
+        //
+        // An unchanged count of truncations proves the first case.
+        Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) if log.truncations() == truncations => {
+            Err(ProposeError::NoLeader)
+        }
+        Ok(Err(RaftError::APIError(_) | RaftError::Fatal(_))) | Err(_) => Err(ProposeError::Unknown),
+    }
+}
+
+fn raft_config() -> Config {
+    let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+    Config {
+        cluster_name: "broky".to_owned(),
+        heartbeat_interval: millis(timing::RAFT_HEARTBEAT),
+        election_timeout_min: millis(timing::RAFT_ELECTION_MIN),
+        election_timeout_max: millis(timing::RAFT_ELECTION_MAX),
+        install_snapshot_timeout: millis(timing::RAFT_SNAPSHOT),
+        max_payload_entries: PAYLOAD_ENTRIES,
+        replication_lag_threshold: BEHIND_ENTRIES,
+        snapshot_policy: SnapshotPolicy::LogsSinceLast(SNAPSHOT_ENTRIES),
+        max_in_snapshot_log_to_keep: KEPT_ENTRIES,
+        ..Config::default()
+    }
+}
+
+/// How often [`follow`] checks whether raft still works.
+const HEALTH: Duration = Duration::from_millis(512);
+
+/// Whenever raft commits a new cluster map, publishes the map to the rest of the node.
+async fn follow(shared: Arc<Shared>, group: Arc<Group>) {
+    let mut map = group.replicated.map();
+    loop {
+        let newest = map.borrow_and_update().clone();
+        if newest.vbucket_count().is_some() {
+            shared.groups.adopt(&group).await;
+            shared.node.publish(&newest);
+            shared.check_registration(&group);
+        }
+        tokio::select! {
+            changed = map.changed() => if changed.is_err() { return },
+            () = shared.quiet.rest(HEALTH) => {}
+        }
+        if shared.node.me().is_some() && !group.is_seeded() {
+            // This process is registered, but raft has not delivered the cluster state to it yet. Raft never will if
+            // `broky forget` has removed the node, or a newer process has taken its name. Pull another node's map, so
+            // that this process notices that and shuts down.
+            shared.pull_led_map(&group).await;
+        }
+        let running = group.raft.metrics().borrow().running_state.clone();
+        if let Err(error @ (openraft::error::Fatal::StorageError(_) | openraft::error::Fatal::Panicked)) = running {
+            shared.node.end(crate::End::storage(&error));
+            return;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use broky_proto::id::NodeId;
+    use broky_ring::command::Command;
+    use openraft::error::{InstallSnapshotError, RPCError, Unreachable};
+    use openraft::network::RPCOption;
+    use openraft::raft::{
+        AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse, VoteRequest,
+        VoteResponse,
+    };
+    use openraft::{CommittedLeaderId, Entry, LogId, RaftNetwork, RaftNetworkFactory};
+
+    use super::*;
+    use crate::raft::types::TypeConfig;
+
+    const DEADLINE: Duration = Duration::from_secs(30);
+
+    /// A fake network for a raft leader under test. The other members grant every vote, and accept no log entries.
+    struct Voters;
+
+    type Failed<E> = RPCError<RaftId, Peer, RaftError<RaftId, E>>;
+
+    fn unreachable<E: std::error::Error>() -> Failed<E> {
+        RPCError::Unreachable(Unreachable::new(&std::io::Error::other("cut off")))
+    }
+
+    impl RaftNetworkFactory<TypeConfig> for Voters {
+        type Network = Self;
+
+        async fn new_client(&mut self, _: RaftId, _: &Peer) -> Self {
+            Self
+        }
+    }
+
+    impl RaftNetwork<TypeConfig> for Voters {
+        async fn append_entries(
+            &mut self,
+            _: AppendEntriesRequest<TypeConfig>,
+            _: RPCOption,
+        ) -> Result<AppendEntriesResponse<RaftId>, RPCError<RaftId, Peer, RaftError<RaftId>>> {
+            Err(unreachable())
+        }
+
+        async fn install_snapshot(
+            &mut self,
+            _: InstallSnapshotRequest<TypeConfig>,
+            _: RPCOption,
+        ) -> Result<InstallSnapshotResponse<RaftId>, Failed<InstallSnapshotError>> {
+            Err(unreachable())
+        }
+
+        async fn vote(
+            &mut self,
+            request: VoteRequest<RaftId>,
+            _: RPCOption,
+        ) -> Result<VoteResponse<RaftId>, RPCError<RaftId, Peer, RaftError<RaftId>>> {
+            Ok(VoteResponse { vote: request.vote, vote_granted: true, last_log_id: None })
+        }
+    }
+
+    async fn member() -> (Raft, LogStore) {
+        let header = Header::new(ClusterId([1; 16]), GroupId([2; 16]), RaftId(1), "a".to_owned());
+        let store = Store::create(None, &header).unwrap();
+        let (log, machine) = (LogStore::new(store.clone()), MachineStore::load(store, None).unwrap());
+        let raft = Raft::new(RaftId(1), Arc::new(raft_config()), Voters, log.clone(), machine).await.unwrap();
+        (raft, log)
+    }
+
+    fn request() -> Request {
+        Request::Command(Command::Undrain { node: NodeId(1) })
+    }
+
+    #[tokio::test]
+    async fn proposal_that_a_new_leader_cuts_from_the_log_may_be_committed_later() {
+        let (raft, log) = member().await;
+        let voters: BTreeMap<RaftId, Peer> = (1..=3).map(|id| (RaftId(id), Peer::default())).collect();
+        raft.initialize(voters).await.unwrap();
+        raft.wait(Some(DEADLINE)).state(ServerState::Leader, "it is elected").await.unwrap();
+        // The log will hold the membership at index 0, the first entry of the leader at 1, and the proposal at 2.
+        let proposed = 2;
+        let usurp = async {
+            while log.last().index() < Some(proposed) {
+                tokio::task::yield_now().await;
+            }
+            let appended = log.behind(None).unwrap();
+            let term = raft.metrics().borrow().current_term + 1;
+            let leader = CommittedLeaderId::new(term, RaftId(2));
+            let entry = |index| Entry { log_id: LogId::new(leader, index), payload: EntryPayload::Blank };
+            let entries = AppendEntriesRequest {
+                vote: Vote::new_committed(term, RaftId(2)),
+                prev_log_id: appended.iter().map(|entry| entry.log_id).find(|id| id.index + 1 == proposed),
+                entries: vec![entry(proposed)],
+                leader_commit: None,
+            };
+            raft.append_entries(entries).await.unwrap()
+        };
+        let (outcome, _) = tokio::join!(write(&raft, &log, request(), DEADLINE), usurp);
+        assert_eq!(outcome, Err(ProposeError::Unknown));
+    }
+
+    #[tokio::test]
+    async fn proposal_to_a_member_that_does_not_lead_is_never_committed() {
+        let (raft, log) = member().await;
+        assert_eq!(write(&raft, &log, request(), DEADLINE).await, Err(ProposeError::NoLeader));
+    }
+}

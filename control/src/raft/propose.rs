@@ -1,0 +1,72 @@
+//! Proposals: any node can send an entry for the control log to the raft leader. The leader answers with the outcome.
+
+use std::sync::Arc;
+
+use broky_proto::peer_v1 as pb;
+use broky_ring::command::{Command, Outcome};
+use thiserror::Error;
+use tokio::time::Instant;
+
+use super::types::{Answer, Request};
+use crate::peer::links::CallError;
+use crate::shared::Shared;
+use crate::timing;
+use crate::{Control, Pending};
+
+/// Why a proposal returned no outcome.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
+pub enum ProposeError {
+    /// The raft group has no leader, or the leader cannot be reached. The command was not applied and never will be.
+    /// Retry later.
+    #[error("the control plane has no leader")]
+    NoLeader,
+    /// The connection broke, or the leader changed, before the outcome was known. The command may be applied, now or
+    /// later. Look at the map, or propose the command again if it is idempotent.
+    #[error("the outcome is unknown")]
+    Unknown,
+}
+
+impl Control {
+    /// Appends a command to the control log, and returns its outcome. Retries for a few seconds, as long as the command
+    /// was certainly not applied.
+    ///
+    /// # Errors
+    /// See [`ProposeError`].
+    pub fn propose(&self, command: Command) -> Pending<'_, Result<Outcome, ProposeError>> {
+        Box::pin(async move {
+            let deadline = Instant::now() + timing::PROPOSE;
+            loop {
+                match self.0.submit(Request::Command(command.clone())).await {
+                    Ok(Answer::Outcome(outcome)) => return Ok(outcome),
+                    // A command never gets these results. `None` is the result of raft's internal entries. `Seeded` is
+                    // the result of the entry with the initial cluster state.
+                    Ok(Answer::None | Answer::Seeded) => return Err(ProposeError::Unknown),
+                    Err(ProposeError::NoLeader) if Instant::now() < deadline => tokio::time::sleep(timing::RETRY).await,
+                    Err(error) => return Err(error),
+                }
+            }
+        })
+    }
+}
+
+impl Shared {
+    async fn submit(self: &Arc<Self>, request: Request) -> Result<Answer, ProposeError> {
+        let group = self.groups.joined().ok_or(ProposeError::NoLeader)?;
+        if group.is_leader() {
+            return group.write(request).await;
+        }
+        let (_, leader) = group.leader().ok_or(ProposeError::NoLeader)?;
+        let request = postcard::to_stdvec(&request).map_err(|_| ProposeError::NoLeader)?;
+        let request = pb::ProposeRequest { group: group.id.0.to_vec().into(), request: request.into() };
+        let call = |mut client: crate::Client| async move { client.propose(request).await };
+        match self.ask(&leader.address, timing::COMMIT + timing::CALL, call).await {
+            Ok(response) => match response.proposal() {
+                pb::Proposal::Applied => postcard::from_bytes(&response.answer).map_err(|_| ProposeError::Unknown),
+                pb::Proposal::NotLeader => Err(ProposeError::NoLeader),
+                pb::Proposal::Unknown | pb::Proposal::Unspecified => Err(ProposeError::Unknown),
+            },
+            Err(CallError::Dial(_)) => Err(ProposeError::NoLeader),
+            Err(CallError::Status(_) | CallError::Silent(_)) => Err(ProposeError::Unknown),
+        }
+    }
+}

@@ -1,0 +1,68 @@
+//! The async runtime for openraft. It is tokio with one change: openraft's periodic timer fires at the same moments as
+//! the *pulses*. These are the one-byte heartbeats of a stable cluster ([`crate::liveness::pulse`]).
+//!
+//! openraft's timer keeps running even while its ticks are disabled. If the timer fired between the pulses, it would
+//! wake an idle node five more times a second.
+
+use std::pin::Pin;
+use std::time::Duration;
+
+use openraft::{AsyncRuntime, OptionalSend, TokioRuntime};
+use tokio::time::{Instant, Sleep, Timeout};
+
+use crate::timing;
+
+#[derive(PartialEq, Eq, Default, Debug)]
+pub(crate) struct RaftRuntime;
+
+impl AsyncRuntime for RaftRuntime {
+    type JoinError = tokio::task::JoinError;
+    type JoinHandle<T: OptionalSend + 'static> = tokio::task::JoinHandle<T>;
+    type Sleep = Sleep;
+    type Instant = Instant;
+    type TimeoutError = tokio::time::error::Elapsed;
+    type Timeout<R, T: Future<Output = R> + OptionalSend> = Timeout<T>;
+    type ThreadLocalRng = <TokioRuntime as AsyncRuntime>::ThreadLocalRng;
+    type OneshotSender<T: OptionalSend> = <TokioRuntime as AsyncRuntime>::OneshotSender<T>;
+    type OneshotReceiver<T: OptionalSend> = tokio::sync::oneshot::Receiver<T>;
+    type OneshotReceiverError = tokio::sync::oneshot::error::RecvError;
+
+    /// Sleeps until `deadline`, rounded down to the time of a pulse. So the thread wakes only once for both openraft's
+    /// periodic timer and the pulse. In the pinned version of openraft, only that timer calls this function.
+    fn sleep_until(deadline: Instant) -> Sleep {
+        timing::until_pulse(deadline)
+    }
+
+    fn sleep(duration: Duration) -> Sleep {
+        TokioRuntime::sleep(duration)
+    }
+
+    fn spawn<T>(future: T) -> Self::JoinHandle<T::Output>
+    where
+        T: Future + OptionalSend + 'static,
+        T::Output: OptionalSend + 'static,
+    {
+        // With the box, the compiler generates tokio's task code once per type of result, not once per future.
+        TokioRuntime::spawn::<Pin<Box<dyn Future<Output = T::Output> + Send>>>(Box::pin(future))
+    }
+
+    fn timeout<R, F: Future<Output = R> + OptionalSend>(duration: Duration, future: F) -> Timeout<F> {
+        TokioRuntime::timeout(duration, future)
+    }
+
+    fn timeout_at<R, F: Future<Output = R> + OptionalSend>(deadline: Instant, future: F) -> Timeout<F> {
+        TokioRuntime::timeout_at(deadline, future)
+    }
+
+    fn is_panic(error: &Self::JoinError) -> bool {
+        error.is_panic()
+    }
+
+    fn thread_rng() -> Self::ThreadLocalRng {
+        TokioRuntime::thread_rng()
+    }
+
+    fn oneshot<T: OptionalSend>() -> (Self::OneshotSender<T>, Self::OneshotReceiver<T>) {
+        TokioRuntime::oneshot()
+    }
+}

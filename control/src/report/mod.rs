@@ -1,0 +1,5 @@
+//! Reports for operators: the status of the cluster, the audit, and the exchange of reports between nodes.
+
+pub(crate) mod audit;
+pub(crate) mod exchange;
+pub(crate) mod status;

@@ -1,0 +1,303 @@
+//! The state of the cluster, as operators see it.
+
+use std::collections::BTreeMap;
+
+use broky_proto::id::NodeId;
+use broky_ring::map::{ClusterMap, Liveness, Node, VBucket};
+use serde::Serialize;
+
+use crate::Control;
+use crate::raft::types::{Membership, RaftId};
+
+/// The cluster as this node sees it.
+#[derive(Clone, Debug, Serialize)]
+pub struct ClusterStatus {
+    /// The cluster's id in hexadecimal.
+    pub cluster_id: String,
+    /// The version of the cluster map.
+    pub map_version: u64,
+    /// Whether this node is in contact with a raft leader. If not, the other fields may be outdated.
+    pub is_current: bool,
+    /// The number of vbuckets in the cluster.
+    pub vbuckets: usize,
+    /// Vbuckets without a leader.
+    pub leaderless: usize,
+    /// Vbuckets with a replica that is not in sync, or without any replica.
+    pub under_replicated: usize,
+    /// Vbuckets that cannot commit messages, because too few replicas are in sync.
+    pub frozen: usize,
+    /// Vbuckets with a replica that is being copied.
+    pub moving: usize,
+    /// Vbuckets that do not have their replicas on the planned nodes yet, whether the copying has begun or not.
+    pub misplaced: usize,
+    /// How many replicas each vbucket should have.
+    pub replicas: u8,
+    /// How many replicas must hold a message before it commits.
+    pub min_isr: u8,
+    /// All nodes of the cluster.
+    pub nodes: Vec<NodeStatus>,
+    /// The raft group that manages the cluster's metadata.
+    pub raft: RaftStatus,
+    /// The reason why this node is not ready. `None` when it is ready.
+    pub waiting_for: Option<String>,
+}
+
+/// The state of one node, as the reporting node knows it.
+#[derive(Clone, Debug, Serialize)]
+pub struct NodeStatus {
+    /// The node's id.
+    pub id: u32,
+    /// The node's name.
+    pub name: String,
+    /// Identifies the node's current process.
+    pub incarnation: u64,
+    /// The incarnation as text. Some JSON parsers read all numbers as floats, and would round a large incarnation.
+    pub incarnation_text: String,
+    /// The node's failure domain.
+    pub zone: String,
+    /// One of these:
+    ///
+    /// - `alive`
+    /// - `fenced`: dead.
+    /// - `evicted`: dead for so long that its replicas are rebuilt on other nodes.
+    /// - `unknown`: alive in the latest map of the reporting node. But the reporting node hears no raft leader, so the
+    ///   map may be outdated.
+    pub liveness: &'static str,
+    /// Whether the node is being emptied, so that it can leave the cluster.
+    pub is_draining: bool,
+    /// The address for clients.
+    pub client: String,
+    /// The address for other nodes.
+    pub peer: String,
+    /// The address of the admin HTTP.
+    pub admin: String,
+    /// Vbuckets that the node leads.
+    pub leads: usize,
+    /// Vbuckets with a replica on the node, or with one that is being copied there.
+    pub copies: usize,
+    /// Vbuckets with an in-sync replica on the node.
+    pub in_sync: usize,
+    /// Vbuckets that are being copied to the node.
+    pub learning: usize,
+    /// Whether this is the reporting node.
+    pub is_me: bool,
+}
+
+/// The raft group.
+#[derive(Clone, Default, Debug, Serialize)]
+pub struct RaftStatus {
+    /// The name of the raft leader's node. `None` when the reporting node hears no leader.
+    pub leader: Option<String>,
+    /// The raft term. It rises with each election.
+    pub term: u64,
+    /// The names of the nodes that vote.
+    pub voters: Vec<String>,
+    /// The names of the nodes that follow the log without a vote.
+    pub learners: Vec<String>,
+    /// The index of the last log entry at the reporting node.
+    pub last_log: u64,
+    /// The index of the last log entry that the reporting node has applied.
+    pub last_applied: u64,
+}
+
+impl Control {
+    /// The state of the cluster, as this node knows it.
+    pub fn status(&self) -> ClusterStatus {
+        let map = self.0.node.map();
+        let is_current = self.0.groups.joined().is_some_and(|group| group.living_leader().is_some());
+        let count = |is: &dyn Fn(&VBucket) -> bool| map.vbuckets().filter(|(_, vb)| is(vb)).count();
+        ClusterStatus {
+            cluster_id: map.cluster().to_string(),
+            map_version: map.version().0,
+            is_current,
+            vbuckets: map.vbuckets().count(),
+            leaderless: count(&|vb| vb.leader.is_none()),
+            under_replicated: count(&|vb| vb.isr.len() < vb.replicas.len().max(1)),
+            frozen: count(&|vb| vb.is_frozen()),
+            moving: count(&|vb| !vb.learners.is_empty()),
+            misplaced: count(&is_misplaced),
+            replicas: map.copies().replicas,
+            min_isr: map.copies().min_isr,
+            nodes: self.nodes(&map, is_current),
+            raft: self.raft_status(),
+            waiting_for: self.not_ready(),
+        }
+    }
+
+    /// The reason why this node is not ready. `None` when it is ready.
+    pub fn not_ready(&self) -> Option<String> {
+        let Some(me) = self.0.node.me() else { return Some(self.0.node.waiting.reason()) };
+        if self.0.groups.joined().is_some_and(|group| group.living_leader().is_none()) {
+            return Some("no raft leader is heard: what this node knows may be out of date".to_owned());
+        }
+        let map = self.0.node.map();
+        if !map.is_alive(me) {
+            return Some("this node counts as dead in the cluster".to_owned());
+        }
+        if !map.is_caught_up(me) {
+            let lacks = |vb: &VBucket| vb.replicas.contains(&me.node) && !vb.isr.contains(&me);
+            let behind = map.vbuckets().filter(|(_, vb)| lacks(vb)).count();
+            return Some(format!("{behind} vbuckets are under-replicated because of this node"));
+        }
+        // Report "not ready" until this node holds its replicas. A rolling restart stops the next node as soon as this
+        // one is ready, and that node's replicas then become unavailable.
+        match (self.0.node.has_settled(), map.missing_at(me)) {
+            (true, _) => None,
+            (false, 0) => Some("this node has been given no copies yet".to_owned()),
+            (false, missing) => Some(format!("{missing} vbuckets are yet to be copied to this node")),
+        }
+    }
+
+    fn nodes(&self, map: &ClusterMap, is_current: bool) -> Vec<NodeStatus> {
+        let me = self.0.node.me().map(|me| me.node);
+        let mut counts: BTreeMap<NodeId, Counts> = BTreeMap::new();
+        for (_, vb) in map.vbuckets() {
+            if let Some(leader) = vb.leader {
+                counts.entry(leader.node).or_default().leads += 1;
+            }
+            for member in &vb.isr {
+                counts.entry(member.node).or_default().in_sync += 1;
+            }
+            for node in &vb.learners {
+                counts.entry(*node).or_default().learning += 1;
+            }
+        }
+        let status = |id: NodeId, node: &Node| {
+            let Counts { leads, in_sync, learning } = counts.get(&id).copied().unwrap_or_default();
+            NodeStatus {
+                id: id.0,
+                name: node.name.clone(),
+                incarnation: node.incarnation.0,
+                incarnation_text: node.incarnation.0.to_string(),
+                zone: node.zone.0.clone(),
+                liveness: match node.liveness {
+                    Liveness::Alive if !is_current && me != Some(id) => "unknown",
+                    Liveness::Alive => "alive",
+                    Liveness::Fenced => "fenced",
+                    Liveness::Evicted => "evicted",
+                },
+                is_draining: node.is_draining,
+                client: node.addresses.client.clone(),
+                peer: node.addresses.peer.clone(),
+                admin: node.addresses.admin.clone(),
+                leads,
+                copies: map.copies_at(id),
+                in_sync,
+                learning,
+                is_me: me == Some(id),
+            }
+        };
+        map.nodes().map(|(id, node)| status(id, node)).collect()
+    }
+
+    fn raft_status(&self) -> RaftStatus {
+        let Some(group) = self.0.groups.joined() else { return RaftStatus::default() };
+        let metrics = group.metrics();
+        let membership = metrics.membership_config.membership();
+        let name_of = |id| name_of(membership, id);
+        let name = |id: RaftId| name_of(id).unwrap_or_else(|| id.to_string());
+        RaftStatus {
+            leader: group.living_leader().and_then(name_of),
+            term: metrics.current_term,
+            voters: membership.voter_ids().map(name).collect(),
+            learners: membership.learner_ids().map(name).collect(),
+            last_log: metrics.last_log_index.unwrap_or_default(),
+            last_applied: metrics.last_applied.map(|id| id.index).unwrap_or_default(),
+        }
+    }
+}
+
+/// The node name of the raft group member `id`, or `None` if `id` is not a member. That can happen even for the
+/// leader's id: a removed member may still consider itself the leader.
+fn name_of(membership: &Membership, id: RaftId) -> Option<String> {
+    membership.get_node(&id).map(|peer| peer.name.clone())
+}
+
+/// How many vbuckets a node has, by the role of its replica.
+#[derive(Clone, Copy, Default)]
+struct Counts {
+    leads: usize,
+    in_sync: usize,
+    learning: usize,
+}
+
+/// Whether the replicas are on other nodes than planned. False before the first placement, when there is no plan yet.
+fn is_misplaced(vbucket: &VBucket) -> bool {
+    let VBucket { target, replicas, .. } = vbucket;
+    !target.0.is_empty()
+        && (target.0.len() != replicas.len() || replicas.iter().any(|replica| !target.contains(*replica)))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use broky_ring::command::Command;
+    use broky_ring::member::Copies;
+
+    use super::*;
+    use crate::tests::cluster::Cluster;
+    use crate::tests::lone_shared;
+
+    /// Nodes `a` and `b` share eight vbuckets. Each vbucket has one replica.
+    fn two_nodes() -> Cluster {
+        Cluster::new(Copies { replicas: 1, min_isr: 1 }, &["a", "b"])
+    }
+
+    /// The control plane of a node that has registered and knows the map of the cluster.
+    fn control(name: &str, cluster: &Cluster) -> Control {
+        let control = Control(Arc::new(lone_shared(name)));
+        control.0.node.registered(cluster.member(name));
+        publish(&control, cluster);
+        control
+    }
+
+    fn publish(control: &Control, cluster: &Cluster) {
+        control.0.node.publish(&Arc::new(cluster.map().clone()));
+    }
+
+    #[tokio::test]
+    async fn node_without_its_copies_is_not_ready() {
+        let mut cluster = two_nodes();
+        let control = control("a", &cluster);
+        assert_eq!(control.not_ready().as_deref(), Some("this node has been given no copies yet"));
+        cluster.move_replicas();
+        publish(&control, &cluster);
+        assert_eq!(control.not_ready(), None);
+    }
+
+    #[tokio::test]
+    async fn node_that_had_its_copies_is_ready_while_it_is_given_more() {
+        let mut cluster = two_nodes();
+        cluster.move_replicas();
+        let control = control("a", &cluster);
+        cluster.apply(Command::Drain { node: cluster.member("b").node, force: true });
+        cluster.move_replicas();
+        publish(&control, &cluster);
+        assert_eq!(cluster.map().missing_at(cluster.member("a")), 4);
+        assert_eq!(control.not_ready(), None);
+    }
+
+    #[tokio::test]
+    async fn node_that_begins_empty_is_not_ready_before_it_has_its_copies() {
+        let mut cluster = two_nodes();
+        cluster.move_replicas();
+        // A node has no replicas when it is new, or when it restarts after a drain.
+        cluster.register("c");
+        let control = control("c", &cluster);
+        assert_eq!(control.not_ready().as_deref(), Some("this node has been given no copies yet"));
+        cluster.move_replicas();
+        publish(&control, &cluster);
+        let reason = control.not_ready().unwrap();
+        assert!(reason.ends_with("vbuckets are yet to be copied to this node"), "{reason}");
+    }
+
+    #[test]
+    fn leader_that_is_no_member_any_more_has_no_name() {
+        let peer = crate::raft::types::Peer { name: "a".to_owned(), address: "a:7401".to_owned() };
+        let voters = std::collections::BTreeSet::from([RaftId(1)]);
+        let membership = Membership::new(vec![voters], BTreeMap::from([(RaftId(1), peer)]));
+        let names = [RaftId(1), RaftId(2)].map(|id| name_of(&membership, id));
+        assert_eq!(names, [Some("a".to_owned()), None]);
+    }
+}

@@ -1,0 +1,238 @@
+//! The steward: the duties of the raft leader besides replication. It writes the initial cluster state (the *seed*)
+//! into a new raft log. It adds registered processes to the raft group, and removes the others. And it proposes the
+//! next moves of replicas and vbucket leaders.
+//!
+//! The steward is level-triggered: each round compares the current state with the desired one, and takes one step. So a
+//! lost step, or the unfinished work of an earlier leader, does no harm.
+
+pub(crate) mod handover;
+pub(crate) mod stopping;
+pub(crate) mod voters;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use broky_proto::id::{Epoch, MapVersion, VBucketId};
+use broky_ring::state::MoveLimits;
+use openraft::{ChangeMembers, LogIdOptionExt as _};
+use tokio::time::Instant;
+
+use self::voters::{Change, View};
+use super::shared::Shared;
+use super::timing;
+use crate::raft::group::Group;
+use crate::raft::propose::ProposeError;
+use crate::raft::types::{Machine, Metrics, RaftId, Request};
+
+/// A member of the raft group that lacks at most this many log entries counts as caught up.
+const LAG_MAX: u64 = 50;
+
+/// Runs the steward whenever this process is the raft leader. Never returns.
+pub(super) async fn keep_in_order(shared: Arc<Shared>, group: Arc<Group>) {
+    let mut map = group.replicated.map();
+    let mut metrics = group.raft.server_metrics();
+    let mut steward = Steward::new(shared, group.clone());
+    loop {
+        tokio::select! {
+            _ = map.changed() => {}
+            _ = metrics.changed() => {}
+            () = group.steward_due.notified() => {}
+            // Raft does not notify the steward of every change, so the steward also checks at intervals.
+            () = steward.rest() => {}
+        }
+        if !group.is_leader() {
+            steward = Steward::new(steward.shared, steward.group);
+            continue;
+        }
+        while steward.step().await.unwrap_or_else(|error| {
+            tracing::debug!(%error, "the control plane cannot be put in order now");
+            false
+        }) {}
+    }
+}
+
+struct Steward {
+    shared: Arc<Shared>,
+    group: Arc<Group>,
+    /// Raft members that belong to no registered process, each with the time when the steward first found it
+    /// unregistered.
+    unregistered: BTreeMap<RaftId, Instant>,
+    /// The raft ids that this steward has seen registered. An id loses its registration when an operator removes its
+    /// node, or when a newer process takes its node name. The steward removes such an id from the raft group at once.
+    /// An id that was never seen registered gets some time to register.
+    registered: BTreeSet<RaftId>,
+    /// The map version at which the steward last found nothing to move. The steward looks for moves again when the map
+    /// is newer.
+    settled: Option<MapVersion>,
+    /// The epoch of each vbucket, and when the steward noticed the change to this epoch. The time is `None` until the
+    /// steward sees a change.
+    epochs: BTreeMap<VBucketId, (Epoch, Option<Instant>)>,
+}
+
+/// The raft leader's next step to bring the cluster into its desired state.
+enum Next {
+    /// Hand over the lead of the raft group to one of these voters, because this node is being drained.
+    Resign(BTreeSet<RaftId>),
+    /// Change the members or the voters of the raft group.
+    Change(Change),
+    /// Propose moves that bring replicas and vbucket leaders to their planned nodes.
+    Move,
+}
+
+impl Steward {
+    fn new(shared: Arc<Shared>, group: Arc<Group>) -> Self {
+        Self {
+            shared,
+            group,
+            unregistered: BTreeMap::new(),
+            registered: BTreeSet::new(),
+            settled: None,
+            epochs: BTreeMap::new(),
+        }
+    }
+
+    /// Sleeps until the steward's next round. A steward without work sleeps longer while the cluster is stable (quiet
+    /// mode).
+    async fn rest(&mut self) {
+        let is_done =
+            !self.group.is_leader() || self.settled == Some(self.version()) && matches!(self.next_step(), Next::Move);
+        if is_done {
+            self.shared.quiet.rest(timing::HEARTBEAT).await;
+        } else {
+            timing::rest(timing::HEARTBEAT).await;
+        }
+    }
+
+    /// Takes one step. Returns false when there is nothing to do now.
+    async fn step(&mut self) -> Result<bool, ProposeError> {
+        if !self.group.is_seeded() {
+            let Some(seed) = &self.group.seed else { return Ok(false) };
+            self.group.write(Request::Seed(Box::new(seed.clone()))).await?;
+            return Ok(true);
+        }
+        // A new raft leader may not have applied every committed entry yet, so it may propose a command that is based
+        // on outdated state. The state machine validates each command against the current state, and rejects a command
+        // that no longer fits.
+        match self.next_step() {
+            Next::Resign(successors) => {
+                self.shared.resign(&self.group, |id| successors.contains(id)).await;
+                // If the handover failed, this node still leads the raft group. So it must propose the moves of
+                // replicas, including the moves that drain this node.
+                if self.group.is_leader() { self.move_on().await } else { Ok(false) }
+            }
+            Next::Change(change) => self.change(change).await.map(|()| true),
+            Next::Move => self.move_on().await,
+        }
+    }
+
+    fn next_step(&mut self) -> Next {
+        let metrics = self.group.metrics();
+        let membership = metrics.membership_config.membership();
+        let wanted = self.group.replicated.with(Machine::peers);
+        let map = self.group.replicated.map().borrow().clone();
+        let unregistered: BTreeSet<RaftId> =
+            membership.nodes().map(|(id, _)| *id).filter(|id| !wanted.contains_key(id)).collect();
+        self.unregistered.retain(|id, _| unregistered.contains(id));
+        for id in unregistered {
+            self.unregistered.entry(id).or_insert_with(Instant::now);
+        }
+        self.registered.retain(|id| wanted.contains_key(id) || self.unregistered.contains_key(id));
+        self.registered.extend(wanted.keys().copied());
+        let is_overdue = |(id, since): (&RaftId, &Instant)| {
+            (self.registered.contains(id) || since.elapsed() > timing::UNREGISTERED).then_some(*id)
+        };
+        let overdue = self.unregistered.iter().filter_map(is_overdue).collect();
+        let caught_up = caught_up(&metrics);
+        let view = View {
+            me: self.group.raft_id,
+            map: &map,
+            wanted: &wanted,
+            membership,
+            caught_up: &caught_up,
+            overdue: &overdue,
+        };
+        let successors = view.successors();
+        if !successors.is_empty() {
+            return Next::Resign(successors);
+        }
+        view.next_change().map_or(Next::Move, Next::Change)
+    }
+
+    async fn change(&self, change: Change) -> Result<(), ProposeError> {
+        tracing::info!(?change, "the raft group changes");
+        let change = match change {
+            Change::Add(nodes) => ChangeMembers::AddNodes(nodes),
+            Change::Update(nodes) => ChangeMembers::SetNodes(nodes),
+            Change::Vote(voters) => ChangeMembers::ReplaceAllVoters(voters),
+            Change::Remove(nodes) => ChangeMembers::RemoveNodes(nodes),
+        };
+        // `true` keeps former voters as learners, so that they learn of the change. A separate change removes them.
+        let changing = self.group.raft.change_membership(change, true);
+        match tokio::time::timeout(timing::COMMIT, changing).await {
+            Ok(Ok(_)) => Ok(()),
+            Ok(Err(error)) => {
+                tracing::debug!(%error, "the raft group was not changed");
+                Err(ProposeError::Unknown)
+            }
+            Err(_) => Err(ProposeError::Unknown),
+        }
+    }
+
+    /// Proposes the next moves of replicas and vbucket leaders. Returns whether the map has changed.
+    async fn move_on(&mut self) -> Result<bool, ProposeError> {
+        let version = self.version();
+        if self.settled == Some(version) {
+            return Ok(false);
+        }
+        let unsettled = self.unsettled();
+        let limits = MoveLimits::for_vbuckets(self.epochs.len());
+        let moves = self.group.replicated.with(|machine| machine.state().next_moves_around(limits, &unsettled));
+        for command in moves {
+            self.group.write(Request::Command(command)).await?;
+            // Pause between moves. Every node has to process each change of the map, so a burst of changes would delay
+            // pushes.
+            tokio::time::sleep(timing::MOVE_PACE).await;
+        }
+        if self.version() == version {
+            // There was nothing to move, or every move was rejected. So skip the planning until the map changes, unless
+            // `unsettled` has entries. Those vbuckets have just changed their leader, and may change it again only
+            // after a delay. No map change signals the end of that delay.
+            self.settled = unsettled.is_empty().then_some(version);
+            return Ok(false);
+        }
+        Ok(true)
+    }
+
+    /// Vbuckets that changed their leader less than [`timing::RETURN`] ago. The steward lets them keep the new leader
+    /// for now, unless that leader is draining or must give up its replica.
+    fn unsettled(&mut self) -> BTreeSet<VBucketId> {
+        let epochs: Vec<(VBucketId, Epoch)> = self
+            .group
+            .replicated
+            .with(|machine| machine.state().map().vbuckets().map(|(id, vbucket)| (id, vbucket.epoch)).collect());
+        let mut unsettled = BTreeSet::new();
+        for (id, epoch) in epochs {
+            let known = self.epochs.entry(id).or_insert((epoch, None));
+            if known.0 != epoch {
+                *known = (epoch, Some(Instant::now()));
+            }
+            if known.1.is_some_and(|since| since.elapsed() < timing::RETURN) {
+                unsettled.insert(id);
+            }
+        }
+        unsettled
+    }
+
+    fn version(&self) -> MapVersion {
+        self.group.replicated.with(|machine| machine.state().map().version())
+    }
+}
+
+/// The members of the raft group that lack at most [`LAG_MAX`] entries of the log.
+fn caught_up(metrics: &Metrics) -> BTreeSet<RaftId> {
+    let last = metrics.last_log_index.unwrap_or_default();
+    let has_it = |(id, matched): (&RaftId, &Option<crate::raft::types::LogId>)| {
+        matched.index().is_some_and(|index| index + LAG_MAX >= last).then_some(*id)
+    };
+    metrics.replication.iter().flatten().filter_map(has_it).collect()
+}

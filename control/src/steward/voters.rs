@@ -1,0 +1,362 @@
+//! Which nodes should be members of the raft group, and which of them should vote. This is a pure function of the
+//! registered processes and the current members.
+//!
+//! The number of voters depends on the number of living nodes, because a dead voter would raise the majority without
+//! ever voting:
+//!
+//! - At most five nodes vote.
+//! - Of four living nodes, three vote.
+//! - Two living nodes both vote. If only one voted, its death would lose every decision that it had committed alone.
+//! - With two or four living nodes, a voter that has died keeps its vote. It may return, and keeping it does not raise
+//!   the majority.
+//!
+//! A draining node does not vote. If it leads the raft group, another voter has to take over the lead first
+//! ([`View::successors`]) before the voters change.
+//!
+//! [`View::next_change`] returns one change at a time, and computes it from the current state. So it makes no
+//! difference which changes an earlier leader has finished.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use broky_proto::id::NodeId;
+use broky_ring::map::{ClusterMap, Liveness};
+
+use crate::raft::types::{Membership, Peer, RaftId};
+
+/// How many nodes vote at most. Five voters tolerate two deaths. With more voters, each commit would wait for more
+/// nodes.
+const VOTERS_MAX: usize = 5;
+
+/// The next change to the raft group.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum Change {
+    /// Add these registered processes to the group, as learners.
+    Add(BTreeMap<RaftId, Peer>),
+    /// Update the address or name of these members.
+    Update(BTreeMap<RaftId, Peer>),
+    /// These members vote from now on, and no others.
+    Vote(BTreeSet<RaftId>),
+    /// Remove these members. They never return under these raft ids.
+    Remove(BTreeSet<RaftId>),
+}
+
+/// The state from which the raft leader computes the next change of members or voters.
+pub(crate) struct View<'a> {
+    pub(crate) me: RaftId,
+    pub(crate) map: &'a ClusterMap,
+    /// The registered processes. All of them should be members of the group.
+    pub(crate) wanted: &'a BTreeMap<RaftId, (NodeId, Peer)>,
+    pub(crate) membership: &'a Membership,
+    /// Members that have all or nearly all of the raft log.
+    pub(crate) caught_up: &'a BTreeSet<RaftId>,
+    /// Raft members that will never be registered under their raft id. Each one missed the deadline to register, lost
+    /// its node name to a newer process, or was removed by `broky forget`.
+    pub(crate) overdue: &'a BTreeSet<RaftId>,
+}
+
+/// How many voters there should be, when `living` nodes can vote. `has_dead` is true when a current voter is dead.
+fn voter_count(living: usize, has_dead: bool) -> usize {
+    match living {
+        // Keep the dead voter, because it may return. That costs nothing: 3 voters need the same majority as 2, and 5
+        // the same as 4.
+        2 | 4 if has_dead => living + 1,
+        0..=3 => living.max(1),
+        4 => 3,
+        _ => VOTERS_MAX,
+    }
+}
+
+/// The state of a member of the raft group. The variants are in order of preference: the best voters are
+/// [`Fitness::Fit`].
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Fitness {
+    /// The process is registered and alive, and its node is not being drained.
+    Fit,
+    /// The process took part in the founding of the group, and has not registered yet.
+    Pending,
+    /// The process was declared dead. It may return.
+    Dead,
+    /// The node of the process is being drained.
+    Leaving,
+}
+
+impl View<'_> {
+    /// The next change that the raft group needs. `None` when the group is as it should be.
+    pub(crate) fn next_change(&self) -> Option<Change> {
+        let present: BTreeMap<RaftId, &Peer> = self.membership.nodes().map(|(id, peer)| (*id, peer)).collect();
+        let peer = |(id, (_, peer)): (&RaftId, &(NodeId, Peer))| (*id, peer.clone());
+        let missing: BTreeMap<_, _> =
+            self.wanted.iter().filter(|(id, _)| !present.contains_key(id)).map(peer).collect();
+        if !missing.is_empty() {
+            return Some(Change::Add(missing));
+        }
+        let differs = |id: &RaftId, peer: &Peer| present.get(id).is_some_and(|present| *present != peer);
+        let moved: BTreeMap<_, _> = self.wanted.iter().filter(|(id, (_, peer))| differs(id, peer)).map(peer).collect();
+        if !moved.is_empty() {
+            return Some(Change::Update(moved));
+        }
+        let voters = self.voters();
+        let is_settled = self.membership.get_joint_config().len() == 1;
+        if !(is_settled && voters == self.membership.voter_ids().collect()) {
+            return Some(Change::Vote(voters));
+        }
+        let gone: BTreeSet<_> =
+            present.keys().copied().filter(|id| self.is_gone(*id) && !voters.contains(id)).collect();
+        (!gone.is_empty()).then_some(Change::Remove(gone))
+    }
+
+    /// The voters that can replace this node as the raft leader. Empty unless this node is being drained.
+    pub(crate) fn successors(&self) -> BTreeSet<RaftId> {
+        let is_successor = |id: &RaftId| *id != self.me && self.fitness(*id) == Fitness::Fit;
+        self.membership.voter_ids().filter(|id| self.is_leaving() && is_successor(id)).collect()
+    }
+
+    /// Whether this node, which leads the raft group, is being drained.
+    fn is_leaving(&self) -> bool {
+        self.fitness(self.me) == Fitness::Leaving
+    }
+
+    /// The nodes that should vote. Never empty: the leader votes as long as it leads.
+    fn voters(&self) -> BTreeSet<RaftId> {
+        let current: BTreeSet<RaftId> = self.membership.voter_ids().filter(|id| !self.is_gone(*id)).collect();
+        let has = |fitness: Fitness| current.iter().any(|id| self.fitness(*id) == fitness);
+        let fit = self.wanted.keys().filter(|id| self.fitness(**id) == Fitness::Fit).count();
+        // The founders of the raft group vote before they are registered. Count them as living nodes until they
+        // register.
+        let pending = current.iter().filter(|id| self.fitness(**id) == Fitness::Pending).count();
+        let goal = voter_count(fit + pending, has(Fitness::Dead));
+        let ready = |id: &RaftId| self.fitness(*id) == Fitness::Fit && self.caught_up.contains(id);
+        let mut candidates: Vec<RaftId> = current.iter().copied().collect();
+        candidates.extend(self.wanted.keys().copied().filter(|id| !current.contains(id) && ready(id)));
+        // Prefer the raft leader unless it is being drained, then members with a better `Fitness`, then current voters.
+        let is_staying_leader = |id: RaftId| id == self.me && !self.is_leaving();
+        candidates
+            .sort_by_key(|id| (!is_staying_leader(*id), self.fitness(*id), !current.contains(id), self.node(*id)));
+        let mut voters: BTreeSet<RaftId> = candidates.into_iter().take(goal).collect();
+        if self.is_leaving() || voters.is_empty() {
+            voters.insert(self.me);
+        }
+        voters
+    }
+
+    fn node(&self, id: RaftId) -> NodeId {
+        self.wanted.get(&id).map_or(NodeId(u32::MAX), |(node, _)| *node)
+    }
+
+    fn fitness(&self, id: RaftId) -> Fitness {
+        let Some((node, _)) = self.wanted.get(&id) else { return Fitness::Pending };
+        match self.map.node(*node) {
+            Some(node) if node.is_draining => Fitness::Leaving,
+            Some(node) if node.liveness == Liveness::Alive => Fitness::Fit,
+            Some(_) | None => Fitness::Dead,
+        }
+    }
+
+    /// Whether no process will use this raft id again. Its process missed the deadline to register, lost its node name
+    /// to a newer process, or was removed by `broky forget`.
+    fn is_gone(&self, id: RaftId) -> bool {
+        if self.wanted.contains_key(&id) {
+            return false;
+        }
+        let name = self.membership.get_node(&id).map(|peer| peer.name.as_str());
+        let is_replaced = self.wanted.values().any(|(_, peer)| Some(peer.name.as_str()) == name);
+        is_replaced || self.overdue.contains(&id)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use broky_proto::id::{ClusterId, VBucketCount};
+    use broky_ring::command::Command;
+    use broky_ring::member::{Addresses, BootId, Copies, Zone};
+
+    use super::*;
+    use crate::raft::types::{Machine, Request};
+
+    struct World {
+        machine: Machine,
+        index: u64,
+        membership: Membership,
+    }
+
+    impl World {
+        /// A cluster of these nodes, in a raft group with these voters and learners. The number of a node is its name
+        /// and its raft id.
+        fn new(nodes: &[u64], voters: &[u64], learners: &[u64]) -> Self {
+            let vbuckets = VBucketCount::new(4).unwrap();
+            let found = Command::Found {
+                cluster: ClusterId([1; 16]),
+                vbuckets,
+                shards: std::num::NonZeroU16::MIN,
+                copies: Copies::DEFAULT,
+                expect: 1,
+            };
+            let membership = Membership::new(
+                vec![voters.iter().copied().map(RaftId).collect()],
+                voters.iter().chain(learners).map(|id| (RaftId(*id), peer(*id))).collect::<BTreeMap<_, _>>(),
+            );
+            let mut world = Self { machine: Machine::founded(found).unwrap(), index: 0, membership };
+            for id in nodes {
+                world.register(*id, *id);
+            }
+            world
+        }
+
+        fn register(&mut self, name: u64, raft: u64) {
+            let addresses = Addresses { peer: name.to_string(), ..Addresses::default() };
+            let boot = BootId(u128::from(raft).to_be_bytes());
+            let command = Command::Register { name: name.to_string(), boot, addresses, zone: Zone::default() };
+            self.apply(Request::Register { command, raft: RaftId(raft) });
+        }
+
+        fn apply(&mut self, request: Request) {
+            self.index += 1;
+            self.machine.apply(self.index, request);
+        }
+
+        fn fence(&mut self, node: u32) {
+            let member = self.machine.state().map().alive(NodeId(node)).unwrap();
+            self.apply(Request::Command(Command::Fence { member }));
+        }
+
+        fn drain(&mut self, node: u32) {
+            self.apply(Request::Command(Command::Drain { node: NodeId(node), force: true }));
+        }
+
+        /// The view of the group's leader, which is member 1.
+        fn view<T>(&self, caught_up: &[u64], overdue: &[u64], look: impl FnOnce(View<'_>) -> T) -> T {
+            look(View {
+                me: RaftId(1),
+                map: self.machine.state().map(),
+                wanted: &self.machine.peers(),
+                membership: &self.membership,
+                caught_up: &ids(caught_up),
+                overdue: &ids(overdue),
+            })
+        }
+
+        fn next(&self, caught_up: &[u64], overdue: &[u64]) -> Option<Change> {
+            self.view(caught_up, overdue, |view| view.next_change())
+        }
+
+        fn successors(&self) -> BTreeSet<RaftId> {
+            self.view(&[], &[], |view| view.successors())
+        }
+    }
+
+    fn peer(name: u64) -> Peer {
+        Peer { name: name.to_string(), address: name.to_string() }
+    }
+
+    fn ids(ids: &[u64]) -> BTreeSet<RaftId> {
+        ids.iter().copied().map(RaftId).collect()
+    }
+
+    #[test]
+    fn registered_process_becomes_learner_then_voter() {
+        let world = World::new(&[1, 2, 3], &[1], &[]);
+        assert_eq!(world.next(&[1], &[]), Some(Change::Add([2, 3].map(|id| (RaftId(id), peer(id))).into())));
+        let world = World::new(&[1, 2, 3], &[1], &[2, 3]);
+        assert_eq!(world.next(&[1], &[]), None);
+        assert_eq!(world.next(&[1, 2], &[]), Some(Change::Vote(ids(&[1, 2]))));
+        assert_eq!(world.next(&[1, 2, 3], &[]), Some(Change::Vote(ids(&[1, 2, 3]))));
+    }
+
+    #[test]
+    fn at_most_five_vote_and_an_odd_number_of_four() {
+        let all: Vec<u64> = (1..=9).collect();
+        assert_eq!(World::new(&all, &[1], &all[1..]).next(&all, &[]), Some(Change::Vote(ids(&[1, 2, 3, 4, 5]))));
+        assert_eq!(World::new(&all[..4], &[1, 2, 3], &[4]).next(&all, &[]), None);
+    }
+
+    #[test]
+    fn replaced_process_is_removed_and_its_successor_votes() {
+        let mut world = World::new(&[1, 2, 3], &[1, 2, 3], &[33]);
+        world.register(3, 33);
+        world.membership = Membership::new(
+            vec![ids(&[1, 2, 3])],
+            [(1, 1), (2, 2), (3, 3), (33, 3)]
+                .map(|(id, name)| (RaftId(id), peer(name)))
+                .into_iter()
+                .collect::<BTreeMap<_, _>>(),
+        );
+        assert_eq!(world.next(&[1, 2, 33], &[]), Some(Change::Vote(ids(&[1, 2, 33]))));
+        world.membership = Membership::new(
+            vec![ids(&[1, 2, 33])],
+            [(1, 1), (2, 2), (3, 3), (33, 3)]
+                .map(|(id, name)| (RaftId(id), peer(name)))
+                .into_iter()
+                .collect::<BTreeMap<_, _>>(),
+        );
+        assert_eq!(world.next(&[1, 2, 33], &[]), Some(Change::Remove(ids(&[3]))));
+    }
+
+    #[test]
+    fn dead_voter_keeps_its_place_until_a_living_node_can_take_it() {
+        let mut world = World::new(&[1, 2, 3], &[1, 2, 3], &[]);
+        world.fence(3);
+        assert_eq!(world.next(&[1, 2], &[]), None);
+        let mut world = World::new(&[1, 2, 3, 4], &[1, 2, 3], &[4]);
+        world.fence(3);
+        assert_eq!(world.next(&[1, 2, 4], &[]), Some(Change::Vote(ids(&[1, 2, 4]))));
+    }
+
+    #[test]
+    fn dead_voters_do_not_raise_the_majority() {
+        // Nodes 2 and 3 die for good. Nodes 4 and 5 replace them under new names.
+        let mut world = World::new(&[1, 2, 3, 4, 5], &[1, 2, 3], &[4, 5]);
+        world.fence(2);
+        world.fence(3);
+        assert_eq!(world.next(&[1, 4, 5], &[]), Some(Change::Vote(ids(&[1, 4, 5]))));
+        let mut world = World::new(&[1, 2, 3, 4, 5], &[1, 2, 3, 4, 5], &[]);
+        world.fence(4);
+        assert_eq!(world.next(&[1, 2, 3, 5], &[]), None, "three of five are as many as two of three");
+        world.fence(5);
+        assert_eq!(world.next(&[1, 2, 3], &[]), Some(Change::Vote(ids(&[1, 2, 3]))));
+    }
+
+    #[test]
+    fn drained_node_does_not_vote() {
+        let mut world = World::new(&[1, 2, 3], &[1, 2, 3], &[]);
+        world.drain(3);
+        assert_eq!(world.successors(), ids(&[]));
+        assert_eq!(world.next(&[1, 2, 3], &[]), Some(Change::Vote(ids(&[1, 2]))));
+    }
+
+    #[test]
+    fn drained_leader_is_succeeded_by_a_living_voter_that_stays() {
+        let mut world = World::new(&[1, 2, 3, 4, 5], &[1, 2, 3, 4], &[5]);
+        world.drain(1);
+        world.drain(2);
+        world.fence(3);
+        assert_eq!(world.successors(), ids(&[4]));
+    }
+
+    #[test]
+    fn drained_leader_waits_for_a_successor_that_votes() {
+        let mut world = World::new(&[1, 2], &[1], &[2]);
+        world.drain(1);
+        assert_eq!(world.successors(), ids(&[]));
+        assert_eq!(world.next(&[1], &[]), None);
+        assert_eq!(world.next(&[1, 2], &[]), Some(Change::Vote(ids(&[1, 2]))));
+        let mut world = World::new(&[1, 2, 3], &[1, 2], &[]);
+        world.fence(2);
+        world.drain(1);
+        assert_eq!(world.successors(), ids(&[]), "the other voter is dead");
+    }
+
+    #[test]
+    fn member_that_never_registers_is_dropped_when_it_had_the_time() {
+        let world = World::new(&[1, 2], &[1, 2, 9], &[]);
+        assert_eq!(world.next(&[1, 2, 9], &[]), None);
+        assert_eq!(world.next(&[1, 2, 9], &[9]), Some(Change::Vote(ids(&[1, 2]))));
+    }
+
+    #[test]
+    fn moved_node_is_updated() {
+        let mut world = World::new(&[1, 2], &[1, 2], &[]);
+        let nodes = [(RaftId(1), peer(1)), (RaftId(2), Peer { address: "old".to_owned(), ..peer(2) })];
+        world.membership = Membership::new(vec![ids(&[1, 2])], nodes.into_iter().collect::<BTreeMap<_, _>>());
+        assert_eq!(world.next(&[1, 2], &[]), Some(Change::Update([(RaftId(2), peer(2))].into())));
+    }
+}
