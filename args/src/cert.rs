@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use broky_tls::Subject;
+use broky_net::tls::Subject;
 
 #[derive(Debug, clap::Args)]
 pub struct CertArgs {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use broky_tls::ClientTls;
+use broky_net::tls::ClientTls;
 
 use crate::backoff::Backoff;
 use crate::client::Client;

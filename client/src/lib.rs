@@ -59,10 +59,10 @@ mod timeout;
 mod topology;
 mod transport;
 
+pub use broky_net::tls::{ClientTls, TlsError};
 pub use broky_proto::id::{ClusterId, Epoch, Lineage, MapVersion, Offset, VBucketId};
 pub use broky_proto::resume::TokenError;
 pub use broky_proto::v1::{Acks, ErrorCode, GapReason};
-pub use broky_tls::{ClientTls, TlsError};
 pub use builder::ClientBuilder;
 pub use client::Client;
 pub use group::{GroupBuilder, GroupError, GroupEvent, GroupMember, GroupMessage, GroupMode, GroupStart};

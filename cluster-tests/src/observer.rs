@@ -10,12 +10,12 @@ use std::future::Future;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use broky_net::tls::Stream;
 use broky_proto::frame::{Deframer, encode};
 use broky_proto::id::{MapVersion, Member, VBucketId};
 use broky_proto::peer::{Hello, Purpose, REPLY_BYTES, Reply};
 use broky_proto::peer_v1::{PullMapRequest, PullMapResponse};
 use broky_ring::map::{ClusterMap, MapDiff, VBucket};
-use broky_tls::Stream;
 use bytes::Bytes;
 use h2::client::SendRequest;
 use http::Request;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use broky_client::{Client, ClientBuilder, ClientTls, ConnectError};
-use broky_tls::{NodeTls, Subject, TlsError, issue};
+use broky_net::tls::{NodeTls, Subject, TlsError, issue};
 
 use crate::proxy::Proxy;
 

@@ -18,8 +18,6 @@
 //! entry. So it makes no difference whether the state came by entries, by a snapshot or from a peer.
 //!
 //! No other crate uses openraft.
-//!
-//! The connections between nodes are in [`peer`], and the limits of all ports in [`port`].
 
 #![deny(missing_docs)]
 
@@ -29,10 +27,8 @@ mod ids;
 mod liveness;
 mod local_node;
 mod peer;
-mod port;
 mod raft;
 mod report;
-mod seldom;
 mod shared;
 mod steward;
 #[cfg(test)]
@@ -70,12 +66,10 @@ use shared::Shared;
 pub use liveness::evidence::NoAnswer;
 pub use local_node::End;
 pub use peer::{DataConnection, DialError, PeerStats, greet};
-pub use port::{Permit, Port, PortStats, bind};
 pub use raft::propose::ProposeError;
 pub use report::audit::{Audit, AuditEvent, AuditRecord};
 pub use report::exchange::Reporter;
 pub use report::status::{ClusterStatus, NodeStatus, RaftStatus};
-pub use seldom::Seldom;
 pub use shared::ControlConfig;
 pub use steward::stopping::{NoVerdict, Obstacle, Verdict};
 pub use timing::{DEAD_AFTER, FIRST_BEAT, rest};

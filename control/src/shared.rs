@@ -8,11 +8,11 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
+use broky_net::tls::{NodeTls, Stream};
 use broky_proto::id::{Member, VBucketCount};
 use broky_proto::peer::{Hello, Purpose, Reply};
 use broky_proto::peer_v1 as pb;
 use broky_ring::member::{Addresses, BootId, Copies, Zone};
-use broky_tls::{NodeTls, Stream};
 use tokio::sync::mpsc;
 
 use super::local_node::{LocalNode, standing};

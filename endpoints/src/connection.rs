@@ -9,8 +9,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use broky_control::{Permit, Port};
-use broky_tls::{NodeTls, Stream, begins_with_tls};
+use broky_net::port::{Permit, Port};
+use broky_net::tls::{NodeTls, Stream, begins_with_tls};
 use http::Request;
 use hyper::body::Incoming;
 use hyper::service::service_fn;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use broky_control::Port;
+use broky_net::port::Port;
 use broky_node_datapath::{Inbox, ToWorker};
 use tokio::net::TcpListener;
 

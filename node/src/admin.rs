@@ -6,8 +6,9 @@ use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use broky_control::{Control, NoVerdict, Port, ProposeError};
+use broky_control::{Control, NoVerdict, ProposeError};
 use broky_endpoints::{Answer, Backend, BoxFuture, Query};
+use broky_net::port::Port;
 use broky_node_datapath::{AbortOnDrop, Deletion, Inbox, ToWorker, WorkerStats, group_name};
 use broky_proto::id::NodeId;
 use broky_ring::command::{Command, Effect, Outcome};

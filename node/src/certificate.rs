@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use broky_tls::NodeTls;
+use broky_net::tls::NodeTls;
 
 /// How often the node checks whether the certificate's files have changed.
 const PERIOD: Duration = Duration::from_secs(2);

@@ -8,12 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broky_control::{ControlError, DEAD_AFTER, End};
+use broky_net::tls::NodeTls;
 use broky_node_access::Access;
 use broky_proto::id::VBucketCount;
 use broky_proto::limits::MESSAGE_BYTES_MAX;
 use broky_ring::member::Copies;
 use broky_shard::{ConfigError, ShardConfig};
-use broky_tls::NodeTls;
 use thiserror::Error;
 
 use crate::limits::cores;

@@ -9,8 +9,9 @@ use std::sync::{Arc, LazyLock, OnceLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use broky_control::{Audit, Control, ControlConfig, DataConnection, End, FIRST_BEAT, Port, bind};
+use broky_control::{Audit, Control, ControlConfig, DataConnection, End, FIRST_BEAT};
 use broky_endpoints::StandardServices;
+use broky_net::port::{Port, bind};
 use broky_node_access as access;
 use broky_node_datapath::{AbortOnDrop, FromWorker, Inbox, ToWorker, WorkerConfig};
 use broky_proto::id::{Incarnation, Member, NodeId};

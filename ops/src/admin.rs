@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
 use broky_command::connect::{tls, token};
-use broky_tls::{ClientTls, explain_certificate, is_without_tls};
+use broky_net::tls::{ClientTls, explain_certificate, is_without_tls};
 
 /// Timeout of a request. It must cover the slowest requests: cluster changes such as a drain, which wait for a raft
 /// commit.

@@ -4,7 +4,7 @@
 use broky_args::cert::CertArgs;
 use broky_command::exit::{IO_ERROR, USAGE, fail};
 use broky_command::stdio::print;
-use broky_tls::{Subject, TlsError, issue, new_token, sha256};
+use broky_net::tls::{Subject, TlsError, issue, new_token, sha256};
 
 /// Makes the certificates, and prints the names of their files.
 pub fn run(args: &CertArgs) -> anyhow::Result<()> {

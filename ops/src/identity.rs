@@ -6,7 +6,7 @@ use anyhow::Context as _;
 use broky_args::{Args, Command, TlsArgs};
 use broky_command::connect::{use_tls, use_token};
 use broky_command::exit::{CONFIG, NO_INPUT, OrExit as _, USAGE, fail};
-use broky_tls::{ClientTls, read_text};
+use broky_net::tls::{ClientTls, read_text};
 
 /// Loads the certificates and the token for subcommands that act as a client. `serve` loads the node's certificates
 /// separately.

@@ -18,7 +18,7 @@ use std::pin::Pin;
 use std::task::Poll;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use broky_tls::Stream;
+use broky_net::tls::Stream;
 use tokio::io::{AsyncRead as _, ReadBuf};
 
 use self::connection::{connect, send};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use broky_tls::{ClientTls, Stream};
+use broky_net::tls::{ClientTls, Stream};
 use http::HeaderValue;
 use http::header::AUTHORIZATION;
 use hyper::client::conn::http2::{self, SendRequest};

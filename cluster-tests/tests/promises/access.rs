@@ -102,7 +102,8 @@ pub(crate) async fn attempt(connection: &mut Connection, method: &str, token: Op
 pub(crate) fn write_access(path: &Path, text: &str) {
     let with_token = |line: &str| match line.trim().strip_prefix("[users.").and_then(|rest| rest.strip_suffix(']')) {
         Some(name) => {
-            let hash: String = broky_tls::sha256(name.as_bytes()).iter().map(|byte| format!("{byte:02x}")).collect();
+            let hash: String =
+                broky_net::tls::sha256(name.as_bytes()).iter().map(|byte| format!("{byte:02x}")).collect();
             format!("{line}\ntoken = \"sha256:{hash}\"\n")
         }
         None => format!("{line}\n"),

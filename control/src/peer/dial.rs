@@ -4,8 +4,8 @@ use std::io;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use broky_net::tls::{NodeTls, Stream};
 use broky_proto::peer::{Hello, PeerError, REPLY_BYTES, Reply};
-use broky_tls::{NodeTls, Stream};
 use http::{Request, Response};
 use hyper::body::Incoming;
 use hyper::client::conn::http2::{self, SendRequest};

@@ -7,9 +7,9 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use broky_net::tls::NodeTls;
 use broky_proto::id::Member;
 use broky_proto::peer_v1::control_client::ControlClient;
-use broky_tls::NodeTls;
 use http::Uri;
 use thiserror::Error;
 use tonic::{Response, Status};

@@ -26,7 +26,7 @@ use tokio::runtime::Runtime;
 use tracing_subscriber::EnvFilter;
 
 use super::*;
-use crate::port::bind;
+use broky_net::port::bind;
 
 const DEADLINE: Duration = Duration::from_secs(30);
 

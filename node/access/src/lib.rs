@@ -21,7 +21,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
-use broky_control::Seldom;
+use broky_net::log_limit::Seldom;
 use broky_proto::error::Refusal;
 use broky_proto::v1::{ErrorCode, Join};
 use bytes::Bytes;

@@ -6,10 +6,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use broky_control::Seldom;
+use broky_net::log_limit::Seldom;
+use broky_net::tls::sha256;
 use broky_proto::v1::ErrorCode;
 use broky_proto::wire::{Push, Rejected};
-use broky_tls::sha256;
 use serde::Deserialize;
 use thiserror::Error;
 

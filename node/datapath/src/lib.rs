@@ -10,7 +10,6 @@
 
 mod data;
 mod grpc;
-mod handshakes;
 mod sniff;
 mod task;
 mod worker;

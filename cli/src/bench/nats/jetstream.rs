@@ -22,7 +22,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 
 use anyhow::{Context as _, Result, ensure};
-use broky_tls::Stream;
+use broky_net::tls::Stream;
 use tokio::sync::OnceCell;
 
 use self::cluster::{Cluster, subscriber_config};

@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
 use anyhow::{Context as _, Result, bail};
-use broky_tls::Stream;
+use broky_net::tls::Stream;
 use tokio::io::{AsyncRead as _, ReadBuf};
 
 use super::super::run::Sink;

@@ -6,9 +6,9 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use broky_net::tls::Stream;
 use broky_proto::id::Member;
 use broky_proto::peer::{Hello, Purpose};
-use broky_tls::Stream;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::{Offer, receive, send};

@@ -22,8 +22,8 @@ mod lead;
 
 use std::io;
 
+use broky_net::tls::Stream;
 use broky_proto::id::MapVersion;
-use broky_tls::Stream;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 

@@ -4,11 +4,11 @@ use std::convert::Infallible;
 use std::future::Ready;
 use std::rc::Rc;
 
+use broky_net::tls::Stream;
 use broky_proto::forward::FORWARD_BYTES_MAX;
 use broky_proto::frame::Deframer;
 use broky_proto::id::Member;
 use broky_proto::replicate::FRAME_BYTES_MAX as MESSAGE_BYTES_MAX;
-use broky_tls::Stream;
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Request, Response, StatusCode};
 use hyper::body::Incoming;

@@ -5,10 +5,10 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use broky_control::{DialError, greet};
+use broky_net::tls::NodeTls;
 use broky_proto::frame::Deframer;
 use broky_proto::peer::Hello;
 use broky_proto::replicate::{FRAME_BYTES_MAX as MESSAGE_BYTES_MAX, PeerError};
-use broky_tls::NodeTls;
 use bytes::Bytes;
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Request, StatusCode};

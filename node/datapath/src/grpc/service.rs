@@ -4,8 +4,8 @@ use std::convert::Infallible;
 use std::pin::Pin;
 use std::rc::Rc;
 
-use broky_control::Permit;
 use broky_endpoints::StandardServices;
+use broky_net::port::Permit;
 use http::{Method, Request, Response, StatusCode, header};
 use hyper::body::Incoming;
 use hyper::service::Service;

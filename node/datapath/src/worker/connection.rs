@@ -7,12 +7,12 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use broky_control::Permit;
 use broky_endpoints::StandardServices;
+use broky_net::port::Permit;
+use broky_net::tls::NodeTls;
 use broky_node_access::{Access, CountedConnection, Credential, User};
 use broky_proto::error::Refusal;
 use broky_proto::v1::{ErrorCode, TopologyResponse};
-use broky_tls::NodeTls;
 use http::HeaderMap;
 use hyper::rt::Executor;
 use hyper::server::conn::http2;
@@ -25,9 +25,9 @@ use super::request_bytes::RequestBytes;
 use super::stop::Stop;
 use super::{OnDrop, StopWatch, Worker, WorkerConfig};
 use crate::grpc::{ClientService, SmallFrames};
-use crate::handshakes::Handshakes;
 use crate::sniff::{Replayed, Sniffed, sniff};
 use crate::task;
+use broky_net::handshakes::Handshakes;
 
 /// Lets hyper run its tasks on the worker's own thread.
 #[derive(Clone, Copy)]

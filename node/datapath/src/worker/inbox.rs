@@ -4,9 +4,10 @@ use std::net::TcpStream;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use broky_control::{DataConnection, Permit};
+use broky_control::DataConnection;
 use broky_delivery::DeliveryStats;
 use broky_group::GroupName;
+use broky_net::port::Permit;
 use broky_proto::id::{Lineage, Offset, VBucketId};
 use broky_ring::map::ClusterMap;
 use broky_shard::{Post, ShardStats};

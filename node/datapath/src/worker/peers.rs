@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use broky_control::{DataConnection, DialError, NoAnswer};
+use broky_net::tls::NodeTls;
 use broky_proto::id::Member;
 use broky_proto::peer::{Hello, Purpose};
 use broky_proto::replicate::{decode_to_follower, decode_to_leader};
@@ -14,7 +15,6 @@ use broky_proto::time::Timestamp;
 use broky_ring::command::Command;
 use broky_ring::map::ClusterMap;
 use broky_shard::{IDLE_PERIOD, InboundId, NOTICE_DELAY, Outbox, SessionId, ShardId, TICK};
-use broky_tls::NodeTls;
 use bytes::Bytes;
 use rustc_hash::FxHashMap;
 use tokio::sync::{Notify, mpsc, oneshot};

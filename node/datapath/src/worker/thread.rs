@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broky_endpoints::StandardServices;
+use broky_net::tls::NodeTls;
 use broky_node_access::Access;
 use broky_proto::v1::TopologyResponse;
 use broky_ring::map::ClusterMap;
 use broky_shard::{Shard, ShardConfig};
-use broky_tls::NodeTls;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, LocalSet};
 

@@ -13,7 +13,7 @@ use std::task::{Context, Poll};
 
 use anyhow::{Context as _, Result};
 use broky_args::bench::{Consumer, ReadFrom};
-use broky_tls::Stream;
+use broky_net::tls::Stream;
 
 use super::super::super::plan::Group;
 use super::super::super::run::Sink;

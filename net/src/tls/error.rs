@@ -11,7 +11,7 @@ const SECRET_BYTES_MIN: usize = 64;
 /// Errors show this text instead of a path that may be a secret.
 const HIDDEN: &str = "(hidden: give the name of a file, not its content)";
 
-/// Why a certificate or private key cannot be used or made. Nothing changed, except that [`issue`](crate::issue) may
+/// Why a certificate or private key cannot be used or made. Nothing changed, except that [`issue`](super::issue) may
 /// have written some files before the error.
 #[derive(Debug, Error)]
 pub enum TlsError {

@@ -70,7 +70,7 @@ impl NodeVerifier {
 
 /// Whether a node that trusts these CAs accepts this certificate from a client.
 pub(crate) fn is_trusted(certificate: &CertificateDer<'_>, roots: &RootCertStore) -> bool {
-    let algorithms = crate::provider().signature_verification_algorithms.all;
+    let algorithms = super::provider().signature_verification_algorithms.all;
     let (now, usage) = (UnixTime::now(), KeyUsage::client_auth());
     EndEntityCert::try_from(certificate)
         .is_ok_and(|it| it.verify_for_usage(algorithms, &roots.roots, &[], now, usage, None, None).is_ok())

@@ -9,11 +9,7 @@
 //! and as a client, and that of a client only as a client. A node accepts a peer only if the peer's certificate allows
 //! both uses. So a client cannot pose as a node.
 //!
-//! Clients need only [`ClientTls`] and [`Stream`]. The parts for nodes require the Cargo feature `node`.
-//!
 //! rustls does the cryptography, with the algorithms of the `ring` library.
-
-#![deny(missing_docs)]
 
 mod client;
 mod error;

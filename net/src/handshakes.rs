@@ -19,21 +19,21 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The open handshakes of one worker.
 #[derive(Debug)]
-pub(crate) struct Handshakes {
+pub struct Handshakes {
     permits: Semaphore,
     answer_timeout: Duration,
 }
 
 impl Handshakes {
     /// Creates the handshake limit of one worker: an equal share of [`OPEN_MAX`], but at least [`OPEN_MIN`].
-    pub(crate) fn new(workers: usize) -> Self {
+    pub fn new(workers: usize) -> Self {
         let permits = Semaphore::new((OPEN_MAX / workers.max(1)).max(OPEN_MIN));
         Self { permits, answer_timeout: ANSWER_TIMEOUT }
     }
 
     /// Waits until the limit allows another handshake, and runs the one that `begin` returns. Returns `None` when the
     /// handshake times out, which happens only while the worker is at its limit of open handshakes.
-    pub(crate) async fn run<F: Future>(&self, begin: impl FnOnce() -> F) -> Option<F::Output> {
+    pub async fn run<F: Future>(&self, begin: impl FnOnce() -> F) -> Option<F::Output> {
         // This fails only for a closed semaphore, and no code closes it.
         let _permit = self.permits.acquire().await.ok()?;
         tokio::select! {

@@ -8,7 +8,7 @@ use rustls::RootCertStore;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
-use crate::error::TlsError;
+use super::error::TlsError;
 
 /// A certificate, its intermediate certificates, and its private key.
 #[derive(Debug)]

@@ -11,7 +11,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsStream;
 
-use crate::client::explain_certificate;
+use super::client::explain_certificate;
 
 /// A connection with or without TLS.
 #[derive(Debug)]
@@ -40,7 +40,7 @@ impl Stream {
     #[must_use]
     pub fn peer_name(&self) -> Option<String> {
         let Self::Tls(stream) = self else { return None };
-        stream.get_ref().1.peer_certificates()?.first().and_then(crate::verify::common_name)
+        stream.get_ref().1.peer_certificates()?.first().and_then(super::verify::common_name)
     }
 
     /// Takes the connection out of the runtime of this thread.

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use broky_tls::{ClientTls, NodeTls, Stream, Subject, TlsError, issue};
+use broky_net::tls::{ClientTls, NodeTls, Stream, Subject, TlsError, issue};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 

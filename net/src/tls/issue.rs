@@ -16,9 +16,9 @@ use rcgen::{
 };
 use time::{Duration, OffsetDateTime};
 
-use crate::error::TlsError;
-use crate::files::{read_roots, read_text};
-use crate::verify::is_trusted;
+use super::error::TlsError;
+use super::files::{read_roots, read_text};
+use super::verify::is_trusted;
 
 /// How long a certificate of a node or client is valid.
 const VALID: Duration = Duration::days(365);

@@ -13,12 +13,12 @@ use rustls::{ClientConfig, ServerConfig};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-use crate::client::{explain, server_name};
-use crate::error::TlsError;
-use crate::files::{Identity, Versions, read_roots, versions};
-use crate::stream::{Socket, Stream};
-use crate::verify::{NodeVerifier, expires};
-use crate::{HTTP1, HTTP2, provider};
+use super::client::{explain, server_name};
+use super::error::TlsError;
+use super::files::{Identity, Versions, read_roots, versions};
+use super::stream::{Socket, Stream};
+use super::verify::{NodeVerifier, expires};
+use super::{HTTP1, HTTP2, provider};
 
 /// The certificate of a node, and the CA that it trusts.
 pub struct NodeTls {

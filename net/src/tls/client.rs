@@ -10,10 +10,10 @@ use rustls::{AlertDescription, CertificateError, ClientConfig, ClientConnection,
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-use crate::error::TlsError;
-use crate::files::{Identity, Versions, read_roots, versions};
-use crate::stream::{Socket, Stream};
-use crate::{HTTP1, HTTP2, provider};
+use super::error::TlsError;
+use super::files::{Identity, Versions, read_roots, versions};
+use super::stream::{Socket, Stream};
+use super::{HTTP1, HTTP2, provider};
 
 /// The TLS settings of a client: the CA that it trusts, and its own certificate, if it has one. Clones share them.
 ///
