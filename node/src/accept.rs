@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use crate::worker::{Inbox, ToWorker};
 use broky_net::port::Port;
-use broky_node_datapath::{Inbox, ToWorker};
 use tokio::net::TcpListener;
 
 /// Accepts client connections for ever, and passes them to the workers in turn.

@@ -7,9 +7,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::access::Access;
 use broky_control::{ControlError, DEAD_AFTER, End};
 use broky_net::tls::NodeTls;
-use broky_node_access::Access;
 use broky_proto::id::VBucketCount;
 use broky_proto::limits::MESSAGE_BYTES_MAX;
 use broky_ring::member::Copies;

@@ -8,22 +8,23 @@
 #![deny(missing_docs)]
 
 mod accept;
+mod access;
 mod admin;
 mod advertise;
 mod certificate;
 mod config;
-mod group_metrics;
+mod gateway;
 mod limits;
 mod log;
-mod metrics;
 mod node;
 mod ports;
 mod process;
-mod report;
+mod task;
 mod topology;
+mod worker;
 
+pub use crate::access::{Access, AccessError};
 pub use broky_control::{AuditEvent, AuditRecord, End};
-pub use broky_node_access::{Access, AccessError};
 pub use config::{NodeConfig, StartError};
 pub use limits::{LimitSource, MemoryLimit};
 pub use log::count_dropped_log_lines;

@@ -9,11 +9,12 @@ use std::sync::{Arc, LazyLock, OnceLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use crate::access;
+use crate::gateway::grpc::standard::StandardServices;
+use crate::task::AbortOnDrop;
+use crate::worker::{FromWorker, Inbox, ToWorker, WorkerConfig};
 use broky_control::{Audit, Control, ControlConfig, DataConnection, End, FIRST_BEAT};
-use broky_endpoints::StandardServices;
 use broky_net::port::{Port, bind};
-use broky_node_access as access;
-use broky_node_datapath::{AbortOnDrop, FromWorker, Inbox, ToWorker, WorkerConfig};
 use broky_proto::id::{Incarnation, Member, NodeId};
 use broky_proto::v1::TopologyResponse;
 use broky_ring::map::ClusterMap;
@@ -23,11 +24,11 @@ use tokio::runtime::Runtime;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::accept::keep_accepting;
+use crate::admin::report::Journal;
 use crate::admin::{self, Admin};
 use crate::advertise::advertised;
 use crate::certificate::keep_fresh;
 use crate::config::{NodeConfig, StartError};
-use crate::report::Journal;
 use crate::topology::topology;
 
 /// How long a starting node waits for every vbucket to get a leader. After that time, the node serves clients anyway,
@@ -387,7 +388,7 @@ impl Shell {
                 access: self.config.access.clone(),
             };
             config.shard.validate().map_err(|source| StartError::Memory { workers: shards, source })?;
-            let thread = broky_node_datapath::spawn(config, inbox);
+            let thread = crate::worker::spawn(config, inbox);
             workers.push(thread.map_err(|source| StartError::System { what: "a worker thread", source })?);
         }
         Ok(())

@@ -1,0 +1,266 @@
+//! Identifies the users behind calls, and checks their permissions.
+//!
+//! The node identifies a user by the name in its client certificate, or by a token in the call's metadata. The *access
+//! file* (`--access`) lists the users and their permissions ([`rules`]). When the file changes, the node reloads it,
+//! and closes the connections of users whose permissions have changed.
+//!
+//! Without a file, a client with a certificate of the cluster's CA may do everything, and so may every client of a port
+//! without TLS.
+
+mod limit;
+mod permission;
+mod rules;
+
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, PoisonError, RwLock};
+use std::time::Duration;
+
+use broky_net::log_limit::Seldom;
+use broky_proto::error::Refusal;
+use broky_proto::v1::{ErrorCode, Join};
+use bytes::Bytes;
+use http::{HeaderMap, header};
+
+pub use limit::{CountedConnection, Meter};
+pub use rules::AccessError;
+pub use rules::User;
+use rules::{Rules, TokenHash};
+
+/// How often the node checks whether the access file has changed.
+const PERIOD: Duration = Duration::from_secs(1);
+
+/// The name of a consumer group option. The option's value is the key to which the group pushes dead letters.
+const DEAD_LETTER: &str = "dead_letter_key";
+
+/// The credentials of a call.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Credential {
+    /// A token, as its hash. Tokens themselves are never kept.
+    Token(TokenHash),
+    /// The name in a client certificate.
+    Certificate(String),
+    /// The call has no token and no certificate, and the port uses TLS.
+    Nothing,
+    /// The call has no token, and the port does not use TLS.
+    Plaintext,
+}
+
+/// The users of the cluster, and their permissions.
+#[derive(Debug)]
+pub struct Access {
+    file: Option<PathBuf>,
+    /// The metadata of the access file ([`version_of`]), taken just before the node first read the file. `keep_fresh`
+    /// compares it with the current metadata to detect the first change.
+    first_version: Option<[i128; 4]>,
+    rules: RwLock<(u64, Arc<Rules>)>,
+    /// The number of rejected calls: without an identity, or with a wrong one.
+    refused: AtomicU64,
+    /// The number of messages and calls that the permissions or limits of a user did not allow.
+    denied: AtomicU64,
+    /// Limits how often the node logs a rejected call.
+    complaints: Seldom,
+}
+
+impl Access {
+    /// Reads the permissions from a file.
+    ///
+    /// # Errors
+    /// When the file cannot be read or is wrong; see [`AccessError`].
+    pub fn new(file: PathBuf) -> Result<Self, AccessError> {
+        let first_version = version_of(&file);
+        Ok(Self { first_version, ..Self::with(Rules::read(&file, &Rules::default())?, Some(file)) })
+    }
+
+    /// The permissions without an access file: all clients with a certificate, and all clients of a port without TLS,
+    /// may do everything.
+    #[must_use]
+    pub fn open() -> Self {
+        Self::with(Rules::open(), None)
+    }
+
+    fn with(rules: Rules, file: Option<PathBuf>) -> Self {
+        let (refused, denied) = (AtomicU64::new(0), AtomicU64::new(0));
+        Self {
+            file,
+            first_version: None,
+            rules: RwLock::new((0, Arc::new(rules))),
+            refused,
+            denied,
+            complaints: Seldom::default(),
+        }
+    }
+
+    /// Returns the credentials of a call: its bearer token, or else `certificate`, the name in the client's
+    /// certificate.
+    ///
+    /// A node without an access file ignores tokens, because only that file defines them. Every node ignores
+    /// `authorization` headers with a scheme other than `Bearer`, because they may be meant for a proxy.
+    pub fn credential(&self, is_encrypted: bool, certificate: Option<&str>, headers: &HeaderMap) -> Credential {
+        let authorization = headers.get(header::AUTHORIZATION).filter(|_| self.file.is_some());
+        if let Some(token) = authorization.and_then(|value| bearer_token(value.as_bytes())) {
+            return Credential::Token(TokenHash::of(token));
+        }
+        match certificate {
+            Some(name) => Credential::Certificate(name.to_owned()),
+            None if is_encrypted => Credential::Nothing,
+            None => Credential::Plaintext,
+        }
+    }
+
+    /// The user with these credentials.
+    pub fn identify(&self, credential: &Credential) -> Result<Arc<User>, Refusal> {
+        self.rules().identify(credential).map_err(|reason| {
+            self.refused.fetch_add(1, Ordering::Relaxed);
+            if self.complaints.is_due() {
+                tracing::warn!(reason, "a call is refused");
+            }
+            Refusal::new(ErrorCode::Unauthenticated, reason)
+        })
+    }
+
+    /// Records that a user had no permission for this many messages or calls.
+    pub fn note_denied(&self, user: &User, count: usize, what: &str) {
+        self.denied.fetch_add(count as u64, Ordering::Relaxed);
+        if count > 0 && user.complaints.is_due() {
+            tracing::warn!(user = user.name, what, "a user lacks a permission");
+        }
+    }
+
+    /// Checks that a user may subscribe to all these patterns.
+    pub fn check_patterns(&self, user: &User, patterns: &[Bytes]) -> Result<(), Refusal> {
+        let Some(pattern) = user.forbidden_pattern(patterns) else { return Ok(()) };
+        let pattern = pattern.escape_ascii().to_string();
+        Err(self.deny(user, "subscribe", format!("{} may not subscribe to {pattern:?}", user.name)))
+    }
+
+    /// Checks that a user may join a group with these patterns and options.
+    pub fn check_join(&self, user: &User, join: &Join) -> Result<(), Refusal> {
+        self.check_patterns(user, &join.patterns)?;
+        if !user.may_join(&join.group) {
+            return Err(self.deny(user, "join", format!("{} may not join the group {:?}", user.name, join.group)));
+        }
+        // Check now that the user may push to the dead letter key. The group's coordinator later pushes dead letters
+        // without checking permissions.
+        match join.options.get(DEAD_LETTER).filter(|key| !user.may_push(key.as_bytes())) {
+            Some(key) => Err(self.deny(user, "push", format!("{} may not push dead letters to {key:?}", user.name))),
+            None => Ok(()),
+        }
+    }
+
+    fn deny(&self, user: &User, what: &str, reason: String) -> Refusal {
+        self.note_denied(user, 1, what);
+        Refusal::new(ErrorCode::Denied, reason)
+    }
+
+    /// Counts a connection towards the limit of its user.
+    pub fn count_connection(&self, user: &User, meter: &Arc<Meter>) -> Result<CountedConnection, Refusal> {
+        meter.connect().map_err(|max| {
+            self.denied.fetch_add(1, Ordering::Relaxed);
+            if user.complaints.is_due() {
+                tracing::warn!(user = user.name, max, "a user has too many connections");
+            }
+            let reason = format!("{} has {max} connections to this node, which is the limit of this user", user.name);
+            Refusal::new(ErrorCode::Overloaded, reason)
+        })
+    }
+
+    /// Whether the permissions come from a file, which the node may reload.
+    pub fn can_change(&self) -> bool {
+        self.file.is_some()
+    }
+
+    /// Two counters: the calls without a known identity, and the messages and calls that a user's permissions or limits
+    /// did not allow.
+    pub fn counts(&self) -> [u64; 2] {
+        [&self.refused, &self.denied].map(|count| count.load(Ordering::Relaxed))
+    }
+
+    /// A hash of the access file that is in effect. Without a file, the text `none`.
+    pub fn file_hash(&self) -> String {
+        self.rules().file_hash.clone()
+    }
+
+    /// A number that rises each time the node reloads the access file.
+    pub fn version(&self) -> u64 {
+        self.rules.read().unwrap_or_else(PoisonError::into_inner).0
+    }
+
+    fn rules(&self) -> Arc<Rules> {
+        self.rules.read().unwrap_or_else(PoisonError::into_inner).1.clone()
+    }
+
+    fn replace(&self, rules: Rules) {
+        let mut current = self.rules.write().unwrap_or_else(PoisonError::into_inner);
+        *current = (current.0 + 1, Arc::new(rules));
+    }
+}
+
+/// Reads the permissions again whenever their file changes. Never returns.
+pub async fn keep_fresh(access: Arc<Access>) {
+    let Some(file) = access.file.clone() else { return std::future::pending().await };
+    let mut seen = access.first_version;
+    loop {
+        tokio::time::sleep(PERIOD).await;
+        let version = version_of(&file);
+        if version == seen {
+            continue;
+        }
+        seen = version;
+        match Rules::read(&file, &access.rules()) {
+            Ok(rules) => {
+                access.replace(rules);
+                tracing::info!(file = %file.display(), "new permissions");
+            }
+            Err(error) => tracing::warn!(%error, "the new permissions cannot be used, and the old ones stay"),
+        }
+    }
+}
+
+/// A value that changes whenever the content of the file changes. The modification time alone is not enough, because
+/// some programs set it themselves.
+fn version_of(file: &Path) -> Option<[i128; 4]> {
+    let it = std::fs::metadata(file).ok()?;
+    let change = i128::from(it.ctime()) * 1_000_000_000 + i128::from(it.ctime_nsec());
+    Some([it.ino().into(), it.len().into(), it.mtime().into(), change])
+}
+
+/// The token in the value of an `authorization` header. HTTP ignores the case of the scheme.
+fn bearer_token(value: &[u8]) -> Option<&[u8]> {
+    const SCHEME: &[u8] = b"Bearer ";
+    let (scheme, token) = value.split_at_checked(SCHEME.len())?;
+    scheme.eq_ignore_ascii_case(SCHEME).then(|| token.trim_ascii())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn change_of_the_file_during_the_start_is_applied() {
+        let file = std::env::temp_dir().join(format!("broky-access-at-start-{}.toml", std::process::id()));
+        std::fs::write(&file, "[users.old]\ncertificate = 'old'\n").unwrap();
+        let access = Arc::new(Access::new(file.clone()).unwrap());
+        std::fs::write(&file, "[users.newer]\ncertificate = 'newer'\n").unwrap();
+        tokio::spawn(keep_fresh(access.clone()));
+        let reloaded = async {
+            while access.version() == 0 {
+                tokio::time::sleep(PERIOD / 10).await;
+            }
+        };
+        let reloaded = tokio::time::timeout(PERIOD * 30, reloaded).await;
+        std::fs::remove_file(file).unwrap();
+        assert!(reloaded.is_ok(), "the old permissions stay");
+    }
+
+    #[test]
+    fn bearer_scheme_ignores_case() {
+        for value in ["Bearer aB", "bearer aB", "BEARER  aB"] {
+            assert_eq!(bearer_token(value.as_bytes()), Some(&b"aB"[..]), "{value}");
+        }
+        for value in ["Basic aB", "BeareraB", ""] {
+            assert_eq!(bearer_token(value.as_bytes()), None, "{value}");
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! Records the message counts of the last minutes, for the charts of the status page. Also publishes an event when a
+//! subscriber misses messages.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::{Arc, PoisonError};
+use std::time::{Duration, Instant};
+
+use crate::worker::ToWorker;
+use broky_control::rest;
+use broky_delivery::SubscriptionId;
+
+use super::events::{self, Event, Kind};
+use crate::admin::{Admin, ask};
+
+/// How often the node samples its message counters for the charts of the status page.
+const EVERY: Duration = Duration::from_secs(2);
+/// The history keeps at most this many samples. With one sample every two seconds, they cover five minutes.
+const POINTS_MAX: usize = 150;
+
+/// The number of messages that each subscription has missed, by worker index and subscription id.
+type Missed = HashMap<(usize, SubscriptionId), u64>;
+
+/// Samples of the node's message counters from the last minutes, oldest first. Each sample is (time, total pushed,
+/// total delivered).
+#[derive(Default)]
+pub(crate) struct History(VecDeque<(Instant, u64, u64)>);
+
+impl History {
+    fn note(&mut self, pushed: u64, delivered: u64) {
+        if self.0.len() >= POINTS_MAX {
+            self.0.pop_front();
+        }
+        self.0.push_back((Instant::now(), pushed, delivered));
+    }
+
+    /// The samples, oldest first. Each is (age in seconds, total pushed, total delivered).
+    pub(crate) fn points(&self) -> Vec<(f64, u64, u64)> {
+        self.0.iter().map(|(at, pushed, delivered)| (at.elapsed().as_secs_f64(), *pushed, *delivered)).collect()
+    }
+}
+
+/// Records the message counts, and publishes an event for each subscriber that has missed messages. Never returns.
+pub(crate) async fn keep_history(admin: Arc<Admin>) {
+    let (mut gaps, mut missed) = (0, Missed::new());
+    loop {
+        rest(EVERY).await;
+        let workers = admin.ask_workers(ToWorker::Counts).await;
+        let Some(workers) = workers.filter(|workers| !workers.is_empty()) else { continue };
+        let pushed = workers.iter().map(|(shard, _)| shard.pushed_messages).sum();
+        let delivered = workers.iter().map(|(_, delivery)| delivery.delivered_messages).sum();
+        admin.journal.history.lock().unwrap_or_else(PoisonError::into_inner).note(pushed, delivered);
+        let gaps_now: u64 = workers.iter().map(|(_, delivery)| delivery.gaps).sum();
+        if std::mem::replace(&mut gaps, gaps_now) != gaps_now {
+            admin.report_missed(&mut missed).await;
+        }
+    }
+}
+
+impl Admin {
+    /// Publishes an event for each subscriber that has missed messages since the last call. `known` holds each
+    /// subscriber's total of missed messages from the last call. This call updates the totals.
+    async fn report_missed(&self, known: &mut Missed) {
+        let mut missed = Vec::new();
+        for (worker, inbox) in self.inboxes.get().into_iter().flatten().enumerate() {
+            let Some(readers) = ask(inbox, |answer| ToWorker::Readers(None, answer)).await else { return };
+            let readers = readers.into_iter().filter(|reader| reader.missed_messages > 0);
+            missed.extend(readers.map(|reader| ((worker, reader.id), reader)));
+        }
+        let mut now = Missed::new();
+        for (id, reader) in missed {
+            let news = reader.missed_messages.saturating_sub(known.get(&id).copied().unwrap_or_default());
+            if news > 0 {
+                let kind = Kind::SubscriberMissed { subscriber: reader.who(), messages: news };
+                let event = Event::new(&self.name, kind);
+                events::publish(self, &event);
+                self.journal.note(event);
+            }
+            now.insert(id, reader.missed_messages);
+        }
+        *known = now;
+    }
+}

@@ -1,0 +1,297 @@
+//! Reports about the nodes, such as their counters, subscribers and consumer groups. Any node can gather the reports of
+//! the whole cluster. So operators, `broky top` and the status page need to reach only one node.
+//!
+//! The gathering node sends a [`Question`] to every node over the peer connections, and gets the answers in JSON. When
+//! a node does not answer in time, the result lists it as silent.
+
+pub(crate) mod events;
+mod groups;
+mod history;
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use crate::worker::{HeldLog, Lag, ReaderReport, ToWorker, WorkerStats};
+use broky_group::GroupName;
+use broky_proto::id::{Token, VBucketId};
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tokio::task::JoinSet;
+
+use crate::admin::Admin;
+use crate::topology::leaders;
+use events::Event;
+pub(crate) use history::{History, keep_history};
+
+/// A request to one node. Each variant asks for a report about that node, except `DeleteGroup`.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Question {
+    /// The node's counters, its slowest subscribers, and its message counts of the last minutes.
+    Overview,
+    /// All subscribers of the node.
+    Subscribers,
+    /// The consumer groups that the node coordinates.
+    Groups,
+    /// Delete the group of this name, which the node coordinates.
+    DeleteGroup(String),
+    /// The subscribers that get messages with this key and key_partition. Also the node's log offsets in the vbucket
+    /// that stores such messages.
+    Key { key: Vec<u8>, key_partition: Vec<u8> },
+}
+
+/// One node's part of the cluster overview.
+#[derive(Serialize, Deserialize, Debug)]
+struct Overview {
+    uptime_seconds: f64,
+    pushed_messages: u64,
+    delivered_messages: u64,
+    missed_messages: u64,
+    connections: u64,
+    subscriptions: u64,
+    memory_used_bytes: u64,
+    memory_max_bytes: u64,
+    lag_messages_max: u64,
+    lag_seconds_max: f64,
+    /// The subscribers with the most unread messages.
+    slowest: Vec<ReaderReport>,
+    /// Samples of the last minutes. Each sample has its age in seconds, the total of pushed messages, and the total of
+    /// delivered messages.
+    history: Vec<(f64, u64, u64)>,
+    /// The occasions on which a subscriber of the node missed messages, oldest first.
+    events: Vec<Event>,
+}
+
+/// How many subscribers an overview lists at most, for each node and for the whole cluster.
+const SLOWEST_MAX: usize = 20;
+/// How many events an overview lists at most.
+const EVENTS_MAX: usize = 50;
+/// How long to wait for a node's answer, so that a silent node does not delay the report on the others.
+const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+
+/// The recent past of this node: message counts and events.
+#[derive(Default)]
+pub(crate) struct Journal {
+    pub(crate) history: Mutex<History>,
+    /// Events that this node saw in its cluster maps, such as the death of a node or a change of leaders.
+    cluster: Mutex<VecDeque<Event>>,
+    /// The occasions on which a subscriber of this node missed messages.
+    own: Mutex<VecDeque<Event>>,
+}
+
+impl Journal {
+    /// Adds an event. When there are too many, the oldest is dropped.
+    pub(crate) fn note(&self, event: Event) {
+        let events = if event.is_of_cluster() { &self.cluster } else { &self.own };
+        let mut events = events.lock().unwrap_or_else(PoisonError::into_inner);
+        if events.len() >= EVENTS_MAX {
+            events.pop_front();
+        }
+        events.push_back(event);
+    }
+
+    fn events(events: &Mutex<VecDeque<Event>>) -> Vec<Event> {
+        events.lock().unwrap_or_else(PoisonError::into_inner).iter().cloned().collect()
+    }
+}
+
+/// The wall clock, in seconds since the Unix epoch.
+pub(crate) fn unix_seconds() -> f64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64()
+}
+
+impl Admin {
+    /// Answers a [`Question`] for this node. `None` when a worker does not answer.
+    pub(crate) async fn report(&self, question: Question) -> Option<Value> {
+        match question {
+            Question::Overview => serde_json::to_value(self.own_overview().await?).ok(),
+            Question::Subscribers => serde_json::to_value(self.readers(None).await?).ok(),
+            Question::Groups => serde_json::to_value(self.own_groups(false).await?).ok(),
+            Question::DeleteGroup(name) => {
+                serde_json::to_value(self.delete_own_group(GroupName::new(&name).ok()?).await).ok()
+            }
+            Question::Key { key, key_partition } => {
+                let count = self.control.map().borrow().vbucket_count()?;
+                let log = self.log_of(count.vbucket_of(Token::of(&key_partition, &key))).await?;
+                let readers = self.readers(Some((key.into(), key_partition.into()))).await?;
+                Some(json!({ "subscribers": readers, "log": log }))
+            }
+        }
+    }
+
+    async fn own_overview(&self) -> Option<Overview> {
+        let workers = self.ask_workers(ToWorker::Stats).await?;
+        let sum = |of: fn(&WorkerStats) -> u64| workers.iter().map(of).sum::<u64>();
+        let lag = workers.iter().map(|worker| worker.lag).fold(Lag::default(), Lag::max);
+        let mut slowest = if lag.messages_max > 0 { self.readers(None).await? } else { Vec::new() };
+        slowest.sort_by_key(|reader| std::cmp::Reverse(reader.lag_messages));
+        slowest.truncate(SLOWEST_MAX);
+        Some(Overview {
+            uptime_seconds: self.started.elapsed().as_secs_f64(),
+            pushed_messages: sum(|w| w.shard.pushed_messages),
+            delivered_messages: sum(|w| w.delivery.delivered_messages),
+            missed_messages: sum(|w| w.delivery.dropped_messages),
+            connections: sum(|w| w.connections as u64),
+            subscriptions: sum(|w| w.subscriptions as u64),
+            memory_used_bytes: sum(|w| w.memory_used_bytes as u64),
+            memory_max_bytes: self.config.memory_bytes as u64,
+            lag_messages_max: lag.messages_max,
+            lag_seconds_max: lag.seconds_max,
+            slowest,
+            history: self.journal.history.lock().unwrap_or_else(PoisonError::into_inner).points(),
+            events: Journal::events(&self.journal.own),
+        })
+    }
+
+    async fn readers(&self, asked: Option<(Bytes, Bytes)>) -> Option<Vec<ReaderReport>> {
+        let readers = self.ask_workers(|answer| ToWorker::Readers(asked.clone(), answer)).await?;
+        Some(readers.into_iter().flatten().collect())
+    }
+
+    /// The start offset, end offset and high watermark of a vbucket's log on this node. `null` when the node has no
+    /// such log.
+    async fn log_of(&self, vbucket: VBucketId) -> Option<Value> {
+        let logs = self.ask_workers(ToWorker::Logs).await?;
+        let log = logs.iter().flatten().find(|log| log.vbucket == vbucket);
+        let offsets = |log: &HeldLog| json!({ "start": log.start.0, "end": log.end.0, "committed": log.committed.0 });
+        Some(log.map_or(Value::Null, offsets))
+    }
+
+    /// Registers the handler that answers each [`Question`] from another node.
+    pub(crate) fn answer_peers(self: &Arc<Self>) {
+        // The handler holds a weak reference to avoid a cycle: `self` owns the control plane, which owns the handler.
+        // With a strong reference, none of them would ever be dropped.
+        let admin = Arc::downgrade(self);
+        self.control.answer_reports(Box::new(move |question| {
+            let admin = admin.upgrade();
+            Box::pin(async move {
+                let question = serde_json::from_slice(&question).ok()?;
+                Some(serde_json::to_vec(&admin?.report(question).await?).ok()?.into())
+            })
+        }));
+    }
+
+    async fn ask_peer(&self, address: &str, question: &Question) -> Option<Value> {
+        let question = serde_json::to_vec(question).ok()?;
+        serde_json::from_slice(&self.control.ask_report(address, question.into()).await?).ok()
+    }
+
+    /// Asks every registered node, including this one. Returns the name of each node with its answer, or with `None`
+    /// when it did not answer in time.
+    async fn ask_all(self: &Arc<Self>, question: &Question) -> Vec<(String, Option<Value>)> {
+        let map = self.control.map().borrow().clone();
+        let mut asked = JoinSet::new();
+        for (at, (_, node)) in map.nodes().enumerate() {
+            let (admin, question) = (self.clone(), question.clone());
+            let (is_me, address) = (node.name == self.name, node.addresses.peer.clone());
+            asked.spawn(async move {
+                let answer = async {
+                    if is_me { admin.report(question).await } else { admin.ask_peer(&address, &question).await }
+                };
+                (at, tokio::time::timeout(ANSWER_WITHIN, answer).await.ok().flatten())
+            });
+        }
+        let mut answers = asked.join_all().await;
+        answers.sort_by_key(|(at, _)| *at);
+        map.nodes().zip(answers).map(|((_, node), (_, answer))| (node.name.clone(), answer)).collect()
+    }
+
+    /// The subscribers of all nodes, with the largest lag first, and the names of the nodes that did not answer.
+    pub(crate) async fn all_subscribers(self: &Arc<Self>) -> Value {
+        let answers = self.ask_all(&Question::Subscribers).await;
+        let (subscribers, silent) = gather(answers, |answer| answer);
+        json!({ "subscribers": subscribers, "silent": silent })
+    }
+
+    /// The overview of the whole cluster, as the status page and `broky top` show it.
+    pub(crate) async fn overview(self: &Arc<Self>) -> Value {
+        let cluster = self.control.status();
+        let map = self.control.map().borrow().clone();
+        let mut events = Journal::events(&self.journal.cluster);
+        let mut nodes = Vec::new();
+        let mut readers = Vec::new();
+        for (name, answer) in self.ask_all(&Question::Overview).await {
+            let mut overview = answer.and_then(|answer| serde_json::from_value::<Overview>(answer).ok());
+            if let Some(overview) = &mut overview {
+                events.append(&mut overview.events);
+                let slowest = std::mem::take(&mut overview.slowest);
+                readers.extend(
+                    slowest.into_iter().filter_map(|reader| on_node(&name, serde_json::to_value(reader).ok()?)),
+                );
+            }
+            nodes.push(json!({ "name": name, "answers": overview.is_some(), "report": overview }));
+        }
+        sort_by_lag(&mut readers);
+        readers.truncate(SLOWEST_MAX);
+        events.sort_by(|one, other| one.time.total_cmp(&other.time));
+        events.drain(..events.len().saturating_sub(EVENTS_MAX));
+        json!({
+            "node": self.name,
+            "time": unix_seconds(),
+            "cluster": cluster,
+            "leaders": leaders(&map),
+            "nodes": nodes,
+            "slowest": readers,
+            "events": events,
+        })
+    }
+
+    /// Where messages with a key go: their vbucket, its replicas, and the subscribers that match. `None` while this
+    /// node is in no cluster.
+    pub(crate) async fn explain(self: &Arc<Self>, key: Vec<u8>, key_partition: Vec<u8>) -> Option<Value> {
+        let map = self.control.map().borrow().clone();
+        let token = Token::of(&key_partition, &key);
+        let vbucket = map.vbucket_count()?.vbucket_of(token);
+        let state = map.vbucket(vbucket)?;
+        let name = |node| map.node(node).map(|node| node.name.clone());
+        let leader = state.leader.and_then(|leader| name(leader.node));
+        let answers = self.ask_all(&Question::Key { key, key_partition }).await;
+        let log_at = |node: &str| {
+            let answer = answers.iter().find(|(name, _)| name == node)?.1.as_ref()?;
+            answer.get("log").cloned()
+        };
+        let replicas = state.replicas.iter().filter_map(|node| {
+            let is_in_sync = state.isr.iter().any(|member| member.node == *node);
+            let name = name(*node)?;
+            Some(json!({ "node": name, "in_sync": is_in_sync, "log": log_at(&name) }))
+        });
+        let replicas: Vec<_> = replicas.collect();
+        let (subscribers, silent) =
+            gather(answers, |mut answer| answer.get_mut("subscribers").map(Value::take).unwrap_or_default());
+        Some(json!({
+            "token": token.0,
+            "vbucket": vbucket.0,
+            "epoch": state.epoch.0,
+            "leader": leader,
+            "is_frozen": state.is_frozen(),
+            "replicas": replicas,
+            "subscribers": subscribers,
+            "silent": silent,
+        }))
+    }
+}
+
+/// Merges the subscribers or groups in all `answers` into one list, and adds the node's name to each entry. `list`
+/// extracts the entries from an answer. Also returns the names of the nodes that did not answer.
+fn gather(answers: Vec<(String, Option<Value>)>, list: impl Fn(Value) -> Value) -> (Vec<Value>, Vec<String>) {
+    let (mut all, mut silent) = (Vec::new(), Vec::new());
+    for (name, answer) in answers {
+        match answer.map(&list) {
+            Some(Value::Array(list)) => all.extend(list.into_iter().filter_map(|item| on_node(&name, item))),
+            Some(_) | None => silent.push(name),
+        }
+    }
+    sort_by_lag(&mut all);
+    (all, silent)
+}
+
+fn on_node(node: &str, mut reader: Value) -> Option<Value> {
+    reader.as_object_mut()?.insert("node".to_owned(), node.into());
+    Some(reader)
+}
+
+fn sort_by_lag(readers: &mut [Value]) {
+    readers.sort_by_key(|reader| std::cmp::Reverse(reader.get("lag_messages").and_then(Value::as_u64)));
+}

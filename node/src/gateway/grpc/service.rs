@@ -1,0 +1,88 @@
+//! Routes each call to the code that serves it.
+
+use std::convert::Infallible;
+use std::pin::Pin;
+use std::rc::Rc;
+
+use super::standard::StandardServices;
+use broky_net::port::Permit;
+use http::{Method, Request, Response, StatusCode, header};
+use hyper::body::Incoming;
+use hyper::service::Service;
+
+use super::body::ServerBody;
+use super::consume::Consume;
+use super::push::{PushStream, push};
+use super::small::SmallFrames;
+use super::status::{not_grpc, refuse, respond};
+use super::subscribe::Subscribe;
+use super::topology::Topology;
+use crate::worker::{ConnectionId, Worker};
+
+/// Serves the calls of one connection.
+pub(crate) struct ClientService {
+    pub(crate) worker: Rc<Worker>,
+    pub(crate) connection: ConnectionId,
+    pub(crate) permit: Rc<Permit>,
+    pub(crate) small: SmallFrames,
+    pub(crate) standard: StandardServices,
+}
+
+impl Service<Request<Incoming>> for ClientService {
+    type Response = Response<ServerBody>;
+    type Error = Infallible;
+    type Future = Pin<Box<dyn Future<Output = Result<Response<ServerBody>, Infallible>>>>;
+
+    fn call(&self, request: Request<Incoming>) -> Self::Future {
+        self.permit.note_request();
+        if request.method() != Method::POST {
+            return ready(not_grpc(StatusCode::METHOD_NOT_ALLOWED));
+        }
+        if !is_grpc(&request) {
+            return ready(not_grpc(StatusCode::UNSUPPORTED_MEDIA_TYPE));
+        }
+        let worker = self.worker.clone();
+        let user = match worker.clients.identify(self.connection, request.headers()) {
+            Ok(user) => user,
+            Err(_) if request.uri().path().starts_with(HEALTH) => return self.call_standard(request),
+            Err(refusal) => return ready(refuse(refusal)),
+        };
+        let small = self.small.clone();
+        let body = match request.uri().path() {
+            "/broky.v1.Broker/Push" => {
+                return Box::pin(async move { Ok(push(worker, &user, request).await.map_or_else(refuse, respond)) });
+            }
+            "/broky.v1.Broker/PushStream" => {
+                ServerBody::PushStream(Box::new(PushStream::new(worker, user, request, small)))
+            }
+            "/broky.v1.Broker/Subscribe" => {
+                ServerBody::Subscribe(Box::new(Subscribe::new(worker, self.connection, user, request, small)))
+            }
+            "/broky.v1.Broker/Consume" => ServerBody::Consume(Box::new(Consume::new(worker, user, request, small))),
+            "/broky.v1.Broker/Topology" => ServerBody::Topology(Box::new(Topology::new(worker, request))),
+            _ => return self.call_standard(request),
+        };
+        ready(respond(body))
+    }
+}
+
+impl ClientService {
+    fn call_standard(&self, request: Request<Incoming>) -> <Self as Service<Request<Incoming>>>::Future {
+        let response = self.standard.call(request);
+        Box::pin(async move { Ok(response.await.map(ServerBody::Standard)) })
+    }
+}
+
+/// The path prefix of gRPC health checks. These calls need no token or certificate, because load balancers often have
+/// neither.
+const HEALTH: &str = "/grpc.health.v1.Health/";
+
+fn ready(response: Response<ServerBody>) -> Pin<Box<dyn Future<Output = Result<Response<ServerBody>, Infallible>>>> {
+    Box::pin(std::future::ready(Ok(response)))
+}
+
+/// Whether the content type is `application/grpc`, alone or with a subtype or parameters.
+fn is_grpc(request: &Request<Incoming>) -> bool {
+    let content_type = request.headers().get(header::CONTENT_TYPE).map(|value| value.as_bytes());
+    matches!(content_type.and_then(|value| value.strip_prefix(b"application/grpc")), Some([] | [b'+' | b';', ..]))
+}

@@ -1,0 +1,4 @@
+//! Gateways: the client protocols.
+
+pub(crate) mod grpc;
+pub(crate) mod sniff;

@@ -1,0 +1,69 @@
+//! Keeps streams open to the nodes that the shard exchanges data with, such as its followers. Reconnects when a stream
+//! breaks.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use broky_proto::id::Member;
+use rustc_hash::FxHashMap;
+use tokio::task::AbortHandle;
+
+use super::{FrameQueue, Method, Outbound};
+use crate::task;
+use crate::worker::Worker;
+
+const BACKOFF_MIN: Duration = Duration::from_millis(20);
+const BACKOFF_MAX: Duration = Duration::from_millis(500);
+
+/// One task for each peer process that the shard needs a link to. The task opens the link, and reopens it after a
+/// break.
+#[derive(Default)]
+pub(crate) struct Links(RefCell<FxHashMap<Member, AbortHandle>>);
+
+impl Links {
+    /// Spawns the task `keep` for each process in `wanted` that has no task. Aborts the tasks of processes that are not
+    /// in `wanted`.
+    pub(crate) fn update<F>(&self, wanted: &[Member], keep: impl Fn(Member) -> F)
+    where
+        F: Future<Output = ()> + 'static,
+    {
+        let mut tasks = self.0.borrow_mut();
+        tasks.extract_if(|member, _| !wanted.contains(member)).for_each(|(_, task)| task.abort());
+        for member in wanted {
+            tasks.entry(*member).or_insert_with(|| task::spawn(keep(*member)).abort_handle());
+        }
+    }
+}
+
+impl Worker {
+    /// Opens a stream to a process, and opens a new stream whenever the previous stream has ended. `serve` handles each
+    /// stream. Returns when the process is no longer in the map.
+    pub(crate) async fn keep_link(
+        self: Rc<Self>,
+        member: Member,
+        method: Method,
+        serve: impl AsyncFn(&Rc<Self>, Member, Outbound, FrameQueue),
+    ) {
+        let mut backoff = BACKOFF_MIN;
+        loop {
+            let queue = FrameQueue::default();
+            let Some(opened) = self.peers.open(member, method, &queue).await else { return };
+            match opened {
+                Ok(stream) => {
+                    backoff = BACKOFF_MIN;
+                    serve(&self, member, stream, queue).await;
+                }
+                Err(error) => {
+                    if method == Method::Replicate {
+                        self.shard.write().note_absent(member, error.is_gone());
+                        self.peers.links_changed.notify_one();
+                    }
+                    self.peers.report_unreachable(member, error.is_gone());
+                }
+            }
+            tokio::time::sleep(backoff).await;
+            backoff = (backoff * 2).min(BACKOFF_MAX);
+        }
+    }
+}

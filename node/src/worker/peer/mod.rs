@@ -1,0 +1,76 @@
+//! The data plane between nodes: replication, forwarded pushes and relayed deliveries over HTTP/2. The workers' own
+//! threads serve and drive the streams.
+//!
+//! A shard dials every process that holds replicas of the vbuckets it leads. It sends blocks on one stream of that
+//! connection, and the follower answers with acknowledgements. On a second connection a worker forwards pushes to the
+//! process that leads their vbuckets, and receives the outcomes. On further connections a node reads the deliveries
+//! that it relays to its own clients.
+//!
+//! This module only moves frames. The shard interprets them.
+
+mod consume;
+pub(crate) mod forward;
+mod frames;
+mod inbound;
+mod keep_alive;
+pub(crate) mod links;
+mod outbound;
+pub(crate) mod relay_bodies;
+pub(crate) mod relays;
+pub(crate) mod replicate;
+
+pub(crate) use consume::{decode_response, encode_request};
+pub(crate) use frames::FrameQueue;
+use frames::Frames;
+pub(crate) use inbound::serve;
+pub(crate) use outbound::{Outbound, open};
+
+/// The purpose of a stream.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Method {
+    /// Blocks, sent to a follower.
+    Replicate,
+    /// Pushes, sent to a leader.
+    Forward,
+    /// Deliveries, read from the leader of a vbucket.
+    Relay,
+    /// Older messages that a new subscription asks for, read from the leader of a vbucket.
+    History,
+    /// The `Consume` call of a consumer group's member, relayed to the group's coordinator.
+    Consume,
+}
+
+impl Method {
+    const ALL: [Self; 5] = [Self::Replicate, Self::Forward, Self::Relay, Self::History, Self::Consume];
+
+    /// The stream's flow-control window: the most bytes that may be sent before the receiver has read them.
+    fn window(self) -> u32 {
+        match self {
+            Self::Replicate | Self::Forward | Self::Relay => STREAM_WINDOW_BYTES,
+            // Use a small window to limit the memory for unread data. Many of these streams may be open at once, and
+            // their readers may be slow.
+            Self::History | Self::Consume => HISTORY_WINDOW_BYTES,
+        }
+    }
+
+    fn path(self) -> &'static str {
+        match self {
+            Self::Replicate => "/broky.data.v1.Data/Replicate",
+            Self::Forward => "/broky.data.v1.Data/Forward",
+            Self::Relay => "/broky.data.v1.Data/Relay",
+            Self::History => "/broky.data.v1.Data/History",
+            Self::Consume => "/broky.data.v1.Data/Consume",
+        }
+    }
+}
+
+/// The HTTP header with a stream's serial number. Each stream that a worker opens gets a higher number than the
+/// previous one. So the receiver can identify the newest stream, even when streams arrive out of order.
+const SERIAL: &str = "broky-serial";
+
+/// The largest HTTP/2 frame. When a gRPC message fits into one frame, the receiver need not reassemble the message.
+const FRAME_BYTES_MAX: u32 = 4 << 20;
+/// The flow-control window of the streams for replication, forwarded pushes and relayed deliveries. It has room for
+/// several blocks. So when a follower has read one block, the next block has already arrived.
+const STREAM_WINDOW_BYTES: u32 = 32 << 20;
+const HISTORY_WINDOW_BYTES: u32 = 256 << 10;

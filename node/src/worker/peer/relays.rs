@@ -1,0 +1,210 @@
+//! Relayed deliveries between nodes. When a worker's clients subscribe to messages that its node does not hold, the
+//! worker reads these messages from their leaders. Other nodes read from this worker in the same way.
+
+use std::cell::{Cell, RefCell};
+use std::collections::HashMap;
+use std::rc::Rc;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use broky_delivery::RelayId;
+use broky_proto::error::Refusal;
+use broky_proto::id::Member;
+use broky_proto::relay::{decode_history, decode_to_owner, decode_to_relay};
+use broky_proto::v1::ErrorCode;
+use broky_shard::{Frame, HistoryId, Outbox, UpstreamId};
+use bytes::Bytes;
+use rustc_hash::FxHashMap;
+use tokio::sync::{Notify, Semaphore};
+use tokio::time::Instant;
+
+use super::links::Links;
+use super::{FrameQueue, Method, Outbound};
+use crate::task;
+use crate::worker::{OnDrop, Worker};
+
+/// A subscription that starts at older messages may have to fetch them from another node. These messages are its
+/// *history*. The fetch pauses while this many fetched deliveries wait for the subscriber.
+const BACKLOG_MAX: usize = 2;
+/// How many history streams a worker has open at the same time. Each fetches from another node the messages that one
+/// resuming subscription has missed. With a higher limit, many subscriptions that resume at once begin sooner, but use
+/// more memory.
+const HISTORIES_MAX: usize = 128;
+/// How many extra streams may fetch older messages from other nodes when [`HISTORIES_MAX`] streams are already open. An
+/// extra stream fetches only the first delivery, which the node needs before it can confirm the subscription. So a new
+/// subscriber gets its confirmation even while slow subscribers occupy all regular streams.
+const BEGINNINGS_MAX: usize = 32;
+/// When a subscriber reads nothing for this long, the worker closes the stream that fetches its older messages from
+/// another node. The fetch resumes when the subscriber reads again.
+const STALLED: Duration = Duration::from_secs(5);
+
+/// The relay state of a worker: its links to the leaders that it reads from, and the nodes that read from it.
+pub(crate) struct Relays {
+    /// The links to the leaders that this worker reads from.
+    pub(crate) links: Links,
+    queues: RefCell<FxHashMap<UpstreamId, FrameQueue>>,
+    next_id: Cell<u64>,
+    /// The wakers of the streams on which other nodes wait for the next delivery from this worker.
+    wakers: RefCell<HashMap<RelayId, Waker>>,
+    /// Wakes the tasks that fetch older messages from other nodes, when a subscriber has read a delivery or has closed.
+    pub(crate) room: Notify,
+    /// Limits the streams that fetch older messages from other nodes to [`HISTORIES_MAX`]. Each stream holds one
+    /// permit.
+    histories: Semaphore,
+    /// Reserve permits for when `histories` has none left. A stream with such a permit fetches only the first delivery,
+    /// which the node needs to confirm a new subscription.
+    beginnings: Semaphore,
+}
+
+impl Default for Relays {
+    fn default() -> Self {
+        Self {
+            links: Links::default(),
+            queues: RefCell::default(),
+            next_id: Cell::default(),
+            wakers: RefCell::default(),
+            room: Notify::new(),
+            histories: Semaphore::new(HISTORIES_MAX),
+            beginnings: Semaphore::new(BEGINNINGS_MAX),
+        }
+    }
+}
+
+impl Worker {
+    /// Opens the links on which the shard wants to read relayed deliveries, and closes the links that it no longer
+    /// wants.
+    pub(crate) fn link_upstreams(self: &Rc<Self>) {
+        let wanted = self.shard.read().wanted_upstreams();
+        self.relays.links.update(&wanted, |member| self.clone().keep_link(member, Method::Relay, Self::take_relayed));
+    }
+
+    /// Takes the relayed deliveries of a leader until its stream ends.
+    async fn take_relayed(self: &Rc<Self>, member: Member, mut stream: Outbound, queue: FrameQueue) {
+        let id = UpstreamId(self.relays.next_id.replace(self.relays.next_id.get() + 1));
+        self.relays.queues.borrow_mut().insert(id, queue);
+        let guard = OnDrop(|| {
+            self.relays.queues.borrow_mut().remove(&id);
+            self.act(|shard, out| shard.handle_upstream_closed(id, out));
+        });
+        self.act(|shard, out| shard.handle_upstream_open(id, member, out));
+        while let Some(message) = stream.next().await {
+            self.shard.until_room().await;
+            let taken = message
+                .and_then(decode_to_relay)
+                .and_then(|frame| self.act(|shard, out| shard.handle_to_relay(id, frame, out)));
+            if let Err(error) = taken {
+                tracing::warn!(node = self.peers.name_of(member), %error, "a relayed stream begins anew");
+                break;
+            }
+            self.spin.note_work();
+        }
+        drop(guard);
+    }
+
+    /// Carries out the actions of the shard that concern relayed deliveries.
+    pub(crate) fn dispatch_relays(self: &Rc<Self>, outbox: &mut Outbox) {
+        for (id, frame) in outbox.to_owners.drain(..) {
+            if let Some(queue) = self.relays.queues.borrow().get(&id) {
+                queue.push(frame);
+            }
+        }
+        for id in outbox.wake_relays.drain(..) {
+            if let Some(waker) = self.relays.wakers.borrow_mut().remove(&id) {
+                waker.wake();
+            }
+        }
+        for (name, member, request) in outbox.histories.drain(..) {
+            task::spawn(self.clone().fetch_history(name, member, request));
+        }
+    }
+
+    /// Fetches older messages for a subscription from the node `member`, no faster than the subscriber reads. Notifies
+    /// the shard when the fetch ends.
+    async fn fetch_history(self: Rc<Self>, name: HistoryId, member: Member, request: Bytes) {
+        let is_whole = self.take_history(name, member, request).await;
+        self.act(|shard, out| shard.handle_history_end(name, is_whole, out));
+    }
+
+    /// Streams older messages for a subscription from the node `member` into the shard. Returns whether all requested
+    /// messages have arrived.
+    async fn take_history(self: &Rc<Self>, name: HistoryId, member: Member, request: Bytes) -> bool {
+        let Relays { histories, beginnings, .. } = &self.relays;
+        // The node cannot confirm a new subscription before the first fetched delivery arrives. Slow subscribers must
+        // not delay that by holding all `histories` permits. So when none is free, take a `beginnings` permit and fetch
+        // only the first delivery. The shard requests the rest later.
+        let is_beginning = histories.available_permits() == 0 && self.shard.read().is_history_unheard(name);
+        // `acquire` cannot fail, because the semaphores are never closed.
+        let permit = if is_beginning { beginnings.acquire().await } else { histories.acquire().await };
+        let (Ok(_permit), Some(_)) = (permit, self.shard.read().history_backlog(name)) else { return false };
+        let queue = FrameQueue::default();
+        queue.push(request.into());
+        queue.close();
+        let Some(Ok(mut stream)) = self.peers.open(member, Method::History, &queue).await else { return false };
+        let mut stalled_at = Instant::now() + STALLED;
+        loop {
+            let room = self.relays.room.notified();
+            let backlog = self.shard.read().history_backlog(name);
+            let Some(backlog) = backlog else { return false };
+            if backlog >= BACKLOG_MAX {
+                if tokio::time::timeout_at(stalled_at, room).await.is_err() {
+                    return false;
+                }
+                continue;
+            }
+            stalled_at = Instant::now() + STALLED;
+            let message = tokio::select! {
+                biased;
+                message = stream.next() => message,
+                // A subscriber has read a delivery or has closed its subscription. Check again whether this fetch
+                // should continue.
+                () = room => continue,
+            };
+            match message {
+                // An empty message is the end mark, which follows the last delivery.
+                Some(Ok(message)) if message.is_empty() => return true,
+                Some(Ok(message)) => self.act(|shard, out| shard.handle_history(name, message, out)),
+                Some(Err(_)) | None => return false,
+            }
+            if is_beginning {
+                return false;
+            }
+        }
+    }
+
+    /// Registers another node as a reader of the vbuckets that this worker's shard leads.
+    pub(crate) fn open_relay(&self) -> RelayId {
+        self.shard.write().open_relay()
+    }
+
+    /// Handles a frame on the relay link `id`. With these frames, another node selects the messages that this worker
+    /// must send to it: by vbucket, pattern and key_partition.
+    pub(crate) fn take_from_relay(self: &Rc<Self>, id: RelayId, message: Bytes) -> Result<(), String> {
+        let frame = decode_to_owner(message).map_err(|error| error.to_string())?;
+        self.act(|shard, out| shard.handle_to_owner(id, frame, out)).map_err(|error| error.to_string())
+    }
+
+    /// The next delivery for another node that reads from this worker.
+    pub(crate) fn poll_relay(&self, id: RelayId, cx: &Context<'_>) -> Poll<Frame> {
+        match self.shard.write().poll_relay(id) {
+            Some(frame) => Poll::Ready(frame),
+            None => {
+                self.relays.wakers.borrow_mut().insert(id, cx.waker().clone());
+                Poll::Pending
+            }
+        }
+    }
+
+    /// Stops relaying messages on the link `id`, and removes the link's state.
+    pub(crate) fn close_relay(&self, id: RelayId) {
+        self.relays.wakers.borrow_mut().remove(&id);
+        self.shard.write().close_relay(id);
+    }
+
+    /// Opens a subscription for another node, which fetches older messages on behalf of one of its subscribers.
+    pub(crate) fn open_history(&self, request: Bytes) -> Result<broky_delivery::SubscriptionId, Refusal> {
+        let history = decode_history(request).map_err(|error| Refusal::new(ErrorCode::Malformed, error.to_string()))?;
+        let id = self.shard.write().open_history(&history)?;
+        self.readers.open(id, None, "");
+        Ok(id)
+    }
+}

@@ -1,0 +1,271 @@
+//! Pushes that wait for their outcome.
+//!
+//! Every request passes through the [`Router`]. The router divides the request among the leaders of its vbuckets, on
+//! this node and on other nodes. When a former leader rejects messages, the router resends them to the new leader. The
+//! router of a lone node returns the request undivided, and each shard stores the messages that it owns.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::task::{Context, Poll, Waker};
+use std::time::{Duration, Instant};
+
+use crate::access::User;
+use broky_proto::error::Refusal;
+use broky_proto::id::Epoch;
+use broky_proto::limits::MESSAGE_BYTES_HARD_MAX;
+use broky_proto::v1::PushResponse;
+use broky_proto::wire::{Push, scan_push};
+use broky_shard::{
+    Collector, Outbox, Part, PartOutcome, RequestOutcome, Routed, Router, Shard, Target, Ticket, ValueLimit, Waits,
+    Whole,
+};
+use bytes::Bytes;
+use slab::Slab;
+use tokio::sync::Notify;
+
+use super::latency::Timer;
+use super::request_bytes::RequestBytes;
+use super::{Worker, WorkerConfig, now_unix_ns};
+
+/// A request with messages that have no outcome yet.
+struct Request {
+    collector: Collector,
+    waker: Option<Waker>,
+    /// Whether the client has closed the stream. The outcome is then dropped.
+    is_abandoned: bool,
+    /// The size with which this request counts towards the limit in [`Pushes::bytes`] while it waits for other shards
+    /// or nodes. 0 when the request no longer counts.
+    abroad_bytes: usize,
+    /// When the request arrived. `None` when the latency histogram does not sample this request.
+    begun: Option<Instant>,
+}
+
+/// The router for the pushes of this worker's clients, and the push requests that wait for their outcome.
+pub(crate) struct Pushes {
+    message_bytes_max: usize,
+    router: RefCell<Router>,
+    /// Wakes the task that resends messages to new leaders.
+    rerouting: Notify,
+    requests: Rc<RefCell<Slab<Request>>>,
+    /// Tracks and limits the total size of the requests that wait for an outcome from other shards or nodes.
+    pub(crate) bytes: RequestBytes,
+    pub(super) timer: Timer,
+}
+
+impl Pushes {
+    pub(super) fn new(config: &WorkerConfig) -> Self {
+        let shard = &config.shard;
+        Self {
+            message_bytes_max: config.message_bytes_max,
+            router: RefCell::new(Router::new(shard.me, shard.shards, shard.vbuckets)),
+            rerouting: Notify::new(),
+            requests: Rc::default(),
+            bytes: RequestBytes::new(shard.memory_bytes),
+            timer: Timer::default(),
+        }
+    }
+
+    /// The number of requests that wait for their outcome.
+    pub(super) fn waiting(&self) -> usize {
+        self.requests.borrow().len()
+    }
+
+    /// Registers a request, and adds its size to [`Pushes::bytes`]. The request's outcome, or [`Pushes::release`],
+    /// subtracts the size again.
+    fn begin(&self, push: &Push, bytes: usize) -> usize {
+        let (collector, begun) = (Collector::new(push), self.timer.begin());
+        // If all its messages are already rejected, the request is complete. Do not count its bytes, because no outcome
+        // will arrive to subtract them again.
+        let bytes = if collector.is_complete() { 0 } else { bytes };
+        self.bytes.resize(0, bytes);
+        let request = Request { collector, waker: None, is_abandoned: false, abroad_bytes: bytes, begun };
+        self.requests.borrow_mut().insert(request)
+    }
+
+    /// Stops counting a request in [`Pushes::bytes`]. Call this when this worker's shard has copied the messages, and
+    /// no other shard or node needs the request.
+    fn release(&self, key: usize) {
+        if let Some(request) = self.requests.borrow_mut().get_mut(key) {
+            self.bytes.resize(std::mem::take(&mut request.abroad_bytes), 0);
+        }
+    }
+
+    /// Adds an outcome to a request. Wakes the client's stream when the request is complete.
+    fn tell(&self, key: usize, outcome: PartOutcome) {
+        let mut requests = self.requests.borrow_mut();
+        let Some(request) = requests.get_mut(key) else { return };
+        if !request.collector.take(outcome) {
+            return;
+        }
+        self.timer.end(request.begun);
+        self.bytes.resize(std::mem::take(&mut request.abroad_bytes), 0);
+        if request.is_abandoned {
+            requests.remove(key);
+        } else if let Some(waker) = request.waker.take() {
+            waker.wake();
+        }
+    }
+}
+
+impl Worker {
+    /// Takes an encoded `PushRequest` and passes its messages to the shards and nodes that lead their vbuckets.
+    ///
+    /// # Errors
+    /// When the request as a whole is invalid. Nothing was stored then.
+    pub(crate) fn push(self: &Rc<Self>, request: Bytes) -> Result<PushTicket, Refusal> {
+        self.push_up_to(request, self.pushes.message_bytes_max)
+    }
+
+    /// Does the same as [`Worker::push`] for a user. Rejects the messages that the user may not push.
+    pub(crate) fn push_as(self: &Rc<Self>, user: &User, request: Bytes) -> Result<PushTicket, Refusal> {
+        let mut push = scan(&request, self.pushes.message_bytes_max)?;
+        let forbidden = user.reject_forbidden(&request, &mut push);
+        self.clients.access.note_denied(user, forbidden, "push");
+        Ok(self.push_scanned(request, push))
+    }
+
+    /// Does the same as [`Worker::push`], with another limit for the size of a message.
+    pub(super) fn push_up_to(self: &Rc<Self>, request: Bytes, message_bytes_max: usize) -> Result<PushTicket, Refusal> {
+        let push = scan(&request, message_bytes_max)?;
+        Ok(self.push_scanned(request, push))
+    }
+
+    fn push_scanned(self: &Rc<Self>, request: Bytes, push: Push) -> PushTicket {
+        let pushes = &self.pushes;
+        let has_room = pushes.bytes.may_wait(request.len());
+        let key = pushes.begin(&push, request.len());
+        self.route(|router, out| match has_room {
+            true => router.push(|| self.peers.now(), key, request, push, out),
+            false => router.refuse(key, push, "too many pushes wait for their outcome", out),
+        });
+        PushTicket { requests: pushes.requests.clone(), key, is_done: false }
+    }
+
+    /// Stores messages that the node itself creates, such as group records. This worker's shard must lead their
+    /// vbuckets in `epoch`. Otherwise the shard rejects the messages, and they are not forwarded to the new leader.
+    pub(super) fn push_in_epoch(
+        self: &Rc<Self>,
+        request: Bytes,
+        epoch: Epoch,
+        value_limit: ValueLimit,
+    ) -> Result<PushTicket, Refusal> {
+        let mut push = scan(&request, MESSAGE_BYTES_HARD_MAX)?;
+        push.epochs = vec![epoch; push.entries.len()];
+        let key = self.pushes.begin(&push, request.len());
+        let ticket = Ticket { home: self.id(), waits: Waits::Request(key) };
+        self.store(|shard, out| shard.push_with(value_limit, now_unix_ns(), &request, &push, ticket, out));
+        self.pushes.release(key);
+        Ok(PushTicket { requests: self.pushes.requests.clone(), key, is_done: false })
+    }
+
+    /// Runs an operation on the router, and carries out the actions that it requests.
+    pub(super) fn route(self: &Rc<Self>, decide: impl FnOnce(&mut Router, &mut Routed)) {
+        let mut routed = Routed::default();
+        decide(&mut self.pushes.router.borrow_mut(), &mut routed);
+        for RequestOutcome { request, outcome } in routed.outcomes {
+            self.pushes.tell(request, outcome);
+        }
+        if let Some(Whole { request, bytes, push }) = routed.whole
+            && !self.hand_out(&bytes, push, Waits::Request(request))
+        {
+            self.pushes.release(request);
+        }
+        for Part { id, to, request, push } in routed.parts {
+            match to {
+                Target::Shard(owner) => {
+                    self.store(|shard, out| {
+                        shard.hand_to(now_unix_ns(), owner, (&request, &push), Waits::Part(id), out)
+                    });
+                }
+                Target::Node(member) => self.forward(member, id, &request, &push),
+            }
+        }
+        if self.pushes.router.borrow().next_timeout().is_some() {
+            self.pushes.rerouting.notify_one();
+        }
+    }
+
+    /// Resends messages once the new leader of their vbucket is known. When a message's deadline passes first, the
+    /// router gives up, and reports the failure in the request's outcome.
+    pub(super) async fn keep_rerouting(self: Rc<Self>) {
+        loop {
+            let next = self.pushes.router.borrow().next_timeout();
+            match next {
+                None => self.pushes.rerouting.notified().await,
+                Some(at) => {
+                    tokio::time::sleep(at.since(self.peers.now()).max(REROUTE_MIN)).await;
+                    self.route(|router, out| router.handle_timeout(self.peers.now(), out));
+                }
+            }
+        }
+    }
+
+    /// Passes a scanned request to the shards of this node that own its messages. Returns whether a shard still holds
+    /// the request's bytes.
+    pub(super) fn hand_out(self: &Rc<Self>, request: &Bytes, push: Push, waits: Waits) -> bool {
+        self.store(|shard, out| shard.hand_out(now_unix_ns(), request, push, waits, out))
+    }
+
+    /// Like [`Worker::act`], for a push. A push needs no monotonic clock, and often leaves the outbox empty.
+    fn store<T>(self: &Rc<Self>, push: impl FnOnce(&mut Shard, &mut Outbox) -> T) -> T {
+        let (done, has_actions) = self.shard.change(|shard, out| (push(shard, out), !out.is_empty()));
+        if has_actions {
+            self.dispatch();
+        }
+        self.shard.request_flush();
+        done
+    }
+
+    /// Handles the outcome of messages that this worker has passed to a shard.
+    pub(super) fn reply(self: &Rc<Self>, waits: Waits, outcome: PartOutcome) {
+        match waits {
+            Waits::Request(key) => self.pushes.tell(key, outcome),
+            Waits::Part(id) => self.route(|router, out| router.handle_outcome(self.peers.now(), id, outcome, out)),
+            Waits::Forwarded(key) => self.forwards.tell(key, outcome),
+        }
+    }
+}
+
+/// The shortest pause between two attempts to resend messages.
+const REROUTE_MIN: Duration = Duration::from_millis(1);
+
+/// A handle with which the caller waits for the outcome of one push. If the handle is dropped early, the outcome is
+/// discarded.
+pub(crate) struct PushTicket {
+    requests: Rc<RefCell<Slab<Request>>>,
+    key: usize,
+    is_done: bool,
+}
+
+impl PushTicket {
+    /// Returns the outcome when it is complete. After that, every call returns `Pending`.
+    pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<PushResponse> {
+        let mut requests = self.requests.borrow_mut();
+        let Some(request) = requests.get_mut(self.key).filter(|_| !self.is_done) else { return Poll::Pending };
+        if !request.collector.is_complete() {
+            request.waker = Some(cx.waker().clone());
+            return Poll::Pending;
+        }
+        self.is_done = true;
+        Poll::Ready(requests.remove(self.key).collector.into_response())
+    }
+}
+
+impl Drop for PushTicket {
+    fn drop(&mut self) {
+        if self.is_done {
+            return;
+        }
+        let mut requests = self.requests.borrow_mut();
+        let Some(request) = requests.get_mut(self.key) else { return };
+        if request.collector.is_complete() {
+            requests.remove(self.key);
+        } else {
+            request.is_abandoned = true;
+        }
+    }
+}
+
+fn scan(request: &[u8], message_bytes_max: usize) -> Result<Push, Refusal> {
+    scan_push(request, message_bytes_max).map_err(|(code, text)| Refusal::new(code, text))
+}

@@ -1,0 +1,95 @@
+//! A worker's thread.
+
+use std::io;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::access::Access;
+use crate::gateway::grpc::standard::StandardServices;
+use broky_net::tls::NodeTls;
+use broky_proto::v1::TopologyResponse;
+use broky_ring::map::ClusterMap;
+use broky_shard::{Shard, ShardConfig};
+use tokio::sync::{mpsc, watch};
+use tokio::task::{JoinHandle, LocalSet};
+
+use super::inbox::{Inbox, ToWorker};
+use super::{FromWorker, Worker};
+use crate::task;
+
+/// When the node stops, the worker waits at most this long for open calls to end.
+const STOP_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The settings and channels of a worker.
+pub struct WorkerConfig {
+    /// The settings of the worker's shard.
+    pub shard: ShardConfig,
+    /// The size limit of one message.
+    pub message_bytes_max: usize,
+    /// The inboxes of all workers, including this one.
+    pub inboxes: Vec<Inbox>,
+    /// The cluster map in the form that clients receive.
+    pub topology: watch::Receiver<TopologyResponse>,
+    /// The cluster map with which the worker starts.
+    pub map: Arc<ClusterMap>,
+    /// The channel to the control thread.
+    pub to_control: mpsc::UnboundedSender<FromWorker>,
+    /// The health checks and the reflection of the client port.
+    pub standard: StandardServices,
+    /// The worker deletes a consumer group after this time without members.
+    pub group_idle: Duration,
+    /// The certificate of this node. `None` without TLS.
+    pub tls: Option<Arc<NodeTls>>,
+    /// The users and their permissions.
+    pub access: Arc<Access>,
+}
+
+/// Starts a worker's thread. The caller must validate the settings of the shard first.
+///
+/// # Errors
+/// When the system cannot create the thread or its runtime.
+pub fn spawn(
+    config: WorkerConfig,
+    inbox: mpsc::UnboundedReceiver<ToWorker>,
+) -> io::Result<std::thread::JoinHandle<()>> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    std::thread::Builder::new().name(format!("broky-shard-{}", config.shard.shard.0)).spawn(move || {
+        LocalSet::new().block_on(&runtime, run(config, inbox));
+        // Dropping the `LocalSet` has closed all remaining connections. Do not wait for the runtime's blocking
+        // tasks, such as DNS lookups.
+        runtime.shutdown_background();
+    })
+}
+
+async fn run(config: WorkerConfig, mut inbox: mpsc::UnboundedReceiver<ToWorker>) {
+    let shard = match Shard::new(config.shard.clone()) {
+        Ok(shard) => shard,
+        // This error cannot occur, because the caller of `spawn` has validated the same settings.
+        Err(error) => return tracing::error!(%error, "a shard cannot start"),
+    };
+    let worker = Rc::new(Worker::new(&config, shard));
+    worker.take_map(config.map.clone());
+    let awake = worker.clone();
+    let tasks = [
+        task::spawn(worker.clone().keep_flushing()),
+        task::spawn(async move { awake.spin.keep_awake().await }),
+        task::spawn(worker.clone().keep_heartbeats()),
+        task::spawn(worker.clone().keep_rerouting()),
+        task::spawn(worker.clone().keep_noticing()),
+        task::spawn(worker.clone().keep_ticking()),
+        task::spawn(worker.clone().keep_ending_groups(config.group_idle)),
+        task::spawn(worker.clone().keep_checking_users()),
+    ];
+    worker.keep_receiving(&mut inbox).await;
+    worker.clients.stop.stop();
+    worker.end_groups();
+    worker.end_subscriptions();
+    let _ = tokio::time::timeout(STOP_TIMEOUT, async {
+        while worker.clients.connections() > 0 {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    })
+    .await;
+    tasks.iter().for_each(JoinHandle::abort);
+}
