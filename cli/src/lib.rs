@@ -1,25 +1,31 @@
 //! The `broky` command.
 
+mod args;
 mod bench;
+mod cert;
+mod demo;
+mod identity;
+mod manual;
+mod operate;
 mod push;
 mod reply;
 mod request;
+mod serve;
+mod shell;
 mod sub;
+mod tools;
 
-use broky_args::{Args, Command, manual};
-use broky_command::{connect, exit, runtime, say, signals, stdin, stdio, stdout, units};
-use broky_ops::{cert, explain, groups, identity, nodes, serve, status, subscribers, top};
-
-#[cfg(not(feature = "tools"))]
-const NO_TOOLS: &str =
-    "this binary was built without the tools; build it with `cargo build --release --features tools`";
+use crate::args::{Args, Command};
+use crate::operate::{explain, groups, nodes, status, subscribers, top};
+use crate::shell::{exit, say};
+pub use crate::tools::lbroker;
 
 /// Runs the command that the arguments of this process name, and returns its exit code.
 #[must_use]
 pub fn main() -> std::process::ExitCode {
     say::take_panics();
     say::set_drop_counter(broky_node::count_dropped_log_lines);
-    let code = exit::code_of(run(broky_args::read()));
+    let code = exit::code_of(run(crate::args::read()));
     say::finish();
     code
 }
@@ -31,7 +37,7 @@ fn run(args: Args) -> anyhow::Result<()> {
         disable_huge_pages();
     }
     match args.command {
-        Command::Demo(args) => broky_demo::run(&args),
+        Command::Demo(args) => crate::demo::run(&args),
         Command::Serve(serve) => serve::run(&serve, &args.tls),
         Command::Push(args) => push::run(&args),
         Command::Sub(args) => sub::run(&args),
@@ -48,10 +54,7 @@ fn run(args: Args) -> anyhow::Result<()> {
         Command::Cert(args) => cert::run(&args),
         Command::Token => cert::print_token(),
         Command::Manual(args) => manual::run(&args),
-        #[cfg(feature = "tools")]
-        Command::Tool(tool) => broky_tools::run(&tool),
-        #[cfg(not(feature = "tools"))]
-        Command::Tool(_) => Err(exit::fail(exit::CONFIG, NO_TOOLS)),
+        Command::Tool(tool) => crate::tools::run(&tool),
     }
 }
 

@@ -3,12 +3,12 @@
 
 #![no_main]
 
-#[path = "../../tools/src/lbroker/command.rs"]
+#[path = "../../cli/src/tools/lbroker/command.rs"]
 mod command;
 #[expect(dead_code, reason = "only the decoder is tested")]
-#[path = "../../tools/src/lbroker/fault.rs"]
+#[path = "../../cli/src/tools/lbroker/fault.rs"]
 mod fault;
-#[path = "../../tools/src/lbroker/msgpack.rs"]
+#[path = "../../cli/src/tools/lbroker/msgpack.rs"]
 mod msgpack;
 
 use command::{Command, Decoder};

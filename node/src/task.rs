@@ -14,7 +14,7 @@ pub(crate) fn spawn(task: impl Future<Output = ()> + 'static) -> JoinHandle<()> 
 
 /// Aborts a task when this value is dropped.
 #[derive(Debug)]
-pub struct AbortOnDrop(pub JoinHandle<()>);
+pub(crate) struct AbortOnDrop(pub JoinHandle<()>);
 
 impl Drop for AbortOnDrop {
     fn drop(&mut self) {

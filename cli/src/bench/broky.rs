@@ -5,8 +5,8 @@
 
 mod members;
 
+use super::args::{ReadFrom, name_of};
 use anyhow::{Context as _, Result, bail, ensure};
-use broky_args::bench::{ReadFrom, name_of};
 use broky_client::{
     Client, MessageRef, Producer, ProducerOptions, SubscribeOptions, Subscription, Topology, TopologyNode,
 };
@@ -17,8 +17,8 @@ use super::plan::{Group, Plan};
 use super::run::{Outgoing, Sink};
 use super::subject::Subject;
 use super::target::{Publish, Receive, Target};
-use crate::connect::builder;
-use crate::exit::{OrExit as _, UNAVAILABLE};
+use crate::shell::connect::builder;
+use crate::shell::exit::{OrExit as _, UNAVAILABLE};
 
 /// Maximum number of group names that `group_name` tries, to get a coordinator on a node that `--read-from` allows.
 const NAMES_MAX: u32 = 1_000;

@@ -21,6 +21,7 @@
 //! The result goes to stdout, all other messages to stderr. The exit code is non-zero when broky lost, repeated or
 //! reordered a message.
 
+pub(crate) mod args;
 mod broky;
 mod check;
 mod drive;
@@ -36,8 +37,8 @@ mod units;
 mod window;
 mod worker;
 
+use self::args::BenchArgs;
 use anyhow::{Result, bail};
-use broky_args::bench::BenchArgs;
 
 use self::drive::Outcome;
 use self::plan::{Broker, Plan};

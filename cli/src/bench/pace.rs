@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use broky_args::bench::{Mode, Pacing};
+use super::args::{Mode, Pacing};
 
 use super::plan::Plan;
 use super::run::Shared;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use super::args::{BenchArgs, Consumer, Mode, Pacing, ReadFrom};
 use anyhow::{Result, ensure};
-use broky_args::bench::{BenchArgs, Consumer, Mode, Pacing, ReadFrom};
 use serde::Serialize;
 
 use super::check::STAMP_BYTES;

@@ -1,7 +1,7 @@
 //! Prints the result of a benchmark: a table for people, or JSON for scripts.
 
+use super::args::{Mode, name_of};
 use anyhow::Result;
-use broky_args::bench::{Mode, name_of};
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
@@ -170,5 +170,5 @@ impl<'a> Report<'a> {
 pub(crate) fn print(plan: &Plan, machine: &Machine, outcome: &Outcome, as_json: bool) -> Result<()> {
     let report = Report::new(plan, machine, outcome);
     let text = if as_json { serde_json::to_string(&report)? + "\n" } else { report.table() };
-    Ok(crate::stdio::print(&text)?)
+    Ok(crate::shell::stdio::print(&text)?)
 }

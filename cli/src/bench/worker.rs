@@ -167,7 +167,7 @@ async fn publish<P: Publish>(shared: &Shared, worker: usize, id: u16, publisher:
 
 #[cfg(test)]
 mod tests {
-    use broky_args::bench::BenchArgs;
+    use crate::bench::args::BenchArgs;
     use clap::{Args as _, FromArgMatches as _};
 
     use super::*;

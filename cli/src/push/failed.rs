@@ -6,12 +6,12 @@ use std::os::fd::AsFd as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use super::args::Chunk;
 use anyhow::Context as _;
-use broky_args::push::Chunk;
 use bytes::Bytes;
 
-use crate::exit::{IO_ERROR, OrExit as _};
-use crate::say::say;
+use crate::shell::exit::{IO_ERROR, OrExit as _};
+use crate::shell::say::say;
 
 /// The file of failed messages. It has a temporary name until the push ends, so that `push --failed FILE < FILE` does
 /// not overwrite its own input.

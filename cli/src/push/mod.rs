@@ -1,5 +1,6 @@
 //! `broky push`: reads stdin, and pushes each line or chunk of bytes as a message.
 
+pub(crate) mod args;
 mod failed;
 mod outcomes;
 mod pace;
@@ -10,19 +11,19 @@ use std::io::IsTerminal as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::time::Duration;
 
+use self::args::{Chunk, PushArgs};
 use anyhow::Context as _;
-use broky_args::push::{Chunk, PushArgs};
 use broky_client::{Client, ErrorCode, FlushSummary, MessageRef, Producer, ProducerOptions, PushError};
 use broky_proto::limits::MESSAGE_BYTES_HARD_MAX;
 use bytes::Bytes;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use tokio::time::Instant;
 
-use crate::connect::Reach;
-use crate::exit::{FAILED, INTERRUPTED, IO_ERROR, NO_INPUT, OrExit as _, UNAVAILABLE, USAGE, fail};
-use crate::runtime::block_on;
-use crate::say::say;
-use crate::signals::{Ending, Signals};
+use crate::shell::connect::Reach;
+use crate::shell::exit::{FAILED, INTERRUPTED, IO_ERROR, NO_INPUT, OrExit as _, UNAVAILABLE, USAGE, fail};
+use crate::shell::runtime::block_on;
+use crate::shell::say::say;
+use crate::shell::signals::{Ending, Signals};
 use failed::FailedFile;
 use outcomes::Outcomes;
 use pace::Pace;

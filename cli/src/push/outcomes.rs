@@ -15,7 +15,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::failed::FailedFile;
-use crate::say::say;
+use crate::shell::say::say;
 
 /// Each time this many bytes have been added to the queue `Inner::waiting`, all committed messages are removed from it.
 /// At other times, messages leave only at the front. Without this cleanup, one retried message at the front would keep

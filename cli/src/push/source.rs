@@ -8,11 +8,11 @@ use std::io::{self, PipeWriter};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use broky_args::push::Chunk;
+use super::args::Chunk;
 use bytes::{Buf as _, Bytes, BytesMut};
 use tokio::sync::mpsc;
 
-use crate::stdin::{Stdin, read_on_thread};
+use crate::shell::stdin::{Stdin, read_on_thread};
 
 /// Maximum number of bytes in one read.
 const READ_BYTES: usize = 256 << 10;

@@ -4,9 +4,9 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 
+use super::args::Format;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use broky_args::sub::Format;
 use broky_client::MessageView;
 use serde::Serialize;
 use svix_ksuid::{Ksuid, KsuidLike as _};

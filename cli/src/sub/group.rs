@@ -7,7 +7,7 @@
 use std::process::Stdio;
 use std::time::Duration;
 
-use broky_args::sub::{Ack, Begin, Format, SubArgs};
+use super::args::{Ack, Begin, Format, SubArgs};
 use broky_client::{Client, GroupBuilder, GroupError, GroupEvent, GroupMember, GroupMessage, GroupMode, GroupStart};
 use futures_util::FutureExt as _;
 use tokio::time::MissedTickBehavior;
@@ -20,11 +20,11 @@ use super::output::Output;
 use super::session::{DRAIN_WAIT, LOOK_EVERY};
 use super::settle::Settlements;
 use super::then::Then;
-use crate::connect::Reach;
-use crate::exit::{FAILED, INTERRUPTED, IO_ERROR, OrExit as _, PIPE_CLOSED, USAGE, fail};
-use crate::say::say;
-use crate::signals::{Ending, Signals};
-use crate::stdout;
+use crate::shell::connect::Reach;
+use crate::shell::exit::{FAILED, INTERRUPTED, IO_ERROR, OrExit as _, PIPE_CLOSED, USAGE, fail};
+use crate::shell::say::say;
+use crate::shell::signals::{Ending, Signals};
+use crate::shell::stdout;
 
 /// The default limit for this member's unacknowledged messages. With a higher limit, messages would wait for a slow
 /// stdout while other members are idle.

@@ -1,11 +1,13 @@
 //! `broky sub`: subscribes, and writes the messages to stdout.
 
+pub(crate) mod args;
 mod format;
 mod gaps;
 mod group;
 mod hints;
 mod notices;
 mod output;
+pub(crate) mod placeholders;
 mod position;
 mod process_tree;
 mod recent;
@@ -13,18 +15,19 @@ mod session;
 mod settle;
 mod template;
 mod then;
+pub(crate) mod time;
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
-use broky_args::sub::{Begin, SubArgs};
+use self::args::{Begin, SubArgs};
 use broky_client::{Client, OnSlow, Opener, ResumeToken, Start, SubscribeError, SubscribeOptions};
 use bytes::Bytes;
 
-use crate::connect::{Reach, Refusal};
-use crate::exit::{FAILED, fail};
-use crate::say::say;
+use crate::shell::connect::{Reach, Refusal};
+use crate::shell::exit::{FAILED, fail};
+use crate::shell::say::say;
 pub(crate) use gaps::Gaps;
 pub(crate) use notices::{Connected, Notices};
 use position::PositionFile;
@@ -32,7 +35,7 @@ use recent::Recent;
 pub(crate) use session::LOOK_EVERY;
 use session::Session;
 
-use crate::runtime::block_on_with;
+use crate::shell::runtime::block_on_with;
 
 /// Writes messages to stdout until `--count` is reached, the subscription ends, or the user interrupts the command.
 pub(crate) fn run(args: &SubArgs) -> anyhow::Result<()> {

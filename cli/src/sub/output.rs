@@ -7,7 +7,7 @@
 
 use std::io;
 
-use crate::stdout::Writer;
+use crate::shell::stdout::Writer;
 
 /// The buffer for new messages counts as full from this size on. Its last message may take it beyond this size.
 const CHUNK_BYTES: usize = 256 << 10;

@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use broky_args::sub::Format;
+use super::args::Format;
 use broky_client::{Opener, ResumeToken, Start, SubscribeError};
 
 use super::format::write_message;

@@ -7,7 +7,7 @@
 use std::process::Stdio;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use broky_args::sub::{Begin, SubArgs};
+use super::args::{Begin, SubArgs};
 use broky_client::{Client, Event, Received, ResumeToken, SubscribeError, Subscription};
 use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::time::MissedTickBehavior;
@@ -20,10 +20,10 @@ use super::output::Output;
 use super::position::PositionFile;
 use super::recent::Recent;
 use super::then::Then;
-use crate::exit::{INTERRUPTED, IO_ERROR, OrExit as _, PIPE_CLOSED};
-use crate::say::say;
-use crate::signals::{Ending, Signals};
-use crate::stdout;
+use crate::shell::exit::{INTERRUPTED, IO_ERROR, OrExit as _, PIPE_CLOSED};
+use crate::shell::say::say;
+use crate::shell::signals::{Ending, Signals};
+use crate::shell::stdout;
 
 /// How often the position is stored.
 const KEEP_EVERY: Duration = Duration::from_secs(1);

@@ -20,11 +20,11 @@ use broky_client::{GroupMessage, Offset, VBucketId};
 use rustix::event::PollFlags;
 use tokio::sync::mpsc;
 
-use crate::exit::{FAILED, IO_ERROR, OrExit as _, fail};
-use crate::say::say;
-use crate::stdin::read_on_thread;
-use crate::stdio::when_ready;
-use crate::units::parse_time;
+use crate::shell::exit::{FAILED, IO_ERROR, OrExit as _, fail};
+use crate::shell::say::say;
+use crate::shell::stdin::read_on_thread;
+use crate::shell::stdio::when_ready;
+use crate::shell::units::parse_time;
 
 /// The maximum length of a line on stdin. Valid lines are far shorter.
 const LINE_BYTES_MAX: u64 = 1_024;

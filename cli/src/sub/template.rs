@@ -2,7 +2,7 @@
 
 use std::io::{self, Write};
 
-use broky_args::template::{Part, Template};
+use super::placeholders::{Part, Template};
 use broky_client::MessageView;
 use chrono::{DateTime, SecondsFormat};
 

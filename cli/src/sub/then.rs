@@ -15,9 +15,9 @@ use rustix::process::{Pid, Signal, WaitOptions, wait};
 use tokio::sync::oneshot;
 
 use super::process_tree::ProcessTree;
-use crate::exit::{FAILED, OrExit as _, fail};
-use crate::say::say;
-use crate::signals::{Ending, Signals};
+use crate::shell::exit::{FAILED, OrExit as _, fail};
+use crate::shell::say::say;
+use crate::shell::signals::{Ending, Signals};
 
 /// How often [`Then::stop`] checks whether the command's processes have ended.
 const CHECK_EVERY: Duration = Duration::from_millis(50);

@@ -23,9 +23,9 @@ use broky_proto::v1::{ErrorCode, Join};
 use bytes::Bytes;
 use http::{HeaderMap, header};
 
-pub use limit::{CountedConnection, Meter};
+pub(crate) use limit::{CountedConnection, Meter};
 pub use rules::AccessError;
-pub use rules::User;
+pub(crate) use rules::User;
 use rules::{Rules, TokenHash};
 
 /// How often the node checks whether the access file has changed.
@@ -198,7 +198,7 @@ impl Access {
 }
 
 /// Reads the permissions again whenever their file changes. Never returns.
-pub async fn keep_fresh(access: Arc<Access>) {
+pub(crate) async fn keep_fresh(access: Arc<Access>) {
     let Some(file) = access.file.clone() else { return std::future::pending().await };
     let mut seen = access.first_version;
     loop {

@@ -10,10 +10,10 @@ use serde_json::Value;
 use super::metrics::text::MetricsText;
 
 /// A future on the heap, which any thread can run.
-pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+pub(crate) type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// The node behind the admin port.
-pub trait Backend: Send + Sync {
+pub(crate) trait Backend: Send + Sync {
     /// Answers a request. The server has already checked that the client may send it.
     fn answer(self: Arc<Self>, query: Query) -> BoxFuture<'static, Answer>;
 
@@ -30,7 +30,7 @@ pub trait Backend: Send + Sync {
 
 /// A parsed request to the admin port. `docs/monitoring.md` describes the URLs and the answers.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Query {
+pub(crate) enum Query {
     /// Report the metrics of this node.
     Metrics,
     /// Report whether this node is ready for clients.
@@ -69,7 +69,7 @@ pub enum Query {
 
 /// The response to a request to the admin port.
 #[derive(Debug)]
-pub enum Answer {
+pub(crate) enum Answer {
     /// A JSON document, with the status 200.
     Json(Value),
     /// Metrics for Prometheus, with the status 200.
@@ -81,7 +81,7 @@ pub enum Answer {
 impl Answer {
     /// Creates an [`Answer::Text`].
     #[must_use]
-    pub fn text(status: StatusCode, line: impl Display) -> Self {
+    pub(crate) fn text(status: StatusCode, line: impl Display) -> Self {
         Self::Text(status, line.to_string())
     }
 

@@ -43,7 +43,7 @@ const HEAD_BYTES: usize = 4 << 10;
 ///
 /// With `tls`, clients must use TLS. Then only admin users may request pages other than probes and metrics.
 #[must_use]
-pub fn serve(
+pub(crate) fn serve(
     listener: TcpListener,
     tls: Option<Arc<NodeTls>>,
     port: Arc<Port>,

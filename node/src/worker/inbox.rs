@@ -19,11 +19,10 @@ use crate::task;
 
 /// A worker's inbox. It is unbounded, but its senders limit their requests in flight: a worker stops reading push
 /// streams when too many bytes wait for outcomes.
-pub type Inbox = mpsc::UnboundedSender<ToWorker>;
+pub(crate) type Inbox = mpsc::UnboundedSender<ToWorker>;
 
 /// A message from another thread.
-#[expect(missing_docs, reason = "the text of each variant explains its fields")]
-pub enum ToWorker {
+pub(crate) enum ToWorker {
     /// Serve this client connection.
     Connection { stream: TcpStream, permit: Permit },
     /// Pass these messages of another shard to this worker's shard.
@@ -57,7 +56,7 @@ pub enum ToWorker {
 
 /// One log that a worker holds.
 #[derive(Clone, Copy, Debug)]
-pub struct HeldLog {
+pub(crate) struct HeldLog {
     /// The vbucket of the log.
     pub vbucket: VBucketId,
     /// The lineage of the log.
@@ -72,7 +71,7 @@ pub struct HeldLog {
 
 /// The counters of a worker.
 #[derive(Clone, Copy, Default, Debug)]
-pub struct WorkerStats {
+pub(crate) struct WorkerStats {
     /// The counters of the shard.
     pub shard: ShardStats,
     /// The counters of deliveries and gaps.

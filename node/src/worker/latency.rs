@@ -15,7 +15,7 @@ const TIMED_EVERY: u32 = 8;
 
 /// A histogram of the time from a push request to its outcome, over the requests that were timed.
 #[derive(Clone, Copy, Default, Debug)]
-pub struct Latencies {
+pub(crate) struct Latencies {
     /// The number of requests in each bucket. The last bucket has the requests above the highest limit.
     counts: [u64; LIMITS_US.len() + 1],
     sum: Duration,
@@ -32,14 +32,14 @@ impl Latencies {
 
     /// Adds the requests of another histogram.
     #[must_use]
-    pub fn merge(mut self, other: &Self) -> Self {
+    pub(crate) fn merge(mut self, other: &Self) -> Self {
         self.counts.iter_mut().zip(other.counts).for_each(|(count, other)| *count += other);
         self.sum += other.sum;
         self
     }
 
     /// Adds the histogram to the metrics of a scrape.
-    pub fn record<'a>(&self, out: &'a mut MetricsText, name: &'static str) -> &'a mut Metric {
+    pub(crate) fn record<'a>(&self, out: &'a mut MetricsText, name: &'static str) -> &'a mut Metric {
         let limits = LIMITS_US.map(|limit| Duration::from_micros(limit).as_secs_f64());
         out.histogram(name, &limits, &self.counts, self.sum.as_secs_f64())
     }

@@ -25,16 +25,16 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use broky_shard::{Outbox, Shard, ShardId};
 
 pub(crate) use self::peer::forward::ForwardLink;
-pub use self::peer::replicate::FromWorker;
+pub(crate) use self::peer::replicate::FromWorker;
 pub(crate) use connection::{ConnectionId, LocalExecutor};
 pub(crate) use groups::ResponseReceiver;
-pub use groups::{Deletion, GroupReport, MemberCall, MemberReport, group_name, vbucket_of_group};
-pub use inbox::{HeldLog, Inbox, ToWorker, WorkerStats};
-pub use latency::Latencies;
-pub use readers::{Lag, ReaderReport};
+pub(crate) use groups::{Deletion, GroupReport, MemberCall, group_name, vbucket_of_group};
+pub(crate) use inbox::{HeldLog, Inbox, ToWorker, WorkerStats};
+pub(crate) use latency::Latencies;
+pub(crate) use readers::{Lag, ReaderReport};
 pub(crate) use requests::PushTicket;
 pub(crate) use stop::StopWatch;
-pub use thread::{WorkerConfig, spawn};
+pub(crate) use thread::{WorkerConfig, spawn};
 
 use self::peer::forward::Forwards;
 use self::peer::relays::Relays;

@@ -47,7 +47,7 @@ struct Taken {
 
 /// A subscriber, as operators see it.
 #[derive(Clone, Serialize, Deserialize, Debug)]
-pub struct ReaderReport {
+pub(crate) struct ReaderReport {
     /// The subscription's id. It is unique only within one worker.
     #[serde(skip)]
     pub id: SubscriptionId,
@@ -74,7 +74,7 @@ pub struct ReaderReport {
 
 impl ReaderReport {
     /// The subscriber's name and address, for log and status texts.
-    pub fn who(&self) -> String {
+    pub(crate) fn who(&self) -> String {
         let address = self.address.map(|address| format!(" at {address}")).unwrap_or_default();
         format!("{}{address}", self.name)
     }
@@ -82,7 +82,7 @@ impl ReaderReport {
 
 /// The largest lags among several readers.
 #[derive(Clone, Copy, PartialEq, Default, Debug)]
-pub struct Lag {
+pub(crate) struct Lag {
     /// The largest number of unread messages that any reader has.
     pub messages_max: u64,
     /// The age in seconds of the oldest message that any of the readers has not read.
@@ -91,7 +91,7 @@ pub struct Lag {
 
 impl Lag {
     /// For each field, the larger of the two values.
-    pub fn max(self, other: Self) -> Self {
+    pub(crate) fn max(self, other: Self) -> Self {
         Self {
             messages_max: self.messages_max.max(other.messages_max),
             seconds_max: self.seconds_max.max(other.seconds_max),

@@ -22,7 +22,7 @@ use crate::task;
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The settings and channels of a worker.
-pub struct WorkerConfig {
+pub(crate) struct WorkerConfig {
     /// The settings of the worker's shard.
     pub shard: ShardConfig,
     /// The size limit of one message.
@@ -49,7 +49,7 @@ pub struct WorkerConfig {
 ///
 /// # Errors
 /// When the system cannot create the thread or its runtime.
-pub fn spawn(
+pub(crate) fn spawn(
     config: WorkerConfig,
     inbox: mpsc::UnboundedReceiver<ToWorker>,
 ) -> io::Result<std::thread::JoinHandle<()>> {

@@ -9,7 +9,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use super::parse::Parser;
-use crate::connect::tls;
+use crate::shell::connect::tls;
 
 /// Largest answer that this module reads: the server's greeting, or a response of the JetStream API.
 const ANSWER_BYTES_MAX: usize = 64 << 10;

@@ -7,7 +7,7 @@ use std::fmt::Display;
 
 /// The type of a metric.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Kind {
+pub(crate) enum Kind {
     /// A value that only grows while the process runs.
     Counter,
     /// A value that can rise and fall.
@@ -16,14 +16,14 @@ pub enum Kind {
 
 /// The response to one scrape.
 #[derive(Default, Debug)]
-pub struct MetricsText {
+pub(crate) struct MetricsText {
     /// The metrics by name. The format requires that all lines of a metric are consecutive.
     metrics: BTreeMap<&'static str, Metric>,
 }
 
 /// One metric of a [`MetricsText`], with all its series.
 #[derive(Debug)]
-pub struct Metric {
+pub(crate) struct Metric {
     kind: &'static str,
     help: &'static str,
     lines: String,
@@ -32,19 +32,19 @@ pub struct Metric {
 impl MetricsText {
     /// Adds a counter without labels.
     #[must_use]
-    pub fn counter(&mut self, name: &'static str, value: u64) -> &mut Metric {
+    pub(crate) fn counter(&mut self, name: &'static str, value: u64) -> &mut Metric {
         self.add(name, "counter", &format!("{name} {value}\n"))
     }
 
     /// Adds a gauge without labels.
     #[must_use]
-    pub fn gauge(&mut self, name: &'static str, value: impl Display) -> &mut Metric {
+    pub(crate) fn gauge(&mut self, name: &'static str, value: impl Display) -> &mut Metric {
         self.add(name, "gauge", &format!("{name} {value}\n"))
     }
 
     /// Adds one series of a metric. `label` is the name and the value of the label that identifies the series.
     #[must_use]
-    pub fn labelled(&mut self, kind: Kind, name: &'static str, label: (&str, &str), value: u64) -> &mut Metric {
+    pub(crate) fn labelled(&mut self, kind: Kind, name: &'static str, label: (&str, &str), value: u64) -> &mut Metric {
         let kind = match kind {
             Kind::Counter => "counter",
             Kind::Gauge => "gauge",
@@ -56,7 +56,7 @@ impl MetricsText {
     /// Adds a histogram. `limits` has the upper limit of each bucket, and `counts` has the number of values in each
     /// bucket. One more entry of `counts` has the number of values above the highest limit.
     #[must_use]
-    pub fn histogram(&mut self, name: &'static str, limits: &[f64], counts: &[u64], sum: f64) -> &mut Metric {
+    pub(crate) fn histogram(&mut self, name: &'static str, limits: &[f64], counts: &[u64], sum: f64) -> &mut Metric {
         let (mut lines, mut total) = (String::new(), 0);
         for (limit, count) in limits.iter().map(f64::to_string).chain(["+Inf".to_owned()]).zip(counts) {
             total += count;
@@ -67,7 +67,7 @@ impl MetricsText {
 
     /// The text of all metrics, sorted by name.
     #[must_use]
-    pub fn into_string(self) -> String {
+    pub(crate) fn into_string(self) -> String {
         let text =
             |(name, Metric { kind, help, lines })| format!("# HELP {name} {help}\n# TYPE {name} {kind}\n{lines}\n");
         self.metrics.into_iter().map(text).collect()
@@ -82,7 +82,7 @@ impl MetricsText {
 
 impl Metric {
     /// Sets the help text. It must not contain a backslash or a line feed.
-    pub fn help(&mut self, text: &'static str) {
+    pub(crate) fn help(&mut self, text: &'static str) {
         self.help = text;
     }
 }

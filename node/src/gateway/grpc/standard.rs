@@ -18,12 +18,12 @@ use crate::admin::answer::BoxFuture;
 const SERVICE: &str = "broky.v1.Broker";
 
 /// The response body of a call to [`StandardServices`].
-pub type StandardBody = tonic::body::Body;
+pub(crate) type StandardBody = tonic::body::Body;
 
 /// Serves gRPC health checks and reflection, and answers all other calls with `UNIMPLEMENTED`. The default value has
 /// neither service.
 #[derive(Clone, Default, Debug)]
-pub struct StandardServices {
+pub(crate) struct StandardServices {
     services: Arc<[Named]>,
     health: HealthReporter,
 }
@@ -34,7 +34,7 @@ impl StandardServices {
     /// # Errors
     /// When the protobuf descriptors in the binary are invalid.
     #[must_use]
-    pub fn start() -> BoxFuture<'static, io::Result<Self>> {
+    pub(crate) fn start() -> BoxFuture<'static, io::Result<Self>> {
         Box::pin(async {
             let (health, checks) = tonic_health::server::health_reporter();
             health.set_service_status(SERVICE, ServingStatus::Serving).await;
@@ -55,7 +55,7 @@ impl StandardServices {
 
     /// Serves one call.
     #[must_use]
-    pub fn call(&self, request: Request<Incoming>) -> BoxFuture<'static, Response<StandardBody>> {
+    pub(crate) fn call(&self, request: Request<Incoming>) -> BoxFuture<'static, Response<StandardBody>> {
         let name = request.uri().path().split('/').nth(1);
         match self.services.iter().find(|service| Some(service.name) == name) {
             Some(service) => (service.call)(request),
@@ -65,7 +65,7 @@ impl StandardServices {
 
     /// Makes health checks report that the node takes no more calls.
     #[must_use]
-    pub fn set_not_serving(&self) -> BoxFuture<'_, ()> {
+    pub(crate) fn set_not_serving(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
             for service in ["", SERVICE] {
                 self.health.set_service_status(service, ServingStatus::NotServing).await;

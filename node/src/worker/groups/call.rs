@@ -19,7 +19,7 @@ const LONG_RESPONSES_BYTES: usize = 8 << 20;
 
 /// The coordinator's end of a member's call.
 #[derive(Debug)]
-pub struct MemberCall {
+pub(crate) struct MemberCall {
     /// Encoded `ConsumeRequest`s. The queue ends when the member leaves.
     pub(crate) requests: mpsc::Receiver<Bytes>,
     pub(crate) responses: ResponseSender,

@@ -30,7 +30,7 @@ const WAIT_MAX: Duration = Duration::from_millis(500);
 /// The result of a request to delete a group.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 #[serde(rename_all = "snake_case")]
-pub enum Deletion {
+pub(crate) enum Deletion {
     /// The group is deleted.
     Deleted,
     /// There is no group of this name.

@@ -67,7 +67,7 @@ impl Joining {
 ///
 /// # Errors
 /// When the name has a wrong length or a forbidden character.
-pub fn group_name(name: &str) -> Result<GroupName, Refusal> {
+pub(crate) fn group_name(name: &str) -> Result<GroupName, Refusal> {
     GroupName::new(name).map_err(|error| {
         let code = match error {
             NameError::Length(_) => ErrorCode::LimitExceeded,

@@ -35,12 +35,12 @@ use broky_shard::ShardId;
 use bytes::Bytes;
 use tokio::sync::{OnceCell, mpsc};
 
-pub use call::MemberCall;
+pub(crate) use call::MemberCall;
 pub(crate) use call::ResponseReceiver;
-pub use end::Deletion;
-pub use join::group_name;
-pub use records::vbucket_of as vbucket_of_group;
-pub use report::{GroupReport, MemberReport};
+pub(crate) use end::Deletion;
+pub(crate) use join::group_name;
+pub(crate) use records::vbucket_of as vbucket_of_group;
+pub(crate) use report::{GroupReport, MemberReport};
 
 use super::Worker;
 use super::inbox::ToWorker;

@@ -49,7 +49,7 @@ pub(super) fn key_partition(group: &GroupName) -> String {
 }
 
 /// The vbucket with the records of a group.
-pub fn vbucket_of(group: &GroupName, vbuckets: VBucketCount) -> VBucketId {
+pub(crate) fn vbucket_of(group: &GroupName, vbuckets: VBucketCount) -> VBucketId {
     vbuckets.vbucket_of(Token::of(key_partition(group).as_bytes(), &[]))
 }
 

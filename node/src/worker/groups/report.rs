@@ -13,7 +13,7 @@ const PATTERNS_SHOWN: usize = 16;
 
 /// The state of a consumer group, for operators. The counters begin at 0 when the group starts at this node.
 #[derive(Default, Serialize, Debug)]
-pub struct GroupReport {
+pub(crate) struct GroupReport {
     /// The name of the group.
     pub name: String,
     /// Whether the group runs. It stops some time after its last member has left, and keeps its position.
@@ -57,7 +57,7 @@ fn as_map<S: Serializer>(options: &[(&str, String)], serializer: S) -> Result<S:
 
 /// A member of a consumer group, for operators.
 #[derive(Serialize, Debug)]
-pub struct MemberReport {
+pub(crate) struct MemberReport {
     name: String,
     weight: u32,
     credit: u64,
@@ -92,7 +92,7 @@ impl Worker {
 impl GroupReport {
     /// The report for a group that is not running. It has only the group's name and settings.
     #[must_use]
-    pub fn of_idle(name: String, options: &Options) -> Self {
+    pub(crate) fn of_idle(name: String, options: &Options) -> Self {
         let patterns = options.patterns().iter().take(PATTERNS_SHOWN);
         Self {
             name,

@@ -27,8 +27,7 @@ use crate::worker::{OnDrop, Worker, WorkerConfig};
 
 /// A request of a worker to the control thread.
 #[derive(Debug)]
-#[expect(missing_docs, reason = "the text of each variant explains its fields")]
-pub enum FromWorker {
+pub(crate) enum FromWorker {
     /// Propose this command to the control plane.
     Propose { command: Command },
     /// The worker cannot reach the process `member`. Check whether that process is gone.

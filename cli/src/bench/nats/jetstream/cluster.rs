@@ -15,8 +15,8 @@
 
 use std::time::{Duration, Instant};
 
+use crate::bench::args::{ReadFrom, name_of};
 use anyhow::{Context as _, Result, bail, ensure};
-use broky_args::bench::{ReadFrom, name_of};
 use serde_json::{Value, json};
 
 use super::super::super::units::nanos;

@@ -11,8 +11,8 @@
 use std::future::poll_fn;
 use std::task::{Context, Poll};
 
+use crate::bench::args::{Consumer, ReadFrom};
 use anyhow::{Context as _, Result};
-use broky_args::bench::{Consumer, ReadFrom};
 use broky_net::tls::Stream;
 
 use super::super::super::plan::Group;

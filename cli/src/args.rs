@@ -1,0 +1,176 @@
+//! Reads the command line: the list of commands, and the flags that all commands accept. The flags of one command are
+//! in the file `args.rs` of its folder.
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+
+use clap::error::ContextKind;
+use clap::parser::ValueSource;
+use clap::{Arg, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
+
+use crate::bench::args::BenchArgs;
+use crate::cert::args::CertArgs;
+use crate::demo::args::DemoArgs;
+use crate::manual::ManualArgs;
+use crate::operate::args::{DrainArgs, ExplainArgs, ForgetArgs, GroupsArgs, ListArgs, StatusArgs, TopArgs};
+use crate::push::args::PushArgs;
+use crate::reply::args::ReplyArgs;
+use crate::request::args::RequestArgs;
+use crate::serve::args::ServeArgs;
+use crate::shell::settings::{path, tidy};
+use crate::sub::args::SubArgs;
+use crate::tools::args::{Tool, command_of};
+
+/// A clustered, in-memory push/subscribe broker. It delivers only replicated messages, and reports every loss.
+#[derive(Debug, Parser)]
+#[command(name = "broky", version, max_term_width = 110)]
+pub(crate) struct Args {
+    #[command(flatten)]
+    pub tls: TlsArgs,
+    #[command(subcommand)]
+    pub command: Command,
+}
+
+/// The certificates of this process: those of a client, or with `serve` those of the node.
+#[derive(Debug, clap::Args)]
+#[command(next_help_heading = "TLS")]
+pub(crate) struct TlsArgs {
+    // A user may pass a secret by mistake, instead of the name of its file. Two settings keep clap from printing the
+    // secret. `hide_env_values` hides the values of environment variables in `--help`. `allow_hyphen_values` prevents
+    // an "unknown flag" error that would quote a PEM key, which begins with `-----`.
+    /// Use TLS, and trust the CA in this PEM file.
+    #[arg(long, env = "BROKY_TLS_CA", value_name = "FILE", global = true, hide_short_help = true, value_parser = path())]
+    #[arg(hide_env_values = true, allow_hyphen_values = true)]
+    pub tls_ca: Option<PathBuf>,
+    /// This process's certificate, in a PEM file.
+    #[arg(long, env = "BROKY_TLS_CERT", value_name = "FILE", global = true, hide_short_help = true, value_parser = path())]
+    #[arg(hide_env_values = true, allow_hyphen_values = true)]
+    pub tls_cert: Option<PathBuf>,
+    /// The key of the certificate, in a PEM file.
+    #[arg(long, env = "BROKY_TLS_KEY", value_name = "FILE", global = true, hide_short_help = true, value_parser = path())]
+    #[arg(hide_env_values = true, allow_hyphen_values = true)]
+    pub tls_key: Option<PathBuf>,
+    /// The file with this client's token. Default: the variable BROKY_TOKEN. A token as an argument would be visible in
+    /// the list of processes.
+    #[arg(long, env = "BROKY_TOKEN_FILE", value_name = "FILE", global = true, hide_short_help = true, value_parser = path())]
+    #[arg(hide_env_values = true, allow_hyphen_values = true)]
+    pub token_file: Option<PathBuf>,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Run a demo: push and read real lines on three nodes, kill one of them midway, and check every message.
+    Demo(DemoArgs),
+    /// Run a node.
+    Serve(ServeArgs),
+    /// Push stdin as messages.
+    Push(PushArgs),
+    /// Subscribe, and write messages to stdout.
+    Sub(SubArgs),
+    /// Send a request to another program, and print the reply.
+    Request(RequestArgs),
+    /// Run a command for each request, and reply with its output.
+    Reply(ReplyArgs),
+    /// Show a node and its cluster: live nodes, leaders, copies, lag and moves.
+    Status(StatusArgs),
+    /// List the subscribers of all nodes, and how far each is behind.
+    Subscribers(ListArgs),
+    /// List the consumer groups with their members and lag, or show or delete one.
+    Groups(GroupsArgs),
+    /// Show nodes, rates, moves and the slowest subscribers, once a second.
+    Top(TopArgs),
+    /// Show the vbucket of a key, its replicas, and the subscribers that match.
+    Explain(ExplainArgs),
+    /// Move all replicas from a node to other nodes, and wait until the node is empty. Nothing is lost.
+    Drain(DrainArgs),
+    /// Remove a node that is empty or dead. Messages that only a dead node held are lost.
+    Forget(ForgetArgs),
+    /// Measure a broker.
+    Bench(BenchArgs),
+    /// Make certificates for nodes and clients, to use TLS.
+    Cert(CertArgs),
+    /// Make a token for a client. Print the token, and the line to add to the `--access` file.
+    Token,
+    #[command(flatten)]
+    Tool(Tool),
+    /// Write manual pages and shell completions.
+    #[command(hide = true)]
+    Manual(ManualArgs),
+}
+
+/// Reads the command line and the environment. When they are wrong, or the user asks for help, prints a text and ends
+/// the process.
+///
+/// An empty variable counts as unset. Compose files create such variables with `${X:-}`.
+pub(crate) fn read() -> Args {
+    let mut command = Args::command().mut_subcommands(|command| map_args(command, without_empty_variable));
+    let mut words: Vec<_> = std::env::args_os().collect();
+    if let Some(tool) = words.first().and_then(command_of) {
+        words.splice(..1, ["broky".into(), tool.into()]);
+    }
+    let matches = command.try_get_matches_from_mut(&words).unwrap_or_else(|error| correct_usage(error, &words).exit());
+    let mut args = Args::from_arg_matches(&matches).unwrap_or_else(|error| error.format(&mut command).exit());
+    if let Some(addresses) = addresses(&mut args.command) {
+        tidy(addresses);
+    }
+    if matches!(&args.command, Command::Serve(serve) if serve.tls.is_some()) {
+        drop_tls_variables(&mut args.tls, &matches);
+    }
+    args
+}
+
+/// Drops the TLS file names that come from environment variables. A node with `--tls` ignores these variables. The user
+/// may have set them for client commands in the same shell, so they may name a client's certificate.
+fn drop_tls_variables(tls: &mut TlsArgs, matches: &clap::ArgMatches) {
+    for (id, file) in [("tls_ca", &mut tls.tls_ca), ("tls_cert", &mut tls.tls_cert), ("tls_key", &mut tls.tls_key)] {
+        if matches.value_source(id) == Some(ValueSource::EnvVariable) {
+            *file = None;
+        }
+    }
+}
+
+/// Corrects the usage line of an error. When an environment variable sets a flag, clap shows the flag there as if it
+/// were mandatory. Parsing the arguments again without the variables yields the correct line.
+fn correct_usage(mut error: clap::Error, words: &[OsString]) -> clap::Error {
+    let plain = map_args(Args::command(), |arg| arg.env(None::<&str>)).try_get_matches_from(words).err();
+    let plain = plain.filter(|plain| plain.kind() == error.kind());
+    if let Some(usage) = plain.as_ref().and_then(|plain| plain.get(ContextKind::Usage)) {
+        error.insert(ContextKind::Usage, usage.clone());
+    }
+    error
+}
+
+/// Changes each argument of a command, and of its subcommands at every level.
+fn map_args(command: clap::Command, change: fn(Arg) -> Arg) -> clap::Command {
+    command.mut_args(change).mut_subcommands(|command| map_args(command, change))
+}
+
+fn without_empty_variable(arg: Arg) -> Arg {
+    let value = arg.get_env().and_then(std::env::var_os);
+    let is_empty = value.is_some_and(|value| value.to_str().is_some_and(|value| value.trim().is_empty()));
+    if is_empty { arg.env(None::<&str>) } else { arg }
+}
+
+/// The command's list of node addresses (`--join` or `--server`). `None` for a command without such a list.
+fn addresses(command: &mut Command) -> Option<&mut Vec<String>> {
+    match command {
+        Command::Serve(args) => Some(&mut args.join),
+        Command::Push(args) => Some(&mut args.server),
+        Command::Sub(args) => Some(&mut args.server),
+        Command::Request(args) => Some(&mut args.server),
+        Command::Reply(args) => Some(&mut args.server),
+        Command::Bench(args) => Some(&mut args.server),
+        Command::Tool(tool) => tool.servers(),
+        Command::Demo(_)
+        | Command::Status(_)
+        | Command::Subscribers(_)
+        | Command::Groups(_)
+        | Command::Top(_)
+        | Command::Explain(_)
+        | Command::Drain(_)
+        | Command::Forget(_)
+        | Command::Cert(_)
+        | Command::Token
+        | Command::Manual(_) => None,
+    }
+}

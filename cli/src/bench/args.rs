@@ -1,0 +1,210 @@
+//! The flags of `broky bench`, as clap reads them. `Plan` in `cli` turns them into checked values.
+
+use std::time::Duration;
+
+use clap::{Args, ValueEnum};
+
+/// Measure a broker: throughput, or latency with one message in flight, or latency at a fixed rate.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct BenchArgs {
+    /// The kind of measurement.
+    #[arg(long, value_enum, default_value_t = Mode::Throughput)]
+    pub mode: Mode,
+
+    /// Nodes to connect to: one, or those of a cluster.
+    #[arg(long, value_name = "ADDR,..", default_value = "127.0.0.1:7400", value_delimiter = ',')]
+    pub server: Vec<String>,
+
+    /// Measure this nats-server instead, with the same work.
+    #[arg(long, value_name = "ADDR", conflicts_with = "server")]
+    pub nats: Option<String>,
+
+    /// Measure JetStream on these nats-servers, instead of broky. The stream is in memory, with a replica on each
+    /// server.
+    #[arg(long, value_name = "ADDR,..", conflicts_with_all = ["server", "nats"], value_delimiter = ',')]
+    pub jetstream: Option<Vec<String>>,
+
+    /// Which node of a cluster subscribers read from: any, or the leader or a follower of their key.
+    #[arg(long, value_enum, default_value_t = ReadFrom::Any, conflicts_with = "nats")]
+    pub read_from: ReadFrom,
+
+    /// Publishers, each with its own connection.
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..))]
+    pub publishers: u16,
+
+    /// Subscribers. Each of them gets every message.
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+    pub subscribers: u32,
+
+    /// Measure a consumer group with this many members, each with its own connection. Each message goes to one member, which
+    /// acknowledges it.
+    #[arg(long, value_name = "N", conflicts_with_all = ["subscribers", "nats"], value_parser = clap::value_parser!(u16).range(1..=1_000))]
+    pub members: Option<u16>,
+
+    /// With --members: messages that each member can hold without an acknowledgement.
+    #[arg(long, value_name = "N", requires = "members", default_value_t = 1_024, value_parser = clap::value_parser!(u16).range(1..=16_384))]
+    pub credit: u16,
+
+    /// With --members: the kind of JetStream's consumer.
+    #[arg(long, value_enum, requires_all = ["members", "jetstream"], default_value_t = Consumer::Pull)]
+    pub consumer: Consumer,
+
+    /// Subscribers that share one connection.
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=100_000))]
+    pub subscribers_per_connection: u32,
+
+    /// Payload size in bytes. Below 16, a payload has no room for a sequence number and a send time. The benchmark then
+    /// only counts messages, and cannot check their order or measure latency.
+    #[arg(long, value_name = "BYTES", default_value = "128", value_parser = parse_bytes)]
+    pub size: usize,
+
+    /// Number of key_partitions (for NATS: subjects), used in turn.
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=10_000))]
+    pub keys: u16,
+
+    /// Measure for this long.
+    #[arg(long, value_name = "S", default_value = "5", value_parser = parse_seconds)]
+    pub seconds: Duration,
+
+    /// Measure until every subscriber has this many messages, instead of for --seconds.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    pub messages: Option<u64>,
+
+    /// Run this long before measuring.
+    #[arg(long, value_name = "S", default_value = "1", value_parser = parse_seconds)]
+    pub warmup: Duration,
+
+    /// With --mode open-loop: messages per second of all publishers together.
+    #[arg(long, value_name = "N", default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1..=1_000_000_000))]
+    pub rate: u64,
+
+    /// With --mode open-loop: how a publisher waits until the next message is due.
+    #[arg(long, value_enum, default_value_t = Pacing::Spin)]
+    pub pacing: Pacing,
+
+    /// Bytes that a publisher gathers before it writes. Unset: the best value for the broker.
+    #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
+    pub batch: Option<usize>,
+
+    /// Payload bytes that the publishers may be ahead of the slowest subscriber. Unset: depends on the number of
+    /// subscribers.
+    #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
+    pub window: Option<usize>,
+
+    /// With --jetstream: publish this many messages, wait until JetStream has acknowledged them all, and repeat. Unset:
+    /// publish continuously.
+    #[arg(long, value_name = "N", requires = "jetstream", value_parser = clap::value_parser!(u64).range(1..))]
+    pub burst: Option<u64>,
+
+    /// Threads of the load generator. Unset: one, which is best on a machine with two cores.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=256))]
+    pub threads: Option<u16>,
+
+    /// Fail when no message arrives for this long.
+    #[arg(long, value_name = "S", default_value = "10", value_parser = parse_seconds)]
+    pub stall: Duration,
+
+    /// Print one JSON object.
+    #[arg(long)]
+    pub json: bool,
+}
+
+/// The kinds of measurement.
+#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Mode {
+    /// Delivered messages per second, when publishers send as fast as the slowest subscriber reads.
+    Throughput,
+    /// Latency with one message in flight per publisher.
+    OneInFlight,
+    /// Latency at a fixed rate, measured from the time at which each message was due to be sent.
+    OpenLoop,
+}
+
+/// How the members of a JetStream consumer get messages.
+#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Consumer {
+    /// The members request batches of messages.
+    Pull,
+    /// The server sends messages until too many are unacknowledged.
+    Push,
+}
+
+/// How a publisher waits until the next message is due.
+#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Pacing {
+    /// Check the clock all the time: exact, and uses a whole core.
+    Spin,
+    /// Sleep for a millisecond at a time: leaves the core free, but sends messages in bursts.
+    Sleep,
+}
+
+/// The node of a cluster that subscribers read from.
+#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum ReadFrom {
+    /// Let the client or the broker pick the node, as most programs do.
+    Any,
+    /// The leader that the publishers write to. With several keys: the leader for the first key.
+    Leader,
+    /// Any node except the leader.
+    Follower,
+}
+
+impl ReadFrom {
+    /// Whether subscribers may read from a node. `is_leader` says whether the node leads the vbucket of the benchmark's
+    /// first key.
+    pub(crate) fn fits(self, is_leader: bool) -> bool {
+        match self {
+            Self::Any => true,
+            Self::Leader => is_leader,
+            Self::Follower => !is_leader,
+        }
+    }
+}
+
+/// The name of a value on the command line, such as `open-loop`.
+pub(crate) fn name_of(value: impl ValueEnum) -> String {
+    value.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
+}
+
+/// Parses a size such as `4096`, `64KiB`, `8MiB` or `1GiB`.
+fn parse_bytes(text: &str) -> Result<usize, String> {
+    let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
+    let unit = match text.strip_prefix(digits).unwrap_or_default() {
+        "" | "B" => 1,
+        "KiB" | "k" | "K" => 1 << 10,
+        "MiB" | "m" | "M" => 1 << 20,
+        "GiB" | "g" | "G" => 1 << 30,
+        other => return Err(format!("unknown unit {other:?}: use B, KiB, MiB or GiB")),
+    };
+    let count: usize = digits.trim().parse().map_err(|error| format!("{digits:?}: {error}"))?;
+    count.checked_mul(unit).ok_or_else(|| "too many bytes".to_owned())
+}
+
+/// Parses seconds such as `5` or `0.5`, at most a day.
+fn parse_seconds(text: &str) -> Result<Duration, String> {
+    let seconds: f64 = text.trim_end_matches('s').parse().map_err(|error| format!("{text:?}: {error}"))?;
+    if !(0.0..=86_400.0).contains(&seconds) {
+        return Err("must lie between 0 and 86400 seconds".to_owned());
+    }
+    Ok(Duration::from_secs_f64(seconds))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bytes_are_read_with_and_without_unit() {
+        assert_eq!(parse_bytes("16"), Ok(16));
+        assert_eq!(parse_bytes("64KiB"), Ok(65_536));
+        assert_eq!(parse_bytes("8 MiB"), Ok(8 << 20));
+        assert!(parse_bytes("8 apples").is_err());
+        assert!(parse_bytes("").is_err());
+    }
+
+    #[test]
+    fn seconds_may_be_fractions_but_not_negative() {
+        assert_eq!(parse_seconds("0.5"), Ok(Duration::from_millis(500)));
+        assert!(parse_seconds("-1").is_err());
+    }
+}

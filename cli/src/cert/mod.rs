@@ -1,0 +1,31 @@
+//! `broky cert` makes a certificate authority (CA), and certificates for nodes and clients. `broky token` makes an
+//! access token for a user.
+
+pub(crate) mod args;
+
+use self::args::CertArgs;
+use crate::shell::exit::{IO_ERROR, USAGE, fail};
+use crate::shell::stdio::print;
+use broky_net::tls::{Subject, TlsError, issue, new_token, sha256};
+
+/// Makes the certificates, and prints the names of their files.
+pub(crate) fn run(args: &CertArgs) -> anyhow::Result<()> {
+    let clients = args.client.iter().map(|name| Subject::Client(name.clone()));
+    let subjects: Vec<_> = args.node.iter().cloned().chain(clients).collect();
+    if subjects.is_empty() {
+        return Err(fail(USAGE, "name a node (n1=10.0.0.1) or a client (--client app)"));
+    }
+    let issued = issue(&args.dir, &subjects).map_err(|error| {
+        let code = if matches!(error, TlsError::Subject(_)) { USAGE } else { IO_ERROR };
+        fail(code, error)
+    })?;
+    let lines = issued.iter().map(|files| format!("{} {}\n", files.certificate.display(), files.key.display()));
+    Ok(print(&lines.collect::<String>())?)
+}
+
+/// Prints a new token, and a line with its hash to paste into the access file (`--access`).
+pub(crate) fn print_token() -> anyhow::Result<()> {
+    let token = new_token()?;
+    let hash: String = sha256(token.as_bytes()).iter().map(|byte| format!("{byte:02x}")).collect();
+    Ok(print(&format!("{token}\ntoken = \"sha256:{hash}\"\n"))?)
+}

@@ -1,0 +1,110 @@
+//! The flags of the commands that use a node's admin port: `subscribers`, `groups`, `top`, `explain`, `status`, `drain`
+//! and `forget`.
+
+use std::ffi::OsString;
+use std::time::Duration;
+
+use crate::shell::units::{parse_host_port, parse_seconds};
+use clap::Subcommand;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct ListArgs {
+    /// The admin address of any node: host:port.
+    #[arg(long, env = "BROKY_ADMIN", value_name = "ADDR", default_value = "127.0.0.1:7402", value_parser = parse_host_port)]
+    #[arg(global = true)]
+    pub admin: String,
+    /// Print one JSON object.
+    #[arg(long, global = true)]
+    pub json: bool,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct GroupsArgs {
+    #[command(subcommand)]
+    pub action: Option<GroupsAction>,
+    #[command(flatten)]
+    pub list: ListArgs,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum GroupsAction {
+    /// Show the options, the counters and the members of a group.
+    Show {
+        /// The group's name.
+        #[arg(value_name = "GROUP")]
+        name: String,
+    },
+    /// Delete a group that has no members. Its position is lost.
+    Delete {
+        /// The group's name.
+        #[arg(value_name = "GROUP")]
+        name: String,
+    },
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct TopArgs {
+    /// The admin address of any node: host:port.
+    #[arg(long, env = "BROKY_ADMIN", value_name = "ADDR", default_value = "127.0.0.1:7402", value_parser = parse_host_port)]
+    pub admin: String,
+    /// Measure for one second, print the result, and end. This is the default when stdout is not a terminal.
+    #[arg(long)]
+    pub once: bool,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct ExplainArgs {
+    /// The key of the message.
+    pub key: OsString,
+    /// The key_partition of the message. Default: the key.
+    #[arg(long, value_name = "KP")]
+    pub partition: Option<OsString>,
+    /// The admin address of any node: host:port.
+    #[arg(long, env = "BROKY_ADMIN", value_name = "ADDR", default_value = "127.0.0.1:7402", value_parser = parse_host_port)]
+    pub admin: String,
+    /// Print one JSON object.
+    #[arg(long)]
+    pub json: bool,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct StatusArgs {
+    /// A node's admin address: host:port.
+    #[arg(long, env = "BROKY_ADMIN", value_name = "ADDR", default_value = "127.0.0.1:7402", value_parser = parse_host_port)]
+    pub admin: String,
+    /// Print one JSON object.
+    #[arg(long)]
+    pub json: bool,
+    /// Report only whether the node is ready, also by exit code: 0 if it is, 1 if not, 69 if no node answers.
+    #[arg(long, conflicts_with = "json")]
+    pub ready: bool,
+    /// Report only whether NODE may stop now, and if not, why. Exit code: 0 if it may, 1 if not, 68 if there is no such
+    /// node, 69 if the state of the cluster is not known.
+    #[arg(long, value_name = "NODE", conflicts_with_all = ["json", "ready"])]
+    pub can_stop: Option<String>,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct DrainArgs {
+    /// The node's name.
+    pub node: String,
+    /// Drain even if fewer live nodes remain than a commit needs (--min-isr).
+    #[arg(long)]
+    pub force: bool,
+    /// How long to wait, in seconds. A timeout ends only this command: the cluster continues the drain. Default: wait
+    /// until the node is empty.
+    #[arg(long, value_name = "S", value_parser = parse_seconds)]
+    pub timeout: Option<Duration>,
+    /// The admin address of any node: host:port.
+    #[arg(long, env = "BROKY_ADMIN", value_name = "ADDR", default_value = "127.0.0.1:7402", value_parser = parse_host_port)]
+    pub admin: String,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct ForgetArgs {
+    /// The node's name.
+    pub node: String,
+    /// The admin address of any node: host:port.
+    #[arg(long, env = "BROKY_ADMIN", value_name = "ADDR", default_value = "127.0.0.1:7402", value_parser = parse_host_port)]
+    pub admin: String,
+}

@@ -1,0 +1,130 @@
+//! Formats the output of `broky status` as text.
+
+use std::io::{Result, Write};
+
+use crate::shell::units::{show_bytes, show_count};
+use chrono::{DateTime, Utc};
+
+use super::gather::Facts;
+use super::model::{Cluster, NO_ACCESS, Node, Status};
+use crate::operate::table::{Align, Column, or_unknown, table};
+
+pub(super) fn show(out: &mut impl Write, status: &Status, facts: &[Facts]) -> Result<()> {
+    writeln!(
+        out,
+        "node           {} at {}, up {:.0} s, {} worker(s)",
+        status.name, status.address, status.uptime_seconds, status.workers
+    )?;
+    writeln!(out, "cluster        {}", status.cluster_id)?;
+    if let Some(expires) = status.certificate_expires.and_then(|seconds| DateTime::from_timestamp(seconds, 0)) {
+        writeln!(out, "certificate    {}", show_expiry(expires, std::time::SystemTime::now().into()))?;
+    }
+    writeln!(out, "vbuckets led   {}", status.vbuckets_led)?;
+    writeln!(
+        out,
+        "memory         {} of {}",
+        show_bytes(status.memory_used_bytes),
+        show_bytes(status.memory_max_bytes)
+    )?;
+    writeln!(out, "connections    {}, {} subscriptions", status.connections, status.subscriptions)?;
+    writeln!(
+        out,
+        "messages       {} pushed, {} delivered, {} reported as missed",
+        show_count(status.pushed_messages),
+        show_count(status.delivered_messages),
+        show_count(status.dropped_messages)
+    )?;
+    show_cluster(out, &status.cluster)?;
+    writeln!(out)?;
+    show_nodes(out, &status.cluster.nodes, facts)
+}
+
+fn show_cluster(out: &mut impl Write, cluster: &Cluster) -> Result<()> {
+    if let Some(reason) = &cluster.waiting_for {
+        writeln!(out, "not ready      {reason}")?;
+    }
+    let Cluster { replicas, vbuckets, min_isr, under_replicated, frozen, leaderless, moving, misplaced, .. } = cluster;
+    // Show the effective replication factor. Each replica needs its own node, so the number of nodes limits it.
+    let replicas_now = usize::from(*replicas).min(cluster.nodes.len());
+    let min_isr = usize::from(*min_isr).min(replicas_now);
+    let wanted = if replicas_now < usize::from(*replicas) {
+        format!("; {replicas} once there are as many nodes")
+    } else {
+        String::new()
+    };
+    writeln!(out, "replicas       {replicas_now} of each of {vbuckets} vbuckets, {min_isr} to commit{wanted}")?;
+    if !cluster.is_current {
+        writeln!(out, "health         unknown, because no raft leader is heard. Before that:")?;
+    }
+    writeln!(
+        out,
+        "health         {under_replicated} vbuckets under-replicated, {frozen} frozen, {leaderless} without a leader"
+    )?;
+    writeln!(out, "moves          {moving} vbuckets being copied, {misplaced} not yet where they should be")?;
+    let raft = &cluster.raft;
+    let leader = raft.leader.as_deref().unwrap_or("nobody");
+    writeln!(
+        out,
+        "raft           led by {leader} in term {}, {} applied, map {}; voters: {}; learners: {}",
+        raft.term,
+        raft.last_applied,
+        cluster.map_version,
+        list(&raft.voters),
+        list(&raft.learners)
+    )
+}
+
+fn show_nodes(out: &mut impl Write, nodes: &[Node], facts: &[Facts]) -> Result<()> {
+    let columns: [Column<(&Node, &Facts)>; 13] = [
+        ("  node", Align::Left, |(node, _)| format!("{} {}", if node.is_me { '*' } else { ' ' }, node.name)),
+        ("id", Align::Right, |(node, _)| node.id.to_string()),
+        ("incarnation", Align::Right, |(node, _)| node.incarnation.to_string()),
+        ("zone", Align::Left, |(node, _)| if node.zone.is_empty() { "-".to_owned() } else { node.zone.clone() }),
+        ("state", Align::Left, |(node, _)| node.state().to_owned()),
+        ("leads", Align::Right, |(node, _)| node.leads.to_string()),
+        ("copies", Align::Right, |(node, _)| node.copies.to_string()),
+        ("in sync", Align::Right, |(node, _)| node.in_sync.to_string()),
+        ("copying", Align::Right, |(node, _)| node.learning.to_string()),
+        ("to copy", Align::Right, |(_, facts)| or_unknown(facts.lag_messages, show_count)),
+        ("pushed", Align::Right, |(_, facts)| or_unknown(facts.pushed_messages, show_count)),
+        ("memory", Align::Right, |(_, facts)| or_unknown(facts.memory_used_bytes, show_bytes)),
+        ("clients", Align::Left, |(node, _)| node.client.clone()),
+    ];
+    let rows: Vec<_> = nodes.iter().zip(facts).collect();
+    write!(out, "{}", table(&columns, &rows, usize::MAX))?;
+    for (node, _) in rows.iter().filter(|(node, facts)| node.may_answer() && !facts.answers) {
+        writeln!(out, "\n{} does not answer on {}, its admin address", node.name, node.admin)?;
+    }
+    for (node, facts) in rows.iter().filter(|(_, facts)| facts.access_differs) {
+        let difference = match facts.access_hash.as_deref() {
+            Some(NO_ACCESS) => "no access file, unlike other nodes",
+            Some(_) | None => "another access file than other nodes",
+        };
+        writeln!(out, "\n{} has {difference}: give all nodes the same file (--access)", node.name)?;
+    }
+    Ok(())
+}
+
+fn list(names: &[String]) -> String {
+    if names.is_empty() { "none".to_owned() } else { names.join(", ") }
+}
+
+fn show_expiry(expires: DateTime<Utc>, now: DateTime<Utc>) -> String {
+    if expires < now {
+        format!("EXPIRED {expires}: new connections fail, renew it")
+    } else {
+        format!("expires {expires}")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn expired_certificate_is_shown_as_expired() {
+        let [early, late] = [1, 2].map(|seconds| DateTime::from_timestamp(seconds, 0).unwrap());
+        assert!(show_expiry(early, late).starts_with("EXPIRED"));
+        assert!(show_expiry(late, early).starts_with("expires"));
+    }
+}

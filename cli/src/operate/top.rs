@@ -1,0 +1,191 @@
+//! `broky top`: shows the cluster on one screen, and updates it each second.
+
+use std::fmt::Write as _;
+use std::io::{self, IsTerminal as _};
+use std::time::Duration;
+
+use super::args::TopArgs;
+use crate::shell::exit::{IO_ERROR, OrExit as _, UNAVAILABLE};
+use crate::shell::signals::{Ending, Signals};
+use crate::shell::stdio::print;
+use crate::shell::units::{show_bytes, show_count};
+use anyhow::Context as _;
+use rustix::termios::tcgetwinsize;
+use serde::Deserialize;
+
+use super::admin::get_within;
+use super::status::{Cluster, Node};
+use super::subscribers::{SHORT_COLUMNS, Subscriber};
+use super::table::{Align, Column, or_unknown, table};
+
+/// Timeout of a request. It must exceed the two seconds that the node at `--admin` waits for the other nodes' reports.
+const TIMEOUT: Duration = Duration::from_secs(4);
+const EVERY: Duration = Duration::from_secs(1);
+/// Columns and lines to assume when the size of the terminal is unknown.
+const SIZE: (usize, usize) = (80, 24);
+/// `ENTER` switches to the terminal's alternate screen and hides the cursor. `LEAVE` undoes both, so the user sees the
+/// terminal's earlier content again.
+const ENTER: &str = "\x1b[?1049h\x1b[?25l";
+const LEAVE: &str = "\x1b[?25h\x1b[?1049l";
+/// Terminal codes. `HOME` moves to the first line. `CLEAR_LINE` clears the rest of a line and ends it. `CLEAR_REST`
+/// clears all lines below.
+const HOME: &str = "\x1b[H";
+const CLEAR_LINE: &str = "\x1b[K\r\n";
+const CLEAR_REST: &str = "\x1b[J";
+
+#[derive(Deserialize)]
+struct Overview {
+    node: String,
+    time: f64,
+    cluster: Cluster,
+    nodes: Vec<Reported>,
+    slowest: Vec<Subscriber>,
+}
+
+#[derive(Deserialize)]
+struct Reported {
+    name: String,
+    report: Option<Report>,
+}
+
+#[derive(Clone, Copy, Deserialize)]
+struct Report {
+    pushed_messages: u64,
+    delivered_messages: u64,
+    connections: u64,
+    memory_used_bytes: u64,
+}
+
+/// One node in the table of nodes.
+struct Row<'a> {
+    node: &'a Node,
+    report: Option<Report>,
+    /// The seconds since the previous refresh, and this node's counters at that time. Rates are computed from them.
+    before: Option<(f64, Report)>,
+}
+
+/// Shows the cluster until the user ends the command. With `--once`, or when stdout is no terminal, shows it only once.
+pub(crate) fn run(args: &TopArgs) -> anyhow::Result<()> {
+    if args.once || !io::stdout().is_terminal() {
+        let first = fetch(&args.admin)?;
+        std::thread::sleep(EVERY);
+        let second = fetch(&args.admin)?;
+        return print(&second.show(Some(&first), SIZE.0)).or_exit(IO_ERROR);
+    }
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    print(ENTER).or_exit(IO_ERROR)?;
+    let shown = runtime.block_on(keep_showing(&args.admin));
+    print(LEAVE).or_exit(IO_ERROR)?;
+    runtime.shutdown_background();
+    shown?.outcome()
+}
+
+async fn keep_showing(admin: &str) -> anyhow::Result<Ending> {
+    let mut signals = Signals::of_command()?;
+    let mut before: Option<Overview> = None;
+    let mut last = String::new();
+    loop {
+        let asked = admin.to_owned();
+        let asking = tokio::task::spawn_blocking(move || fetch(&asked));
+        let answer = tokio::select! {
+            biased;
+            ending = signals.next() => return Ok(ending),
+            answer = asking => answer?,
+        };
+        let (columns, lines) = size();
+        let text = match answer {
+            Ok(overview) => {
+                last = overview.show(before.as_ref(), columns);
+                before = Some(overview);
+                last.clone()
+            }
+            Err(error) => format!("{error:#}; retrying. The last answer:\n\n{last}"),
+        };
+        let shown: String = text.lines().take(lines).map(|line| format!("{line}{CLEAR_LINE}")).collect();
+        print(&format!("{HOME}{}{CLEAR_REST}", shown.trim_end_matches("\r\n"))).or_exit(IO_ERROR)?;
+        tokio::select! {
+            biased;
+            ending = signals.next() => return Ok(ending),
+            () = tokio::time::sleep(EVERY) => {}
+        }
+    }
+}
+
+/// Returns the number of columns and lines of the terminal.
+fn size() -> (usize, usize) {
+    let size = tcgetwinsize(io::stdout()).ok().filter(|size| size.ws_col > 0 && size.ws_row > 0);
+    size.map_or(SIZE, |size| (size.ws_col.into(), size.ws_row.into()))
+}
+
+fn fetch(admin: &str) -> anyhow::Result<Overview> {
+    let body = get_within(admin, "/overview", TIMEOUT).or_exit(UNAVAILABLE)?;
+    serde_json::from_str(&body).context("the node's answer is no overview")
+}
+
+impl Overview {
+    fn report(&self, node: &Node) -> Option<Report> {
+        self.nodes.iter().find(|other| other.name == node.name)?.report
+    }
+
+    /// Formats the overview. Rates come from the difference to the previous overview, `before`.
+    fn show(&self, before: Option<&Self>, width: usize) -> String {
+        let Cluster { is_current, leaderless, frozen, under_replicated, moving, misplaced, raft, .. } = &self.cluster;
+        // The results of `writeln!` are ignored below, because writing to a string cannot fail.
+        let mut text = String::new();
+        let leader = raft.leader.as_deref().unwrap_or("none");
+        let _ = writeln!(text, "broky, as {} sees it; raft leader: {leader}", self.node);
+        if !is_current {
+            let _ = writeln!(text, "no raft leader is heard: what follows was true before");
+        }
+        let _ = writeln!(
+            text,
+            "vbuckets: {under_replicated} under-replicated, {frozen} frozen, {leaderless} without a leader"
+        );
+        let _ = writeln!(text, "moves: {moving} vbuckets being copied, {misplaced} not where they belong\n");
+        text += &self.show_nodes(before, width);
+        text.push('\n');
+        if self.slowest.is_empty() {
+            text += "no subscriber is behind\n";
+        } else {
+            text += &table(&SHORT_COLUMNS, &self.slowest, width);
+        }
+        text
+    }
+
+    fn show_nodes(&self, before: Option<&Self>, width: usize) -> String {
+        let columns: [Column<Row<'_>>; 8] = [
+            ("node", Align::Left, |row| row.node.name.clone()),
+            ("state", Align::Left, |row| row.node.state().to_owned()),
+            ("leads", Align::Right, |row| row.node.leads.to_string()),
+            ("in sync", Align::Right, |row| row.node.in_sync.to_string()),
+            ("pushed/s", Align::Right, |row| row.rate(|report| report.pushed_messages)),
+            ("delivered/s", Align::Right, |row| row.rate(|report| report.delivered_messages)),
+            ("memory", Align::Right, |row| or_unknown(row.report.map(|it| it.memory_used_bytes), show_bytes)),
+            ("clients", Align::Right, |row| or_unknown(row.report.map(|it| it.connections), |count| count.to_string())),
+        ];
+        let rows = self.cluster.nodes.iter().map(|node| {
+            let before = before.and_then(|before| Some((self.time - before.time, before.report(node)?)));
+            Row { node, report: self.report(node), before }
+        });
+        table(&columns, &rows.collect::<Vec<_>>(), width)
+    }
+}
+
+impl Row<'_> {
+    fn rate(&self, of: fn(Report) -> u64) -> String {
+        match (self.report, self.before) {
+            (Some(now), Some((seconds, then))) if seconds > 0.0 => show_rate(of(now).saturating_sub(of(then)), seconds),
+            _ => "?".to_owned(),
+        }
+    }
+}
+
+#[expect(
+    clippy::cast_precision_loss,
+    clippy::cast_possible_truncation,
+    clippy::cast_sign_loss,
+    reason = "shown with three digits, and not negative"
+)]
+fn show_rate(messages: u64, seconds: f64) -> String {
+    show_count((messages as f64 / seconds).round() as u64)
+}

@@ -1,0 +1,79 @@
+//! The flags of `broky push`.
+
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use crate::shell::units::{parse_bytes, parse_seconds, parse_time};
+use clap::ValueEnum;
+use clap::builder::{OsStringValueParser, TypedValueParser as _};
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct PushArgs {
+    /// The key of every message. Subscribers select messages by key.
+    #[arg(required_unless_present = "keyed")]
+    pub key: Option<OsString>,
+    /// Read each line as a key, DELIMITER, and a payload. Default delimiter: a tab.
+    #[arg(long, value_name = "DELIMITER", num_args = 0..=1, require_equals = true, default_missing_value = "\t")]
+    #[arg(conflicts_with_all = ["key", "chunk"])]
+    pub keyed: Option<OsString>,
+    /// Nodes to connect to: host:port, separated by commas.
+    #[arg(long, env = "BROKY_SERVER", value_name = "ADDR,..", value_delimiter = ',', default_value = "127.0.0.1:7400")]
+    pub server: Vec<String>,
+    /// The key_partition of every message: messages of one key_partition keep their order. Default: the key.
+    #[arg(long, value_name = "KP")]
+    pub partition: Option<OsString>,
+    /// A header of every message; may be given more than once.
+    #[arg(long, value_name = "NAME=VALUE", value_parser = OsStringValueParser::new().try_map(parse_header))]
+    pub header: Vec<(String, Vec<u8>)>,
+    /// Retain the last message of each key: subscriptions with `--from latest` begin with it. An empty message removes the
+    /// retained one.
+    #[arg(long)]
+    pub retain: bool,
+    /// Time to live of each message, such as `500ms` or `1h`. After that, no subscription gets it.
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    pub ttl: Option<Duration>,
+    /// How to split stdin into messages.
+    #[arg(long, value_enum, default_value_t = Chunk::Lines)]
+    pub chunk: Chunk,
+    /// Size of a message with --chunk raw.
+    #[arg(long, value_name = "SIZE", default_value = "64KiB", value_parser = parse_bytes)]
+    pub block_size: usize,
+    /// How long to retry each message, in seconds. The push ends when no node answers for this long.
+    #[arg(long, value_name = "S", default_value = "30", value_parser = parse_seconds)]
+    pub timeout: Duration,
+    /// Maximum number of messages per second.
+    #[arg(long, value_name = "N")]
+    pub rate: Option<u64>,
+    /// Save in this file all messages that were read but not committed, in the order of stdin, to push them again
+    /// later. Messages without an answer are included, although they may be committed. Messages over the size limit may
+    /// be missing. If the file is also stdin, it keeps the unread messages too. If replacing the file could lose
+    /// messages of the input, the old file is kept as FILE.PID.old.
+    #[arg(long, value_name = "FILE")]
+    pub failed: Option<PathBuf>,
+    /// Report only errors.
+    #[arg(long, short)]
+    pub quiet: bool,
+}
+
+/// How to split stdin into messages.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
+pub(crate) enum Chunk {
+    /// A message per line, without the line end.
+    Lines,
+    /// A message per block of --block-size bytes.
+    Raw,
+    /// One message with all of stdin.
+    Whole,
+}
+
+/// Parses `name=value`. The value can be any bytes.
+pub(crate) fn parse_header(text: OsString) -> Result<(String, Vec<u8>), String> {
+    let (name, value) = text.as_bytes().split_at(text.as_bytes().iter().position(|byte| *byte == b'=').unwrap_or(0));
+    let name = std::str::from_utf8(name).map_err(|_| "the name of a header must be UTF-8".to_owned())?;
+    match value.split_first() {
+        Some((_, value)) if !name.is_empty() => Ok((name.to_owned(), value.to_vec())),
+        Some(_) | None => Err("this is not NAME=VALUE".to_owned()),
+    }
+}

@@ -1,0 +1,64 @@
+//! `broky request`: sends a request, and prints the reply.
+
+pub(crate) mod args;
+
+use std::io::{self, IsTerminal as _, Read as _, Write as _};
+use std::os::unix::ffi::OsStrExt as _;
+
+use self::args::RequestArgs;
+use anyhow::Context as _;
+use broky_client::{Message, PushError, Received, RequestError};
+use broky_proto::limits::MESSAGE_BYTES_HARD_MAX;
+use rustix::event::PollFlags;
+use tokio::time::Instant;
+
+use crate::shell::connect::Reach;
+use crate::shell::exit::{FAILED, IO_ERROR, NO_INPUT, NOT_IN_TIME, OrExit as _, UNAVAILABLE, fail};
+use crate::shell::runtime::block_on;
+use crate::shell::stdio::{Stdout, when_ready};
+
+/// Sends the request, and writes the payload of the reply to stdout.
+pub(crate) fn run(args: &RequestArgs) -> anyhow::Result<()> {
+    let payload = match args.payload.as_bytes() {
+        b"-" => read_stdin().context("cannot read stdin").or_exit(NO_INPUT)?,
+        payload => payload.to_vec(),
+    };
+    let reply = block_on(request(args, payload))?;
+    print(reply.payload()).or_exit(IO_ERROR)
+}
+
+async fn request(args: &RequestArgs, payload: Vec<u8>) -> anyhow::Result<Received> {
+    let deadline = Instant::now() + args.timeout;
+    let client = Reach { servers: &args.server, timeout: args.timeout, is_quiet: false }.connect().await?;
+    let mut message = Message::new(args.key.as_bytes().to_vec(), payload);
+    if let Some(partition) = &args.partition {
+        message = message.key_partition(partition.as_bytes().to_vec());
+    }
+    for (name, value) in &args.header {
+        message = message.header(name, value.clone());
+    }
+    let left = deadline.saturating_duration_since(Instant::now());
+    client.request(message).timeout(left).await.map_err(|error| match error {
+        RequestError::NoReply(_) => fail(NOT_IN_TIME, format!("no reply within {:?}", args.timeout)),
+        RequestError::Push(PushError::NotSent { .. } | PushError::Unknown { .. }) | RequestError::Inbox(_) => {
+            fail(UNAVAILABLE, error)
+        }
+        error => fail(FAILED, error),
+    })
+}
+
+/// Reads stdin, and cuts it off at `MESSAGE_BYTES_HARD_MAX` bytes. Even that is too large for a payload, so the client
+/// library rejects it instead of sending a truncated request.
+fn read_stdin() -> io::Result<Vec<u8>> {
+    let mut payload = Vec::new();
+    let mut stdin = io::stdin().lock().take(u64::try_from(MESSAGE_BYTES_HARD_MAX).unwrap_or(u64::MAX));
+    when_ready(io::stdin(), PollFlags::IN, || stdin.read_to_end(&mut payload))?;
+    Ok(payload)
+}
+
+/// Writes exactly the payload. On a terminal, a line end follows if the payload has none.
+fn print(payload: &[u8]) -> io::Result<()> {
+    let mut stdout = Stdout::open()?;
+    stdout.write_all(payload)?;
+    if io::stdout().is_terminal() && !payload.ends_with(b"\n") { stdout.write_all(b"\n") } else { Ok(()) }
+}

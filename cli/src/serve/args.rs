@@ -1,0 +1,99 @@
+//! The settings of `broky serve`.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use crate::shell::units::{parse_bytes, parse_listen, parse_time};
+use clap::ArgAction;
+
+use crate::shell::settings::{SWITCH, Setting, TEXT, number, path};
+
+const ADDR: Setting<SocketAddr> = Setting(parse_listen);
+const SIZE: Setting<usize> = Setting(parse_bytes);
+const TIME: Setting<Duration> = Setting(parse_time);
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct ServeArgs {
+    /// The node's name. Default: the host's name.
+    #[arg(long, env = "BROKY_NAME", value_parser = TEXT)]
+    pub name: Option<String>,
+    /// Where clients connect.
+    #[arg(long, env = "BROKY_LISTEN", value_name = "ADDR", default_value = "127.0.0.1:7400", value_parser = ADDR)]
+    pub listen: SocketAddr,
+    /// Where other nodes connect.
+    #[arg(long, env = "BROKY_PEER_LISTEN", value_name = "ADDR", default_value = "127.0.0.1:7401", value_parser = ADDR)]
+    pub peer_listen: SocketAddr,
+    /// Where /metrics, /healthz, /readyz and /status are served over HTTP.
+    #[arg(long, env = "BROKY_ADMIN_LISTEN", value_name = "ADDR", default_value = "127.0.0.1:7402", value_parser = ADDR)]
+    pub admin_listen: SocketAddr,
+    /// The host at which clients and other nodes reach this node. A port, if given, applies only to clients. Default:
+    /// the listen address, or the host's name when listening on all interfaces.
+    #[arg(long, env = "BROKY_ADVERTISE", value_name = "HOST[:PORT]", value_parser = TEXT)]
+    pub advertise: Option<String>,
+    /// Peer addresses of nodes to form a cluster with, or to join: host:port, separated by commas.
+    #[arg(long, env = "BROKY_JOIN", value_name = "ADDR,..", value_delimiter = ',')]
+    pub join: Vec<String>,
+    /// Create a new cluster once this many nodes have connected to each other. Without this flag, a node with --join
+    /// only joins an existing cluster.
+    #[arg(long, env = "BROKY_EXPECT", value_name = "N", value_parser = number::<u16>())]
+    pub expect: Option<u16>,
+    /// Copies of every message (the replication factor). Applies only when this node creates the cluster.
+    #[arg(long, env = "BROKY_REPLICAS", value_name = "N", default_value_t = 3, value_parser = number::<u8>())]
+    pub replicas: u8,
+    /// Copies that must hold a message before it is committed. Default: 2, or 1 with --replicas 1.
+    #[arg(long, env = "BROKY_MIN_ISR", value_name = "N", value_parser = number::<u8>())]
+    pub min_isr: Option<u8>,
+    /// Use TLS on every port, with the certificates that `broky cert` has made in this folder: ca.pem, NAME.pem and
+    /// NAME.key. For other files: --tls-ca, --tls-cert and --tls-key. Other nodes and clients must show a certificate.
+    #[arg(long, env = "BROKY_TLS", value_name = "DIR", value_parser = path())]
+    pub tls: Option<PathBuf>,
+    /// The file with the users and their permissions, the same on all nodes. The node reads it again when it changes.
+    /// Default: every client with a certificate may do everything.
+    #[arg(long, env = "BROKY_ACCESS", value_name = "FILE", value_parser = path())]
+    pub access: Option<PathBuf>,
+    /// Failure domain of this node, such as a rack. Copies are kept in distinct zones.
+    #[arg(long, env = "BROKY_ZONE", value_name = "Z", default_value = "", value_parser = TEXT)]
+    pub zone: String,
+    /// Folder for the raft log with the cluster's metadata. Messages are never written to disk. Default: the log is in
+    /// memory.
+    #[arg(long, env = "BROKY_DATA_DIR", value_name = "DIR", value_parser = path())]
+    pub data_dir: Option<PathBuf>,
+    /// Rebuild a dead node's copies elsewhere after this many seconds.
+    #[arg(long, env = "BROKY_DEAD_AFTER", value_name = "SECONDS", default_value_t = 300, value_parser = number::<u64>())]
+    pub dead_after: u64,
+    /// End a consumer group after this time without members: `12h`, `7d`. Its position is then lost.
+    #[arg(long, env = "BROKY_GROUP_IDLE", value_name = "TIME", default_value = "7d", value_parser = TIME)]
+    pub group_idle: Duration,
+    /// Memory for messages. When it is full, the node evicts the oldest messages. At least 16MiB for each worker
+    /// thread. Default: 512MiB, or less when the machine or the container has too little.
+    #[arg(long, env = "BROKY_MEMORY", value_name = "SIZE", value_parser = SIZE)]
+    pub memory: Option<usize>,
+    /// The longest message that the node accepts.
+    #[arg(long, env = "BROKY_MESSAGE_MAX", value_name = "SIZE", default_value = "1MiB", value_parser = SIZE)]
+    pub message_max: usize,
+    /// Number of vbuckets (partitions), a power of two up to 32768. Fixed when the cluster is founded.
+    #[arg(long, env = "BROKY_VBUCKETS", value_name = "COUNT", default_value_t = 1024, value_parser = number::<u32>())]
+    pub vbuckets: u32,
+    /// Worker threads of each node. Fixed when the cluster is founded. Default: one less than the number of cores, or
+    /// fewer when --memory has less than 16 MiB for each.
+    #[arg(long, env = "BROKY_WORKERS", value_name = "COUNT", value_parser = number::<u16>())]
+    pub workers: Option<u16>,
+    /// Allow addresses that other hosts can reach, although there is no encryption and no authentication.
+    #[arg(long, env = "BROKY_INSECURE", value_parser = SWITCH)]
+    pub insecure: bool,
+    /// Publish events of the cluster as messages, with keys that begin with `!system/events/`. `false` turns this off.
+    #[arg(long, env = "BROKY_EVENTS", value_name = "BOOL", default_value_t = true, action = ArgAction::Set)]
+    #[arg(value_parser = SWITCH)]
+    pub events: bool,
+    /// Lines to log: a level (error, warn, info, debug, trace, off), or levels by module, separated by commas. Default:
+    /// info.
+    #[arg(long, env = "BROKY_LOG", value_name = "FILTER", value_parser = TEXT)]
+    pub log: Option<String>,
+    /// For tests: write the changes of the cluster map and the ISR decisions to this file, as this node applies them.
+    #[arg(long, env = "BROKY_AUDIT", value_name = "FILE", hide = true, value_parser = path())]
+    pub audit: Option<PathBuf>,
+    /// Stop when stdin ends. With a pipe from the parent process, the node stops when the parent exits or is killed.
+    #[arg(long, hide = true)]
+    pub stop_with_stdin: bool,
+}

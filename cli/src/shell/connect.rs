@@ -1,0 +1,176 @@
+//! Opens the first connection to a cluster, and waits for a node that is still starting.
+//!
+//! `broky serve & broky push ..` starts a node and a client at the same time, and the node needs a moment. So `push`
+//! and `sub` do not fail at the first refused connection. They retry for their `--timeout`, and tell the user after a
+//! second that they retry.
+
+use std::cell::RefCell;
+use std::convert::Infallible;
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use broky_client::{Client, ClientBuilder, ClientTls, ConnectError, GroupError, InvalidToken, SubscribeError};
+
+use super::exit::{FAILED, UNAVAILABLE, USAGE, fail};
+use super::say::say;
+
+/// After this time, the command tells the user that it retries. Most nodes have started by then.
+const NOTICE_AFTER: Duration = Duration::from_secs(1);
+/// The pause between two attempts.
+const PAUSE: Duration = Duration::from_millis(50);
+
+/// The TLS settings of this process ([`use_tls`]).
+static TLS: OnceLock<ClientTls> = OnceLock::new();
+
+/// Makes all later connections of this process use TLS. Only the first call has an effect.
+pub(crate) fn use_tls(tls: ClientTls) {
+    // An error means that an earlier call has set the TLS settings.
+    let _ = TLS.set(tls);
+}
+
+/// The authentication token of this process ([`use_token`]).
+static TOKEN: OnceLock<String> = OnceLock::new();
+
+/// Authenticates all later requests of this process with this token. Only the first call has an effect.
+///
+/// # Errors
+/// When the text is not a valid token.
+pub(crate) fn use_token(token: String) -> Result<(), InvalidToken> {
+    Client::builder().token(&token)?;
+    // An error means that there is a token already.
+    let _ = TOKEN.set(token);
+    Ok(())
+}
+
+/// The authentication token of this process, if it has one.
+pub(crate) fn token() -> Option<&'static str> {
+    TOKEN.get().map(String::as_str)
+}
+
+/// The TLS settings of this process. `None` without TLS.
+pub(crate) fn tls() -> Option<&'static ClientTls> {
+    TLS.get()
+}
+
+/// Connects to one of these nodes, with the TLS settings and the token of this process.
+///
+/// # Errors
+/// See [`ConnectError`].
+pub(crate) async fn connect(servers: impl IntoIterator<Item = impl Into<String>>) -> Result<Client, ConnectError> {
+    builder(servers).connect().await
+}
+
+/// Returns a client builder for `servers`, with the TLS settings and the token of this process.
+pub(crate) fn builder(servers: impl IntoIterator<Item = impl Into<String>>) -> ClientBuilder {
+    let builder = Client::builder().addresses(servers);
+    let builder = match tls() {
+        Some(tls) => builder.tls(tls.clone()),
+        None => builder,
+    };
+    // Setting the token cannot fail, because `use_token` has validated it.
+    token().and_then(|token| builder.clone().token(token).ok()).unwrap_or(builder)
+}
+
+/// The nodes to reach, and how long to try.
+#[derive(Clone, Copy)]
+pub(crate) struct Reach<'a> {
+    /// The addresses of the nodes, `host:port`.
+    pub servers: &'a [String],
+    /// How long to retry.
+    pub timeout: Duration,
+    /// Whether to suppress the notice on stderr that the command is retrying.
+    pub is_quiet: bool,
+}
+
+/// Why an attempt to connect failed, and whether to retry.
+pub(crate) enum Refusal {
+    /// The next attempt can succeed.
+    Passing(String),
+    /// Every later attempt would fail in the same way.
+    Final(anyhow::Error),
+}
+
+impl From<ConnectError> for Refusal {
+    fn from(error: ConnectError) -> Self {
+        match error {
+            ConnectError::Unreachable { .. } if error.is_retryable() => Self::Passing(error.to_string()),
+            ConnectError::Unreachable { .. } => {
+                Self::Final(fail(UNAVAILABLE, format!("{error}; check --tls-ca, --tls-cert and --tls-key")))
+            }
+            // Report an invalid address as `USAGE`. `UNAVAILABLE` would make scripts retry a command that cannot
+            // succeed.
+            ConnectError::NoAddress | ConnectError::BadAddress(_) => Self::Final(fail(USAGE, error)),
+            ConnectError::Closed => Self::Final(fail(UNAVAILABLE, error)),
+        }
+    }
+}
+
+impl From<SubscribeError> for Refusal {
+    fn from(error: SubscribeError) -> Self {
+        match error {
+            SubscribeError::Connect(error) => error.into(),
+            SubscribeError::Open(error) if error.is_retryable() => Self::Passing(error.to_string()),
+            error => Self::Final(fail(FAILED, error)),
+        }
+    }
+}
+
+impl From<GroupError> for Refusal {
+    fn from(error: GroupError) -> Self {
+        match error {
+            GroupError::Connect(error) => error.into(),
+            error if error.is_retryable() => Self::Passing(error.to_string()),
+            error => Self::Final(fail(FAILED, error)),
+        }
+    }
+}
+
+impl Reach<'_> {
+    /// Connects to a node. Retries as [`Reach::retry`] does.
+    pub(crate) async fn connect(self) -> anyhow::Result<Client> {
+        self.retry(async || connect(self.servers).await.map_err(Refusal::from)).await
+    }
+
+    /// Connects, and calls `open` to subscribe or to join a group. Retries both steps as [`Reach::retry`] does.
+    pub(crate) async fn open<T>(
+        self,
+        open: impl AsyncFn(&Client) -> Result<T, Refusal>,
+    ) -> anyhow::Result<(Client, T)> {
+        let attempt = async || {
+            let client = connect(self.servers).await?;
+            open(&client).await.map(|opened| (client, opened))
+        };
+        self.retry(attempt).await
+    }
+
+    /// Repeats `attempt` until it succeeds or returns [`Refusal::Final`]. Fails with [`UNAVAILABLE`] after the timeout.
+    pub(crate) async fn retry<T>(self, mut attempt: impl AsyncFnMut() -> Result<T, Refusal>) -> anyhow::Result<T> {
+        let Self { servers, timeout, is_quiet } = self;
+        let reason = RefCell::new(format!("no node answers at {}", servers.join(", ")));
+        let attempts = async {
+            loop {
+                match attempt().await {
+                    Ok(reached) => return Ok(reached),
+                    Err(Refusal::Final(error)) => return Err(error),
+                    Err(Refusal::Passing(words)) => drop(reason.replace(words)),
+                }
+                tokio::time::sleep(PAUSE).await;
+            }
+        };
+        let notice = async {
+            tokio::time::sleep(NOTICE_AFTER).await;
+            if !is_quiet {
+                say!("broky: {}; retrying for up to {timeout:?}", reason.borrow());
+            }
+            std::future::pending::<Infallible>().await
+        };
+        tokio::select! {
+            biased;
+            outcome = attempts => outcome,
+            () = tokio::time::sleep(timeout) => {
+                Err(fail(UNAVAILABLE, format!("{}; gave up after {timeout:?}", reason.borrow())))
+            }
+            never = notice => match never {},
+        }
+    }
+}

@@ -1,0 +1,85 @@
+//! Exit codes of the commands, as in sysexits.h.
+
+use std::io;
+use std::process::ExitCode;
+
+use super::say::say;
+
+/// A message or request was rejected, a message was lost, or the command failed for a reason without its own code.
+pub(crate) const FAILED: u8 = 1;
+/// The command was used wrongly. clap ends with the same code.
+pub(crate) const USAGE: u8 = 2;
+/// A file that the user named cannot be read.
+pub(crate) const NO_INPUT: u8 = 66;
+/// The cluster has no node with the name that the user gave.
+pub(crate) const NO_NODE: u8 = 68;
+/// No server answers.
+pub(crate) const UNAVAILABLE: u8 = 69;
+/// Reading or writing failed.
+pub(crate) const IO_ERROR: u8 = 74;
+/// The command reached its timeout. The work may still complete later.
+pub(crate) const NOT_IN_TIME: u8 = 75;
+/// The cluster does not accept this node: another process has its name, or `broky forget` removed it, or the cluster
+/// rejected it.
+pub(crate) const NOT_PERMITTED: u8 = 77;
+/// The settings cannot work on this machine. For example, a port is in use, the memory is too small, or a certificate
+/// is invalid.
+pub(crate) const CONFIG: u8 = 78;
+/// SIGINT ended the command. Shells use the same code.
+pub(crate) const INTERRUPTED: u8 = 130;
+/// The process that reads stdout has ended. Shells use the same code after SIGPIPE.
+pub(crate) const PIPE_CLOSED: u8 = 141;
+
+/// An error, and the exit code of the command after this error.
+#[derive(Debug, thiserror::Error)]
+#[error("{error:#}")]
+pub(crate) struct Failure {
+    /// The exit code of the command.
+    pub code: u8,
+    /// The error to show.
+    pub error: anyhow::Error,
+}
+
+/// Gives an error its exit code.
+pub(crate) trait OrExit<T> {
+    /// Makes the command end with this exit code after an error.
+    ///
+    /// # Errors
+    /// The same error, as a [`Failure`].
+    fn or_exit(self, code: u8) -> anyhow::Result<T>;
+}
+
+impl<T, E: Into<anyhow::Error>> OrExit<T> for Result<T, E> {
+    fn or_exit(self, code: u8) -> anyhow::Result<T> {
+        self.map_err(|error| Failure { code, error: error.into() }.into())
+    }
+}
+
+/// Creates an error with this exit code and text.
+pub(crate) fn fail(code: u8, words: impl std::fmt::Display) -> anyhow::Error {
+    Failure { code, error: anyhow::anyhow!("{words}") }.into()
+}
+
+/// Reports an error on stderr, and returns the exit code.
+pub(crate) fn code_of(outcome: anyhow::Result<()>) -> ExitCode {
+    let Err(error) = outcome else { return ExitCode::SUCCESS };
+    if is_broken_pipe(&error) {
+        return ExitCode::from(PIPE_CLOSED);
+    }
+    let code = error.downcast_ref::<Failure>().map_or(FAILED, |failure| failure.code);
+    if !matches!(code, INTERRUPTED | PIPE_CLOSED) {
+        say!("broky: {error:#}");
+    }
+    ExitCode::from(code)
+}
+
+/// Whether the error comes from a closed stdout, and not from a broken connection to a server.
+fn is_broken_pipe(error: &anyhow::Error) -> bool {
+    let inner = match error.downcast_ref::<Failure>() {
+        Some(failure) if failure.code == IO_ERROR => &failure.error,
+        Some(_) => return false,
+        None => error,
+    };
+    let mut causes = inner.chain().filter_map(|cause| cause.downcast_ref::<io::Error>());
+    causes.any(|cause| cause.kind() == io::ErrorKind::BrokenPipe)
+}

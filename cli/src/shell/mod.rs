@@ -1,0 +1,16 @@
+//! The code that all commands of broky share: stdin, stdout, stderr, exit codes, signals, units, the runtime, and the
+//! first connection.
+//!
+//! The crates `args`, `ops`, `tools` and `cli` use it. It knows the protocol through the client library, and nothing of
+//! nodes.
+
+pub(crate) mod connect;
+pub(crate) mod exit;
+pub(crate) mod runtime;
+pub(crate) mod say;
+pub(crate) mod settings;
+pub(crate) mod signals;
+pub(crate) mod stdin;
+pub(crate) mod stdio;
+pub(crate) mod stdout;
+pub(crate) mod units;

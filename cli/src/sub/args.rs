@@ -1,0 +1,167 @@
+//! The flags of `broky sub`.
+
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use crate::shell::units::{parse_seconds, parse_time};
+use clap::ValueEnum;
+
+use super::placeholders::Template;
+use super::time::parse_moment;
+
+/// Words that people try as a start position. They are rejected with a hint, because `--from` would take them for file
+/// names.
+const NO_STARTS: [&str; 8] = ["newest", "now", "end", "oldest", "beginning", "start", "first", "all"];
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct SubArgs {
+    /// Keys to match: `*` is any run of bytes, `?` is one byte, `\` escapes. Default: all.
+    #[arg(default_value = "*")]
+    pub pattern: Vec<OsString>,
+    /// Nodes to connect to: host:port, separated by commas.
+    #[arg(long, env = "BROKY_SERVER", value_name = "ADDR,..", value_delimiter = ',', default_value = "127.0.0.1:7400")]
+    pub server: Vec<String>,
+    /// Where to begin: `live` (new messages), `earliest`, `latest` (the retained message of each key), an age (`10m`)
+    /// or a time (`2026-12-18T10:30`). --from FILE means the same as --position FILE.
+    #[arg(long, value_name = "START", default_value = "live", value_parser = parse_begin)]
+    pub from: Begin,
+    /// Save the read position in this file each second. A later run resumes at the saved position, and ignores --from.
+    #[arg(long, value_name = "FILE")]
+    pub position: Option<PathBuf>,
+    /// Begin with the last N matching messages that the nodes have in memory.
+    #[arg(long, value_name = "N", conflicts_with_all = ["from", "position"])]
+    pub last: Option<u32>,
+    /// End after the last message that is committed when the command starts. If there is none, end at once.
+    #[arg(long)]
+    pub until_end: bool,
+    /// Format of a message: `lines`, `payload`, `json`, or a text with fields: %k key, %p payload, %P
+    /// key_partition, %h headers, %t time, %v vbucket, %o offset, %% percent sign; \n, \t, \0 and \\ as usual.
+    #[arg(long, value_name = "FORMAT", default_value = "lines", value_parser = parse_format)]
+    pub format: Format,
+    /// End after this many messages.
+    #[arg(long, value_name = "N")]
+    pub count: Option<u64>,
+    /// Read only messages with this key_partition; may be given more than once.
+    #[arg(long, value_name = "KP")]
+    pub partition: Vec<OsString>,
+    /// End with an error when this reader is too slow, instead of skipping messages.
+    #[arg(long)]
+    pub no_skip: bool,
+    /// The name that `broky subscribers` shows. Default: program@host.
+    #[arg(long, value_name = "NAME")]
+    pub name: Option<String>,
+    /// Share the messages with the other members of this consumer group. When a member does not acknowledge a message,
+    /// another member gets it.
+    #[arg(long, value_name = "G", conflicts_with_all = ["position", "last", "until_end", "no_skip"])]
+    pub group: Option<String>,
+    /// This member's share of the group's messages, relative to the other members. Default: 1.
+    #[arg(long, value_name = "N", requires = "group", value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    pub weight: Option<u32>,
+    /// All messages of a key_partition go to the same member of the group, in order.
+    #[arg(long, requires = "group")]
+    pub affinity: bool,
+    /// Be the only member of the group, or fail. To use the group as a lock while a command runs, add --count 0 --then
+    /// COMMAND.
+    #[arg(long, requires = "group", conflicts_with_all = ["affinity", "weight"])]
+    pub exclusive: bool,
+    /// When to acknowledge a message of the group.
+    #[arg(long, value_enum, requires = "group", default_value_t = Ack::Auto)]
+    pub ack: Ack,
+    /// Time that a member has to acknowledge a message, such as `500ms` or `5m`. After that, the group delivers the
+    /// message again. Default: 30s.
+    #[arg(long, value_name = "TIME", requires = "group", value_parser = parse_time)]
+    pub ack_deadline: Option<Duration>,
+    /// After this many deliveries, a message becomes a dead letter. Default: no limit.
+    #[arg(long, value_name = "N", requires = "dead_letter", value_parser = clap::value_parser!(u32).range(1..))]
+    pub max_attempts: Option<u32>,
+    /// The key to which the group pushes dead letters: messages that no member could process.
+    #[arg(long, value_name = "KEY", requires = "group")]
+    pub dead_letter: Option<String>,
+    /// Maximum number of unacknowledged messages that this member holds. Use 1 if each message takes long to process.
+    /// Default: 256.
+    #[arg(long, value_name = "N", requires = "group", value_parser = clap::value_parser!(u64).range(1..=16_384))]
+    pub credit: Option<u64>,
+    /// Run this shell command once the subscription is active, so that the subscription misses none of the command's
+    /// pushes. If the command fails, `broky sub` ends with an error. Otherwise `broky sub` runs at least until the
+    /// command exits.
+    #[arg(long, value_name = "COMMAND")]
+    pub then: Option<String>,
+    /// How long to try to subscribe, in seconds. A later outage does not end the command.
+    #[arg(long, value_name = "S", default_value = "30", value_parser = parse_seconds)]
+    pub timeout: Duration,
+    /// Report only errors and losses. Without this flag, stderr shows `broky: subscribed to ..` once the subscription
+    /// is active.
+    #[arg(long, short)]
+    pub quiet: bool,
+}
+
+/// Where a subscription begins.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum Begin {
+    /// The subscription begins with messages that are committed from now on.
+    Live,
+    /// The subscription begins with the oldest message that the nodes still have in memory.
+    Earliest,
+    /// The subscription begins with the retained message of each matching key, and continues with new messages.
+    Latest,
+    /// The subscription begins with the first message that was stored at this time or later, in nanoseconds since the
+    /// Unix epoch.
+    Since(i64),
+    /// The subscription begins at the position in this file. `--from FILE` means the same as `--position FILE`
+    /// ([`SubArgs::position`]).
+    File(PathBuf),
+}
+
+/// The format in which `broky sub` writes a message.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum Format {
+    /// The payload's bytes, with nothing between messages, as `push --chunk raw` reads them.
+    Payload,
+    /// The payload and a line feed, as `push --chunk lines` reads them.
+    Lines,
+    /// A JSON object per line, with every field of the message. A value that is not UTF-8 is encoded in base64, and its
+    /// field name is listed under `base64`.
+    Json,
+    /// A text with placeholders for fields, such as `%k %p`.
+    Template(Template),
+}
+
+/// How a member of a consumer group acknowledges its messages.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
+pub(crate) enum Ack {
+    /// Acknowledge a message once it is written to stdout.
+    Auto,
+    /// Read decisions from stdin, one per line: `ack ID`, `nack ID [DELAY]`, `dead-letter ID`, `extend ID`. ID is
+    /// `VBUCKET:OFFSET`: use a --format with %v:%o.
+    Manual,
+}
+
+fn parse_begin(text: &str) -> Result<Begin, String> {
+    // If a file with this name exists, the name means that file, even if it could also be a time.
+    let is_file = || Path::new(text).is_file();
+    match text {
+        "live" => Ok(Begin::Live),
+        "earliest" => Ok(Begin::Earliest),
+        "latest" if !is_file() => Ok(Begin::Latest),
+        "" => Err("neither live nor earliest nor latest nor a time nor the name of a file".to_owned()),
+        folder if folder.ends_with('/') => Err("this is the name of a folder, not of a file".to_owned()),
+        word if NO_STARTS.contains(&word) && !is_file() => Err(format!(
+            "use live, earliest, latest, a time, or --last N; for a file with this name: --position {word}"
+        )),
+        text => match parse_moment(text).filter(|_| !is_file()) {
+            Some(moment) => Ok(Begin::Since(moment)),
+            None => Ok(Begin::File(text.into())),
+        },
+    }
+}
+
+fn parse_format(text: &str) -> Result<Format, String> {
+    match text {
+        "payload" => Ok(Format::Payload),
+        "lines" => Ok(Format::Lines),
+        "json" => Ok(Format::Json),
+        template if template.contains('%') => Template::parse(template).map(Format::Template),
+        _ => Err("use payload, lines, json, or a text with fields such as '%k %p\\n'".to_owned()),
+    }
+}

@@ -1,0 +1,109 @@
+//! Waits until inotify reports a change of FILE, or until `--sleep-interval` has passed.
+//!
+//! The watch covers the folder of FILE, because it must also notice a FILE that does not exist yet.
+//!
+//! Callers first check FILE and then wait. A change between these two steps is not missed: the kernel queues the event,
+//! and the wait ends at once.
+
+use std::ffi::OsString;
+use std::io::{self, ErrorKind};
+use std::mem::MaybeUninit;
+use std::os::fd::OwnedFd;
+use std::os::unix::ffi::OsStrExt as _;
+use std::time::{Duration, Instant};
+
+use super::args::FilebusArgs;
+use crate::shell::exit::{IO_ERROR, OrExit as _};
+use crate::shell::stdout::CLOSED_EVENTS;
+use anyhow::Context as _;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::fs::inotify::{self, CreateFlags, Reader, WatchFlags};
+use rustix::io::Errno;
+
+use super::files::Files;
+use super::report;
+
+/// Size of the buffer for events. One event takes at most 272 bytes.
+const EVENT_BYTES: usize = 4096;
+
+/// The changes of FILE that a process waits for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Change {
+    /// A consumer has removed FILE.
+    Removed,
+    /// A producer has made or replaced FILE.
+    Published,
+}
+
+pub(crate) struct Watch {
+    /// The inotify descriptor. `None` when inotify is off or unavailable. The process then checks FILE every
+    /// `--sleep-interval`.
+    events: Option<OwnedFd>,
+    change: Change,
+    /// The name of FILE in its folder.
+    name: OsString,
+    interval: Duration,
+}
+
+impl Watch {
+    /// Watches FILE. When inotify is unavailable, reports the error and polls every `--sleep-interval`.
+    pub(crate) fn new(files: &Files, args: &FilebusArgs, change: Change) -> Self {
+        let flags = match change {
+            Change::Removed => WatchFlags::DELETE | WatchFlags::MOVED_FROM,
+            Change::Published => WatchFlags::MOVED_TO,
+        };
+        let start = || {
+            let events = inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC)?;
+            inotify::add_watch(&events, &files.folder, flags)?;
+            Ok(events)
+        };
+        let failed = |error: &Errno| {
+            report(args, format_args!("no file events for {}: {error}", files.folder.display()));
+        };
+        let events = if args.no_file_monitoring { None } else { start().inspect_err(failed).ok() };
+        let name = files.data.file_name().unwrap_or_default().to_owned();
+        Self { events, change, name, interval: args.sleep_interval }
+    }
+
+    /// Waits until FILE changes or `--sleep-interval` has passed. In a consumer, the wait fails when stdout is a closed
+    /// pipe. Without this check, `consumer | head -1` would not exit until a producer replaces FILE.
+    pub(crate) fn wait(&self) -> anyhow::Result<()> {
+        let deadline = Instant::now() + self.interval;
+        let stdout = io::stdout();
+        let mut watched = Vec::with_capacity(2);
+        if self.change == Change::Published {
+            // Watch stdout only to notice a closed pipe. `poll` reports that even with empty flags.
+            watched.push(PollFd::new(&stdout, PollFlags::empty()));
+        }
+        watched.extend(self.events.as_ref().map(|events| PollFd::new(events, PollFlags::IN)));
+        loop {
+            let rest = deadline.saturating_duration_since(Instant::now());
+            let timeout = Timespec::try_from(rest).context("the interval is too long")?;
+            match poll(&mut watched, Some(&timeout)) {
+                Ok(0) => return Ok(()),
+                Ok(_) | Err(Errno::INTR) => {}
+                Err(error) => return Err(error).context("cannot wait for file events").or_exit(IO_ERROR),
+            }
+            if watched.iter().any(|fd| fd.revents().intersects(CLOSED_EVENTS)) {
+                return Err(io::Error::from(ErrorKind::BrokenPipe)).context("cannot write to stdout").or_exit(IO_ERROR);
+            }
+            if self.has_changed() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Reads all waiting events. Returns whether one of them concerns FILE.
+    fn has_changed(&self) -> bool {
+        let Some(events) = &self.events else { return false };
+        let mut buffer = [MaybeUninit::uninit(); EVENT_BYTES];
+        let mut reader = Reader::new(events, &mut buffer);
+        let mut has_changed = false;
+        while let Ok(event) = reader.next() {
+            // An event without a name concerns the folder itself, or reports dropped events. In both cases, FILE may
+            // have changed.
+            has_changed |= event.file_name().is_none_or(|name| name.to_bytes() == self.name.as_bytes());
+        }
+        has_changed
+    }
+}

@@ -1,0 +1,53 @@
+//! Retries with exponential backoff, and reports a lasting failure on stderr.
+
+use std::fmt::Display;
+use std::time::Duration;
+
+use crate::shell::say::say;
+use tokio::time::Instant;
+
+/// The first pause between two attempts. Each further one is twice as long.
+const PAUSE: Duration = Duration::from_millis(50);
+/// The longest pause.
+const PAUSE_MAX: Duration = Duration::from_secs(2);
+/// When retries have failed for this long, the tool prints the error once on stderr.
+const REPORT_AFTER: Duration = Duration::from_secs(3);
+
+/// The consecutive failures of a retried operation, such as a fetch from Kafka.
+pub(crate) struct Attempts {
+    /// The Kafka topic or partition, for error messages on stderr.
+    place: String,
+    failures: u32,
+    /// The time of the first failure.
+    since: Option<Instant>,
+    is_reported: bool,
+}
+
+impl Attempts {
+    pub(crate) fn new(place: String) -> Self {
+        Self { place, failures: 0, since: None, is_reported: false }
+    }
+
+    pub(crate) fn failures(&self) -> u32 {
+        self.failures
+    }
+
+    /// Records a failure, and sleeps for the backoff time. Prints the error once when the failures have lasted for
+    /// [`REPORT_AFTER`].
+    pub(crate) async fn handle_failure(&mut self, error: &impl Display) {
+        let since = *self.since.get_or_insert_with(Instant::now);
+        if !self.is_reported && since.elapsed() >= REPORT_AFTER {
+            self.is_reported = true;
+            say!("kafka: {}: {error}; retrying", self.place);
+        }
+        tokio::time::sleep((PAUSE * (1 << self.failures.min(10))).min(PAUSE_MAX)).await;
+        self.failures += 1;
+    }
+
+    pub(crate) fn handle_success(&mut self) {
+        if self.is_reported {
+            say!("kafka: {}: continues", self.place);
+        }
+        (self.failures, self.since, self.is_reported) = (0, None, false);
+    }
+}
