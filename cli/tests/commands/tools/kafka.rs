@@ -1,4 +1,4 @@
-//! Tests of `broky kafka`. `scripts/kafka-check` also tests it with a mock cluster of Kafka.
+//! Tests of `broky kafka`. `scripts/check/kafka` also tests it with a mock cluster of Kafka.
 
 mod fake;
 

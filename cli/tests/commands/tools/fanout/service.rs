@@ -208,7 +208,7 @@ pub(super) fn collect(services: &[&Service], count: usize) -> Vec<Vec<String>> {
 }
 
 /// Fails unless `since` is less than ten seconds ago. The original fanout's tests allow two seconds, which is too
-/// strict for tests that share the cores. `scripts/kafka-check` checks that limit.
+/// strict for tests that share the cores. `scripts/check/kafka` checks that limit.
 #[track_caller]
 pub(super) fn assert_soon(since: Instant) {
     assert!(since.elapsed() < Duration::from_secs(10), "{:?}", since.elapsed());

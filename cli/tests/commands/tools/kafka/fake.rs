@@ -1,5 +1,5 @@
 //! A broker with the protocol of Kafka. It has markers of transactions, and offsets without a record. The mock cluster
-//! of `scripts/kafka-check` has neither. The only topic is `t`, with one partition.
+//! of `scripts/check/kafka` has neither. The only topic is `t`, with one partition.
 
 use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
