@@ -24,6 +24,7 @@ mod topology;
 mod worker;
 
 pub use crate::access::{Access, AccessError};
+pub use admin::json;
 pub use broky_control::{AuditEvent, AuditRecord, End};
 pub use config::{NodeConfig, StartError};
 pub use limits::{LimitSource, MemoryLimit};

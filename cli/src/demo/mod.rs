@@ -29,12 +29,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use self::args::DemoArgs;
-use crate::operate::status::Status;
 use crate::shell::exit::{FAILED, INTERRUPTED, fail};
 use crate::shell::runtime::block_on;
 use crate::shell::signals::Signals;
 use crate::shell::units::show_count;
 use broky_client::Client;
+use broky_node::json::Status;
 use tokio::task::JoinHandle;
 
 use self::input::Input;

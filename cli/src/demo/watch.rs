@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use crate::operate::admin::get;
 use crate::operate::status;
-use crate::operate::status::{Node, Status};
 use crate::shell::exit::{FAILED, fail};
+use broky_node::json::{NodeStatus, Status};
 
 /// Time between two requests for the status, while the demo waits for a change.
 const PERIOD: Duration = Duration::from_millis(20);
@@ -51,6 +51,6 @@ fn is_full(status: &Status, name: &str, before: u64) -> bool {
     let cluster = &status.cluster;
     let is_back = cluster.nodes.iter().any(|node| node.name == name && node.incarnation > before);
     is_back
-        && cluster.nodes.iter().all(Node::is_alive)
+        && cluster.nodes.iter().all(NodeStatus::is_alive)
         && cluster.under_replicated + cluster.moving + cluster.leaderless == 0
 }

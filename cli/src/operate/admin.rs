@@ -1,18 +1,28 @@
 //! Sends HTTP requests to the admin port of a node.
 
-use std::io::{self, Read, Write};
-use std::net::{TcpStream, ToSocketAddrs as _};
+use std::io;
+use std::net::ToSocketAddrs as _;
 use std::time::Duration;
 
-use crate::shell::connect::{tls, token};
 use anyhow::{Context as _, anyhow};
-use broky_net::tls::{ClientTls, explain_certificate, is_without_tls};
+use broky_net::tls::{Alert, ClientTls, Stream, is_without_tls};
+use bytes::Bytes;
+use http::{Method, Request, header};
+use http_body_util::{BodyExt as _, Empty, Limited};
+use hyper::client::conn::http1;
+use hyper_util::rt::TokioIo;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
+use tokio::net::TcpStream;
+
+use crate::shell::connect::{tls, token};
+use crate::shell::runtime::block_on;
 
 /// Timeout of a request. It must cover the slowest requests: cluster changes such as a drain, which wait for a raft
 /// commit.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// The command reads at most this many bytes of an answer (16 MiB), and ignores the rest.
-const ANSWER_BYTES_MAX: u64 = 16 << 20;
+/// A longer answer is an error: 16 MiB.
+const ANSWER_BYTES_MAX: usize = 16 << 20;
+const TLS_FAILED: &str = "the TLS connection failed";
 const NO_ADMIN: &str = "this is not the admin port of a node";
 
 pub(crate) struct Answer {
@@ -27,26 +37,26 @@ pub(crate) fn get(address: &str, path: &str) -> anyhow::Result<String> {
 
 /// Does the same as [`get`], with another timeout.
 pub(crate) fn get_within(address: &str, path: &str, timeout: Duration) -> anyhow::Result<String> {
-    let answer = ask(address, "GET", path, timeout)?;
+    let answer = ask(address, &Method::GET, path, timeout)?;
     anyhow::ensure!(answer.status == 200, show_status(address, answer.status, answer.body.trim()));
     Ok(answer.body)
 }
 
 /// Sends a GET request, and returns the answer with any status.
 pub(crate) fn probe(address: &str, path: &str) -> anyhow::Result<Answer> {
-    ask(address, "GET", path, TIMEOUT)
+    ask(address, &Method::GET, path, TIMEOUT)
 }
 
 /// Sends a POST request, which changes the cluster: for example, it drains a node or deletes a group.
 pub(crate) fn post(address: &str, path: &str) -> anyhow::Result<Answer> {
-    ask(address, "POST", path, TIMEOUT)
+    ask(address, &Method::POST, path, TIMEOUT)
 }
 
-/// Sends one HTTP/1.0 request and reads the answer. The body ends when the node closes the connection.
+/// Sends one request, and blocks until the answer is read. Do not call it on a thread that runs asynchronous tasks.
 ///
 /// An admin port on a loopback address uses no TLS. So when a loopback address answers without TLS, this function
 /// retries in plain text.
-fn ask(address: &str, method: &str, path: &str, timeout: Duration) -> anyhow::Result<Answer> {
+fn ask(address: &str, method: &Method, path: &str, timeout: Duration) -> anyhow::Result<Answer> {
     let answer = match exchange(address, tls(), method, path, timeout) {
         Err(error) if tls().is_some() && error.downcast_ref().is_some_and(is_without_tls) && is_local(address) => {
             exchange(address, None, method, path, timeout)
@@ -74,68 +84,41 @@ fn is_local(address: &str) -> bool {
 fn exchange(
     address: &str,
     tls: Option<&ClientTls>,
-    method: &str,
+    method: &Method,
     path: &str,
     timeout: Duration,
 ) -> anyhow::Result<Answer> {
-    let mut socket = connect(address, timeout)?;
-    socket.set_read_timeout(Some(timeout))?;
-    socket.set_write_timeout(Some(timeout))?;
-    let authorization = token().map(|token| format!("authorization: Bearer {token}\r\n")).unwrap_or_default();
-    let request = format!("{method} {path} HTTP/1.0\r\nhost: {address}\r\n{authorization}content-length: 0\r\n\r\n");
-    let answer = match tls {
-        Some(tls) => send_encrypted(tls, address, socket, &request).context("the TLS connection failed")?,
-        None => send(&mut socket, &request).context(NO_ADMIN)?,
-    };
-    let (head, body) = answer.split_once("\r\n\r\n").ok_or_else(|| anyhow!(NO_ADMIN))?;
-    let status = head.split(' ').nth(1).and_then(|status| status.parse().ok()).ok_or_else(|| anyhow!(NO_ADMIN))?;
-    Ok(Answer { status, body: body.to_owned() })
-}
-
-/// Does the same as [`send`], with TLS. When a side rejects a certificate, the error names the cause.
-fn send_encrypted(tls: &ClientTls, address: &str, socket: TcpStream, request: &str) -> io::Result<String> {
-    let mut stream = tls.connect_blocking(address, socket)?;
-    send(&mut stream, request).map_err(|error| {
-        // With TLS 1.3, the node can reject the client's certificate while the client already writes its request. The
-        // write then fails, and an unread TLS alert holds the reason. Read the alert with `read_tls`, because
-        // `stream.read` would repeat the failed write.
-        let is_closed = matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset);
-        if is_closed
-            && stream.conn.read_tls(&mut stream.sock).is_ok()
-            && let Err(alert) = stream.conn.process_new_packets()
-        {
-            return explain_certificate(io::Error::new(io::ErrorKind::InvalidData, alert));
-        }
-        explain_certificate(error)
+    let mut request = Request::builder().method(method).uri(path).header(header::HOST, address);
+    if let Some(token) = token() {
+        request = request.header(header::AUTHORIZATION, format!("Bearer {token}"));
+    }
+    let request = request.header(header::CONTENT_LENGTH, 0).body(Empty::new())?;
+    block_on(async {
+        let answer = tokio::time::timeout(timeout, send(address, tls, request)).await;
+        answer.map_err(|_| anyhow!("no answer within {timeout:?}"))?
     })
 }
 
-/// Writes a request, and reads the whole answer.
-fn send(stream: &mut (impl Read + Write), request: &str) -> io::Result<String> {
-    stream.write_all(request.as_bytes())?;
-    stream.flush()?;
-    let mut answer = String::new();
-    stream.take(ANSWER_BYTES_MAX).read_to_string(&mut answer)?;
-    Ok(answer)
-}
-
-/// Resolves `address`, and tries each IP address until one accepts the connection.
-fn connect(address: &str, timeout: Duration) -> io::Result<TcpStream> {
-    let mut failed = io::Error::new(io::ErrorKind::NotFound, "the host has no address");
-    for address in address.to_socket_addrs()? {
-        match TcpStream::connect_timeout(&address, timeout) {
-            Ok(stream) => return Ok(stream),
-            Err(error) => failed = error,
-        }
-    }
-    Err(failed)
+async fn send(address: &str, tls: Option<&ClientTls>, request: Request<Empty<Bytes>>) -> anyhow::Result<Answer> {
+    let socket = TcpStream::connect(address).await?;
+    let stream = match tls {
+        Some(tls) => tls.connect_admin(address, socket).await.context(TLS_FAILED)?,
+        None => Stream::Plain(socket),
+    };
+    let alert = Alert::default();
+    let (mut sender, connection) = http1::handshake(TokioIo::new(alert.watch(stream))).await?;
+    tokio::spawn(connection);
+    let response = sender.send_request(request).await.map_err(|error| match alert.text() {
+        Some(alert) => anyhow::Error::new(io::Error::new(io::ErrorKind::InvalidData, alert)).context(TLS_FAILED),
+        None => anyhow::Error::new(error).context(NO_ADMIN),
+    })?;
+    let status = response.status().as_u16();
+    let body = Limited::new(response.into_body(), ANSWER_BYTES_MAX).collect().await.map_err(|error| anyhow!(error))?;
+    Ok(Answer { status, body: String::from_utf8(body.to_bytes().into()).context(NO_ADMIN)? })
 }
 
 /// Encodes bytes for use in a URL's path or query.
 pub(crate) fn encode(bytes: impl AsRef<[u8]>) -> String {
-    let encode = |byte: &u8| match byte {
-        b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' => char::from(*byte).to_string(),
-        _ => format!("%{byte:02X}"),
-    };
-    bytes.as_ref().iter().map(encode).collect()
+    const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+    percent_encode(bytes.as_ref(), RESERVED).to_string()
 }

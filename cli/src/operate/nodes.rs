@@ -8,14 +8,15 @@ use crate::shell::runtime::block_on;
 use crate::shell::say::say;
 use crate::shell::signals::Signals;
 use anyhow::Context as _;
+use broky_node::json::{NodeStatus, RaftStatus};
 
 use super::admin::{encode, post};
-use super::status::{Node, Raft, fetch};
+use super::status::fetch;
 
 /// How often to check the progress of a drain.
 const PERIOD: Duration = Duration::from_millis(100);
 /// Minimum time between two reports of the progress.
-const TELL_EVERY: Duration = Duration::from_secs(1);
+const REPORT_EVERY: Duration = Duration::from_secs(1);
 /// When the node at `--admin` does not answer for this long, the command ends with an error.
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(10);
 
@@ -76,7 +77,7 @@ async fn until_empty(args: &DrainArgs) -> anyhow::Result<()> {
                     say!("{} is empty: `broky forget {}` removes it", node.name, node.name);
                     return Ok(());
                 }
-                progress.tell(node, left);
+                progress.report(node, left);
             }
             Err(error) if heard.elapsed() > UNREACHABLE_AFTER => {
                 return Err(error)
@@ -102,15 +103,15 @@ struct Progress {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Left {
-    copies: u64,
-    leads: u64,
+    copies: usize,
+    leads: usize,
     /// Whether the node is still a voter or the leader of the raft group. Such a node must not stop yet.
     votes: bool,
     is_alive: bool,
 }
 
 impl Left {
-    fn new(node: &Node, raft: &Raft) -> Self {
+    fn new(node: &NodeStatus, raft: &RaftStatus) -> Self {
         let votes = raft.voters.contains(&node.name) || raft.leader.as_ref() == Some(&node.name);
         Self { copies: node.copies, leads: node.leads, votes, is_alive: node.is_alive() }
     }
@@ -121,9 +122,9 @@ impl Left {
 }
 
 impl Progress {
-    fn tell(&mut self, node: &Node, left: Left) {
+    fn report(&mut self, node: &NodeStatus, left: Left) {
         self.seen = Some(left);
-        let is_news = self.said.is_none_or(|(said, at)| said != left && at.elapsed() >= TELL_EVERY);
+        let is_news = self.said.is_none_or(|(said, at)| said != left && at.elapsed() >= REPORT_EVERY);
         if is_news {
             self.said = Some((left, Instant::now()));
             let dead = if left.is_alive { "" } else { ", and is dead" };

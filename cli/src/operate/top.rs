@@ -10,12 +10,12 @@ use crate::shell::signals::{Ending, Signals};
 use crate::shell::stdio::print;
 use crate::shell::units::{show_bytes, show_count};
 use anyhow::Context as _;
+use broky_node::json::{ClusterStatus, NodeOverview, NodeStatus, Overview};
 use rustix::termios::tcgetwinsize;
-use serde::Deserialize;
 
 use super::admin::get_within;
-use super::status::{Cluster, Node};
-use super::subscribers::{SHORT_COLUMNS, Subscriber};
+use super::status::state;
+use super::subscribers::SHORT_COLUMNS;
 use super::table::{Align, Column, or_unknown, table};
 
 /// Timeout of a request. It must exceed the two seconds that the node at `--admin` waits for the other nodes' reports.
@@ -33,35 +33,12 @@ const HOME: &str = "\x1b[H";
 const CLEAR_LINE: &str = "\x1b[K\r\n";
 const CLEAR_REST: &str = "\x1b[J";
 
-#[derive(Deserialize)]
-struct Overview {
-    node: String,
-    time: f64,
-    cluster: Cluster,
-    nodes: Vec<Reported>,
-    slowest: Vec<Subscriber>,
-}
-
-#[derive(Deserialize)]
-struct Reported {
-    name: String,
-    report: Option<Report>,
-}
-
-#[derive(Clone, Copy, Deserialize)]
-struct Report {
-    pushed_messages: u64,
-    delivered_messages: u64,
-    connections: u64,
-    memory_used_bytes: u64,
-}
-
 /// One node in the table of nodes.
 struct Row<'a> {
-    node: &'a Node,
-    report: Option<Report>,
+    node: &'a NodeStatus,
+    report: Option<&'a NodeOverview>,
     /// The seconds since the previous refresh, and this node's counters at that time. Rates are computed from them.
-    before: Option<(f64, Report)>,
+    before: Option<(f64, &'a NodeOverview)>,
 }
 
 /// Shows the cluster until the user ends the command. With `--once`, or when stdout is no terminal, shows it only once.
@@ -70,7 +47,7 @@ pub(crate) fn run(args: &TopArgs) -> anyhow::Result<()> {
         let first = fetch(&args.admin)?;
         std::thread::sleep(EVERY);
         let second = fetch(&args.admin)?;
-        return print(&second.show(Some(&first), SIZE.0)).or_exit(IO_ERROR);
+        return print(&show(&second, Some(&first), SIZE.0)).or_exit(IO_ERROR);
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     print(ENTER).or_exit(IO_ERROR)?;
@@ -95,7 +72,7 @@ async fn keep_showing(admin: &str) -> anyhow::Result<Ending> {
         let (columns, lines) = size();
         let text = match answer {
             Ok(overview) => {
-                last = overview.show(before.as_ref(), columns);
+                last = show(&overview, before.as_ref(), columns);
                 before = Some(overview);
                 last.clone()
             }
@@ -122,57 +99,54 @@ fn fetch(admin: &str) -> anyhow::Result<Overview> {
     serde_json::from_str(&body).context("the node's answer is no overview")
 }
 
-impl Overview {
-    fn report(&self, node: &Node) -> Option<Report> {
-        self.nodes.iter().find(|other| other.name == node.name)?.report
-    }
+fn report_of<'a>(overview: &'a Overview, node: &NodeStatus) -> Option<&'a NodeOverview> {
+    overview.nodes.iter().find(|other| other.name == node.name)?.report.as_ref()
+}
 
-    /// Formats the overview. Rates come from the difference to the previous overview, `before`.
-    fn show(&self, before: Option<&Self>, width: usize) -> String {
-        let Cluster { is_current, leaderless, frozen, under_replicated, moving, misplaced, raft, .. } = &self.cluster;
-        // The results of `writeln!` are ignored below, because writing to a string cannot fail.
-        let mut text = String::new();
-        let leader = raft.leader.as_deref().unwrap_or("none");
-        let _ = writeln!(text, "broky, as {} sees it; raft leader: {leader}", self.node);
-        if !is_current {
-            let _ = writeln!(text, "no raft leader is heard: what follows was true before");
-        }
-        let _ = writeln!(
-            text,
-            "vbuckets: {under_replicated} under-replicated, {frozen} frozen, {leaderless} without a leader"
-        );
-        let _ = writeln!(text, "moves: {moving} vbuckets being copied, {misplaced} not where they belong\n");
-        text += &self.show_nodes(before, width);
-        text.push('\n');
-        if self.slowest.is_empty() {
-            text += "no subscriber is behind\n";
-        } else {
-            text += &table(&SHORT_COLUMNS, &self.slowest, width);
-        }
-        text
+/// Formats the overview. Rates come from the difference to the previous overview, `before`.
+fn show(overview: &Overview, before: Option<&Overview>, width: usize) -> String {
+    let ClusterStatus { is_current, leaderless, frozen, under_replicated, moving, misplaced, raft, .. } =
+        &overview.cluster;
+    // The results of `writeln!` are ignored below, because writing to a string cannot fail.
+    let mut text = String::new();
+    let leader = raft.leader.as_deref().unwrap_or("none");
+    let _ = writeln!(text, "broky, as {} sees it; raft leader: {leader}", overview.node);
+    if !is_current {
+        let _ = writeln!(text, "no raft leader is heard: what follows was true before");
     }
+    let _ =
+        writeln!(text, "vbuckets: {under_replicated} under-replicated, {frozen} frozen, {leaderless} without a leader");
+    let _ = writeln!(text, "moves: {moving} vbuckets being copied, {misplaced} not where they belong\n");
+    text += &show_nodes(overview, before, width);
+    text.push('\n');
+    if overview.slowest.is_empty() {
+        text += "no subscriber is behind\n";
+    } else {
+        text += &table(&SHORT_COLUMNS, &overview.slowest, width);
+    }
+    text
+}
 
-    fn show_nodes(&self, before: Option<&Self>, width: usize) -> String {
-        let columns: [Column<Row<'_>>; 8] = [
-            ("node", Align::Left, |row| row.node.name.clone()),
-            ("state", Align::Left, |row| row.node.state().to_owned()),
-            ("leads", Align::Right, |row| row.node.leads.to_string()),
-            ("in sync", Align::Right, |row| row.node.in_sync.to_string()),
-            ("pushed/s", Align::Right, |row| row.rate(|report| report.pushed_messages)),
-            ("delivered/s", Align::Right, |row| row.rate(|report| report.delivered_messages)),
-            ("memory", Align::Right, |row| or_unknown(row.report.map(|it| it.memory_used_bytes), show_bytes)),
-            ("clients", Align::Right, |row| or_unknown(row.report.map(|it| it.connections), |count| count.to_string())),
-        ];
-        let rows = self.cluster.nodes.iter().map(|node| {
-            let before = before.and_then(|before| Some((self.time - before.time, before.report(node)?)));
-            Row { node, report: self.report(node), before }
-        });
-        table(&columns, &rows.collect::<Vec<_>>(), width)
-    }
+fn show_nodes(overview: &Overview, before: Option<&Overview>, width: usize) -> String {
+    let columns: [Column<Row<'_>>; 8] = [
+        ("node", Align::Left, |row| row.node.name.clone()),
+        ("state", Align::Left, |row| state(row.node).to_owned()),
+        ("leads", Align::Right, |row| row.node.leads.to_string()),
+        ("in sync", Align::Right, |row| row.node.in_sync.to_string()),
+        ("pushed/s", Align::Right, |row| row.rate(|report| report.pushed_messages)),
+        ("delivered/s", Align::Right, |row| row.rate(|report| report.delivered_messages)),
+        ("memory", Align::Right, |row| or_unknown(row.report.map(|it| it.memory_used_bytes), show_bytes)),
+        ("clients", Align::Right, |row| or_unknown(row.report.map(|it| it.connections), |count| count.to_string())),
+    ];
+    let rows = overview.cluster.nodes.iter().map(|node| {
+        let before = before.and_then(|before| Some((overview.time - before.time, report_of(before, node)?)));
+        Row { node, report: report_of(overview, node), before }
+    });
+    table(&columns, &rows.collect::<Vec<_>>(), width)
 }
 
 impl Row<'_> {
-    fn rate(&self, of: fn(Report) -> u64) -> String {
+    fn rate(&self, of: fn(&NodeOverview) -> u64) -> String {
         match (self.report, self.before) {
             (Some(now), Some((seconds, then))) if seconds > 0.0 => show_rate(of(now).saturating_sub(of(then)), seconds),
             _ => "?".to_owned(),

@@ -14,11 +14,11 @@ use thiserror::Error;
 use tokio::net::TcpStream;
 
 use super::Boxed;
-use super::alert::Alert;
 use super::body::RequestBody;
 use super::call::{Method, Responses};
 use super::status::{CallError, with_causes};
 use crate::task;
+use broky_net::tls::Alert;
 
 /// Largest DATA frame that the client accepts. A whole delivery fits into one frame, so the client need not copy its
 /// parts together.
@@ -222,7 +222,7 @@ impl Connection {
             .keep_alive_timeout(settings.keep_alive_timeout)
             .handshake(TokioIo::new(alert.watch(stream)))
             .await
-            .map_err(|error| alert.explain(&error))?;
+            .map_err(|error| alert.text().unwrap_or_else(|| super::status::with_causes(&error)))?;
         let address = Arc::clone(address);
         let peer = Arc::clone(&address);
         task::spawn(async move {
@@ -283,7 +283,9 @@ impl Connection {
         });
         let alert = self.alert.clone();
         async move {
-            let response = response?.await.map_err(|error| CallError::Connection(alert.explain(&error)))?;
+            let response = response?.await.map_err(|error| {
+                CallError::Connection(alert.text().unwrap_or_else(|| super::status::with_causes(&error)))
+            })?;
             Responses::new(response, MESSAGE_BYTES_MAX, lease)
         }
     }

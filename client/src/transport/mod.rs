@@ -17,7 +17,6 @@
 //! block the others.
 
 mod addresses;
-mod alert;
 mod body;
 mod call;
 mod connection;

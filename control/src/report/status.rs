@@ -4,19 +4,22 @@ use std::collections::BTreeMap;
 
 use broky_proto::id::NodeId;
 use broky_ring::map::{ClusterMap, Liveness, Node, VBucket};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::Control;
 use crate::raft::types::{Membership, RaftId};
 
 /// The cluster as this node sees it.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ClusterStatus {
     /// The cluster's id in hexadecimal.
+    #[serde(default)]
     pub cluster_id: String,
     /// The version of the cluster map.
     pub map_version: u64,
-    /// Whether this node is in contact with a raft leader. If not, the other fields may be outdated.
+    /// Whether this node is in contact with a raft leader. If not, the other fields may be outdated. Older
+    /// releases omit this field, which then counts as true.
+    #[serde(default = "yes")]
     pub is_current: bool,
     /// The number of vbuckets in the cluster.
     pub vbuckets: usize,
@@ -43,7 +46,7 @@ pub struct ClusterStatus {
 }
 
 /// The state of one node, as the reporting node knows it.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct NodeStatus {
     /// The node's id.
     pub id: u32,
@@ -52,6 +55,7 @@ pub struct NodeStatus {
     /// Identifies the node's current process.
     pub incarnation: u64,
     /// The incarnation as text. Some JSON parsers read all numbers as floats, and would round a large incarnation.
+    #[serde(default)]
     pub incarnation_text: String,
     /// The node's failure domain.
     pub zone: String,
@@ -62,12 +66,13 @@ pub struct NodeStatus {
     /// - `evicted`: dead for so long that its replicas are rebuilt on other nodes.
     /// - `unknown`: alive in the latest map of the reporting node. But the reporting node hears no raft leader, so the
     ///   map may be outdated.
-    pub liveness: &'static str,
+    pub liveness: String,
     /// Whether the node is being emptied, so that it can leave the cluster.
     pub is_draining: bool,
     /// The address for clients.
     pub client: String,
     /// The address for other nodes.
+    #[serde(default)]
     pub peer: String,
     /// The address of the admin HTTP.
     pub admin: String,
@@ -84,7 +89,7 @@ pub struct NodeStatus {
 }
 
 /// The raft group.
-#[derive(Clone, Default, Debug, Serialize)]
+#[derive(Clone, Default, Debug, Serialize, Deserialize)]
 pub struct RaftStatus {
     /// The name of the raft leader's node. `None` when the reporting node hears no leader.
     pub leader: Option<String>,
@@ -95,9 +100,22 @@ pub struct RaftStatus {
     /// The names of the nodes that follow the log without a vote.
     pub learners: Vec<String>,
     /// The index of the last log entry at the reporting node.
+    #[serde(default)]
     pub last_log: u64,
     /// The index of the last log entry that the reporting node has applied.
     pub last_applied: u64,
+}
+
+impl NodeStatus {
+    /// Whether the cluster considers the node alive.
+    #[must_use]
+    pub fn is_alive(&self) -> bool {
+        self.liveness == "alive"
+    }
+}
+
+fn yes() -> bool {
+    true
 }
 
 impl Control {
@@ -175,7 +193,8 @@ impl Control {
                     Liveness::Alive => "alive",
                     Liveness::Fenced => "fenced",
                     Liveness::Evicted => "evicted",
-                },
+                }
+                .to_owned(),
                 is_draining: node.is_draining,
                 client: node.addresses.client.clone(),
                 peer: node.addresses.peer.clone(),

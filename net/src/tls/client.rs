@@ -93,6 +93,15 @@ impl ClientTls {
         Ok(Stream::Tls(Box::new(stream.into())))
     }
 
+    /// Begins TLS on a connection to a node's admin port. `address` has the form `host:port`.
+    ///
+    /// # Errors
+    /// When the node's certificate is wrong, the port has no TLS ([`is_without_tls`]), or the connection breaks.
+    pub async fn connect_admin(&self, address: &str, socket: TcpStream) -> io::Result<Stream> {
+        let connecting = TlsConnector::from(self.fresh(HTTP1)).connect(server_name(address)?, Socket::tcp(socket));
+        Ok(Stream::Tls(Box::new(connecting.await.map_err(explain_certificate)?.into())))
+    }
+
     /// Begins TLS on a blocking connection to a node's admin port. `address` has the form `host:port`.
     ///
     /// # Errors

@@ -11,6 +11,7 @@
 //!
 //! rustls does the cryptography, with the algorithms of the `ring` library.
 
+mod alert;
 mod client;
 mod error;
 mod files;
@@ -26,6 +27,7 @@ use std::sync::Arc;
 
 use rustls::crypto::CryptoProvider;
 
+pub use alert::{Alert, Watched};
 pub use client::{ClientTls, explain_certificate, is_without_tls};
 pub use error::TlsError;
 pub use files::read_text;
@@ -42,7 +44,7 @@ const HTTP1: &[u8] = b"http/1.1";
 
 /// The algorithms of the `ring` library, without the P-384 key exchange. rustls would prefer P-384 to X25519, although
 /// P-384 takes many times the CPU time. With P-384, most clients would also need a second `ClientHello`.
-#[expect(deprecated, reason = "the successor, aws-lc-rs, adds C code that takes longer to compile than all of broky")]
+#[expect(deprecated, reason = "the successor, aws-lc-rs, needs more C code and more build tools")]
 fn provider() -> Arc<CryptoProvider> {
     use rustls::crypto::ring::{default_provider, kx_group};
 

@@ -1,4 +1,4 @@
-//! Maps the URLs of the admin port to queries.
+//! The URLs of the admin port, and their handlers.
 //!
 //! `GET` never changes anything. A request that changes something is a `POST`, and its `Host` header must name this
 //! node. This check stops DNS rebinding, an attack through an operator's browser. In that attack, a web page makes its
@@ -8,162 +8,222 @@
 //! A page can also post a form directly to this node's address. The browser then names the page in the `Origin` header,
 //! so the node rejects a `POST` whose `Origin` differs from its `Host`.
 
+use std::fmt::Display;
 use std::sync::Arc;
 
-use http::request::Parts;
-use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, Uri, header};
+use axum::Router;
+use axum::extract::{Path, RawQuery, Request, State};
+use axum::middleware::{Next, from_fn_with_state};
+use axum::response::{IntoResponse, Response};
+use axum::routing::{get, post};
+use broky_control::{NoVerdict, ProposeError};
+use broky_proto::id::NodeId;
+use broky_ring::command::{Command, Effect, Outcome};
+use broky_ring::state::NodeRefusal;
+use http::{StatusCode, header};
 use percent_encoding::percent_decode_str;
+use serde::Serialize;
+use serde_json::Value;
 
-use super::answer::{Answer, Backend, Query};
-use super::page;
-use super::page::File;
+use super::{Admin, json, metrics, page};
+use crate::worker::{Deletion, ToWorker, WorkerStats, group_name};
 
-/// The handler of a path. A query is an error when its arguments are wrong.
-enum Route {
-    File(File),
-    Health,
-    /// A query that changes nothing.
-    Report(Result<Query, Answer>),
-    /// A query that changes something.
-    Change(Result<Query, Answer>),
+type Node = State<Arc<Admin>>;
+
+/// The response to a request to the admin port.
+#[derive(Debug)]
+pub(super) enum Answer {
+    /// A JSON document, with the status 200.
+    Json(Value),
+    /// Metrics in Prometheus' text format, with the status 200.
+    Metrics(String),
+    /// A status, and one line of text for people.
+    Text(StatusCode, String),
 }
 
-/// Answers an authorized request.
-pub(crate) async fn respond(node: Arc<dyn Backend>, request: Parts) -> Response<String> {
-    let Some(route) = route(&request.uri) else { return empty(StatusCode::NOT_FOUND) };
-    let (allowed, is_allowed) = match route {
-        Route::Change(_) => ("POST", request.method == Method::POST),
-        _ => ("GET,HEAD", [Method::GET, Method::HEAD].contains(&request.method)),
-    };
-    if !is_allowed {
-        let mut response = empty(StatusCode::METHOD_NOT_ALLOWED);
-        response.headers_mut().insert(header::ALLOW, HeaderValue::from_static(allowed));
-        return response;
+impl Answer {
+    pub(super) fn text(status: StatusCode, line: impl Display) -> Self {
+        Self::Text(status, line.to_string())
     }
-    let mut response = match route {
-        Route::File(file) => file.into_response(),
-        Route::Health => Answer::text(StatusCode::OK, "ok").into_response(),
-        Route::Report(Ok(query)) => node.answer(query).await.into_response(),
-        Route::Change(Ok(query)) => change(node, &request.headers, query).await.into_response(),
-        Route::Report(Err(refusal)) | Route::Change(Err(refusal)) => refusal.into_response(),
-    };
-    if request.method == Method::HEAD {
-        let body = std::mem::take(response.body_mut());
-        response.headers_mut().insert(header::CONTENT_LENGTH, body.len().into());
+
+    fn json(document: &impl Serialize) -> Self {
+        serde_json::to_value(document)
+            .map_or_else(|error| Self::text(StatusCode::INTERNAL_SERVER_ERROR, error), Self::Json)
     }
-    response
 }
 
-fn route(url: &Uri) -> Option<Route> {
-    let segments: Vec<_> = url.path().split('/').skip(1).collect();
-    let force = url.query() == Some("force=true");
-    Some(match segments[..] {
-        [""] => Route::File(page::HTML),
-        ["page.css"] => Route::File(page::CSS),
-        ["page.js"] => Route::File(page::JS),
-        ["healthz"] => Route::Health,
-        ["readyz"] => Route::Report(Ok(Query::Ready)),
-        ["metrics"] => Route::Report(Ok(Query::Metrics)),
-        ["status"] => Route::Report(Ok(Query::Status)),
-        ["logs"] => Route::Report(Ok(Query::Logs)),
-        ["overview"] => Route::Report(Ok(Query::Overview)),
-        ["subscribers"] => Route::Report(Ok(Query::Subscribers)),
-        ["groups"] => Route::Report(Ok(Query::Groups)),
-        ["explain"] => Route::Report(explain(url.query().unwrap_or_default())),
-        [_, "", _] => return None,
-        ["groups", group, "delete"] => Route::Change(name(group).map(Query::DeleteGroup)),
-        ["nodes", node, "can-stop"] => Route::Report(name(node).map(Query::CanStop)),
-        ["nodes", node, "drain"] => Route::Change(name(node).map(|node| Query::Drain { node, force })),
-        ["nodes", node, "forget"] => Route::Change(name(node).map(Query::Forget)),
-        _ => return None,
-    })
+impl IntoResponse for Answer {
+    fn into_response(self) -> Response {
+        let (status, kind, body) = match self {
+            Self::Json(value) => (StatusCode::OK, "application/json", format!("{value}\n")),
+            Self::Metrics(text) => (StatusCode::OK, "text/plain; version=0.0.4; charset=utf-8", text),
+            Self::Text(status, line) => (status, "text/plain; charset=utf-8", line + "\n"),
+        };
+        (status, [(header::CONTENT_TYPE, kind)], body).into_response()
+    }
 }
 
-/// Decodes the name of a node or group from a segment of the path.
-fn name(segment: &str) -> Result<String, Answer> {
-    let name = percent_decode_str(segment).decode_utf8();
-    name.map(String::from).map_err(|_| Answer::text(StatusCode::BAD_REQUEST, "the name in the path is not UTF-8"))
+/// All routes. `docs/monitoring.md` describes them.
+pub(super) fn router(admin: Arc<Admin>) -> Router {
+    let from_own_page = from_fn_with_state(admin.clone(), reject_foreign_pages);
+    Router::new()
+        .route("/", get(async || page::HTML))
+        .route("/page.css", get(async || page::CSS))
+        .route("/page.js", get(async || page::JS))
+        .route("/healthz", get(async || Answer::text(StatusCode::OK, "ok")))
+        .route("/readyz", get(readiness))
+        .route("/metrics", get(metrics))
+        .route("/status", get(status))
+        .route("/logs", get(logs))
+        .route("/overview", get(async |State(admin): Node| Answer::json(&admin.overview().await)))
+        .route("/subscribers", get(async |State(admin): Node| Answer::json(&admin.all_subscribers().await)))
+        .route("/groups", get(async |State(admin): Node| Answer::json(&admin.all_groups().await)))
+        .route("/explain", get(explain))
+        .route("/nodes/{name}/can-stop", get(can_stop))
+        .route("/groups/{name}/delete", post(delete_group).route_layer(from_own_page.clone()))
+        .route("/nodes/{name}/drain", post(drain).route_layer(from_own_page.clone()))
+        .route("/nodes/{name}/forget", post(forget).route_layer(from_own_page))
+        .with_state(admin)
 }
 
-/// Parses `key=K&partition=P`, where P is the key_partition. Both values are percent-encoded, so they can hold any
-/// bytes.
-fn explain(query: &str) -> Result<Query, Answer> {
+/// Rejects a request that a foreign web page may have sent. Every route that changes something needs this check.
+async fn reject_foreign_pages(State(admin): Node, request: Request, next: Next) -> Response {
+    let host = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());
+    if !host.is_some_and(|host| admin.is_own_host(host)) {
+        return Answer::text(StatusCode::FORBIDDEN, "the Host header names no host of this node").into_response();
+    }
+    let origin = request.headers().get(header::ORIGIN).map(|origin| origin.to_str().unwrap_or_default());
+    if origin.is_some_and(|origin| origin.split_once("://").map(|(_, authority)| authority) != host) {
+        return Answer::text(StatusCode::FORBIDDEN, "the Origin header names a web page of another host")
+            .into_response();
+    }
+    next.run(request).await
+}
+
+/// The URL ends with `?key=K&partition=P`, where P is the key_partition. Both values are percent-encoded, so they can
+/// hold any bytes.
+async fn explain(State(admin): Node, RawQuery(query): RawQuery) -> Answer {
+    let query = query.unwrap_or_default();
     let value = |name: &str| {
         let (_, value) = query.split('&').filter_map(|pair| pair.split_once('=')).find(|(key, _)| *key == name)?;
         Some(percent_decode_str(value).collect::<Vec<u8>>())
     };
-    let key = value("key").ok_or_else(|| Answer::text(StatusCode::BAD_REQUEST, "?key= is missing"))?;
-    Ok(Query::Explain { key, key_partition: value("partition").unwrap_or_default() })
+    let Some(key) = value("key") else { return Answer::text(StatusCode::BAD_REQUEST, "?key= is missing") };
+    match admin.explain(key, value("partition").unwrap_or_default()).await {
+        Some(explained) => Answer::json(&explained),
+        None => Answer::text(StatusCode::SERVICE_UNAVAILABLE, "this node is in no cluster yet"),
+    }
 }
 
-/// Passes a query that changes something to the node, unless a foreign web page may have sent it.
-async fn change(node: Arc<dyn Backend>, headers: &HeaderMap, query: Query) -> Answer {
-    let host = headers.get(header::HOST).and_then(|host| host.to_str().ok());
-    if !host.is_some_and(|host| node.is_own_host(host)) {
-        return Answer::text(StatusCode::FORBIDDEN, "the Host header names no host of this node");
-    }
-    let origin = headers.get(header::ORIGIN).map(|origin| origin.to_str().unwrap_or_default());
-    if origin.is_some_and(|origin| origin.split_once("://").map(|(_, authority)| authority) != host) {
-        return Answer::text(StatusCode::FORBIDDEN, "the Origin header names a web page of another host");
-    }
-    node.answer(query).await
+async fn drain(State(admin): Node, Path(name): Path<String>, RawQuery(query): RawQuery) -> Answer {
+    let force = query.as_deref() == Some("force=true");
+    propose(&admin, &name, |node| Command::Drain { node, force }).await
 }
 
-fn empty(status: StatusCode) -> Response<String> {
-    let mut response = Response::default();
-    *response.status_mut() = status;
-    response
+async fn forget(State(admin): Node, Path(name): Path<String>) -> Answer {
+    propose(&admin, &name, |node| Command::Forget { node }).await
 }
 
-#[cfg(test)]
-mod tests {
-    use http::Request;
+fn unresponsive() -> Answer {
+    Answer::text(StatusCode::SERVICE_UNAVAILABLE, "a worker does not answer")
+}
 
-    use super::*;
-    use crate::admin::answer::BoxFuture;
+async fn metrics(State(admin): Node) -> Answer {
+    let (Some(workers), Some(groups)) = (admin.ask_workers(ToWorker::Stats).await, admin.own_groups(true).await) else {
+        return unresponsive();
+    };
+    Answer::Metrics(metrics::render(&admin, &workers, groups))
+}
 
-    /// A node that answers each query with its debug text.
-    struct Echo;
-
-    impl Backend for Echo {
-        fn answer(self: Arc<Self>, query: Query) -> BoxFuture<'static, Answer> {
-            Box::pin(async move { Answer::text(StatusCode::OK, format!("{query:?}")) })
-        }
-
-        fn authorize(&self, _: Option<&str>, _: &HeaderMap) -> Result<(), Answer> {
-            Ok(())
-        }
-
-        fn is_own_host(&self, _: &str) -> bool {
-            true
-        }
+async fn readiness(State(admin): Node) -> Answer {
+    if let Some(reason) = admin.control.not_ready() {
+        return Answer::text(StatusCode::SERVICE_UNAVAILABLE, reason);
     }
-
-    async fn send(method: &str, url: &str) -> Response<String> {
-        let request = Request::builder().method(method).uri(url).header(header::HOST, "node").body(()).unwrap();
-        respond(Arc::new(Echo), request.into_parts().0).await
+    if admin.inboxes.get().is_none() {
+        return Answer::text(StatusCode::SERVICE_UNAVAILABLE, "starting");
     }
-
-    #[tokio::test]
-    async fn names_in_paths_are_decoded() {
-        assert_eq!(send("POST", "/groups/a%2Fb%20%C3%A4/delete").await.body(), "DeleteGroup(\"a/b ä\")\n");
-        assert_eq!(send("POST", "/groups/%FF/delete").await.status(), StatusCode::BAD_REQUEST);
-        assert_eq!(send("POST", "/groups//delete").await.status(), StatusCode::NOT_FOUND);
+    match admin.ask_workers(ToWorker::Stats).await {
+        Some(_) => Answer::text(StatusCode::OK, "ready"),
+        None => unresponsive(),
     }
+}
 
-    #[tokio::test]
-    async fn wrong_method_gets_the_allowed_ones() {
-        for (method, url, allowed) in [("GET", "/nodes/n1/drain", "POST"), ("POST", "/explain", "GET,HEAD")] {
-            let response = send(method, url).await;
-            assert_eq!(response.status(), StatusCode::METHOD_NOT_ALLOWED);
-            assert_eq!(response.headers()[header::ALLOW], allowed);
+async fn status(State(admin): Node) -> Answer {
+    let Some(workers) = admin.ask_workers(ToWorker::Stats).await else { return unresponsive() };
+    let sum = |of: fn(&WorkerStats) -> u64| workers.iter().map(of).sum::<u64>();
+    let cluster = admin.control.status();
+    let status = json::Status {
+        name: admin.name.clone(),
+        cluster_id: cluster.cluster_id.clone(),
+        address: admin.address.clone(),
+        uptime_seconds: admin.started.elapsed().as_secs_f64(),
+        certificate_expires: admin.certificate_expires(),
+        access_hash: Some(admin.config.access.file_hash()),
+        workers: workers.len() as u64,
+        vbuckets_led: sum(|w| w.led as u64),
+        connections: sum(|w| w.connections as u64),
+        subscriptions: sum(|w| w.subscriptions as u64),
+        pushed_messages: sum(|w| w.shard.pushed_messages),
+        delivered_messages: sum(|w| w.delivery.delivered_messages),
+        dropped_messages: sum(|w| w.delivery.dropped_messages),
+        memory_used_bytes: sum(|w| w.memory_used_bytes as u64),
+        memory_max_bytes: admin.config.memory_bytes as u64,
+        cluster,
+    };
+    Answer::json(&status)
+}
+
+async fn delete_group(State(admin): Node, Path(name): Path<String>) -> Answer {
+    let name = match group_name(&name) {
+        Ok(name) => name,
+        Err(refusal) => return Answer::text(StatusCode::BAD_REQUEST, refusal.reason),
+    };
+    match admin.delete_group(name).await {
+        Deletion::Deleted => Answer::text(StatusCode::OK, "deleted"),
+        Deletion::Unknown => Answer::text(StatusCode::NOT_FOUND, "no group has this name"),
+        Deletion::InUse { members } => {
+            Answer::text(StatusCode::CONFLICT, format_args!("the group has members: {}", members.join(", ")))
         }
+        Deletion::Failed { reason } => Answer::text(StatusCode::SERVICE_UNAVAILABLE, reason),
     }
+}
 
-    #[tokio::test]
-    async fn head_gets_the_length_without_the_body() {
-        let response = send("HEAD", "/healthz").await;
-        assert_eq!((response.status(), response.body().as_str()), (StatusCode::OK, ""));
-        assert_eq!(response.headers()[header::CONTENT_LENGTH], "3");
+/// Returns one entry for each vbucket log on this node: the vbucket's number, its lineage, the first offset and the end
+/// offset. Compare the answers of two nodes to see how far one node is behind the other.
+async fn logs(State(admin): Node) -> Answer {
+    let Some(logs) = admin.ask_workers(ToWorker::Logs).await else { return unresponsive() };
+    let logs: Vec<_> =
+        logs.iter().flatten().map(|log| json::HeldLog(log.vbucket.0, log.lineage.0, log.start.0, log.end.0)).collect();
+    Answer::json(&logs)
+}
+
+/// Reports whether the cluster tolerates a stop of the node called `name`. The status is 200 if the node may stop. It
+/// is 409, with the reasons, if the node must not stop.
+async fn can_stop(State(admin): Node, Path(name): Path<String>) -> Answer {
+    match admin.control.may_stop(&name).await {
+        Ok(verdict) if verdict.obstacles.is_empty() => Answer::text(StatusCode::OK, format_args!("{name} may stop")),
+        Ok(verdict) => Answer::text(StatusCode::CONFLICT, format_args!("{name} must not stop: {verdict}")),
+        Err(error @ NoVerdict::UnknownNode) => Answer::text(StatusCode::NOT_FOUND, error),
+        Err(error @ NoVerdict::NoLeader) => Answer::text(StatusCode::SERVICE_UNAVAILABLE, error),
+    }
+}
+
+/// Proposes an operator's command about the node called `name`.
+async fn propose(admin: &Admin, name: &str, command: impl FnOnce(NodeId) -> Command) -> Answer {
+    let map = admin.control.map().borrow().clone();
+    let Some((node, _)) = map.nodes().find(|(_, node)| node.name == name) else {
+        return Answer::text(StatusCode::NOT_FOUND, format!("no node is called {name:?}"));
+    };
+    match admin.control.propose(command(node)).await {
+        Ok(Outcome::Node(Ok(Effect::Changed))) => Answer::text(StatusCode::OK, "done"),
+        Ok(Outcome::Node(Ok(Effect::Unchanged))) => Answer::text(StatusCode::OK, "so it was already"),
+        Ok(Outcome::Node(Err(NodeRefusal::Unregistered))) => Answer::text(StatusCode::NOT_FOUND, "no such node"),
+        Ok(Outcome::Node(Err(refusal @ NodeRefusal::BelowMinIsr { .. }))) => {
+            Answer::text(StatusCode::CONFLICT, format_args!("{refusal}; --force drains it all the same"))
+        }
+        Ok(Outcome::Node(Err(refusal))) => Answer::text(StatusCode::CONFLICT, refusal),
+        Ok(_) => Answer::text(StatusCode::INTERNAL_SERVER_ERROR, "the answer to another question"),
+        Err(error @ ProposeError::NoLeader) => Answer::text(StatusCode::SERVICE_UNAVAILABLE, error),
+        Err(error @ ProposeError::Unknown) => Answer::text(StatusCode::GATEWAY_TIMEOUT, error),
     }
 }

@@ -4,11 +4,12 @@
 //! There is no keep-alive, because an idle connection would hold a file descriptor. Probes, scrapers and people send
 //! only a few requests a minute, so a new connection for each request costs little.
 
-use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::Router;
+use axum::response::IntoResponse as _;
 use broky_net::port::{Permit, Port};
 use broky_net::tls::{NodeTls, Stream, begins_with_tls};
 use http::Request;
@@ -19,9 +20,10 @@ use hyper_util::server::conn::auto;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Notify;
+use tower_service::Service as _;
 
-use super::answer::{Backend, BoxFuture};
-use super::routes::respond;
+use super::Admin;
+use super::routes::router;
 
 /// How long a client may take to send the head of its request: the request line and the headers.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
@@ -42,21 +44,14 @@ const HEAD_BYTES: usize = 4 << 10;
 /// Accepts the connections of the admin port, and serves one request on each. Never returns.
 ///
 /// With `tls`, clients must use TLS. Then only admin users may request pages other than probes and metrics.
-#[must_use]
-pub(crate) fn serve(
-    listener: TcpListener,
-    tls: Option<Arc<NodeTls>>,
-    port: Arc<Port>,
-    backend: Arc<dyn Backend>,
-) -> BoxFuture<'static, ()> {
-    Box::pin(async move {
-        loop {
-            // At the port's limit of connections, `accept` returns no permit. Dropping the connection then closes it.
-            if let (stream, Some(permit)) = port.accept(&listener).await {
-                tokio::spawn(serve_one(stream, tls.clone(), permit, backend.clone()));
-            }
+pub(super) async fn serve(listener: TcpListener, tls: Option<Arc<NodeTls>>, port: Arc<Port>, admin: Arc<Admin>) {
+    let router = router(admin.clone());
+    loop {
+        // At the port's limit of connections, `accept` returns no permit. Dropping the connection then closes it.
+        if let (stream, Some(permit)) = port.accept(&listener).await {
+            tokio::spawn(serve_one(stream, tls.clone(), permit, admin.clone(), router.clone()));
         }
-    })
+    }
 }
 
 /// Performs the TLS handshake, if the port uses TLS. `None` when only one side uses TLS, or when the client's
@@ -95,7 +90,13 @@ async fn begin(socket: TcpStream, tls: Option<&NodeTls>, port: &Port) -> Option<
     None
 }
 
-async fn serve_one(socket: TcpStream, tls: Option<Arc<NodeTls>>, mut permit: Permit, backend: Arc<dyn Backend>) {
+async fn serve_one(
+    socket: TcpStream,
+    tls: Option<Arc<NodeTls>>,
+    mut permit: Permit,
+    admin: Arc<Admin>,
+    router: Router,
+) {
     let port = permit.port().clone();
     let tls = tls.as_deref();
     let Some(Some(stream)) = permit.first_request(HEAD_TIMEOUT, begin(socket, tls, &port)).await else { return };
@@ -104,13 +105,13 @@ async fn serve_one(socket: TcpStream, tls: Option<Arc<NodeTls>>, mut permit: Per
     let service = service_fn(|request: Request<Incoming>| {
         asked.notify_one();
         let is_open = tls.is_none() || OPEN.contains(&request.uri().path());
-        let allowed = if is_open { Ok(()) } else { backend.authorize(certificate.as_deref(), request.headers()) };
-        let (backend, (head, _body)) = (backend.clone(), request.into_parts());
+        let allowed = if is_open { Ok(()) } else { admin.authorize(certificate.as_deref(), request.headers()) };
+        let mut router = router.clone();
         async move {
-            Ok::<_, Infallible>(match allowed {
-                Ok(()) => respond(backend, head).await,
-                Err(refusal) => refusal.into_response(),
-            })
+            match allowed {
+                Ok(()) => router.call(request).await,
+                Err(refusal) => Ok(refusal.into_response()),
+            }
         }
     });
     let mut builder = auto::Builder::new(TokioExecutor::new());

@@ -3,8 +3,6 @@
 use std::cell::{Cell, RefCell};
 use std::time::{Duration, Instant};
 
-use crate::admin::metrics::text::{Metric, MetricsText};
-
 /// The inclusive upper limits of the histogram's buckets, in microseconds. One more bucket has no limit.
 const LIMITS_US: [u64; 15] = [
     100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000, 2_500_000,
@@ -38,10 +36,14 @@ impl Latencies {
         self
     }
 
-    /// Adds the histogram to the metrics of a scrape.
-    pub(crate) fn record<'a>(&self, out: &'a mut MetricsText, name: &'static str) -> &'a mut Metric {
-        let limits = LIMITS_US.map(|limit| Duration::from_micros(limit).as_secs_f64());
-        out.histogram(name, &limits, &self.counts, self.sum.as_secs_f64())
+    /// The upper limit of each bucket, with the number of its requests. The last bucket has no limit.
+    pub(crate) fn buckets(&self) -> impl Iterator<Item = (Option<Duration>, u64)> {
+        LIMITS_US.into_iter().map(|limit| Some(Duration::from_micros(limit))).chain([None]).zip(self.counts)
+    }
+
+    /// The total time of all timed requests.
+    pub(crate) fn sum(&self) -> Duration {
+        self.sum
     }
 }
 
@@ -78,15 +80,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn histogram_counts_each_time_in_its_class_and_all_above() {
+    fn histogram_counts_each_time_in_its_bucket() {
         let mut latencies = Latencies::default();
         [100, 101, 20_000_000].into_iter().for_each(|micros| latencies.add(Duration::from_micros(micros)));
-        let mut out = MetricsText::default();
-        latencies.record(&mut out, "x_seconds");
-        let text = out.into_string();
-        let expected = ["le=\"0.0001\"} 1", "le=\"0.00025\"} 2", "le=\"10\"} 2", "le=\"+Inf\"} 3", "x_seconds_count 3"];
-        for line in expected {
-            assert!(text.contains(line), "{line:?} is not in: {text}");
-        }
+        let used: Vec<_> = latencies.buckets().filter(|(_, count)| *count > 0).collect();
+        let up_to = |micros| Some(Duration::from_micros(micros));
+        assert_eq!(used, [(up_to(100), 1), (up_to(250), 1), (None, 1)]);
     }
 }

@@ -47,29 +47,33 @@ struct Taken {
 
 /// A subscriber, as operators see it.
 #[derive(Clone, Serialize, Deserialize, Debug)]
-pub(crate) struct ReaderReport {
+pub struct ReaderReport {
     /// The subscription's id. It is unique only within one worker.
     #[serde(skip)]
-    pub id: SubscriptionId,
-    name: String,
+    pub(crate) id: SubscriptionId,
+    /// The name that the client gave, or else its `user-agent`.
+    pub name: String,
     /// The client's address.
-    address: Option<SocketAddr>,
+    pub address: Option<SocketAddr>,
     /// The patterns as text. Bytes that are not UTF-8 are replaced.
-    patterns: Vec<String>,
+    pub patterns: Vec<String>,
     /// The number of key_partitions in the subscription's filter. 0 when the subscription has no such filter.
-    key_partitions: usize,
+    pub key_partitions: usize,
     /// The number of messages that the client's program has not taken.
     pub lag_messages: u64,
     /// The age of the oldest message that the client's program has not taken.
     pub lag_seconds: f64,
-    delivered_messages: u64,
+    /// The number of messages that the node has sent.
+    pub delivered_messages: u64,
     /// The number of messages that the subscriber has missed in gaps.
     pub missed_messages: u64,
-    connected_seconds: f64,
+    /// The time since the subscription opened.
+    #[serde(default)]
+    pub connected_seconds: f64,
     /// The reader's next offset in the vbucket of the key that the operator asked about. `None` in a report that is not
     /// about one key.
     #[serde(skip_serializing_if = "Option::is_none")]
-    offset: Option<u64>,
+    pub offset: Option<u64>,
 }
 
 impl ReaderReport {

@@ -7,9 +7,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
+use broky_node::json::{HeldLog, NodeStatus, Status};
+use serde::Serialize;
 
-use super::model::{Node, Status};
+use super::state::{may_answer, state};
 use crate::operate::admin::get_within;
 
 /// Time limit for the answer of each node.
@@ -37,11 +38,6 @@ pub(super) struct Facts {
     pub(super) access_differs: bool,
 }
 
-/// The part of a vbucket's log that a node has in memory: vbucket, lineage (id of one unbroken history), first offset,
-/// and the offset after the last message.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Deserialize)]
-struct HeldLog(u16, u64, u64, u64);
-
 struct Answers {
     logs: Option<Vec<HeldLog>>,
     status: Option<Status>,
@@ -52,19 +48,19 @@ struct Answers {
 pub(super) fn gather(status: &Status, admin: &str) -> Vec<Facts> {
     let nodes = &status.cluster.nodes;
     // Reuse `admin` for the node that sent `status`, because its advertised address may not work from here.
-    let address = |node: &Node| if node.is_me { admin.to_owned() } else { node.admin.clone() };
+    let address = |node: &NodeStatus| if node.is_me { admin.to_owned() } else { node.admin.clone() };
     let mut answers = Vec::new();
     for nodes in nodes.chunks(ASKED_AT_ONCE) {
         let asking: Vec<_> = nodes
             .iter()
-            .map(|node| node.may_answer().then(|| address(node)))
+            .map(|node| may_answer(node).then(|| address(node)))
             .map(|address| address.map(|address| std::thread::spawn(move || ask(&address))))
             .collect();
         answers.extend(asking.into_iter().map(|asking| asking.and_then(|asking| asking.join().ok())));
     }
     let logs: Vec<_> = answers.iter().map(|answers| answers.as_ref()?.logs.clone()).collect();
-    let facts = |((node, answers), lag_messages): ((&Node, Option<Answers>), Option<u64>)| Facts {
-        state: node.state(),
+    let facts = |((node, answers), lag_messages): ((&NodeStatus, Option<Answers>), Option<u64>)| Facts {
+        state: state(node),
         lag_messages,
         ..answers.and_then(|answers| answers.status).map(Facts::of).unwrap_or_default()
     };
@@ -117,17 +113,15 @@ fn lags(logs: &[Option<Vec<HeldLog>>]) -> Vec<Option<u64>> {
             *known = *log;
         }
     }
-    let lag = |log: &HeldLog| furthest.get(&log.0).map_or(0, |first| log.behind(*first));
+    let lag = |log: &HeldLog| furthest.get(&log.0).map_or(0, |first| behind(*log, *first));
     logs.iter().map(|logs| logs.as_ref().map(|logs| logs.iter().map(lag).sum())).collect()
 }
 
-impl HeldLog {
-    /// Number of messages that this log lacks, compared with `other`, a log that is further ahead. Messages that
-    /// `other` no longer holds do not count, because they cannot be copied.
-    fn behind(self, other: Self) -> u64 {
-        let from = if self.1 == other.1 { self.3.max(other.2) } else { other.2 };
-        other.3.saturating_sub(from)
-    }
+/// Number of messages that `log` lacks, compared with `other`, a log that is further ahead. Messages that
+/// `other` no longer holds do not count, because they cannot be copied.
+fn behind(log: HeldLog, other: HeldLog) -> u64 {
+    let from = if log.1 == other.1 { log.3.max(other.2) } else { other.2 };
+    other.3.saturating_sub(from)
 }
 
 #[cfg(test)]

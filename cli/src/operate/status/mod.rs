@@ -4,8 +4,8 @@
 //! nodes. So the command queries every node that may be alive. It takes the addresses from the cluster map.
 
 mod gather;
-mod model;
 mod show;
+mod state;
 
 use std::io::Write as _;
 
@@ -13,11 +13,12 @@ use super::args::StatusArgs;
 use crate::shell::exit::{FAILED, IO_ERROR, NO_NODE, OrExit as _, UNAVAILABLE, fail};
 use crate::shell::stdio::{Stdout, print};
 use anyhow::Context as _;
+use broky_node::json::Status;
 use serde_json::{Value, to_value};
 
 use self::gather::gather;
-pub(crate) use self::model::{Cluster, Node, Raft, Status};
 use self::show::show;
+pub(super) use self::state::state;
 use super::admin::{encode, get, probe, show_status};
 
 const NO_STATUS: &str = "the node's answer is not a status";

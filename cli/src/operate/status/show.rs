@@ -3,11 +3,15 @@
 use std::io::{Result, Write};
 
 use crate::shell::units::{show_bytes, show_count};
+use broky_node::json::{ClusterStatus, NodeStatus, Status};
 use chrono::{DateTime, Utc};
 
 use super::gather::Facts;
-use super::model::{Cluster, NO_ACCESS, Node, Status};
+use super::state::{may_answer, state};
 use crate::operate::table::{Align, Column, or_unknown, table};
+
+/// The `access_hash` that a node reports when it has no file of users and permissions (`--access`).
+const NO_ACCESS: &str = "none";
 
 pub(super) fn show(out: &mut impl Write, status: &Status, facts: &[Facts]) -> Result<()> {
     writeln!(
@@ -16,7 +20,9 @@ pub(super) fn show(out: &mut impl Write, status: &Status, facts: &[Facts]) -> Re
         status.name, status.address, status.uptime_seconds, status.workers
     )?;
     writeln!(out, "cluster        {}", status.cluster_id)?;
-    if let Some(expires) = status.certificate_expires.and_then(|seconds| DateTime::from_timestamp(seconds, 0)) {
+    if let Some(expires) =
+        status.certificate_expires.and_then(|seconds| DateTime::from_timestamp(seconds.try_into().ok()?, 0))
+    {
         writeln!(out, "certificate    {}", show_expiry(expires, std::time::SystemTime::now().into()))?;
     }
     writeln!(out, "vbuckets led   {}", status.vbuckets_led)?;
@@ -39,11 +45,12 @@ pub(super) fn show(out: &mut impl Write, status: &Status, facts: &[Facts]) -> Re
     show_nodes(out, &status.cluster.nodes, facts)
 }
 
-fn show_cluster(out: &mut impl Write, cluster: &Cluster) -> Result<()> {
+fn show_cluster(out: &mut impl Write, cluster: &ClusterStatus) -> Result<()> {
     if let Some(reason) = &cluster.waiting_for {
         writeln!(out, "not ready      {reason}")?;
     }
-    let Cluster { replicas, vbuckets, min_isr, under_replicated, frozen, leaderless, moving, misplaced, .. } = cluster;
+    let ClusterStatus { replicas, vbuckets, min_isr, under_replicated, frozen, leaderless, moving, misplaced, .. } =
+        cluster;
     // Show the effective replication factor. Each replica needs its own node, so the number of nodes limits it.
     let replicas_now = usize::from(*replicas).min(cluster.nodes.len());
     let min_isr = usize::from(*min_isr).min(replicas_now);
@@ -74,13 +81,13 @@ fn show_cluster(out: &mut impl Write, cluster: &Cluster) -> Result<()> {
     )
 }
 
-fn show_nodes(out: &mut impl Write, nodes: &[Node], facts: &[Facts]) -> Result<()> {
-    let columns: [Column<(&Node, &Facts)>; 13] = [
+fn show_nodes(out: &mut impl Write, nodes: &[NodeStatus], facts: &[Facts]) -> Result<()> {
+    let columns: [Column<(&NodeStatus, &Facts)>; 13] = [
         ("  node", Align::Left, |(node, _)| format!("{} {}", if node.is_me { '*' } else { ' ' }, node.name)),
         ("id", Align::Right, |(node, _)| node.id.to_string()),
         ("incarnation", Align::Right, |(node, _)| node.incarnation.to_string()),
         ("zone", Align::Left, |(node, _)| if node.zone.is_empty() { "-".to_owned() } else { node.zone.clone() }),
-        ("state", Align::Left, |(node, _)| node.state().to_owned()),
+        ("state", Align::Left, |(node, _)| state(node).to_owned()),
         ("leads", Align::Right, |(node, _)| node.leads.to_string()),
         ("copies", Align::Right, |(node, _)| node.copies.to_string()),
         ("in sync", Align::Right, |(node, _)| node.in_sync.to_string()),
@@ -92,7 +99,7 @@ fn show_nodes(out: &mut impl Write, nodes: &[Node], facts: &[Facts]) -> Result<(
     ];
     let rows: Vec<_> = nodes.iter().zip(facts).collect();
     write!(out, "{}", table(&columns, &rows, usize::MAX))?;
-    for (node, _) in rows.iter().filter(|(node, facts)| node.may_answer() && !facts.answers) {
+    for (node, _) in rows.iter().filter(|(node, facts)| may_answer(node) && !facts.answers) {
         writeln!(out, "\n{} does not answer on {}, its admin address", node.name, node.admin)?;
     }
     for (node, facts) in rows.iter().filter(|(_, facts)| facts.access_differs) {

@@ -1,6 +1,6 @@
 //! Metrics of running groups. Each has the label `group`.
 
-use super::text::{Kind, MetricsText};
+use super::record::{Kind, labelled};
 use crate::worker::GroupReport;
 
 /// A node exports metrics for at most this many groups: the first ones by name.
@@ -49,11 +49,11 @@ const METRICS: [Metric; 7] = [
 ];
 
 /// Adds the metrics of the first [`GROUPS_MAX`] consumer groups to a scrape. `groups` is sorted by name.
-pub(crate) fn record_groups(out: &mut MetricsText, mut groups: Vec<GroupReport>) {
+pub(crate) fn record_groups(mut groups: Vec<GroupReport>) {
     groups.truncate(GROUPS_MAX);
     for (name, kind, help, value) in METRICS {
         for group in &groups {
-            out.labelled(kind, name, ("group", &group.name), value(group)).help(help);
+            labelled(kind, name, ("group", &group.name), value(group)).help(help);
         }
     }
 }
@@ -63,18 +63,16 @@ mod tests {
     use super::*;
 
     fn render(groups: Vec<GroupReport>) -> String {
-        let mut out = MetricsText::default();
-        record_groups(&mut out, groups);
-        out.into_string()
+        super::super::scrape(|| record_groups(groups))
     }
 
     #[test]
     fn each_metric_has_one_line_for_each_group() {
         let group = |name: &str| GroupReport::of_idle(name.to_owned(), &broky_group::Options::default());
         let text = render(vec![group("a"), group("b")]);
-        assert!(text.contains(
-            "broky_group_dead_letters_total{group=\"a\"} 0\nbroky_group_dead_letters_total{group=\"b\"} 0\n"
-        ));
+        for group in ["a", "b"] {
+            assert!(text.contains(&format!("\nbroky_group_dead_letters_total{{group=\"{group}\"}} 0\n")), "{text}");
+        }
         assert_eq!(text.lines().filter(|line| line.starts_with("broky_")).count(), 2 * METRICS.len());
         assert_eq!(render(Vec::new()), "");
     }

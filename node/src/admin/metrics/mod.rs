@@ -1,31 +1,56 @@
 //! Prometheus metrics. Each scrape reads the counters of the workers, so the data path spends no time on metrics.
+//!
+//! A new metric needs a counter in [`WorkerStats`] or another component, and one statement here.
 
-pub(crate) mod groups;
-pub(crate) mod text;
+mod groups;
+mod record;
 
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
-use self::text::{Kind, MetricsText};
-use crate::worker::{GroupReport, Lag, Latencies, WorkerStats};
 use broky_control::ClusterStatus;
+use metrics_exporter_prometheus::PrometheusBuilder;
 
 use self::groups::record_groups;
-use crate::admin::Admin;
+use self::record::{Kind, counter, gauge, labelled, seconds};
+use super::Admin;
 use crate::log::dropped_log_lines;
 use crate::process;
+use crate::worker::{GroupReport, Lag, Latencies, WorkerStats};
 
-/// Collects all metrics of this node. `groups` are the consumer groups that it coordinates.
-pub(crate) fn collect(admin: &Admin, workers: &[WorkerStats], groups: Vec<GroupReport>) -> MetricsText {
-    let mut out = MetricsText::default();
-    record_worker_counters(&mut out, workers);
-    record_worker_gauges(&mut out, workers);
-    record_ports(&mut out, admin);
-    record_cluster(&mut out, &admin.control.status());
-    record_process(&mut out, admin);
-    record_groups(&mut out, groups);
+/// All metrics of this node, in Prometheus' text format. `groups` are the consumer groups that it coordinates.
+pub(super) fn render(admin: &Admin, workers: &[WorkerStats], groups: Vec<GroupReport>) -> String {
+    let text = scrape(|| {
+        record_worker_counters(workers);
+        record_worker_gauges(workers);
+        record_ports(admin);
+        record_cluster(&admin.control.status());
+        record_process(admin);
+        record_groups(groups);
+    });
     let latencies = workers.iter().fold(Latencies::default(), |sum, worker| sum.merge(&worker.latencies));
-    latencies.record(&mut out, "broky_push_seconds").help(PUSH_SECONDS);
-    out
+    text + &render_histogram("broky_push_seconds", PUSH_SECONDS, &latencies)
+}
+
+/// Renders the metrics that `record` records. Each scrape has its own registry, so the series of an ended group
+/// disappear, and several nodes can share a process.
+fn scrape(record: impl FnOnce()) -> String {
+    let recorder = PrometheusBuilder::new().build_recorder();
+    metrics::with_local_recorder(&recorder, record);
+    recorder.handle().render()
+}
+
+/// Renders a histogram that the workers have counted. The `metrics` crate takes only single samples, which would cost
+/// a shared write for each timed request.
+fn render_histogram(name: &str, help: &str, latencies: &Latencies) -> String {
+    let mut text = format!("# HELP {name} {help}\n# TYPE {name} histogram\n");
+    let mut total = 0;
+    for (limit, count) in latencies.buckets() {
+        total += count;
+        let limit = limit.as_ref().map(Duration::as_secs_f64).map_or("+Inf".to_owned(), |limit| limit.to_string());
+        text += &format!("{name}_bucket{{le=\"{limit}\"}} {total}\n");
+    }
+    text + &format!("{name}_sum {}\n{name}_count {total}\n", latencies.sum().as_secs_f64())
 }
 
 const PUSH_SECONDS: &str = "Time from a push request to its outcome, of one request in eight. Rising: look at \
@@ -46,147 +71,146 @@ const FORMER_COUNTERS: &[&str] = &[
     "broky_gossip_swim_faults_total",
 ];
 
-fn record_worker_counters(out: &mut MetricsText, workers: &[WorkerStats]) {
+fn record_worker_counters(workers: &[WorkerStats]) {
     let sum = |of: fn(&WorkerStats) -> u64| workers.iter().map(of).sum::<u64>();
-    out.counter("broky_push_messages_total", sum(|w| w.shard.pushed_messages))
+    counter("broky_push_messages_total", sum(|w| w.shard.pushed_messages))
         .help("Messages stored. Flat under load: look at rejections and at the publishers.");
-    out.counter("broky_replication_messages_total", sum(|w| w.shard.replicated_messages))
+    counter("broky_replication_messages_total", sum(|w| w.shard.replicated_messages))
         .help("Messages taken from leaders. Flat on a node that follows: look at its links and at the ISR.");
-    out.counter("broky_push_duplicate_messages_total", sum(|w| w.shard.duplicate_messages))
+    counter("broky_push_duplicate_messages_total", sum(|w| w.shard.duplicate_messages))
         .help("Retried messages that were stored already. Rising: publishers lose their connections or time out.");
-    out.counter("broky_push_rejected_messages_total", sum(|w| w.shard.rejected_messages))
+    counter("broky_push_rejected_messages_total", sum(|w| w.shard.rejected_messages))
         .help("Messages refused by a vbucket. Rising: look at the ISR, then for producers that share an id.");
-    out.counter("broky_push_producers_forgotten_total", sum(|w| w.shard.forgotten_producers))
+    counter("broky_push_producers_forgotten_total", sum(|w| w.shard.forgotten_producers))
         .help("Producers forgotten for want of memory: their retries may be stored twice. Rising: raise --memory.");
-    out.counter("broky_push_worker_waits_total", sum(|w| w.shard.worker_waits)).help(
+    counter("broky_push_worker_waits_total", sum(|w| w.shard.worker_waits)).help(
         "Times that a shard took no messages until another worker had dropped evicted blocks. Rising: the node has \
          more workers than free cores.",
     );
-    out.counter("broky_log_blocks_total", sum(|w| w.shard.blocks))
+    counter("broky_log_blocks_total", sum(|w| w.shard.blocks))
         .help("Blocks committed. Messages per block tell how well load is batched.");
-    out.counter("broky_log_block_bytes_total", sum(|w| w.shard.block_bytes)).help("Bytes of the blocks committed.");
-    out.counter("broky_log_evicted_messages_total", sum(|w| w.shard.evicted_messages)).help(
+    counter("broky_log_block_bytes_total", sum(|w| w.shard.block_bytes)).help("Bytes of the blocks committed.");
+    counter("broky_log_evicted_messages_total", sum(|w| w.shard.evicted_messages)).help(
         "Messages that left the memory. What subscribers have not read by then they miss, with a gap: raise \
          --memory to keep more.",
     );
-    out.counter("broky_relay_sent_messages_total", sum(|w| w.delivery.relayed_messages))
+    counter("broky_relay_sent_messages_total", sum(|w| w.delivery.relayed_messages))
         .help("Messages led here and handed to nodes that do not hold them, for their subscribers.");
-    out.counter("broky_relay_received_messages_total", sum(|w| w.shard.relayed_messages))
+    counter("broky_relay_received_messages_total", sum(|w| w.shard.relayed_messages))
         .help("Messages taken from their leaders for subscribers here. High: subscribe where the data is.");
-    out.counter("broky_delivery_messages_total", sum(|w| w.delivery.delivered_messages))
+    counter("broky_delivery_messages_total", sum(|w| w.delivery.delivered_messages))
         .help("Messages handed to subscribers' connections.");
-    out.counter("broky_delivery_bytes_total", sum(|w| w.delivery.delivered_bytes))
+    counter("broky_delivery_bytes_total", sum(|w| w.delivery.delivered_bytes))
         .help("Bytes handed to subscribers' connections.");
-    out.counter("broky_delivery_gaps_total", sum(|w| w.delivery.gaps))
+    counter("broky_delivery_gaps_total", sum(|w| w.delivery.gaps))
         .help("Gaps told to subscribers. Rising: some are slower than the node's memory.");
-    out.counter("broky_delivery_dropped_messages_total", sum(|w| w.delivery.dropped_messages))
+    counter("broky_delivery_dropped_messages_total", sum(|w| w.delivery.dropped_messages))
         .help("Messages covered by gaps, at the most. Rising: find the slow subscribers or raise --memory.");
-    out.counter("broky_delivery_expired_messages_total", sum(|w| w.delivery.expired_messages)).help(
+    counter("broky_delivery_expired_messages_total", sum(|w| w.delivery.expired_messages)).help(
         "Messages left out because their time to live had passed. Rising: subscribers are slow, or the time is \
          short.",
     );
-    out.counter("broky_delivery_uncounted_gaps_total", sum(|w| w.delivery.uncounted_gaps)).help(
+    counter("broky_delivery_uncounted_gaps_total", sum(|w| w.delivery.uncounted_gaps)).help(
         "Gaps whose messages cannot be counted, because all replicas of a vbucket were lost. Rising: nodes were \
          restarted without waiting for one another.",
     );
-    out.counter("broky_delivery_slow_ended_total", sum(|w| w.delivery.slow_ended))
+    counter("broky_delivery_slow_ended_total", sum(|w| w.delivery.slow_ended))
         .help("Subscriptions ended for slowness. Rising: find the slow subscribers.");
 }
 
-fn record_worker_gauges(out: &mut MetricsText, workers: &[WorkerStats]) {
+fn record_worker_gauges(workers: &[WorkerStats]) {
     let sum = |of: fn(&WorkerStats) -> u64| workers.iter().map(of).sum::<u64>();
     let lag = workers.iter().map(|worker| worker.lag).fold(Lag::default(), Lag::max);
-    out.gauge("broky_connections_open", sum(|w| w.connections as u64)).help("Client connections now.");
-    out.gauge("broky_delivery_subscriptions", sum(|w| w.subscriptions as u64)).help("Subscriptions now.");
-    out.gauge("broky_delivery_interests", sum(|w| w.interests as u64)).help("Different sets of patterns among them.");
-    out.gauge("broky_delivery_lag_messages", lag.messages_max).help(
+    gauge("broky_connections_open", sum(|w| w.connections as u64)).help("Client connections now.");
+    gauge("broky_delivery_subscriptions", sum(|w| w.subscriptions as u64)).help("Subscriptions now.");
+    gauge("broky_delivery_interests", sum(|w| w.interests as u64)).help("Different sets of patterns among them.");
+    gauge("broky_delivery_lag_messages", lag.messages_max).help(
         "Messages that the subscriber of this node that is most behind has not taken. Rising: broky subscribers \
          names it.",
     );
-    out.gauge("broky_delivery_lag_seconds", lag.seconds_max).help(
+    seconds("broky_delivery_lag_seconds", lag.seconds_max).help(
         "Age of the oldest message that a subscriber of this node has not taken. Rising: broky subscribers names \
          it.",
     );
-    out.gauge("broky_replication_uncommitted_messages", sum(|w| w.uncommitted_messages)).help(
+    gauge("broky_replication_uncommitted_messages", sum(|w| w.uncommitted_messages)).help(
         "Messages that this node leads and that not every in-sync replica has: the replication lag. High: a \
          follower is slow.",
     );
-    out.gauge("broky_push_requests_waiting", sum(|w| w.requests_waiting as u64))
+    gauge("broky_push_requests_waiting", sum(|w| w.requests_waiting as u64))
         .help("Pushes that wait for their outcome. High: followers are slow.");
-    out.gauge("broky_push_inbound_bytes", sum(|w| w.inbound_bytes as u64))
+    gauge("broky_push_inbound_bytes", sum(|w| w.inbound_bytes as u64))
         .help("Bytes of messages that have begun to arrive. High: many slow publishers of large batches.");
     // Each worker's `blocks` already includes the blocks of all shards, so do not sum over the workers.
-    out.gauge("broky_log_blocks", workers.first().map_or(0, |w| w.blocks as u64)).help("Blocks in memory.");
-    out.gauge("broky_memory_used_bytes", sum(|w| w.memory_used_bytes as u64))
+    gauge("broky_log_blocks", workers.first().map_or(0, |w| w.blocks as u64)).help("Blocks in memory.");
+    gauge("broky_memory_used_bytes", sum(|w| w.memory_used_bytes as u64))
         .help("Bytes used of the memory budget. At its maximum the oldest messages are evicted, as is normal.");
-    out.gauge("broky_memory_pinned_bytes", sum(|w| w.memory_pinned_bytes as u64))
+    gauge("broky_memory_pinned_bytes", sum(|w| w.memory_pinned_bytes as u64))
         .help("Bytes of evicted blocks that stalled connections hold. High: subscribers have stopped reading.");
-    out.gauge("broky_vbuckets_led", sum(|w| w.led as u64)).help("Vbuckets this node leads.");
-    out.gauge("broky_vbuckets_followed", sum(|w| w.followed as u64))
+    gauge("broky_vbuckets_led", sum(|w| w.led as u64)).help("Vbuckets this node leads.");
+    gauge("broky_vbuckets_followed", sum(|w| w.followed as u64))
         .help("Vbuckets of which this node follows the leader, in sync or catching up.");
 }
 
-fn record_ports(out: &mut MetricsText, admin: &Admin) {
+fn record_ports(admin: &Admin) {
     let (clients, peers) = (admin.client_port.stats(), admin.control.peers());
     for (port, stats) in [("clients", clients), ("peers", peers.port.stats()), ("admin", admin.admin_port.stats())] {
-        out.labelled(Kind::Counter, "broky_port_connections_refused_total", ("port", port), stats.refused).help(
+        labelled(Kind::Counter, "broky_port_connections_refused_total", ("port", port), stats.refused).help(
             "Connections closed because their port was full. Rising: look for clients that leave connections open, \
              or raise the limit of open files.",
         );
-        out.labelled(Kind::Counter, "broky_port_connections_timed_out_total", ("port", port), stats.timed_out).help(
+        labelled(Kind::Counter, "broky_port_connections_timed_out_total", ("port", port), stats.timed_out).help(
             "Connections closed because they sent no request in time. Rising: look for port scanners and broken \
              clients.",
         );
-        out.labelled(Kind::Counter, "broky_port_handshakes_failed_total", ("port", port), stats.failed_handshakes).help(
+        labelled(Kind::Counter, "broky_port_handshakes_failed_total", ("port", port), stats.failed_handshakes).help(
             "Failed TLS handshakes, and connections on which only one side used TLS. Rising: read the causes in the \
              log.",
         );
-        out.labelled(Kind::Gauge, "broky_port_connections_open", ("port", port), stats.open as u64)
+        labelled(Kind::Gauge, "broky_port_connections_open", ("port", port), stats.open as u64)
             .help("Open connections of a port. Near broky_port_connections_max: raise the limit of open files.");
-        out.labelled(Kind::Gauge, "broky_port_connections_max", ("port", port), stats.open_max as u64)
+        labelled(Kind::Gauge, "broky_port_connections_max", ("port", port), stats.open_max as u64)
             .help("Most connections that a port allows.");
     }
-    out.counter("broky_connections_accepted_total", clients.accepted)
+    counter("broky_connections_accepted_total", clients.accepted)
         .help("Client connections taken. Rising fast: clients reconnect in a loop.");
-    out.counter("broky_connections_refused_total", clients.refused)
+    counter("broky_connections_refused_total", clients.refused)
         .help("Client connections refused at the descriptor limit. Rising: raise the limit of open files.");
-    out.counter("broky_peer_connections_accepted_total", peers.accepted.load(Ordering::Relaxed))
+    counter("broky_peer_connections_accepted_total", peers.accepted.load(Ordering::Relaxed))
         .help("Connections to the peer port. Rising fast: links break.");
-    out.counter("broky_peer_connections_refused_total", peers.refused.load(Ordering::Relaxed)).help(
+    counter("broky_peer_connections_refused_total", peers.refused.load(Ordering::Relaxed)).help(
         "Peers refused: of another cluster, replaced, or looking for somebody else. Rising: check the addresses in \
          --join.",
     );
-    out.counter("broky_peer_connections_bad_total", peers.bad.load(Ordering::Relaxed))
+    counter("broky_peer_connections_bad_total", peers.bad.load(Ordering::Relaxed))
         .help("Connections to the peer port that were no peer's. Rising: somebody else finds the port.");
-    out.counter("broky_peer_detours_carried_total", peers.carried.load(Ordering::Relaxed)).help(
+    counter("broky_peer_detours_carried_total", peers.carried.load(Ordering::Relaxed)).help(
         "Connections carried between two nodes that do not reach each other. Rising: look at the network between \
          nodes.",
     );
-    out.counter("broky_gossip_comparisons_total", peers.comparisons.load(Ordering::Relaxed)).help(
+    counter("broky_gossip_comparisons_total", peers.comparisons.load(Ordering::Relaxed)).help(
         "Comparisons of the cluster map with that of another node. Flat for minutes in a cluster: the node hangs.",
     );
-    out.counter("broky_gossip_newer_maps_total", peers.newer_maps.load(Ordering::Relaxed))
+    counter("broky_gossip_newer_maps_total", peers.newer_maps.load(Ordering::Relaxed))
         .help("Comparisons that brought a newer cluster map. Rising fast: this node has no path to the raft leader.");
     for name in FORMER_COUNTERS {
-        out.counter(name, 0).help("Always 0: gossip has no datagrams any more.");
+        counter(name, 0).help("Always 0: gossip has no datagrams any more.");
     }
 }
 
 /// Sets the gauges of the cluster state, as this node knows it.
-fn record_cluster(out: &mut MetricsText, cluster: &ClusterStatus) {
-    out.gauge("broky_ready", u64::from(cluster.waiting_for.is_none()))
+fn record_cluster(cluster: &ClusterStatus) {
+    gauge("broky_ready", u64::from(cluster.waiting_for.is_none()))
         .help("1 when this node is ready, else 0: /readyz says why.");
-    out.gauge("broky_raft_has_leader", u64::from(cluster.is_current))
+    gauge("broky_raft_has_leader", u64::from(cluster.is_current))
         .help("1 when this node hears a raft leader. 0: a majority of the nodes is gone or cut off.");
-    out.gauge("broky_cluster_replicas_in_sync", cluster.nodes.iter().map(|node| node.in_sync as u64).sum::<u64>())
-        .help(
-            "Replicas of all vbuckets that hold everything committed (the ISR). Falling: a node is dead or too slow.",
-        );
-    let nodes = |states: &[&str]| cluster.nodes.iter().filter(|node| states.contains(&node.liveness)).count();
+    gauge("broky_cluster_replicas_in_sync", cluster.nodes.iter().map(|node| node.in_sync as u64).sum::<u64>()).help(
+        "Replicas of all vbuckets that hold everything committed (the ISR). Falling: a node is dead or too slow.",
+    );
+    let nodes = |states: &[&str]| cluster.nodes.iter().filter(|node| states.contains(&node.liveness.as_str())).count();
     for (state, count) in
         [("alive", nodes(&["alive"])), ("dead", nodes(&["fenced", "evicted"])), ("unknown", nodes(&["unknown"]))]
     {
-        out.labelled(Kind::Gauge, "broky_cluster_nodes", ("state", state), count as u64).help(
+        labelled(Kind::Gauge, "broky_cluster_nodes", ("state", state), count as u64).help(
             "Nodes of the cluster by state, as this node knows it. Dead: restart them, or replace them with broky \
              forget.",
         );
@@ -195,32 +219,32 @@ fn record_cluster(out: &mut MetricsText, cluster: &ClusterStatus) {
     let faults =
         [("leaderless", leaderless), ("frozen", frozen), ("under_replicated", under_replicated), ("moving", moving)];
     for (fault, count) in faults {
-        out.labelled(Kind::Gauge, "broky_cluster_vbuckets", ("fault", fault), *count as u64).help(
+        labelled(Kind::Gauge, "broky_cluster_vbuckets", ("fault", fault), *count as u64).help(
             "Vbuckets by fault, as this node knows it. leaderless and frozen take no messages; under_replicated \
              have lost a replica; moving are being copied.",
         );
     }
 }
 
-fn record_process(out: &mut MetricsText, admin: &Admin) {
+fn record_process(admin: &Admin) {
     let [unauthenticated, denied] = admin.config.access.counts();
-    out.counter("broky_log_lines_dropped_total", dropped_log_lines()).help(
+    counter("broky_log_lines_dropped_total", dropped_log_lines()).help(
         "Lines of this node's log that were lost. Rising: the log's disk is full, or its reader is slow or has \
          stopped.",
     );
-    out.counter("broky_access_unauthenticated_total", unauthenticated)
+    counter("broky_access_unauthenticated_total", unauthenticated)
         .help("Calls without an identity, or with an unknown one. Rising: a client has a wrong token or certificate.");
-    out.counter("broky_access_denied_total", denied).help(
+    counter("broky_access_denied_total", denied).help(
         "Messages and calls that the permissions or limits of a user do not allow. Rising: the log names the user.",
     );
-    out.labelled(Kind::Gauge, "broky_build_info", ("version", env!("CARGO_PKG_VERSION")), 1)
+    labelled(Kind::Gauge, "broky_build_info", ("version", env!("CARGO_PKG_VERSION")), 1)
         .help("Always 1; the labels name the version.");
-    out.gauge("broky_memory_max_bytes", admin.config.memory_bytes as u64).help("The memory budget.");
-    out.gauge("broky_process_resident_bytes", process::resident_bytes()).help("Resident memory of the process.");
-    out.gauge("broky_process_open_files", process::open_files()).help("Open file descriptors.");
-    out.gauge("broky_process_threads", process::threads()).help("Threads. It does not change while the node runs.");
-    out.gauge("broky_certificate_expires_seconds", admin.certificate_expires().unwrap_or_default())
+    gauge("broky_memory_max_bytes", admin.config.memory_bytes as u64).help("The memory budget.");
+    gauge("broky_process_resident_bytes", process::resident_bytes()).help("Resident memory of the process.");
+    gauge("broky_process_open_files", process::open_files()).help("Open file descriptors.");
+    gauge("broky_process_threads", process::threads()).help("Threads. It does not change while the node runs.");
+    gauge("broky_certificate_expires_seconds", admin.certificate_expires().unwrap_or_default())
         .help("When the certificate of this node expires, as a Unix time. 0 without TLS. Near: run broky cert again.");
-    out.gauge("broky_process_uptime_seconds", admin.started.elapsed().as_secs_f64())
+    seconds("broky_process_uptime_seconds", admin.started.elapsed().as_secs_f64())
         .help("Time since the node started. Falling: it was restarted.");
 }

@@ -1,6 +1,7 @@
 //! The status page: three files that the binary contains. The page loads nothing from other hosts.
 
-use http::{HeaderValue, Response, header};
+use axum::response::{IntoResponse, Response};
+use http::header;
 
 /// The content security policy, which lets the browser run only script files from this node. The page shows keys and
 /// node names, which clients and operators choose. The policy blocks any script that is injected through them.
@@ -17,8 +18,8 @@ pub(crate) const HTML: File = File { kind: "text/html; charset=utf-8", text: inc
 pub(crate) const CSS: File = File { kind: "text/css; charset=utf-8", text: include_str!("page.css") };
 pub(crate) const JS: File = File { kind: "text/javascript; charset=utf-8", text: include_str!("page.js") };
 
-impl File {
-    pub(crate) fn into_response(self) -> Response<String> {
+impl IntoResponse for File {
+    fn into_response(self) -> Response {
         let headers = [
             (header::CONTENT_TYPE, self.kind),
             (header::CONTENT_SECURITY_POLICY, POLICY),
@@ -27,8 +28,6 @@ impl File {
             // files after an upgrade.
             (header::CACHE_CONTROL, "no-cache"),
         ];
-        let mut response = Response::new(self.text.to_owned());
-        response.headers_mut().extend(headers.map(|(name, value)| (name, HeaderValue::from_static(value))));
-        response
+        (headers, self.text).into_response()
     }
 }

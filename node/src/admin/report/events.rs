@@ -26,8 +26,9 @@ const KEY_PREFIX: &str = "!system/events/";
 /// All events have this key_partition. So they go to one vbucket, which keeps them in order.
 const KEY_PARTITION: &[u8] = b"!system/events";
 
+/// An event of the cluster or of one node.
 #[derive(Clone, PartialEq, Serialize, Deserialize, Debug)]
-pub(crate) struct Event {
+pub struct Event {
     /// Identifies the event. When an event is published twice, both messages have the same id.
     id: String,
     /// When the event was noticed, in seconds since the Unix epoch.

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use crate::worker::{Deletion, GroupReport, ToWorker, vbucket_of_group};
 use broky_group::GroupName;
-use serde_json::{Value, json};
 
 use super::{Question, gather};
+use crate::admin::json::Groups;
 use crate::admin::{Admin, ask};
 
 impl Admin {
@@ -20,9 +20,10 @@ impl Admin {
     }
 
     /// The consumer groups of all nodes, with the largest lag first, and the names of the nodes that did not answer.
-    pub(crate) async fn all_groups(self: &Arc<Self>) -> Value {
-        let (groups, silent) = gather(self.ask_all(&Question::Groups).await, |answer| answer);
-        json!({ "groups": groups, "silent": silent })
+    pub(crate) async fn all_groups(self: &Arc<Self>) -> Groups {
+        let (mut groups, silent) = gather::<GroupReport>(self.ask_all(&Question::Groups).await);
+        groups.sort_by_key(|group| std::cmp::Reverse(group.report.lag_messages));
+        Groups { groups, silent }
     }
 
     /// Deletes a group that has no members, at the node that coordinates it.

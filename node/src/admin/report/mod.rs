@@ -16,11 +16,13 @@ use crate::worker::{HeldLog, Lag, ReaderReport, ToWorker, WorkerStats};
 use broky_group::GroupName;
 use broky_proto::id::{Token, VBucketId};
 use bytes::Bytes;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio::task::JoinSet;
 
-use crate::admin::Admin;
+use super::Admin;
+use super::json::{Explained, Log, NodeAnswer, NodeOverview, OnNode, Overview, Replica, Subscribers};
 use crate::topology::leaders;
 use events::Event;
 pub(crate) use history::{History, keep_history};
@@ -42,26 +44,11 @@ pub(crate) enum Question {
     Key { key: Vec<u8>, key_partition: Vec<u8> },
 }
 
-/// One node's part of the cluster overview.
+/// One node's answer to [`Question::Key`].
 #[derive(Serialize, Deserialize, Debug)]
-struct Overview {
-    uptime_seconds: f64,
-    pushed_messages: u64,
-    delivered_messages: u64,
-    missed_messages: u64,
-    connections: u64,
-    subscriptions: u64,
-    memory_used_bytes: u64,
-    memory_max_bytes: u64,
-    lag_messages_max: u64,
-    lag_seconds_max: f64,
-    /// The subscribers with the most unread messages.
-    slowest: Vec<ReaderReport>,
-    /// Samples of the last minutes. Each sample has its age in seconds, the total of pushed messages, and the total of
-    /// delivered messages.
-    history: Vec<(f64, u64, u64)>,
-    /// The occasions on which a subscriber of the node missed messages, oldest first.
-    events: Vec<Event>,
+struct KeyReport {
+    subscribers: Vec<ReaderReport>,
+    log: Option<Log>,
 }
 
 /// How many subscribers an overview lists at most, for each node and for the whole cluster.
@@ -116,19 +103,19 @@ impl Admin {
                 let count = self.control.map().borrow().vbucket_count()?;
                 let log = self.log_of(count.vbucket_of(Token::of(&key_partition, &key))).await?;
                 let readers = self.readers(Some((key.into(), key_partition.into()))).await?;
-                Some(json!({ "subscribers": readers, "log": log }))
+                serde_json::to_value(KeyReport { subscribers: readers, log }).ok()
             }
         }
     }
 
-    async fn own_overview(&self) -> Option<Overview> {
+    async fn own_overview(&self) -> Option<NodeOverview> {
         let workers = self.ask_workers(ToWorker::Stats).await?;
         let sum = |of: fn(&WorkerStats) -> u64| workers.iter().map(of).sum::<u64>();
         let lag = workers.iter().map(|worker| worker.lag).fold(Lag::default(), Lag::max);
         let mut slowest = if lag.messages_max > 0 { self.readers(None).await? } else { Vec::new() };
         slowest.sort_by_key(|reader| std::cmp::Reverse(reader.lag_messages));
         slowest.truncate(SLOWEST_MAX);
-        Some(Overview {
+        Some(NodeOverview {
             uptime_seconds: self.started.elapsed().as_secs_f64(),
             pushed_messages: sum(|w| w.shard.pushed_messages),
             delivered_messages: sum(|w| w.delivery.delivered_messages),
@@ -150,13 +137,13 @@ impl Admin {
         Some(readers.into_iter().flatten().collect())
     }
 
-    /// The start offset, end offset and high watermark of a vbucket's log on this node. `null` when the node has no
-    /// such log.
-    async fn log_of(&self, vbucket: VBucketId) -> Option<Value> {
+    /// The start offset, end offset and high watermark of a vbucket's log on this node. The inner value is `None` when
+    /// the node has no such log.
+    async fn log_of(&self, vbucket: VBucketId) -> Option<Option<Log>> {
         let logs = self.ask_workers(ToWorker::Logs).await?;
         let log = logs.iter().flatten().find(|log| log.vbucket == vbucket);
-        let offsets = |log: &HeldLog| json!({ "start": log.start.0, "end": log.end.0, "committed": log.committed.0 });
-        Some(log.map_or(Value::Null, offsets))
+        let offsets = |log: &HeldLog| Log { start: log.start.0, end: log.end.0, committed: log.committed.0 };
+        Some(log.map(offsets))
     }
 
     /// Registers the handler that answers each [`Question`] from another node.
@@ -180,7 +167,7 @@ impl Admin {
 
     /// Asks every registered node, including this one. Returns the name of each node with its answer, or with `None`
     /// when it did not answer in time.
-    async fn ask_all(self: &Arc<Self>, question: &Question) -> Vec<(String, Option<Value>)> {
+    async fn ask_all<T: DeserializeOwned>(self: &Arc<Self>, question: &Question) -> Vec<(String, Option<T>)> {
         let map = self.control.map().borrow().clone();
         let mut asked = JoinSet::new();
         for (at, (_, node)) in map.nodes().enumerate() {
@@ -195,103 +182,82 @@ impl Admin {
         }
         let mut answers = asked.join_all().await;
         answers.sort_by_key(|(at, _)| *at);
-        map.nodes().zip(answers).map(|((_, node), (_, answer))| (node.name.clone(), answer)).collect()
+        let parse = |answer| serde_json::from_value(answer).ok();
+        map.nodes().zip(answers).map(|((_, node), (_, answer))| (node.name.clone(), answer.and_then(parse))).collect()
     }
 
     /// The subscribers of all nodes, with the largest lag first, and the names of the nodes that did not answer.
-    pub(crate) async fn all_subscribers(self: &Arc<Self>) -> Value {
-        let answers = self.ask_all(&Question::Subscribers).await;
-        let (subscribers, silent) = gather(answers, |answer| answer);
-        json!({ "subscribers": subscribers, "silent": silent })
+    pub(crate) async fn all_subscribers(self: &Arc<Self>) -> Subscribers {
+        let (mut subscribers, silent) = gather(self.ask_all(&Question::Subscribers).await);
+        sort_by_lag(&mut subscribers);
+        Subscribers { subscribers, silent }
     }
 
     /// The overview of the whole cluster, as the status page and `broky top` show it.
-    pub(crate) async fn overview(self: &Arc<Self>) -> Value {
+    pub(crate) async fn overview(self: &Arc<Self>) -> Overview {
         let cluster = self.control.status();
         let map = self.control.map().borrow().clone();
         let mut events = Journal::events(&self.journal.cluster);
-        let mut nodes = Vec::new();
-        let mut readers = Vec::new();
-        for (name, answer) in self.ask_all(&Question::Overview).await {
-            let mut overview = answer.and_then(|answer| serde_json::from_value::<Overview>(answer).ok());
-            if let Some(overview) = &mut overview {
-                events.append(&mut overview.events);
-                let slowest = std::mem::take(&mut overview.slowest);
-                readers.extend(
-                    slowest.into_iter().filter_map(|reader| on_node(&name, serde_json::to_value(reader).ok()?)),
-                );
+        let (mut nodes, mut slowest) = (Vec::new(), Vec::new());
+        for (name, mut report) in self.ask_all::<NodeOverview>(&Question::Overview).await {
+            if let Some(report) = &mut report {
+                events.append(&mut report.events);
+                slowest.extend(report.slowest.drain(..).map(|report| OnNode { node: name.clone(), report }));
             }
-            nodes.push(json!({ "name": name, "answers": overview.is_some(), "report": overview }));
+            nodes.push(NodeAnswer { name, answers: report.is_some(), report });
         }
-        sort_by_lag(&mut readers);
-        readers.truncate(SLOWEST_MAX);
+        sort_by_lag(&mut slowest);
+        slowest.truncate(SLOWEST_MAX);
         events.sort_by(|one, other| one.time.total_cmp(&other.time));
         events.drain(..events.len().saturating_sub(EVENTS_MAX));
-        json!({
-            "node": self.name,
-            "time": unix_seconds(),
-            "cluster": cluster,
-            "leaders": leaders(&map),
-            "nodes": nodes,
-            "slowest": readers,
-            "events": events,
-        })
+        Overview {
+            node: self.name.clone(),
+            time: unix_seconds(),
+            cluster,
+            leaders: leaders(&map),
+            nodes,
+            slowest,
+            events,
+        }
     }
 
     /// Where messages with a key go: their vbucket, its replicas, and the subscribers that match. `None` while this
     /// node is in no cluster.
-    pub(crate) async fn explain(self: &Arc<Self>, key: Vec<u8>, key_partition: Vec<u8>) -> Option<Value> {
+    pub(crate) async fn explain(self: &Arc<Self>, key: Vec<u8>, key_partition: Vec<u8>) -> Option<Explained> {
         let map = self.control.map().borrow().clone();
         let token = Token::of(&key_partition, &key);
         let vbucket = map.vbucket_count()?.vbucket_of(token);
         let state = map.vbucket(vbucket)?;
         let name = |node| map.node(node).map(|node| node.name.clone());
         let leader = state.leader.and_then(|leader| name(leader.node));
-        let answers = self.ask_all(&Question::Key { key, key_partition }).await;
-        let log_at = |node: &str| {
-            let answer = answers.iter().find(|(name, _)| name == node)?.1.as_ref()?;
-            answer.get("log").cloned()
-        };
-        let replicas = state.replicas.iter().filter_map(|node| {
-            let is_in_sync = state.isr.iter().any(|member| member.node == *node);
-            let name = name(*node)?;
-            Some(json!({ "node": name, "in_sync": is_in_sync, "log": log_at(&name) }))
+        let answers = self.ask_all::<KeyReport>(&Question::Key { key, key_partition }).await;
+        let log_at = |node: &str| answers.iter().find(|(name, _)| name == node)?.1.as_ref()?.log;
+        let replicas = state.replicas.iter().filter_map(|id| {
+            let node = name(*id)?;
+            Some(Replica { in_sync: state.isr.iter().any(|member| member.node == *id), log: log_at(&node), node })
         });
-        let replicas: Vec<_> = replicas.collect();
-        let (subscribers, silent) =
-            gather(answers, |mut answer| answer.get_mut("subscribers").map(Value::take).unwrap_or_default());
-        Some(json!({
-            "token": token.0,
-            "vbucket": vbucket.0,
-            "epoch": state.epoch.0,
-            "leader": leader,
-            "is_frozen": state.is_frozen(),
-            "replicas": replicas,
-            "subscribers": subscribers,
-            "silent": silent,
-        }))
+        let replicas = replicas.collect();
+        let (mut subscribers, silent) =
+            gather(answers.into_iter().map(|(node, it)| (node, it.map(|it| it.subscribers))));
+        sort_by_lag(&mut subscribers);
+        let (epoch, is_frozen) = (state.epoch.0, state.is_frozen());
+        Some(Explained { token: token.0, vbucket: vbucket.0, epoch, leader, is_frozen, replicas, subscribers, silent })
     }
 }
 
-/// Merges the subscribers or groups in all `answers` into one list, and adds the node's name to each entry. `list`
-/// extracts the entries from an answer. Also returns the names of the nodes that did not answer.
-fn gather(answers: Vec<(String, Option<Value>)>, list: impl Fn(Value) -> Value) -> (Vec<Value>, Vec<String>) {
+/// Merges the subscribers or groups in all `answers` into one list, and adds the node's name to each entry. Also returns
+/// the names of the nodes that did not answer.
+fn gather<T>(answers: impl IntoIterator<Item = (String, Option<Vec<T>>)>) -> (Vec<OnNode<T>>, Vec<String>) {
     let (mut all, mut silent) = (Vec::new(), Vec::new());
-    for (name, answer) in answers {
-        match answer.map(&list) {
-            Some(Value::Array(list)) => all.extend(list.into_iter().filter_map(|item| on_node(&name, item))),
-            Some(_) | None => silent.push(name),
+    for (node, answer) in answers {
+        match answer {
+            Some(list) => all.extend(list.into_iter().map(|report| OnNode { node: node.clone(), report })),
+            None => silent.push(node),
         }
     }
-    sort_by_lag(&mut all);
     (all, silent)
 }
 
-fn on_node(node: &str, mut reader: Value) -> Option<Value> {
-    reader.as_object_mut()?.insert("node".to_owned(), node.into());
-    Some(reader)
-}
-
-fn sort_by_lag(readers: &mut [Value]) {
-    readers.sort_by_key(|reader| std::cmp::Reverse(reader.get("lag_messages").and_then(Value::as_u64)));
+fn sort_by_lag(readers: &mut [OnNode<ReaderReport>]) {
+    readers.sort_by_key(|reader| std::cmp::Reverse(reader.report.lag_messages));
 }

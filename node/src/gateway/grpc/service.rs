@@ -68,7 +68,7 @@ impl Service<Request<Incoming>> for ClientService {
 
 impl ClientService {
     fn call_standard(&self, request: Request<Incoming>) -> <Self as Service<Request<Incoming>>>::Future {
-        let response = self.standard.call(request);
+        let response = self.standard.clone().call(request);
         Box::pin(async move { Ok(response.await.map(ServerBody::Standard)) })
     }
 }

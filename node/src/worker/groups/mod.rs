@@ -40,7 +40,7 @@ pub(crate) use call::ResponseReceiver;
 pub(crate) use end::Deletion;
 pub(crate) use join::group_name;
 pub(crate) use records::vbucket_of as vbucket_of_group;
-pub(crate) use report::{GroupReport, MemberReport};
+pub use report::{GroupReport, MemberReport};
 
 use super::Worker;
 use super::inbox::ToWorker;

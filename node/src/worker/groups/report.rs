@@ -1,9 +1,10 @@
 //! Reports the groups of a worker to operators.
 
+use std::collections::BTreeMap;
+
 use broky_delivery::SubscriptionId;
 use broky_group::{Group, MemberStatus, Options, Stats};
-use rustc_hash::FxHashMap;
-use serde::{Serialize, Serializer};
+use serde::{Deserialize, Serialize};
 
 use super::running::Running;
 use crate::worker::Worker;
@@ -12,19 +13,19 @@ use crate::worker::Worker;
 const PATTERNS_SHOWN: usize = 16;
 
 /// The state of a consumer group, for operators. The counters begin at 0 when the group starts at this node.
-#[derive(Default, Serialize, Debug)]
-pub(crate) struct GroupReport {
+#[derive(Default, Serialize, Deserialize, Debug)]
+#[serde(default)]
+pub struct GroupReport {
     /// The name of the group.
     pub name: String,
     /// Whether the group runs. It stops some time after its last member has left, and keeps its position.
-    is_running: bool,
+    pub is_running: bool,
     /// The patterns as text. Bytes that are not UTF-8 are replaced.
-    patterns: Vec<String>,
+    pub patterns: Vec<String>,
     /// The number of key_partitions that the group reads. 0 when it reads all.
-    key_partitions: usize,
+    pub key_partitions: usize,
     /// The names and values of the options.
-    #[serde(serialize_with = "as_map")]
-    options: Vec<(&'static str, String)>,
+    pub options: BTreeMap<String, String>,
     /// The members that have joined.
     pub members: Vec<MemberReport>,
     /// Messages that are not assigned to a member yet: unread in the log, or queued in the group. `None` when the group
@@ -33,8 +34,9 @@ pub(crate) struct GroupReport {
     /// Messages that are delivered to a member, but not settled yet.
     pub outstanding_messages: usize,
     /// Whether the group's stored progress includes all settlements so far.
-    is_stored: bool,
-    delivered_messages: u64,
+    pub is_stored: bool,
+    /// Deliveries to members.
+    pub delivered_messages: u64,
     /// Deliveries after the first one of a message.
     pub redelivered_messages: u64,
     /// Messages that members have acknowledged.
@@ -42,42 +44,34 @@ pub(crate) struct GroupReport {
     /// Messages that no member could process.
     pub dead_letters: u64,
     /// Messages that no member received, because their time to live had passed.
-    expired_messages: u64,
+    pub expired_messages: u64,
     /// Messages that were evicted or lost before a member settled them.
     pub lost_messages: u64,
     /// The number of gaps that `lost_messages` omits, because it is unknown how many messages they lost.
-    uncounted_gaps: u64,
+    pub uncounted_gaps: u64,
     /// The numbers of acks and nacks that the group ignored, by cause.
-    ignored_acks: IgnoredAcks,
-}
-
-fn as_map<S: Serializer>(options: &[(&str, String)], serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.collect_map(options.iter().map(|(name, value)| (name, value)))
+    pub ignored_acks: BTreeMap<String, u64>,
 }
 
 /// A member of a consumer group, for operators.
-#[derive(Serialize, Debug)]
-pub(crate) struct MemberReport {
-    name: String,
-    weight: u32,
-    credit: u64,
-    outstanding_messages: usize,
+#[derive(Serialize, Deserialize, Debug)]
+pub struct MemberReport {
+    /// The name that the client gave, or else its `user-agent`.
+    pub name: String,
+    /// The member's share of the messages, relative to the other members.
+    pub weight: u32,
+    /// The number of messages that the member still allows.
+    pub credit: u64,
+    /// Messages that the member holds, and has not settled yet.
+    pub outstanding_messages: usize,
     /// Whether the group suspects that the member hangs. [`MemberStatus::is_silent`] lists the causes.
-    is_silent: bool,
-}
-
-#[derive(Default, Serialize, Debug)]
-struct IgnoredAcks {
-    late: u64,
-    duplicate: u64,
-    foreign: u64,
-    unknown: u64,
+    pub is_silent: bool,
 }
 
 impl Worker {
     /// The groups that run at this worker, in no particular order.
     pub(in crate::worker) fn report_groups(&self) -> Vec<GroupReport> {
-        let unread: FxHashMap<SubscriptionId, u64> =
+        let unread: BTreeMap<SubscriptionId, u64> =
             self.shard.read().delivery().progress().map(|reader| (reader.id, reader.unread_messages)).collect();
         let report = |group: &std::rc::Rc<Running>| {
             group.look(|state, source| {
@@ -98,7 +92,8 @@ impl GroupReport {
             name,
             patterns: patterns.map(|pattern| String::from_utf8_lossy(pattern).into_owned()).collect(),
             key_partitions: options.key_partitions().len(),
-            options: options.values().into(),
+            options: options.values().into_iter().map(|(name, value)| (name.to_owned(), value)).collect(),
+            ignored_acks: ignored_acks(&Stats::default()),
             ..Self::default()
         }
     }
@@ -122,14 +117,16 @@ fn report(name: String, group: &Group, unread_messages: u64) -> GroupReport {
         expired_messages: stats.expired,
         lost_messages: stats.lost_messages,
         uncounted_gaps: stats.uncounted_gaps,
-        ignored_acks: IgnoredAcks {
-            late: stats.late_acks,
-            duplicate: stats.duplicate_acks,
-            foreign: stats.foreign_acks,
-            unknown: stats.unknown_acks,
-        },
+        ignored_acks: ignored_acks(&stats),
         ..GroupReport::of_idle(name, group.options())
     }
+}
+
+fn ignored_acks(stats: &Stats) -> BTreeMap<String, u64> {
+    let Stats { late_acks, duplicate_acks, foreign_acks, unknown_acks, .. } = *stats;
+    let causes =
+        [("late", late_acks), ("duplicate", duplicate_acks), ("foreign", foreign_acks), ("unknown", unknown_acks)];
+    causes.map(|(cause, count)| (cause.to_owned(), count)).into()
 }
 
 impl From<MemberStatus> for MemberReport {

@@ -9,29 +9,29 @@ use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 
-use broky_net::tls::Stream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::status::with_causes;
+use super::Stream;
 
 /// The first TLS error of a connection. Clones share it.
-#[derive(Clone, Default)]
-pub(super) struct Alert(Arc<OnceLock<String>>);
+#[derive(Clone, Default, Debug)]
+pub struct Alert(Arc<OnceLock<String>>);
 
 impl Alert {
     /// Wraps a stream, so that it stores its first TLS error in this `Alert`.
-    pub(super) fn watch(&self, stream: Stream) -> Watched {
+    pub fn watch(&self, stream: Stream) -> Watched {
         Watched { stream, alert: self.clone() }
     }
 
-    /// The text of the TLS error if there was one, and otherwise that of hyper's error.
-    pub(super) fn explain(&self, error: &hyper::Error) -> String {
-        self.0.get().cloned().unwrap_or_else(|| with_causes(error))
+    /// The text of the TLS error, if there was one.
+    #[must_use]
+    pub fn text(&self) -> Option<String> {
+        self.0.get().cloned()
     }
 }
 
 /// A stream that records its TLS error in an [`Alert`].
-pub(super) struct Watched {
+pub struct Watched {
     stream: Stream,
     alert: Alert,
 }

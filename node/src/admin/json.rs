@@ -1,0 +1,188 @@
+//! The JSON answers of the admin port. Nodes write them, and the commands of `broky` read them.
+//!
+//! A command may be of another release than the node, and so may two nodes. So a new field needs `#[serde(default)]`,
+//! and no field is ever removed.
+
+pub use broky_control::{ClusterStatus, NodeStatus, RaftStatus};
+use serde::{Deserialize, Serialize};
+
+pub use super::report::events::Event;
+pub use crate::worker::{GroupReport, MemberReport, ReaderReport};
+
+/// `GET /status`: the state of the node that answers.
+#[derive(Serialize, Deserialize, Debug)]
+pub struct Status {
+    /// The node's name (`--name`).
+    pub name: String,
+    /// The cluster's id in hexadecimal.
+    pub cluster_id: String,
+    /// The node's address for clients.
+    pub address: String,
+    /// The time since the node started.
+    pub uptime_seconds: f64,
+    /// Number of worker threads.
+    pub workers: u64,
+    /// Number of vbuckets that the node leads.
+    pub vbuckets_led: u64,
+    /// Number of open client connections.
+    pub connections: u64,
+    /// Number of open subscriptions.
+    pub subscriptions: u64,
+    /// Number of messages that the node has stored as a leader.
+    pub pushed_messages: u64,
+    /// Number of messages that the node has handed to subscribers.
+    pub delivered_messages: u64,
+    /// Number of messages that subscribers of the node have missed in gaps.
+    pub dropped_messages: u64,
+    /// The used part of the memory budget.
+    pub memory_used_bytes: u64,
+    /// The memory budget (`--memory`).
+    pub memory_max_bytes: u64,
+    /// Identifies the content of the node's access file; `none` without a file. Older nodes do not report it.
+    pub access_hash: Option<String>,
+    /// When the node's certificate expires, in seconds since the Unix epoch. `None` without TLS.
+    pub certificate_expires: Option<u64>,
+    /// The node's view of its cluster.
+    pub cluster: ClusterStatus,
+}
+
+/// An element of `GET /logs`: the part of a vbucket's log that a node has in memory. The fields are the vbucket, the
+/// lineage, the first offset, and the offset after the last message.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct HeldLog(pub u16, pub u64, pub u64, pub u64);
+
+/// A subscriber or a consumer group, with the node that has it.
+#[derive(Serialize, Deserialize, Debug)]
+pub struct OnNode<T> {
+    /// The name of the node.
+    pub node: String,
+    /// The node's report.
+    #[serde(flatten)]
+    pub report: T,
+}
+
+/// `GET /subscribers`.
+#[derive(Serialize, Deserialize, Debug)]
+pub struct Subscribers {
+    /// The subscribers of all nodes, with the largest lag first.
+    pub subscribers: Vec<OnNode<ReaderReport>>,
+    /// The nodes that did not answer.
+    pub silent: Vec<String>,
+}
+
+/// `GET /groups`.
+#[derive(Serialize, Deserialize, Debug)]
+pub struct Groups {
+    /// The consumer groups of all nodes, with the largest lag first.
+    pub groups: Vec<OnNode<GroupReport>>,
+    /// The nodes that did not answer.
+    pub silent: Vec<String>,
+}
+
+/// `GET /overview`: the whole cluster, as the status page and `broky top` show it.
+#[derive(Serialize, Deserialize, Debug)]
+pub struct Overview {
+    /// The name of the node that answers.
+    pub node: String,
+    /// The wall clock, in seconds since the Unix epoch.
+    pub time: f64,
+    /// The node's view of its cluster.
+    pub cluster: ClusterStatus,
+    /// For each vbucket: the index of its leader in `nodes`.
+    #[serde(default)]
+    pub leaders: Vec<Option<usize>>,
+    /// All nodes of the cluster.
+    pub nodes: Vec<NodeAnswer>,
+    /// The subscribers with the most unread messages.
+    pub slowest: Vec<OnNode<ReaderReport>>,
+    /// The latest events, oldest first. Commands do not read them, because a newer node may report unknown kinds.
+    #[serde(skip_deserializing)]
+    pub events: Vec<Event>,
+}
+
+/// One node in an [`Overview`].
+#[derive(Serialize, Deserialize, Debug)]
+pub struct NodeAnswer {
+    /// The name of the node.
+    pub name: String,
+    /// Whether the node has answered.
+    pub answers: bool,
+    /// The node's answer.
+    pub report: Option<NodeOverview>,
+}
+
+/// One node's part of the cluster overview.
+#[derive(Default, Serialize, Deserialize, Debug)]
+#[serde(default)]
+pub struct NodeOverview {
+    /// The time since the node started.
+    pub uptime_seconds: f64,
+    /// Number of messages that the node has stored as a leader.
+    pub pushed_messages: u64,
+    /// Number of messages that the node has handed to subscribers.
+    pub delivered_messages: u64,
+    /// Number of messages that subscribers of the node have missed in gaps.
+    pub missed_messages: u64,
+    /// Number of open client connections.
+    pub connections: u64,
+    /// Number of open subscriptions.
+    pub subscriptions: u64,
+    /// The used part of the memory budget.
+    pub memory_used_bytes: u64,
+    /// The memory budget (`--memory`).
+    pub memory_max_bytes: u64,
+    /// The largest number of unread messages that a subscriber has.
+    pub lag_messages_max: u64,
+    /// The age of the oldest message that a subscriber has not read.
+    pub lag_seconds_max: f64,
+    /// The subscribers with the most unread messages.
+    pub slowest: Vec<ReaderReport>,
+    /// Samples of the last minutes. Each sample has its age in seconds, the total of pushed messages, and the total of
+    /// delivered messages.
+    pub history: Vec<(f64, u64, u64)>,
+    /// The occasions on which a subscriber of the node missed messages, oldest first.
+    pub events: Vec<Event>,
+}
+
+/// `GET /explain`: where the messages of a key go.
+#[derive(Serialize, Deserialize, Debug)]
+pub struct Explained {
+    /// The position of the key_partition on the token ring.
+    pub token: u32,
+    /// The vbucket of the token.
+    pub vbucket: u16,
+    /// The leader epoch of the vbucket.
+    pub epoch: u64,
+    /// The name of the vbucket's leader.
+    pub leader: Option<String>,
+    /// Whether too few replicas are in sync to commit messages.
+    pub is_frozen: bool,
+    /// The replicas of the vbucket.
+    pub replicas: Vec<Replica>,
+    /// The subscribers that get the messages.
+    pub subscribers: Vec<OnNode<ReaderReport>>,
+    /// The nodes that did not answer.
+    pub silent: Vec<String>,
+}
+
+/// One replica of a vbucket.
+#[derive(Serialize, Deserialize, Debug)]
+pub struct Replica {
+    /// The name of the replica's node.
+    pub node: String,
+    /// Whether the replica is in the ISR.
+    pub in_sync: bool,
+    /// `None` when the node did not answer, or has no log of the vbucket.
+    pub log: Option<Log>,
+}
+
+/// The offsets of a replica's log.
+#[derive(Clone, Copy, Serialize, Deserialize, Debug)]
+pub struct Log {
+    /// The offset of the oldest message that is not evicted.
+    pub start: u64,
+    /// The offset of the next message.
+    pub end: u64,
+    /// The high watermark.
+    pub committed: u64,
+}
