@@ -16,7 +16,7 @@ use crate::request::{ReplyError, Request, Requests, reply};
 use crate::subscription::{MessageView, Opener, SubscribeError, SubscribeOptions, Subscription, Upstream};
 use crate::sync::lock;
 use crate::topology::{Feed, Topology, TopologyError, TopologyWatch};
-use crate::transport::{Attempt, Boxed, CallError, ConnectError, Dialing, Pool, ask_topology, within};
+use crate::transport::{Attempt, CallError, ConnectError, Dialing, Pool, ask_topology, within};
 
 /// A client of a broky cluster. A clone is another handle to the same client.
 ///
@@ -284,24 +284,22 @@ impl Client {
     }
 
     /// Connects to the first node that answers.
-    pub(crate) fn probe(&self) -> Boxed<'_, Result<(), ConnectError>> {
-        Box::pin(async {
-            let pool = &self.shared.pool;
-            let mut attempts = Vec::new();
-            for address in pool.order(None, None) {
-                match pool.probe(&address).await {
-                    Ok((connection, responses)) => {
-                        pool.keep(&connection);
-                        if let Some(responses) = responses {
-                            self.shared.feed.start(Some((connection, responses)));
-                        }
-                        return Ok(());
+    pub(crate) async fn probe(&self) -> Result<(), ConnectError> {
+        let pool = &self.shared.pool;
+        let mut attempts = Vec::new();
+        for address in pool.order(None, None) {
+            match pool.probe(&address).await {
+                Ok((connection, responses)) => {
+                    pool.keep(&connection);
+                    if let Some(responses) = responses {
+                        self.shared.feed.start(Some((connection, responses)));
                     }
-                    Err(error) => attempts.push(Attempt { address: address.to_string(), error }),
+                    return Ok(());
                 }
+                Err(error) => attempts.push(Attempt { address: address.to_string(), error }),
             }
-            Err(ConnectError::Unreachable { attempts })
-        })
+        }
+        Err(ConnectError::Unreachable { attempts })
     }
 }
 

@@ -54,7 +54,6 @@ mod request;
 mod stream;
 mod subscription;
 mod sync;
-mod task;
 mod timeout;
 mod topology;
 mod transport;

@@ -45,7 +45,6 @@ use crate::raft::store;
 use crate::raft::types;
 use std::fmt;
 use std::path::Path;
-use std::pin::Pin;
 use std::sync::Arc;
 
 use broky_proto::id::Member;
@@ -75,10 +74,6 @@ pub use steward::stopping::{NoVerdict, Obstacle, Verdict};
 pub use timing::{DEAD_AFTER, FIRST_BEAT, rest};
 
 type Client = ControlClient<Link>;
-
-/// The result of an asynchronous method of [`Control`]. The future is boxed, so that its code is compiled in this crate
-/// and not in each crate that polls it. Those crates then compile faster.
-pub type Pending<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// A handle to the control plane of this process. Clones are handles to the same control plane. The control plane ends
 /// with the runtime that started it.
@@ -136,81 +131,7 @@ impl Control {
     ///
     /// # Errors
     /// See [`ControlError`].
-    pub fn launch(
-        config: ControlConfig,
-        listener: TcpListener,
-        data: mpsc::UnboundedSender<DataConnection>,
-    ) -> Pending<'static, Result<Self, ControlError>> {
-        Box::pin(Self::start(config, listener, data))
-    }
-
-    /// Waits until this process is registered in a cluster, and has applied the registration to its local state.
-    /// Returns `Err` when the process can never be registered.
-    ///
-    /// The second condition matters if all other nodes die right afterwards. This process then rebuilds the cluster
-    /// from its local state, and must be a member in that state.
-    pub fn registered(&self) -> Pending<'_, Result<Member, End>> {
-        Box::pin(async move {
-            let (mut me, mut ended, mut map) = (self.0.node.watch_me(), self.0.node.watch_end(), self.map());
-            loop {
-                if let Some(end) = ended.borrow_and_update().clone() {
-                    return Err(end);
-                }
-                let member = *me.borrow_and_update();
-                let is_known =
-                    |member: &Member| map.borrow_and_update().is_current(*member) && self.0.is_applied(*member);
-                if let Some(member) = member.filter(is_known) {
-                    return Ok(member);
-                }
-                // `changed` cannot fail here, because the senders live as long as `self`.
-                tokio::select! {
-                    _ = me.changed() => {}
-                    _ = ended.changed() => {}
-                    _ = map.changed() => {}
-                    () = tokio::time::sleep(APPLIED) => {}
-                }
-            }
-        })
-    }
-
-    /// The newest cluster map that this process knows, from raft or from a peer. Its version never decreases.
-    pub fn map(&self) -> watch::Receiver<Arc<ClusterMap>> {
-        self.0.node.watch_map()
-    }
-
-    /// The reason why this process must end, once there is one.
-    pub fn ended(&self) -> watch::Receiver<Option<End>> {
-        self.0.node.watch_end()
-    }
-
-    /// Waits until this process is no longer a voter of the raft group, for at most about a second. Call this before a
-    /// removed node exits. If it exited while still one of two voters, the other voter would have no majority.
-    pub fn farewell(&self) -> Pending<'_, ()> {
-        Box::pin(async move {
-            let Some(group) = self.0.groups.joined() else { return };
-            let mut metrics = group.raft.metrics();
-            let is_out = |metrics: &types::Metrics| !metrics.membership_config.voter_ids().any(|id| id == metrics.id);
-            let _ = tokio::time::timeout(timing::CALL, metrics.wait_for(is_out)).await;
-        })
-    }
-
-    /// Connection counters of the port to which other nodes connect.
-    pub fn peers(&self) -> Arc<PeerStats> {
-        self.0.peers.clone()
-    }
-
-    /// Stops raft cleanly, so that the next process can use the data directory at once.
-    pub fn halt(&self) -> Pending<'_, ()> {
-        Box::pin(async move {
-            if let Some(group) = self.0.groups.joined() {
-                group.halt().await;
-            }
-        })
-    }
-}
-
-impl Control {
-    async fn start(
+    pub async fn launch(
         config: ControlConfig,
         listener: TcpListener,
         data: mpsc::UnboundedSender<DataConnection>,
@@ -237,6 +158,63 @@ impl Control {
         tokio::spawn(refound::keep_ready(shared.clone()));
         tokio::spawn(gossip::keep_gossiping(shared.clone(), newer_peers));
         Ok(Self(shared))
+    }
+
+    /// Waits until this process is registered in a cluster, and has applied the registration to its local state.
+    /// Returns `Err` when the process can never be registered.
+    ///
+    /// The second condition matters if all other nodes die right afterwards. This process then rebuilds the cluster
+    /// from its local state, and must be a member in that state.
+    pub async fn registered(&self) -> Result<Member, End> {
+        let (mut me, mut ended, mut map) = (self.0.node.watch_me(), self.0.node.watch_end(), self.map());
+        loop {
+            if let Some(end) = ended.borrow_and_update().clone() {
+                return Err(end);
+            }
+            let member = *me.borrow_and_update();
+            let is_known = |member: &Member| map.borrow_and_update().is_current(*member) && self.0.is_applied(*member);
+            if let Some(member) = member.filter(is_known) {
+                return Ok(member);
+            }
+            // `changed` cannot fail here, because the senders live as long as `self`.
+            tokio::select! {
+                _ = me.changed() => {}
+                _ = ended.changed() => {}
+                _ = map.changed() => {}
+                () = tokio::time::sleep(APPLIED) => {}
+            }
+        }
+    }
+
+    /// The newest cluster map that this process knows, from raft or from a peer. Its version never decreases.
+    pub fn map(&self) -> watch::Receiver<Arc<ClusterMap>> {
+        self.0.node.watch_map()
+    }
+
+    /// The reason why this process must end, once there is one.
+    pub fn ended(&self) -> watch::Receiver<Option<End>> {
+        self.0.node.watch_end()
+    }
+
+    /// Waits until this process is no longer a voter of the raft group, for at most about a second. Call this before a
+    /// removed node exits. If it exited while still one of two voters, the other voter would have no majority.
+    pub async fn farewell(&self) {
+        let Some(group) = self.0.groups.joined() else { return };
+        let mut metrics = group.raft.metrics();
+        let is_out = |metrics: &types::Metrics| !metrics.membership_config.voter_ids().any(|id| id == metrics.id);
+        let _ = tokio::time::timeout(timing::CALL, metrics.wait_for(is_out)).await;
+    }
+
+    /// Connection counters of the port to which other nodes connect.
+    pub fn peers(&self) -> Arc<PeerStats> {
+        self.0.peers.clone()
+    }
+
+    /// Stops raft cleanly, so that the next process can use the data directory at once.
+    pub async fn halt(&self) {
+        if let Some(group) = self.0.groups.joined() {
+            group.halt().await;
+        }
     }
 }
 

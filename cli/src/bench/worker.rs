@@ -7,9 +7,8 @@ use std::sync::atomic::Ordering;
 use std::sync::mpsc::Sender;
 
 use anyhow::{Context as _, Result};
-use futures_util::future::LocalBoxFuture;
 use hdrhistogram::Histogram;
-use tokio::task::LocalSet;
+use tokio::task::{LocalSet, spawn_local};
 
 use super::check::Numbering;
 use super::pace::Pace;
@@ -48,11 +47,6 @@ impl Share {
             connections: connections.collect(),
         }
     }
-}
-
-/// Starts a task on this thread. The box gives all tasks one type, so the compiler generates tokio's task code once.
-fn spawn(task: impl Future<Output = ()> + 'static) {
-    tokio::task::spawn_local::<LocalBoxFuture<'static, ()>>(Box::pin(task));
 }
 
 /// Runs a worker thread. Returns the recorded latencies when the run has finished.
@@ -118,7 +112,7 @@ impl<T: Target> Crew<T> {
     fn spawn_subscriber(&self, mut subscriber: impl Receive + 'static) {
         let mut sink = Sink::new(self.shared.clone(), self.worker, self.latencies.clone(), subscriber.subscribers());
         let reports = self.reports.clone();
-        spawn(async move {
+        spawn_local(async move {
             loop {
                 let received = subscriber.receive(&mut sink).await;
                 sink.settle();
@@ -132,7 +126,7 @@ impl<T: Target> Crew<T> {
 
     fn spawn_publisher(&self, id: u16, mut publisher: T::Publisher) {
         let (shared, worker, reports) = (self.shared.clone(), self.worker, self.reports.clone());
-        spawn(async move {
+        spawn_local(async move {
             let published = publish(&shared, worker, id, &mut publisher).await;
             shared.publishing.fetch_sub(1, Ordering::AcqRel);
             if let Err(error) = published {

@@ -17,7 +17,6 @@ use crate::backoff::random;
 use crate::client::Shared;
 use crate::stream::{LastFailure, Opening};
 use crate::subscription::default_name;
-use crate::task;
 use crate::timeout::TIMEOUT_MAX;
 use crate::transport::ConnectError;
 
@@ -176,7 +175,7 @@ impl GroupBuilder {
         let connection = watch::Sender::new(Connection::Open(Arc::clone(opened.stream.address())));
         opening.backoff = opened.backoff;
         last_failure.set(None);
-        task::spawn(Driver { opening, connection: connection.clone() }.run(opened.stream));
+        tokio::spawn(Driver { opening, connection: connection.clone() }.run(opened.stream));
         Ok(GroupMember { session, connection, last_failure })
     }
 }

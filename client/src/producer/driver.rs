@@ -31,7 +31,6 @@ use tokio::time::{Instant, Sleep};
 use super::lane::{LaneHandle, Tick};
 use super::window::Next;
 use crate::backoff::{Backoff, random};
-use crate::task;
 use crate::transport::{CallError, Connection, Dialing, Lease, Method, Pool, RequestBody, Responses};
 
 /// How long the node may take to end a stream that the client has ended.
@@ -217,7 +216,7 @@ impl Driver {
             if let Err(stop) = self.serve_one(&mut responses).await {
                 match stop {
                     Stop::Done => drain(responses).await,
-                    Stop::Move | Stop::Elsewhere => drop(task::spawn(drain(responses))),
+                    Stop::Move | Stop::Elsewhere => drop(tokio::spawn(drain(responses))),
                     Stop::Leave(_) | Stop::Broken(_) => {}
                 }
                 return stop;

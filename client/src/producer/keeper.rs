@@ -7,7 +7,6 @@ use std::time::Duration;
 use super::driver::Driver;
 use super::lanes::Lanes;
 use crate::client::Shared;
-use crate::task;
 
 /// Starts the task that manages a producer's lanes. The task runs until the producer is closed and every message is
 /// settled.
@@ -23,10 +22,10 @@ pub(super) fn start(lanes: Arc<Lanes>, shared: Arc<Shared>, patience: Duration) 
     }
     // Moving `shared` into the task keeps the client's subscription to cluster maps alive, even after the application
     // has dropped its `Client`.
-    task::spawn(async move {
+    tokio::spawn(async move {
         loop {
             for lane in lanes.take_unattended() {
-                task::spawn(Driver::new(lane, Arc::clone(&shared.pool), shared.backoff, patience).run());
+                tokio::spawn(Driver::new(lane, Arc::clone(&shared.pool), shared.backoff, patience).run());
             }
             if lanes.is_finished() {
                 return;

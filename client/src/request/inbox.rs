@@ -19,7 +19,6 @@ use crate::backoff::random;
 use crate::client::Client;
 use crate::subscription::{Event, Received, SubscribeError, SubscribeOptions, Subscription};
 use crate::sync::lock;
-use crate::task;
 use crate::transport::ConnectError;
 
 /// The inbox key is this text, followed by a random number. Patterns such as `*` match no key that begins with
@@ -44,7 +43,7 @@ impl Inbox {
         let mut subscription = client.subscribe(options).await?;
         subscription.follow_new_clusters();
         let waiting = Arc::new(Waiting::default());
-        let task = task::spawn(receive(subscription, Arc::clone(&waiting))).abort_handle();
+        let task = tokio::spawn(receive(subscription, Arc::clone(&waiting))).abort_handle();
         Ok(Self { key, waiting, task })
     }
 

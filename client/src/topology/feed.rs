@@ -21,7 +21,6 @@ use super::Topology;
 use super::search::{MapStream, decode, search};
 use crate::backoff::{Backoff, random};
 use crate::sync::lock;
-use crate::task;
 use crate::transport::{Connection, Pool, Responses, within};
 
 type Latest = Option<Arc<Topology>>;
@@ -51,7 +50,7 @@ impl Feed {
     pub(crate) fn start(&self, first: Option<(Connection, Responses)>) {
         let mut state = lock(&self.state);
         if let State::Waiting(follower) = &*state {
-            *state = State::Running(task::spawn(follower.clone().run(first)));
+            *state = State::Running(tokio::spawn(follower.clone().run(first)));
         }
     }
 

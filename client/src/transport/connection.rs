@@ -9,15 +9,13 @@ use broky_net::tls::{ClientTls, Stream};
 use http::HeaderValue;
 use http::header::AUTHORIZATION;
 use hyper::client::conn::http2::{self, SendRequest};
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use thiserror::Error;
 use tokio::net::TcpStream;
 
-use super::Boxed;
 use super::body::RequestBody;
 use super::call::{Method, Responses};
 use super::status::{CallError, with_causes};
-use crate::task;
 use broky_net::tls::Alert;
 
 /// Largest DATA frame that the client accepts. A whole delivery fits into one frame, so the client need not copy its
@@ -190,12 +188,10 @@ impl Drop for Lease {
 
 impl Connection {
     /// Connects to `address`, `host:port`, within the timeout.
-    pub(crate) fn dial<'a>(address: &'a Arc<str>, settings: &'a Settings) -> Boxed<'a, Result<Self, String>> {
-        Box::pin(async {
-            let limit = settings.connect_timeout;
-            let dialed = tokio::time::timeout(limit, Self::dial_unbounded(address, settings)).await;
-            dialed.map_err(|_| format!("no connection within {limit:?}"))?
-        })
+    pub(crate) async fn dial(address: &Arc<str>, settings: &Settings) -> Result<Self, String> {
+        let limit = settings.connect_timeout;
+        let dialed = tokio::time::timeout(limit, Self::dial_unbounded(address, settings)).await;
+        dialed.map_err(|_| format!("no connection within {limit:?}"))?
     }
 
     async fn dial_unbounded(address: &Arc<str>, settings: &Settings) -> Result<Self, String> {
@@ -213,7 +209,7 @@ impl Connection {
         let window = stream_window.saturating_mul(streams);
         let window = window.clamp(CONNECTION_WINDOW_BYTES_MIN, WINDOW_BYTES_MAX);
         let alert = Alert::default();
-        let (sender, connection) = http2::Builder::new(task::Executor)
+        let (sender, connection) = http2::Builder::new(TokioExecutor::new())
             .timer(TokioTimer::new())
             .initial_stream_window_size(stream_window)
             .initial_connection_window_size(window)
@@ -225,7 +221,7 @@ impl Connection {
             .map_err(|error| alert.text().unwrap_or_else(|| super::status::with_causes(&error)))?;
         let address = Arc::clone(address);
         let peer = Arc::clone(&address);
-        task::spawn(async move {
+        tokio::spawn(async move {
             if let Err(error) = connection.await {
                 tracing::debug!(peer = &*peer, error = %with_causes(&error), "connection ended");
             }

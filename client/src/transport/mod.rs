@@ -32,7 +32,3 @@ pub(crate) use pool::{Dialing, Pool, first_success};
 pub(crate) use probe::ask_topology;
 pub use status::CallError;
 pub(crate) use status::within;
-
-/// A future on the heap, used as a return type to shorten builds. The compiler generates the code of an `async fn`
-/// again in each crate that calls it. With a boxed future, the code for TLS and HTTP/2 is compiled only in this crate.
-pub(crate) type Boxed<'a, T> = std::pin::Pin<Box<dyn Future<Output = T> + Send + 'a>>;

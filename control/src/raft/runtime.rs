@@ -4,7 +4,6 @@
 //! openraft's timer keeps running even while its ticks are disabled. If the timer fired between the pulses, it would
 //! wake an idle node five more times a second.
 
-use std::pin::Pin;
 use std::time::Duration;
 
 use openraft::{AsyncRuntime, OptionalSend, TokioRuntime};
@@ -42,8 +41,7 @@ impl AsyncRuntime for RaftRuntime {
         T: Future + OptionalSend + 'static,
         T::Output: OptionalSend + 'static,
     {
-        // With the box, the compiler generates tokio's task code once per type of result, not once per future.
-        TokioRuntime::spawn::<Pin<Box<dyn Future<Output = T::Output> + Send>>>(Box::pin(future))
+        TokioRuntime::spawn(future)
     }
 
     fn timeout<R, F: Future<Output = R> + OptionalSend>(duration: Duration, future: F) -> Timeout<F> {

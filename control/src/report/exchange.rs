@@ -2,13 +2,15 @@
 //! crate `node` defines the questions and the reports.
 
 use broky_proto::peer_v1 as pb;
+use std::pin::Pin;
+
 use bytes::Bytes;
 
-use crate::{Client, Control, Pending, timing};
+use crate::{Client, Control, timing};
 
 /// Handles a peer's request for a report about this node, such as a list of its subscribers. Takes the encoded request,
 /// and returns the encoded report, if there is one.
-pub type Reporter = Box<dyn Fn(Bytes) -> Pending<'static, Option<Bytes>> + Send + Sync>;
+pub type Reporter = Box<dyn Fn(Bytes) -> Pin<Box<dyn Future<Output = Option<Bytes>> + Send>> + Send + Sync>;
 
 impl Control {
     /// Sets the handler that answers when a peer calls [`Control::ask_report`]. Once a handler is set, later calls have
@@ -19,17 +21,15 @@ impl Control {
 
     /// Asks the node at `address` for a report, such as a list of its subscribers. `question` is the encoded request.
     /// Returns the encoded report, or `None` when the node does not answer.
-    pub fn ask_report<'a>(&'a self, address: &'a str, question: Bytes) -> Pending<'a, Option<Bytes>> {
-        Box::pin(async move {
-            let request = pb::ReportRequest { question };
-            let call = |mut client: Client| async move { client.report(request).await };
-            match self.0.ask(address, timing::CALL, call).await {
-                Ok(answer) => Some(answer.report).filter(|report| !report.is_empty()),
-                Err(error) => {
-                    tracing::debug!(address, %error, "a node does not report");
-                    None
-                }
+    pub async fn ask_report(&self, address: &str, question: Bytes) -> Option<Bytes> {
+        let request = pb::ReportRequest { question };
+        let call = |mut client: Client| async move { client.report(request).await };
+        match self.0.ask(address, timing::CALL, call).await {
+            Ok(answer) => Some(answer.report).filter(|report| !report.is_empty()),
+            Err(error) => {
+                tracing::debug!(address, %error, "a node does not report");
+                None
             }
-        })
+        }
     }
 }

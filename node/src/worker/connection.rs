@@ -26,8 +26,8 @@ use super::stop::Stop;
 use super::{OnDrop, StopWatch, Worker, WorkerConfig};
 use crate::gateway::grpc::{ClientService, SmallFrames};
 use crate::gateway::sniff::{Replayed, Sniffed, sniff};
-use crate::task;
 use broky_net::handshakes::Handshakes;
+use tokio::task::spawn_local;
 
 /// Lets hyper run its tasks on the worker's own thread.
 #[derive(Clone, Copy)]
@@ -38,7 +38,7 @@ where
     F: Future<Output = ()> + 'static,
 {
     fn execute(&self, future: F) {
-        task::spawn(future);
+        spawn_local(future);
     }
 }
 
@@ -203,7 +203,7 @@ impl Worker {
         let connection = Connection { client: stream.peer_addr().ok(), ..Connection::default() };
         let id = ConnectionId(self.clients.connections.borrow_mut().insert(connection));
         let worker = self.clone();
-        let task = task::spawn(async move {
+        let task = spawn_local(async move {
             let _guard = OnDrop(|| drop(worker.clients.connections.borrow_mut().try_remove(id.0)));
             let Ok(stream) = tokio::net::TcpStream::from_std(stream) else { return };
             let tls = worker.clients.tls.clone();

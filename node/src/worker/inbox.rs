@@ -15,7 +15,7 @@ use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 
 use super::{Deletion, GroupReport, Lag, Latencies, MemberCall, ReaderReport, Worker, now_unix_ns};
-use crate::task;
+use tokio::task::spawn_local;
 
 /// A worker's inbox. It is unbounded, but its senders limit their requests in flight: a worker stops reading push
 /// streams when too many bytes wait for outcomes.
@@ -128,13 +128,13 @@ impl Worker {
                 ToWorker::Groups { is_running: true, answer } => drop(answer.send(self.report_groups())),
                 ToWorker::Groups { is_running: false, answer } => {
                     let groups = self.clone().report_all_groups();
-                    task::spawn(async move { drop(answer.send(groups.await)) });
+                    spawn_local(async move { drop(answer.send(groups.await)) });
                 }
                 ToWorker::DeleteGroup { group, answer } => {
                     let worker = self.clone();
-                    task::spawn(async move { drop(answer.send(worker.delete_group(&group).await)) });
+                    spawn_local(async move { drop(answer.send(worker.delete_group(&group).await)) });
                 }
-                ToWorker::Publish(request) => drop(task::spawn(self.clone().publish(request))),
+                ToWorker::Publish(request) => drop(spawn_local(self.clone().publish(request))),
                 ToWorker::Stop => return,
             }
         }

@@ -5,6 +5,7 @@
 //! reports, a message counts as taken when the node has sent it.
 
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::task::{Context, Waker};
 use std::time::Instant;
@@ -15,7 +16,6 @@ use broky_proto::limits::NAME_BYTES_MAX;
 use broky_proto::v1::Progress;
 use broky_shard::Shard;
 use bytes::Bytes;
-use rustc_hash::FxHashSet;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
@@ -201,7 +201,7 @@ impl Readers {
         let now = now_unix_ns();
         let delivery = shard.delivery();
         let readers = self.table.borrow();
-        let wanted: Option<FxHashSet<_>> =
+        let wanted: Option<BTreeSet<_>> =
             asked.map(|(key, partition)| delivery.readers_of(key, partition).into_iter().collect());
         let vbucket = asked.map(|(key, partition)| shard.config().vbuckets.vbucket_of(Token::of(partition, key)));
         let is_wanted = |progress: &ReaderProgress| wanted.as_ref().is_none_or(|wanted| wanted.contains(&progress.id));

@@ -16,7 +16,7 @@ use tokio::task::{JoinHandle, LocalSet};
 
 use super::inbox::{Inbox, ToWorker};
 use super::{FromWorker, Worker};
-use crate::task;
+use tokio::task::spawn_local;
 
 /// When the node stops, the worker waits at most this long for open calls to end.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
@@ -72,14 +72,14 @@ async fn run(config: WorkerConfig, mut inbox: mpsc::UnboundedReceiver<ToWorker>)
     worker.take_map(config.map.clone());
     let awake = worker.clone();
     let tasks = [
-        task::spawn(worker.clone().keep_flushing()),
-        task::spawn(async move { awake.spin.keep_awake().await }),
-        task::spawn(worker.clone().keep_heartbeats()),
-        task::spawn(worker.clone().keep_rerouting()),
-        task::spawn(worker.clone().keep_noticing()),
-        task::spawn(worker.clone().keep_ticking()),
-        task::spawn(worker.clone().keep_ending_groups(config.group_idle)),
-        task::spawn(worker.clone().keep_checking_users()),
+        spawn_local(worker.clone().keep_flushing()),
+        spawn_local(async move { awake.spin.keep_awake().await }),
+        spawn_local(worker.clone().keep_heartbeats()),
+        spawn_local(worker.clone().keep_rerouting()),
+        spawn_local(worker.clone().keep_noticing()),
+        spawn_local(worker.clone().keep_ticking()),
+        spawn_local(worker.clone().keep_ending_groups(config.group_idle)),
+        spawn_local(worker.clone().keep_checking_users()),
     ];
     worker.keep_receiving(&mut inbox).await;
     worker.clients.stop.stop();

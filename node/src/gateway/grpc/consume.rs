@@ -19,8 +19,8 @@ use tokio::sync::mpsc;
 use super::read::Messages;
 use super::small::SmallFrames;
 use super::status::{user_agent, violation};
-use crate::task;
 use crate::worker::{MemberCall, ResponseReceiver, StopWatch, Worker, group_name};
+use tokio::task::spawn_local;
 
 /// A client must send its first request within this time.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -46,7 +46,7 @@ impl Consume {
         let messages = Messages::new(worker.clone(), request, SUBSCRIBE_REQUEST_BYTES_MAX, ErrorCode::LimitExceeded);
         let stop = StopWatch::new(worker.clients.stop.clone());
         let (call, requests, responses) = worker.new_call();
-        task::spawn(read(worker, user, messages, agent, call, requests));
+        spawn_local(read(worker, user, messages, agent, call, requests));
         Self { stop, responses, small }
     }
 

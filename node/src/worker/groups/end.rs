@@ -1,6 +1,6 @@
 //! Deletes consumer groups: on an operator's request, or when a group has had no members for a long time.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -151,9 +151,9 @@ impl Worker {
     }
 
     /// The groups that this worker coordinates, but that are not running: they exist only as stored records.
-    async fn idle_groups(self: &Rc<Self>) -> HashMap<GroupName, Stored> {
+    async fn idle_groups(self: &Rc<Self>) -> BTreeMap<GroupName, Stored> {
         let vbuckets = self.shard.read().config().vbuckets;
-        let mut groups = HashMap::new();
+        let mut groups = BTreeMap::new();
         for vbucket in vbuckets.iter().filter(|vbucket| self.led_epoch(*vbucket).is_some()) {
             let stored = self.stored_groups(vbucket);
             if !stored.is_empty() {
@@ -167,8 +167,8 @@ impl Worker {
     }
 
     /// The groups with records in a vbucket.
-    fn stored_groups(&self, vbucket: VBucketId) -> HashMap<GroupName, Stored> {
-        let mut groups = HashMap::<GroupName, Stored>::new();
+    fn stored_groups(&self, vbucket: VBucketId) -> BTreeMap<GroupName, Stored> {
+        let mut groups = BTreeMap::<GroupName, Stored>::new();
         self.visit_records(vbucket, |group, name, message, fields| {
             let Ok(group) = GroupName::new(group) else { return };
             let stored = groups.entry(group).or_default();

@@ -23,7 +23,7 @@ mod start;
 mod tests;
 
 use std::cell::{Cell, RefCell};
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -45,9 +45,9 @@ pub use report::{GroupReport, MemberReport};
 use super::Worker;
 use super::inbox::ToWorker;
 use crate::gateway::grpc::shutting_down;
-use crate::task;
 use join::Joining;
 use running::Running;
+use tokio::task::spawn_local;
 
 /// The most groups that run at one worker.
 const GROUPS_MAX: usize = 1_024;
@@ -60,13 +60,13 @@ type Slot = Rc<OnceCell<Rc<Running>>>;
 /// The groups that this worker coordinates.
 #[derive(Default)]
 pub(super) struct Groups {
-    slots: RefCell<HashMap<GroupName, Slot>>,
+    slots: RefCell<BTreeMap<GroupName, Slot>>,
     /// Groups that are being deleted. No member can join them.
-    blocked: RefCell<HashSet<GroupName>>,
+    blocked: RefCell<BTreeSet<GroupName>>,
     /// For each group that is stored but not running: the leader epoch of its vbucket, and when this worker first saw
     /// the group idle. When the epoch changes, the entry is removed, because the group may run at another node and so
     /// may no longer be idle.
-    idle_since: RefCell<HashMap<GroupName, (Epoch, Instant)>>,
+    idle_since: RefCell<BTreeMap<GroupName, (Epoch, Instant)>>,
     /// Bytes of the messages that all groups hold.
     held_bytes: Cell<usize>,
 }
@@ -145,7 +145,7 @@ impl Worker {
         })?;
         let owner = ShardId(vbucket.0 % shards);
         if leader != self.me() {
-            task::spawn(self.clone().relay_member(call, leader, owner));
+            spawn_local(self.clone().relay_member(call, leader, owner));
         } else if let Some(inbox) = self.inboxes.get(usize::from(owner.0)) {
             // The send fails only when the node stops.
             let _ = inbox.send(ToWorker::Member(call));
@@ -168,7 +168,7 @@ impl Worker {
     /// Serves a member of a group that this worker coordinates.
     pub(crate) fn serve_member(self: &Rc<Self>, call: MemberCall) {
         let worker = self.clone();
-        task::spawn(async move {
+        spawn_local(async move {
             let MemberCall { requests, responses } = call;
             if let Err(refusal) = worker.run_member(requests, responses.clone()).await {
                 responses.end(refusal);

@@ -10,7 +10,7 @@
 //! the roster comes after the positions. So a coordinator that finds a roster also finds a position for each vbucket
 //! that the group reads.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -70,9 +70,7 @@ impl Positions {
     /// Removes the changed positions and the roster from `out`, and returns an encoded `PushRequest` that stores them.
     /// `None` when there is nothing to store.
     pub(super) fn take_request(&mut self, group: &GroupName, out: &mut Outbox) -> Option<Bytes> {
-        let mut changed: Vec<u16> = out.progress.iter().map(|(vbucket, _)| vbucket.0 / VBUCKETS_PER_RECORD).collect();
-        changed.sort_unstable();
-        changed.dedup();
+        let changed: BTreeSet<u16> = out.progress.iter().map(|(vbucket, _)| vbucket.0 / VBUCKETS_PER_RECORD).collect();
         self.0.extend(out.progress.drain(..));
         let mut messages: Vec<_> = changed
             .into_iter()

@@ -69,7 +69,7 @@ pub struct MemberReport {
 }
 
 impl Worker {
-    /// The groups that run at this worker, in no particular order.
+    /// The groups that run at this worker.
     pub(in crate::worker) fn report_groups(&self) -> Vec<GroupReport> {
         let unread: BTreeMap<SubscriptionId, u64> =
             self.shard.read().delivery().progress().map(|reader| (reader.id, reader.unread_messages)).collect();

@@ -13,15 +13,14 @@ use broky_proto::id::{Epoch, Lineage, VBucketId};
 use broky_proto::time::Timestamp;
 use broky_proto::v1::{ConsumeResponse, ErrorCode, Heartbeat, Joined};
 use bytes::Bytes;
-use rustc_hash::FxHashMap;
 use tokio::sync::Notify;
 
 use super::call::ResponseSender;
 use super::deliveries::{Response, Source, is_expired, take_delivery};
 use super::join::{Joining, of_join, refusal};
 use super::records::Positions;
-use crate::task;
 use crate::worker::{Worker, now_unix_ns};
+use tokio::task::spawn_local;
 
 /// The interval between heartbeats to the members. A member with unread responses gets no heartbeat.
 const HEARTBEAT_PERIOD: Duration = Duration::from_millis(900);
@@ -179,12 +178,12 @@ impl Running {
             self.changed.notify_one();
         }
         if let Some(request) = state.positions.take_request(&self.name, &mut state.out) {
-            task::spawn(worker.clone().keep_storing(self.clone(), request));
+            spawn_local(worker.clone().keep_storing(self.clone(), request));
         }
         let dead_letters = std::mem::take(&mut state.out.dead_letters);
         if !dead_letters.is_empty() {
             state.dead_letters += dead_letters.len();
-            task::spawn(worker.clone().push_dead_letters(self.clone(), dead_letters));
+            spawn_local(worker.clone().push_dead_letters(self.clone(), dead_letters));
         }
         if !state.members.is_empty() || state.dead_letters > 0 || !state.group.is_stored() {
             state.busy_at = now;
@@ -248,7 +247,7 @@ impl State {
             member.next.push(message.body, message.attempt);
         }
         if !self.out.gaps.is_empty() {
-            let lineages: FxHashMap<VBucketId, Lineage> =
+            let lineages: BTreeMap<VBucketId, Lineage> =
                 self.group.positions().map(|(vbucket, lineage, _)| (vbucket, lineage)).collect();
             for (id, vbucket, gap) in self.out.gaps.drain(..) {
                 if let Some(member) = self.members.get_mut(&id) {

@@ -14,8 +14,8 @@ use super::deliveries::{Source, take_delivery};
 use super::join::{Joining, refusal};
 use super::records::Positions;
 use super::running::Running;
-use crate::task;
 use crate::worker::Worker;
+use tokio::task::spawn_local;
 
 /// How often [`Worker::until_readable`] checks its condition.
 const PERIOD: Duration = Duration::from_millis(2);
@@ -48,7 +48,7 @@ impl Worker {
             return Err(not_leader());
         }
         let running = Rc::new(Running::new(name.clone(), vbucket, group, positions));
-        task::spawn(self.clone().run_group(running.clone(), source));
+        spawn_local(self.clone().run_group(running.clone(), source));
         Ok(running)
     }
 

@@ -18,8 +18,8 @@ use bytes::Bytes;
 use hyper::body::Incoming;
 
 use super::outbound::poll_message;
-use crate::task;
 use crate::worker::{ResponseReceiver, Worker};
+use tokio::task::spawn_local;
 
 const RESPONSE: u8 = 0;
 const REFUSAL: u8 = 1;
@@ -62,7 +62,7 @@ impl MemberBody {
     pub(super) fn new(worker: &Rc<Worker>, mut request: Incoming) -> Self {
         let (call, requests, responses) = worker.new_call();
         worker.serve_member(call);
-        task::spawn(async move {
+        spawn_local(async move {
             let mut deframer = Deframer::new(SUBSCRIBE_REQUEST_BYTES_MAX);
             loop {
                 let message = tokio::select! {

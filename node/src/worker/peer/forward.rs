@@ -2,6 +2,7 @@
 //! worker.
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use broky_proto::forward::{ForwardError, decode, decode_outcome, encode};
@@ -10,13 +11,12 @@ use broky_proto::id::Member;
 use broky_proto::wire::Push;
 use broky_shard::{Collector, PartId, PartOutcome, Waits};
 use bytes::Bytes;
-use rustc_hash::FxHashMap;
 use slab::Slab;
 use tokio::task::AbortHandle;
 
 use super::{FrameQueue, Method};
-use crate::task;
 use crate::worker::Worker;
+use tokio::task::spawn_local;
 
 /// The link on which this worker forwards pushes to another process.
 struct Link {
@@ -46,10 +46,10 @@ pub(crate) struct ForwardLink {
 /// this worker, until the push has an outcome.
 #[derive(Default)]
 pub(crate) struct Forwards {
-    links: RefCell<FxHashMap<Member, Link>>,
+    links: RefCell<BTreeMap<Member, Link>>,
     /// For each process that forwards pushes to this worker: the highest `ForwardLink::serial` so far, which identifies
     /// its newest stream.
-    newest: RefCell<FxHashMap<Member, u64>>,
+    newest: RefCell<BTreeMap<Member, u64>>,
     waiting: RefCell<Slab<Waiting>>,
 }
 
@@ -81,7 +81,7 @@ impl Worker {
         let mut links = self.forwards.links.borrow_mut();
         let link = links.entry(member).or_insert_with(|| {
             let queue = FrameQueue::default();
-            let task = task::spawn(self.clone().keep_forwarding(member, queue.clone()));
+            let task = spawn_local(self.clone().keep_forwarding(member, queue.clone()));
             Link { queue, task: task.abort_handle() }
         });
         link.queue.push(encode(id.0, request, push).into());
@@ -120,7 +120,7 @@ impl Worker {
         let is_replaced = |member: &Member| map.node(member.node).is_some_and(|it| it.incarnation > member.incarnation);
         self.forwards.newest.borrow_mut().retain(|member, _| !is_replaced(member));
         let is_gone = |member: &Member, _: &mut Link| !map.is_alive(*member);
-        let gone: Vec<_> = self.forwards.links.borrow_mut().extract_if(is_gone).collect();
+        let gone: Vec<_> = self.forwards.links.borrow_mut().extract_if(.., is_gone).collect();
         for (member, link) in gone {
             link.task.abort();
             link.queue.abandon();

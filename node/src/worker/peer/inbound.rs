@@ -21,8 +21,8 @@ use super::keep_alive::{PingTimer, SERVED_KEEP_ALIVE, SERVED_KEEP_ALIVE_TIMEOUT}
 use super::outbound::poll_message;
 use super::relay_bodies::{HistoryBody, RelayBody};
 use super::{FRAME_BYTES_MAX, FrameQueue, Frames, Method, SERIAL, STREAM_WINDOW_BYTES};
-use crate::task;
 use crate::worker::{ForwardLink, LocalExecutor, Worker};
+use tokio::task::spawn_local;
 
 /// Serves the streams of one connection.
 struct DataService {
@@ -47,11 +47,11 @@ impl Service<Request<Incoming>> for DataService {
         match method {
             Some(Method::Replicate) => {
                 self.timer.adapt(Method::Replicate);
-                task::spawn(follow(worker, from, body, queue));
+                spawn_local(follow(worker, from, body, queue));
             }
             Some(Method::Forward) => {
                 let link = ForwardLink { from, serial: serial.unwrap_or_default() };
-                task::spawn(take_forwards(worker, link, body, queue));
+                spawn_local(take_forwards(worker, link, body, queue));
             }
             Some(Method::Relay) => *response.body_mut() = Frames::Relay(Box::new(RelayBody::new(worker, body))),
             Some(Method::History) => *response.body_mut() = Frames::History(Box::new(HistoryBody::new(worker, body))),

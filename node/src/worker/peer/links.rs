@@ -2,16 +2,16 @@
 //! breaks.
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
 use broky_proto::id::Member;
-use rustc_hash::FxHashMap;
 use tokio::task::AbortHandle;
 
 use super::{FrameQueue, Method, Outbound};
-use crate::task;
 use crate::worker::Worker;
+use tokio::task::spawn_local;
 
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
@@ -19,7 +19,7 @@ const BACKOFF_MAX: Duration = Duration::from_millis(500);
 /// One task for each peer process that the shard needs a link to. The task opens the link, and reopens it after a
 /// break.
 #[derive(Default)]
-pub(crate) struct Links(RefCell<FxHashMap<Member, AbortHandle>>);
+pub(crate) struct Links(RefCell<BTreeMap<Member, AbortHandle>>);
 
 impl Links {
     /// Spawns the task `keep` for each process in `wanted` that has no task. Aborts the tasks of processes that are not
@@ -29,9 +29,9 @@ impl Links {
         F: Future<Output = ()> + 'static,
     {
         let mut tasks = self.0.borrow_mut();
-        tasks.extract_if(|member, _| !wanted.contains(member)).for_each(|(_, task)| task.abort());
+        tasks.extract_if(.., |member, _| !wanted.contains(member)).for_each(|(_, task)| task.abort());
         for member in wanted {
-            tasks.entry(*member).or_insert_with(|| task::spawn(keep(*member)).abort_handle());
+            tasks.entry(*member).or_insert_with(|| spawn_local(keep(*member)).abort_handle());
         }
     }
 }

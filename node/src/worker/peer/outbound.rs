@@ -19,8 +19,9 @@ use hyper_util::rt::TokioIo;
 
 use super::keep_alive::{KEEP_ALIVE, KEEP_ALIVE_TIMEOUT, PingTimer};
 use super::{FRAME_BYTES_MAX, FrameQueue, Method, SERIAL};
-use crate::task::{self, AbortOnDrop};
+use crate::task::AbortOnDrop;
 use crate::worker::LocalExecutor;
+use tokio::task::spawn_local;
 
 /// A stream that this worker opened to another process. This value reads the responses; a [`FrameQueue`] supplies the
 /// outgoing frames.
@@ -56,7 +57,7 @@ pub(crate) async fn open(
             .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
             .handshake(TokioIo::new(stream))
             .await?;
-        let connection = task::spawn(async move {
+        let connection = spawn_local(async move {
             if let Err(error) = connection.await {
                 tracing::debug!(%error, "a data link ended");
             }

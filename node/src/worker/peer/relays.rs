@@ -2,7 +2,7 @@
 //! worker reads these messages from their leaders. Other nodes read from this worker in the same way.
 
 use std::cell::{Cell, RefCell};
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -14,14 +14,13 @@ use broky_proto::relay::{decode_history, decode_to_owner, decode_to_relay};
 use broky_proto::v1::ErrorCode;
 use broky_shard::{Frame, HistoryId, Outbox, UpstreamId};
 use bytes::Bytes;
-use rustc_hash::FxHashMap;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
 
 use super::links::Links;
 use super::{FrameQueue, Method, Outbound};
-use crate::task;
 use crate::worker::{OnDrop, Worker};
+use tokio::task::spawn_local;
 
 /// A subscription that starts at older messages may have to fetch them from another node. These messages are its
 /// *history*. The fetch pauses while this many fetched deliveries wait for the subscriber.
@@ -42,10 +41,10 @@ const STALLED: Duration = Duration::from_secs(5);
 pub(crate) struct Relays {
     /// The links to the leaders that this worker reads from.
     pub(crate) links: Links,
-    queues: RefCell<FxHashMap<UpstreamId, FrameQueue>>,
+    queues: RefCell<BTreeMap<UpstreamId, FrameQueue>>,
     next_id: Cell<u64>,
     /// The wakers of the streams on which other nodes wait for the next delivery from this worker.
-    wakers: RefCell<HashMap<RelayId, Waker>>,
+    wakers: RefCell<BTreeMap<RelayId, Waker>>,
     /// Wakes the tasks that fetch older messages from other nodes, when a subscriber has read a delivery or has closed.
     pub(crate) room: Notify,
     /// Limits the streams that fetch older messages from other nodes to [`HISTORIES_MAX`]. Each stream holds one
@@ -114,7 +113,7 @@ impl Worker {
             }
         }
         for (name, member, request) in outbox.histories.drain(..) {
-            task::spawn(self.clone().fetch_history(name, member, request));
+            spawn_local(self.clone().fetch_history(name, member, request));
         }
     }
 

@@ -2,6 +2,7 @@
 //! plane.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,14 +17,13 @@ use broky_ring::command::Command;
 use broky_ring::map::ClusterMap;
 use broky_shard::{IDLE_PERIOD, InboundId, NOTICE_DELAY, Outbox, SessionId, ShardId, TICK};
 use bytes::Bytes;
-use rustc_hash::FxHashMap;
 use tokio::sync::{Notify, mpsc, oneshot};
 
 use super::links::Links;
 use super::{FrameQueue, Method, Outbound};
-use crate::task;
 use crate::worker::peer;
 use crate::worker::{OnDrop, Worker, WorkerConfig};
+use tokio::task::spawn_local;
 
 /// A request of a worker to the control thread.
 #[derive(Debug)]
@@ -55,8 +55,8 @@ pub(crate) struct Peers {
     to_control: mpsc::UnboundedSender<FromWorker>,
     /// The replication links to followers.
     links: Links,
-    sessions: RefCell<FxHashMap<SessionId, Stream>>,
-    inbound: RefCell<FxHashMap<InboundId, Stream>>,
+    sessions: RefCell<BTreeMap<SessionId, Stream>>,
+    inbound: RefCell<BTreeMap<InboundId, Stream>>,
     next_id: Cell<u64>,
     /// Wakes [`Worker::keep_ticking`] when a link has opened or closed, or when the shard may want other links.
     pub(crate) links_changed: Notify,
@@ -246,7 +246,7 @@ impl Worker {
         let DataConnection { stream, hello, permit } = connection;
         let (Some(leader), Ok(stream)) = (hello.from, stream.attach()) else { return };
         let served = peer::serve(self.clone(), leader, stream);
-        task::spawn(async move {
+        spawn_local(async move {
             served.await;
             drop(permit);
         });
