@@ -1,9 +1,11 @@
 //! A broky node: its settings, threads and ports, its answers to admin queries, and its metrics. The crates `ring` and
 //! `shard` make the decisions, and do no I/O.
 //!
-//! By default, a node has one worker thread fewer than it has cores. The workers move the messages, and their code is
-//! in [`broky_node_datapath`]. This crate has the code of one further thread, the control thread. That thread runs the
-//! control plane, accepts connections and serves the admin HTTP.
+//! A node has several worker threads, and one control thread:
+//!
+//! - `worker`: moves the messages between sockets and its shard. Clients reach it through `gateway`, as the users of
+//!   `access`.
+//! - `node`: the control thread. It runs the control plane, accepts connections, and serves `admin`.
 
 #![deny(missing_docs)]
 

@@ -10,7 +10,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use crate::access;
-use crate::gateway::grpc::standard::StandardServices;
+use crate::gateway::{ClientPort, StandardServices};
 use crate::task::AbortOnDrop;
 use crate::worker::{FromWorker, Inbox, ToWorker, WorkerConfig};
 use broky_control::{Audit, Control, ControlConfig, DataConnection, End, FIRST_BEAT};
@@ -327,7 +327,7 @@ impl Shell {
                     }
                 }
                 Some(connection) = self.data_connections.recv() => self.hand_on(connection),
-                Some(wish) = from_workers.recv() => self.carry_out(wish),
+                Some(request) = from_workers.recv() => self.carry_out(request),
             }
         }
     }
@@ -344,8 +344,8 @@ impl Shell {
         }
     }
 
-    fn carry_out(&self, wish: FromWorker) {
-        match wish {
+    fn carry_out(&self, request: FromWorker) {
+        match request {
             FromWorker::Unreachable { member, how } => self.control.report_unreachable(member, how),
             FromWorker::Propose { command } => {
                 let control = self.control.clone();
@@ -382,13 +382,13 @@ impl Shell {
                 topology: told.subscribe(),
                 map: map.clone(),
                 to_control: to_control.clone(),
-                standard: self.standard.clone(),
                 group_idle: self.config.group_idle,
                 tls: self.config.tls.clone(),
                 access: self.config.access.clone(),
             };
             config.shard.validate().map_err(|source| StartError::Memory { workers: shards, source })?;
-            let thread = crate::worker::spawn(config, inbox);
+            let gateway = ClientPort::new(self.config.tls.clone(), self.standard.clone(), shards);
+            let thread = crate::worker::spawn(config, gateway, inbox);
             workers.push(thread.map_err(|source| StartError::System { what: "a worker thread", source })?);
         }
         Ok(())

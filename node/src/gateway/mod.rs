@@ -1,4 +1,61 @@
-//! Gateways: the client protocols.
+//! The protocols of clients. Each protocol has a folder here, and [`ClientPort`] chooses it by a connection's first
+//! bytes.
+//!
+//! **Invariant:** a gateway translates bytes, and holds no rule. Permissions, rate limits and bounds are behind
+//! [`Session`](crate::worker::Session).
 
-pub(crate) mod grpc;
-pub(crate) mod sniff;
+mod grpc;
+mod sniff;
+
+use std::pin::pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use broky_net::handshakes::Handshakes;
+use broky_net::port::Permit;
+use broky_net::tls::NodeTls;
+use tokio::net::TcpStream;
+
+pub(crate) use self::grpc::StandardServices;
+use self::sniff::{Sniffed, sniff};
+use crate::worker::{Connection, Gateway};
+
+/// Time that a client has to send the HTTP/2 preface.
+const PREFACE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// One worker's share of the client port.
+pub(crate) struct ClientPort {
+    /// The certificate of this node. `None` without TLS.
+    tls: Option<Arc<NodeTls>>,
+    handshakes: Handshakes,
+    standard: StandardServices,
+}
+
+impl ClientPort {
+    /// `workers` is the number of workers that share the port.
+    pub(crate) fn new(tls: Option<Arc<NodeTls>>, standard: StandardServices, workers: u16) -> Self {
+        Self { tls, handshakes: Handshakes::new(workers.into()), standard }
+    }
+}
+
+impl Gateway for ClientPort {
+    async fn serve(self: Rc<Self>, connection: Connection, stream: TcpStream, mut permit: Permit) {
+        let sniffed = pin!(sniff(stream, self.tls.as_deref(), &self.handshakes));
+        match permit.first_request(PREFACE_TIMEOUT, sniffed).await {
+            Some(Sniffed::Http2(stream)) => {
+                connection.note_tls(stream.is_encrypted(), stream.client_name());
+                // `Box::pin` allocates the large HTTP/2 state only now that the preface has arrived. Without it, that
+                // state would be part of this task, and every silent connection would occupy the memory.
+                Box::pin(grpc::serve(connection, stream, permit, self.standard.clone())).await;
+            }
+            Some(Sniffed::Other) => tracing::debug!("a connection did not begin as HTTP/2"),
+            Some(Sniffed::Refused(error)) => match permit.port().note_failed_handshake(&error.to_string()) {
+                true => tracing::warn!(client = ?connection.client(), %error, "a client cannot connect"),
+                false => tracing::debug!(%error, "a client cannot connect"),
+            },
+            Some(Sniffed::Late) => permit.note_timeout(),
+            Some(Sniffed::Silent) | None => tracing::debug!("a connection sent nothing"),
+        }
+    }
+}

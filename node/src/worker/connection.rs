@@ -1,72 +1,24 @@
-//! The connections of clients.
+//! The connections of clients, and their users. A [`Gateway`] speaks the protocol of each connection.
 
 use std::cell::RefCell;
 use std::net::{SocketAddr, TcpStream};
-use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::access::{Access, CountedConnection, Credential, User};
-use crate::gateway::grpc::standard::StandardServices;
 use broky_net::port::Permit;
-use broky_net::tls::NodeTls;
 use broky_proto::error::Refusal;
 use broky_proto::v1::{ErrorCode, TopologyResponse};
 use http::HeaderMap;
-use hyper::rt::Executor;
-use hyper::server::conn::http2;
-use hyper_util::rt::{TokioIo, TokioTimer};
 use slab::Slab;
 use tokio::sync::watch;
-use tokio::task::AbortHandle;
+use tokio::task::{AbortHandle, spawn_local};
 
 use super::request_bytes::RequestBytes;
 use super::stop::Stop;
-use super::{OnDrop, StopWatch, Worker, WorkerConfig};
-use crate::gateway::grpc::{ClientService, SmallFrames};
-use crate::gateway::sniff::{Replayed, Sniffed, sniff};
-use broky_net::handshakes::Handshakes;
-use tokio::task::spawn_local;
+use super::{OnDrop, Session, StopWatch, Worker, WorkerConfig};
+use crate::access::{Access, CountedConnection, Credential, User};
 
-/// Lets hyper run its tasks on the worker's own thread.
-#[derive(Clone, Copy)]
-pub(crate) struct LocalExecutor;
-
-impl<F> Executor<F> for LocalExecutor
-where
-    F: Future<Output = ()> + 'static,
-{
-    fn execute(&self, future: F) {
-        spawn_local(future);
-    }
-}
-
-/// Time that a client has to send the HTTP/2 preface.
-const PREFACE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How many bytes a client may send on one stream before the node reads them.
-const STREAM_WINDOW_BYTES: u32 = 512 << 10;
-/// How many bytes a client may send on all streams of a connection together before the node reads them. This is much
-/// more than one stream may send. So a stream that the node does not read leaves room for the other streams.
-///
-/// The window must also be large because of the h2 library's protection against floods of small frames. For each unread
-/// frame of n < 256 bytes, h2 counts a penalty of 256 - n bytes. It closes the connection when the penalties exceed
-/// half of this window, or 64 MiB. A stream window full of the smallest pushes (10 bytes) counts as 12.3 MiB, so a
-/// connection survives five such streams.
-const CONNECTION_WINDOW_BYTES: u32 = 128 << 20;
-/// The largest HTTP/2 frame. A batch that fits into one frame arrives in one piece, so the node need not join its
-/// parts.
-const FRAME_BYTES_MAX: u32 = 1 << 20;
-const STREAMS_MAX: u32 = 1024;
-const HEADER_BYTES_MAX: u32 = 16 << 10;
-/// When this many bytes of a stream wait for the socket, the transport does not poll the stream for more.
-const SEND_BUFFER_BYTES: usize = 256 << 10;
-const KEEP_ALIVE: Duration = Duration::from_secs(20);
-/// When a client does not answer a ping for this long, the node closes the connection. The time is long enough for a
-/// subscriber that is briefly suspended, for example by a debugger or a closed laptop lid.
-const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(40);
-const RESETS_PENDING_MAX: usize = 20;
-const RESETS_OF_OURS_MAX: usize = 256;
 /// How often a worker checks whether the node has reloaded the access file.
 const USERS_PERIOD: Duration = Duration::from_secs(1);
 /// How many different users may make calls on one connection.
@@ -74,11 +26,23 @@ const USERS_MAX: usize = 4_096;
 
 /// Identifies a client connection of a worker.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct ConnectionId(usize);
+pub(super) struct ConnectionId(usize);
 
-/// An open client connection.
+/// Speaks the protocols of clients. Each worker has one gateway, which runs on the worker's thread.
+pub(crate) trait Gateway: 'static {
+    /// Serves a connection until it ends. The worker drops the future to close the connection.
+    async fn serve(self: Rc<Self>, connection: Connection, stream: tokio::net::TcpStream, permit: Permit);
+}
+
+/// A gateway's handle to one client connection.
+pub(crate) struct Connection {
+    worker: Rc<Worker>,
+    id: ConnectionId,
+}
+
+/// The state of an open client connection.
 #[derive(Default)]
-struct Connection {
+struct State {
     /// Aborts the task that serves the connection. Set right after the task was spawned.
     task: Option<AbortHandle>,
     /// The client's address. `None` when the system does not report it.
@@ -94,17 +58,13 @@ struct Connection {
 }
 
 /// The client connections of a worker, and the state that their calls share.
-pub(crate) struct Clients {
-    connections: RefCell<Slab<Connection>>,
+pub(super) struct Clients {
+    connections: RefCell<Slab<State>>,
     /// The cluster map in the form that clients get.
     pub(crate) topology: watch::Receiver<TopologyResponse>,
-    standard: StandardServices,
-    pub(crate) stop: Rc<Stop>,
+    pub(super) stop: Rc<Stop>,
     /// Counts the bytes of partly received gRPC messages against a limit.
     pub(crate) incomplete: RequestBytes,
-    /// The certificate of this node. `None` without TLS.
-    tls: Option<Arc<NodeTls>>,
-    handshakes: Handshakes,
     pub(crate) access: Arc<Access>,
 }
 
@@ -113,11 +73,8 @@ impl Clients {
         Self {
             connections: RefCell::default(),
             topology: config.topology.clone(),
-            standard: config.standard.clone(),
             stop: Rc::default(),
             incomplete: RequestBytes::new(config.shard.memory_bytes),
-            tls: config.tls.clone(),
-            handshakes: Handshakes::new(config.shard.shards.into()),
             access: config.access.clone(),
         }
     }
@@ -131,14 +88,8 @@ impl Clients {
         self.connections.borrow().get(connection.0)?.client
     }
 
-    fn note_certificate(&self, connection: ConnectionId, stream: &Replayed) {
-        if let Some(connection) = self.connections.borrow_mut().get_mut(connection.0) {
-            (connection.is_encrypted, connection.certificate) = (stream.is_encrypted(), stream.client_name());
-        }
-    }
-
     /// Identifies the user behind a call.
-    pub(crate) fn identify(&self, connection: ConnectionId, headers: &HeaderMap) -> Result<Arc<User>, Refusal> {
+    fn identify(&self, connection: ConnectionId, headers: &HeaderMap) -> Result<Arc<User>, Refusal> {
         let mut connections = self.connections.borrow_mut();
         let Some(connection) = connections.get_mut(connection.0) else {
             return Err(Refusal::new(ErrorCode::ShuttingDown, "the connection is closing"));
@@ -198,74 +149,51 @@ impl Worker {
         }
     }
 
-    /// Serves a connection until it ends.
-    pub(super) fn serve(self: &Rc<Self>, stream: TcpStream, mut permit: Permit) {
-        let connection = Connection { client: stream.peer_addr().ok(), ..Connection::default() };
-        let id = ConnectionId(self.clients.connections.borrow_mut().insert(connection));
+    /// Lets `gateway` serve a client's connection until it ends.
+    pub(super) fn serve(self: &Rc<Self>, gateway: Rc<impl Gateway>, stream: TcpStream, permit: Permit) {
+        let connection = self.connect(stream.peer_addr().ok());
+        let id = connection.id;
         let worker = self.clone();
         let task = spawn_local(async move {
             let _guard = OnDrop(|| drop(worker.clients.connections.borrow_mut().try_remove(id.0)));
             let Ok(stream) = tokio::net::TcpStream::from_std(stream) else { return };
-            let tls = worker.clients.tls.clone();
-            let sniffed = pin!(sniff(stream, tls.as_deref(), &worker.clients.handshakes));
-            match permit.first_request(PREFACE_TIMEOUT, sniffed).await {
-                Some(Sniffed::Http2(stream)) => {
-                    worker.clients.note_certificate(id, &stream);
-                    // `Box::pin` allocates the large HTTP/2 state only now that the preface has arrived. Without it,
-                    // that state would be part of this task, and every silent connection would occupy the memory.
-                    Box::pin(worker.serve_http2(stream, id, permit)).await;
-                }
-                Some(Sniffed::Other) => tracing::debug!("a connection did not begin as HTTP/2"),
-                Some(Sniffed::Refused(error)) => match permit.port().note_failed_handshake(&error.to_string()) {
-                    true => tracing::warn!(client = ?worker.clients.address(id), %error, "a client cannot connect"),
-                    false => tracing::debug!(%error, "a client cannot connect"),
-                },
-                Some(Sniffed::Late) => permit.note_timeout(),
-                Some(Sniffed::Silent) | None => tracing::debug!("a connection sent nothing"),
-            }
+            gateway.serve(connection, stream, permit).await;
         });
-        if let Some(connection) = self.clients.connections.borrow_mut().get_mut(id.0) {
-            connection.task = Some(task.abort_handle());
+        if let Some(state) = self.clients.connections.borrow_mut().get_mut(id.0) {
+            state.task = Some(task.abort_handle());
         }
     }
 
-    async fn serve_http2(self: &Rc<Self>, stream: Replayed, id: ConnectionId, mut permit: Permit) {
-        let revoked = permit.revoked();
-        let service = ClientService {
-            worker: self.clone(),
-            connection: id,
-            permit: Rc::new(permit),
-            small: SmallFrames::default(),
-            standard: self.clients.standard.clone(),
-        };
-        let connection = http2::Builder::new(LocalExecutor)
-            .timer(TokioTimer::new())
-            .initial_stream_window_size(STREAM_WINDOW_BYTES)
-            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-            .max_frame_size(FRAME_BYTES_MAX)
-            .max_concurrent_streams(STREAMS_MAX)
-            .max_header_list_size(HEADER_BYTES_MAX)
-            .max_send_buf_size(SEND_BUFFER_BYTES)
-            .max_pending_accept_reset_streams(RESETS_PENDING_MAX)
-            .max_local_error_reset_streams(RESETS_OF_OURS_MAX)
-            .keep_alive_interval(KEEP_ALIVE)
-            .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
-            .auto_date_header(false)
-            .serve_connection(TokioIo::new(stream), service);
-        let mut connection = pin!(connection);
-        let stop = StopWatch::new(self.clients.stop.clone());
-        let ended = tokio::select! {
-            ended = connection.as_mut() => ended,
-            // The port is at its limit of connections, and the client has made no call. So this connection closes in
-            // favour of a new connection.
-            () = revoked => return,
-            () = std::future::poll_fn(|cx| stop.poll(cx)) => {
-                connection.as_mut().graceful_shutdown();
-                connection.await
-            }
-        };
-        if let Err(error) = ended {
-            tracing::debug!(%error, "a connection broke");
+    /// Registers a new connection of the client at this address.
+    pub(super) fn connect(self: &Rc<Self>, client: Option<SocketAddr>) -> Connection {
+        let id = ConnectionId(self.clients.connections.borrow_mut().insert(State { client, ..State::default() }));
+        Connection { worker: self.clone(), id }
+    }
+}
+
+impl Connection {
+    /// The client's address. `None` when the system does not report it.
+    pub(crate) fn client(&self) -> Option<SocketAddr> {
+        self.worker.clients.address(self.id)
+    }
+
+    /// Records the result of the TLS handshake. `certificate` is the name in the client's certificate.
+    pub(crate) fn note_tls(&self, is_encrypted: bool, certificate: Option<String>) {
+        if let Some(state) = self.worker.clients.connections.borrow_mut().get_mut(self.id.0) {
+            (state.is_encrypted, state.certificate) = (is_encrypted, certificate);
         }
+    }
+
+    /// Identifies the user of a call by the token in `headers`, or by the connection's certificate.
+    ///
+    /// # Errors
+    /// The user is unknown, or has too many connections.
+    pub(crate) fn session(&self, headers: &HeaderMap) -> Result<Session, Refusal> {
+        Ok(Session::new(self.worker.clone(), self.id, self.worker.clients.identify(self.id, headers)?))
+    }
+
+    /// Lets the gateway notice that the node stops.
+    pub(crate) fn stop_watch(&self) -> StopWatch {
+        StopWatch::new(self.worker.clients.stop.clone())
     }
 }

@@ -14,7 +14,7 @@ use broky_shard::{Post, ShardStats};
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 
-use super::{Deletion, GroupReport, Lag, Latencies, MemberCall, ReaderReport, Worker, now_unix_ns};
+use super::{Deletion, Gateway, GroupReport, Lag, Latencies, MemberCall, ReaderReport, Worker, now_unix_ns};
 use tokio::task::spawn_local;
 
 /// A worker's inbox. It is unbounded, but its senders limit their requests in flight: a worker stops reading push
@@ -106,10 +106,14 @@ pub(crate) struct WorkerStats {
 
 impl Worker {
     /// Handles messages until the inbox closes or [`ToWorker::Stop`] arrives.
-    pub(super) async fn keep_receiving(self: &Rc<Self>, inbox: &mut mpsc::UnboundedReceiver<ToWorker>) {
+    pub(super) async fn keep_receiving(
+        self: &Rc<Self>,
+        inbox: &mut mpsc::UnboundedReceiver<ToWorker>,
+        gateway: &Rc<impl Gateway>,
+    ) {
         while let Some(message) = inbox.recv().await {
             match message {
-                ToWorker::Connection { stream, permit } => self.serve(stream, permit),
+                ToWorker::Connection { stream, permit } => self.serve(gateway.clone(), stream, permit),
                 ToWorker::Post(post) => self.act(|shard, out| shard.handle_post(now_unix_ns(), post, out)),
                 ToWorker::Map(map) => self.take_map(map),
                 ToWorker::Peer(connection) => self.serve_peer(connection),

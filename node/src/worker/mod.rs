@@ -3,20 +3,27 @@
 //!
 //! A worker consists of components. Each has its own file, and only the code in that file can change its fields. The
 //! methods of [`Worker`] are the steps that need several components, or that start tasks.
+//!
+//! Clients reach a worker through a [`Session`], other threads through its [`Inbox`], and other nodes through [`peer`].
+//!
+//! **Invariant:** this module knows no client protocol, and imports no gateway.
 
 mod connection;
 mod groups;
 mod inbox;
 mod latency;
 mod own_shard;
-pub(crate) mod peer;
+mod peer;
 mod publish;
 mod readers;
 mod request_bytes;
 mod requests;
+mod session;
 mod spin;
 mod stop;
 mod subscriptions;
+#[cfg(test)]
+mod testing;
 mod thread;
 
 use std::rc::Rc;
@@ -24,47 +31,45 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use broky_shard::{Outbox, Shard, ShardId};
 
-pub(crate) use self::peer::forward::ForwardLink;
 pub(crate) use self::peer::replicate::FromWorker;
-pub(crate) use connection::{ConnectionId, LocalExecutor};
-pub(crate) use groups::ResponseReceiver;
+pub(crate) use connection::{Connection, Gateway};
 pub(crate) use groups::{Deletion, MemberCall, group_name, vbucket_of_group};
 pub use groups::{GroupReport, MemberReport};
 pub(crate) use inbox::{HeldLog, Inbox, ToWorker, WorkerStats};
 pub(crate) use latency::Latencies;
 pub(crate) use readers::Lag;
 pub use readers::ReaderReport;
-pub(crate) use requests::PushTicket;
-pub(crate) use stop::StopWatch;
+pub(crate) use session::{Arrival, Membership, PushCall, Session, Subscription};
+pub(crate) use stop::{StopWatch, shutting_down};
 pub(crate) use thread::{WorkerConfig, spawn};
 
 use self::peer::forward::Forwards;
 use self::peer::relays::Relays;
 use self::peer::replicate::Peers;
-use connection::Clients;
-use groups::Groups;
+use connection::{Clients, ConnectionId};
+use groups::{Groups, ResponseReceiver};
 use own_shard::OwnShard;
 use readers::Readers;
 use requests::Pushes;
 use spin::Spin;
 
 /// The state of a worker thread.
-pub(crate) struct Worker {
+struct Worker {
     shard: OwnShard,
     /// The inboxes of all workers, including this one.
     inboxes: Vec<Inbox>,
-    pub(crate) clients: Clients,
-    pub(crate) pushes: Pushes,
+    clients: Clients,
+    pushes: Pushes,
     readers: Readers,
-    pub(crate) peers: Peers,
-    pub(crate) forwards: Forwards,
+    peers: Peers,
+    forwards: Forwards,
     relays: Relays,
     groups: Groups,
     spin: Spin,
 }
 
 impl Worker {
-    pub(crate) fn new(config: &WorkerConfig, shard: Shard) -> Self {
+    fn new(config: &WorkerConfig, shard: Shard) -> Self {
         Self {
             shard: OwnShard::new(shard),
             inboxes: config.inboxes.clone(),

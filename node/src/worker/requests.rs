@@ -35,7 +35,7 @@ struct Request {
     is_abandoned: bool,
     /// The size with which this request counts towards the limit in [`Pushes::bytes`] while it waits for other shards
     /// or nodes. 0 when the request no longer counts.
-    abroad_bytes: usize,
+    counted_bytes: usize,
     /// When the request arrived. `None` when the latency histogram does not sample this request.
     begun: Option<Instant>,
 }
@@ -78,7 +78,7 @@ impl Pushes {
         // will arrive to subtract them again.
         let bytes = if collector.is_complete() { 0 } else { bytes };
         self.bytes.resize(0, bytes);
-        let request = Request { collector, waker: None, is_abandoned: false, abroad_bytes: bytes, begun };
+        let request = Request { collector, waker: None, is_abandoned: false, counted_bytes: bytes, begun };
         self.requests.borrow_mut().insert(request)
     }
 
@@ -86,19 +86,19 @@ impl Pushes {
     /// no other shard or node needs the request.
     fn release(&self, key: usize) {
         if let Some(request) = self.requests.borrow_mut().get_mut(key) {
-            self.bytes.resize(std::mem::take(&mut request.abroad_bytes), 0);
+            self.bytes.resize(std::mem::take(&mut request.counted_bytes), 0);
         }
     }
 
     /// Adds an outcome to a request. Wakes the client's stream when the request is complete.
-    fn tell(&self, key: usize, outcome: PartOutcome) {
+    fn handle_outcome(&self, key: usize, outcome: PartOutcome) {
         let mut requests = self.requests.borrow_mut();
         let Some(request) = requests.get_mut(key) else { return };
         if !request.collector.take(outcome) {
             return;
         }
         self.timer.end(request.begun);
-        self.bytes.resize(std::mem::take(&mut request.abroad_bytes), 0);
+        self.bytes.resize(std::mem::take(&mut request.counted_bytes), 0);
         if request.is_abandoned {
             requests.remove(key);
         } else if let Some(waker) = request.waker.take() {
@@ -163,7 +163,7 @@ impl Worker {
         let mut routed = Routed::default();
         decide(&mut self.pushes.router.borrow_mut(), &mut routed);
         for RequestOutcome { request, outcome } in routed.outcomes {
-            self.pushes.tell(request, outcome);
+            self.pushes.handle_outcome(request, outcome);
         }
         if let Some(Whole { request, bytes, push }) = routed.whole
             && !self.hand_out(&bytes, push, Waits::Request(request))
@@ -219,9 +219,9 @@ impl Worker {
     /// Handles the outcome of messages that this worker has passed to a shard.
     pub(super) fn reply(self: &Rc<Self>, waits: Waits, outcome: PartOutcome) {
         match waits {
-            Waits::Request(key) => self.pushes.tell(key, outcome),
+            Waits::Request(key) => self.pushes.handle_outcome(key, outcome),
             Waits::Part(id) => self.route(|router, out| router.handle_outcome(self.peers.now(), id, outcome, out)),
-            Waits::Forwarded(key) => self.forwards.tell(key, outcome),
+            Waits::Forwarded(key) => self.forwards.handle_outcome(key, outcome),
         }
     }
 }

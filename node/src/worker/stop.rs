@@ -5,13 +5,17 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
 use broky_proto::error::Refusal;
+use broky_proto::v1::ErrorCode;
 use slab::Slab;
 
-use crate::gateway::grpc::shutting_down;
+/// The refusal that ends a call because the node stops.
+pub(crate) fn shutting_down() -> Refusal {
+    Refusal::new(ErrorCode::ShuttingDown, "the node is shutting down")
+}
 
 /// Whether the worker is stopping, and the wakers of the tasks that wait for the stop.
 #[derive(Default)]
-pub(crate) struct Stop {
+pub(super) struct Stop {
     is_stopping: Cell<bool>,
     waiting: RefCell<Slab<Option<Waker>>>,
 }
@@ -38,7 +42,7 @@ pub(crate) struct StopWatch {
 }
 
 impl StopWatch {
-    pub(crate) fn new(stop: Rc<Stop>) -> Self {
+    pub(super) fn new(stop: Rc<Stop>) -> Self {
         let key = stop.waiting.borrow_mut().insert(None);
         Self { stop, key }
     }

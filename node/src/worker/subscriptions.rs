@@ -8,8 +8,7 @@ use broky_proto::error::Refusal;
 use broky_proto::v1::{Open, Progress};
 use bytes::Bytes;
 
-use super::{ConnectionId, Worker, now_unix_ns};
-use crate::gateway::grpc::shutting_down;
+use super::{ConnectionId, Worker, now_unix_ns, shutting_down};
 
 /// The next frame of a subscription, or the error that ends it. `None` after the last frame.
 type Next = Option<Result<Bytes, Refusal>>;

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::access::Access;
-use crate::gateway::grpc::standard::StandardServices;
 use broky_net::tls::NodeTls;
 use broky_proto::v1::TopologyResponse;
 use broky_ring::map::ClusterMap;
@@ -15,7 +14,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, LocalSet};
 
 use super::inbox::{Inbox, ToWorker};
-use super::{FromWorker, Worker};
+use super::{FromWorker, Gateway, Worker};
 use tokio::task::spawn_local;
 
 /// When the node stops, the worker waits at most this long for open calls to end.
@@ -35,8 +34,6 @@ pub(crate) struct WorkerConfig {
     pub map: Arc<ClusterMap>,
     /// The channel to the control thread.
     pub to_control: mpsc::UnboundedSender<FromWorker>,
-    /// The health checks and the reflection of the client port.
-    pub standard: StandardServices,
     /// The worker deletes a consumer group after this time without members.
     pub group_idle: Duration,
     /// The certificate of this node. `None` without TLS.
@@ -51,18 +48,19 @@ pub(crate) struct WorkerConfig {
 /// When the system cannot create the thread or its runtime.
 pub(crate) fn spawn(
     config: WorkerConfig,
+    gateway: impl Gateway + Send,
     inbox: mpsc::UnboundedReceiver<ToWorker>,
 ) -> io::Result<std::thread::JoinHandle<()>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     std::thread::Builder::new().name(format!("broky-shard-{}", config.shard.shard.0)).spawn(move || {
-        LocalSet::new().block_on(&runtime, run(config, inbox));
+        LocalSet::new().block_on(&runtime, run(config, gateway, inbox));
         // Dropping the `LocalSet` has closed all remaining connections. Do not wait for the runtime's blocking
         // tasks, such as DNS lookups.
         runtime.shutdown_background();
     })
 }
 
-async fn run(config: WorkerConfig, mut inbox: mpsc::UnboundedReceiver<ToWorker>) {
+async fn run(config: WorkerConfig, gateway: impl Gateway, mut inbox: mpsc::UnboundedReceiver<ToWorker>) {
     let shard = match Shard::new(config.shard.clone()) {
         Ok(shard) => shard,
         // This error cannot occur, because the caller of `spawn` has validated the same settings.
@@ -81,7 +79,7 @@ async fn run(config: WorkerConfig, mut inbox: mpsc::UnboundedReceiver<ToWorker>)
         spawn_local(worker.clone().keep_ending_groups(config.group_idle)),
         spawn_local(worker.clone().keep_checking_users()),
     ];
-    worker.keep_receiving(&mut inbox).await;
+    worker.keep_receiving(&mut inbox, &Rc::new(gateway)).await;
     worker.clients.stop.stop();
     worker.end_groups();
     worker.end_subscriptions();

@@ -6,16 +6,15 @@
 
 mod body;
 mod consume;
-mod pace;
+mod http2;
 mod push;
 mod read;
 mod service;
 mod small;
-pub(crate) mod standard;
+mod standard;
 mod status;
 mod subscribe;
 mod topology;
 
-pub(crate) use service::ClientService;
-pub(crate) use small::SmallFrames;
-pub(crate) use status::shutting_down;
+pub(super) use self::http2::serve;
+pub(crate) use self::standard::StandardServices;

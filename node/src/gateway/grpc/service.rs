@@ -2,7 +2,6 @@
 
 use std::convert::Infallible;
 use std::pin::Pin;
-use std::rc::Rc;
 
 use super::standard::StandardServices;
 use broky_net::port::Permit;
@@ -17,15 +16,14 @@ use super::small::SmallFrames;
 use super::status::{not_grpc, refuse, respond};
 use super::subscribe::Subscribe;
 use super::topology::Topology;
-use crate::worker::{ConnectionId, Worker};
+use crate::worker::Connection;
 
 /// Serves the calls of one connection.
-pub(crate) struct ClientService {
-    pub(crate) worker: Rc<Worker>,
-    pub(crate) connection: ConnectionId,
-    pub(crate) permit: Rc<Permit>,
-    pub(crate) small: SmallFrames,
-    pub(crate) standard: StandardServices,
+pub(super) struct ClientService {
+    pub(super) connection: Connection,
+    pub(super) permit: Permit,
+    pub(super) small: SmallFrames,
+    pub(super) standard: StandardServices,
 }
 
 impl Service<Request<Incoming>> for ClientService {
@@ -41,25 +39,22 @@ impl Service<Request<Incoming>> for ClientService {
         if !is_grpc(&request) {
             return ready(not_grpc(StatusCode::UNSUPPORTED_MEDIA_TYPE));
         }
-        let worker = self.worker.clone();
-        let user = match worker.clients.identify(self.connection, request.headers()) {
-            Ok(user) => user,
+        let session = match self.connection.session(request.headers()) {
+            Ok(session) => session,
             Err(_) if request.uri().path().starts_with(HEALTH) => return self.call_standard(request),
             Err(refusal) => return ready(refuse(refusal)),
         };
         let small = self.small.clone();
         let body = match request.uri().path() {
             "/broky.v1.Broker/Push" => {
-                return Box::pin(async move { Ok(push(worker, &user, request).await.map_or_else(refuse, respond)) });
+                return Box::pin(async move { Ok(push(session, request).await.map_or_else(refuse, respond)) });
             }
             "/broky.v1.Broker/PushStream" => {
-                ServerBody::PushStream(Box::new(PushStream::new(worker, user, request, small)))
+                ServerBody::PushStream(Box::new(PushStream::new(&session, request, small)))
             }
-            "/broky.v1.Broker/Subscribe" => {
-                ServerBody::Subscribe(Box::new(Subscribe::new(worker, self.connection, user, request, small)))
-            }
-            "/broky.v1.Broker/Consume" => ServerBody::Consume(Box::new(Consume::new(worker, user, request, small))),
-            "/broky.v1.Broker/Topology" => ServerBody::Topology(Box::new(Topology::new(worker, request))),
+            "/broky.v1.Broker/Subscribe" => ServerBody::Subscribe(Box::new(Subscribe::new(session, request, small))),
+            "/broky.v1.Broker/Consume" => ServerBody::Consume(Box::new(Consume::new(&session, request, small))),
+            "/broky.v1.Broker/Topology" => ServerBody::Topology(Box::new(Topology::new(&session, request))),
             _ => return self.call_standard(request),
         };
         ready(respond(body))

@@ -95,10 +95,6 @@ pub(crate) fn violation(reason: &str) -> Refusal {
     Refusal::new(ErrorCode::ProtocolViolation, reason)
 }
 
-pub(crate) fn shutting_down() -> Refusal {
-    Refusal::new(ErrorCode::ShuttingDown, "the node is shutting down")
-}
-
 /// Percent-encodes as the gRPC specification demands: `%`, and all bytes that are not printable ASCII.
 fn percent_encode(text: &str) -> String {
     const ENCODED: &AsciiSet = &CONTROLS.add(b'%');

@@ -2,13 +2,9 @@
 
 use std::future::Future as _;
 use std::pin::Pin;
-use std::rc::Rc;
-use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use crate::access::User;
-use broky_delivery::SubscriptionId;
 use broky_proto::error::Refusal;
 use broky_proto::limits::SUBSCRIBE_REQUEST_BYTES_MAX;
 use broky_proto::v1::{ErrorCode, SubscribeRequest, subscribe_request::Request};
@@ -20,28 +16,22 @@ use tokio::time::Sleep;
 use super::read::Messages;
 use super::small::SmallFrames;
 use super::status::{user_agent, violation};
-use crate::worker::{ConnectionId, Worker};
+use crate::worker::{Session, Subscription};
 
 /// Time that a client has to send its first request.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time that a subscription may wait until this node can serve it.
-const READY_TIMEOUT: Duration = Duration::from_secs(10);
 /// After reading this many requests in one poll, a stream yields to the worker's other tasks.
 const TURN_REQUESTS_MAX: usize = 64;
 
 enum State {
     /// Waits for the first request.
     Opening(Pin<Box<Sleep>>),
-    /// Waits until the node can serve the subscription.
-    Beginning(Pin<Box<Sleep>>, SubscriptionId),
-    Open(SubscriptionId),
+    Open(Subscription),
 }
 
 /// The response body of a `Subscribe` call. The transport polls it when it can send more.
 pub(crate) struct Subscribe {
-    worker: Rc<Worker>,
-    connection: ConnectionId,
-    user: Arc<User>,
+    session: Session,
     messages: Messages,
     /// The client's `user-agent`.
     agent: String,
@@ -52,40 +42,23 @@ pub(crate) struct Subscribe {
 }
 
 impl Subscribe {
-    pub(crate) fn new(
-        worker: Rc<Worker>,
-        connection: ConnectionId,
-        user: Arc<User>,
-        request: http::Request<Incoming>,
-        small: SmallFrames,
-    ) -> Self {
+    pub(super) fn new(session: Session, request: http::Request<Incoming>, small: SmallFrames) -> Self {
         let agent = user_agent(request.headers());
-        let messages = Messages::new(worker.clone(), request, SUBSCRIBE_REQUEST_BYTES_MAX, ErrorCode::LimitExceeded);
+        let messages = Messages::new(&session, request, SUBSCRIBE_REQUEST_BYTES_MAX, ErrorCode::LimitExceeded);
         let state = State::Opening(Box::pin(tokio::time::sleep(OPEN_TIMEOUT)));
-        Self { worker, connection, user, messages, agent, small, is_half_closed: false, state }
+        Self { session, messages, agent, small, is_half_closed: false, state }
     }
 
     pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Refusal>>> {
         self.read(cx)?;
-        let id = match &mut self.state {
-            State::Open(id) => *id,
-            State::Beginning(deadline, id) => {
-                let id = *id;
-                if self.worker.has_begun(id) {
-                    self.state = State::Open(id);
-                } else if deadline.as_mut().poll(cx).is_ready() {
-                    let reason = "this node does not have all requested messages at present";
-                    return Poll::Ready(Some(Err(Refusal::new(ErrorCode::NotReady, reason))));
-                }
-                id
-            }
+        match &mut self.state {
+            State::Open(subscription) => subscription.poll_next(cx).map_ok(|frame| self.small.fill_up(frame)),
             State::Opening(deadline) => {
                 ready!(deadline.as_mut().poll(cx));
                 let reason = format!("no subscription was opened within {} s", OPEN_TIMEOUT.as_secs());
-                return Poll::Ready(Some(Err(Refusal::new(ErrorCode::TimedOut, reason))));
+                Poll::Ready(Some(Err(Refusal::new(ErrorCode::TimedOut, reason))))
             }
-        };
-        self.worker.poll_subscription(id, cx).map_ok(|frame| self.small.fill_up(frame))
+        }
     }
 
     /// Reads and handles the requests of the client.
@@ -99,7 +72,7 @@ impl Subscribe {
                 self.is_half_closed = true;
                 return match self.state {
                     State::Opening(_) => Err(violation("the stream ended without opening a subscription")),
-                    State::Beginning(..) | State::Open(_) => Ok(()),
+                    State::Open(_) => Ok(()),
                 };
             };
             let request = SubscribeRequest::decode(message)
@@ -113,34 +86,22 @@ impl Subscribe {
     fn handle(&mut self, request: SubscribeRequest) -> Result<(), Refusal> {
         match (&mut self.state, request.request) {
             (State::Opening(_), Some(Request::Open(open))) => {
-                self.worker.clients.access.check_patterns(&self.user, &open.patterns)?;
-                let id = self.worker.open_subscription(Some(self.connection), &open, &self.agent)?;
-                self.state = State::Beginning(Box::pin(tokio::time::sleep(READY_TIMEOUT)), id);
+                self.state = State::Open(self.session.subscribe(&open, &self.agent)?);
                 Ok(())
             }
-            (State::Beginning(_, id) | State::Open(id), Some(Request::Credit(credit))) => {
-                self.worker.add_credit(*id, credit);
+            (State::Open(subscription), Some(Request::Credit(credit))) => {
+                subscription.add_credit(credit);
                 Ok(())
             }
-            (State::Beginning(_, id) | State::Open(id), Some(Request::Progress(progress))) => {
-                self.worker.note_progress(*id, &progress);
+            (State::Open(subscription), Some(Request::Progress(progress))) => {
+                subscription.note_progress(&progress);
                 Ok(())
             }
             (State::Opening(_), Some(Request::Credit(_) | Request::Progress(_)) | None) => {
                 Err(violation("the first request must be `open`"))
             }
-            (State::Open(_) | State::Beginning(..), Some(Request::Open(_))) => {
-                Err(violation("the subscription is open already"))
-            }
-            (State::Open(_) | State::Beginning(..), None) => Err(violation("a request holds nothing")),
-        }
-    }
-}
-
-impl Drop for Subscribe {
-    fn drop(&mut self) {
-        if let State::Beginning(_, id) | State::Open(id) = self.state {
-            self.worker.close_subscription(id);
+            (State::Open(_), Some(Request::Open(_))) => Err(violation("the subscription is open already")),
+            (State::Open(_), None) => Err(violation("a request holds nothing")),
         }
     }
 }

@@ -1,7 +1,6 @@
 //! Serves `Topology` calls: sends the current cluster map, and then each newer one.
 
 use std::pin::Pin;
-use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
 use broky_proto::error::Refusal;
@@ -14,8 +13,7 @@ use hyper::body::Incoming;
 use tokio::sync::watch;
 
 use super::read::Messages;
-use super::status::shutting_down;
-use crate::worker::{StopWatch, Worker};
+use crate::worker::{Session, StopWatch, shutting_down};
 
 /// Completes when the node has a newer cluster map than the client.
 type Changed = Pin<Box<dyn Future<Output = Result<(), Refusal>>>>;
@@ -31,10 +29,10 @@ pub(crate) struct Topology {
 }
 
 impl Topology {
-    pub(crate) fn new(worker: Rc<Worker>, request: Request<Incoming>) -> Self {
-        let latest = worker.clients.topology.clone();
-        let stop = StopWatch::new(worker.clients.stop.clone());
-        let request = Some(Messages::new(worker, request, SUBSCRIBE_REQUEST_BYTES_MAX, ErrorCode::LimitExceeded));
+    pub(crate) fn new(session: &Session, request: Request<Incoming>) -> Self {
+        let latest = session.topology();
+        let stop = session.stop_watch();
+        let request = Some(Messages::new(session, request, SUBSCRIBE_REQUEST_BYTES_MAX, ErrorCode::LimitExceeded));
         Self { stop, latest, changed: None, request }
     }
 

@@ -44,7 +44,7 @@ pub use report::{GroupReport, MemberReport};
 
 use super::Worker;
 use super::inbox::ToWorker;
-use crate::gateway::grpc::shutting_down;
+use crate::worker::shutting_down;
 use join::Joining;
 use running::Running;
 use tokio::task::spawn_local;

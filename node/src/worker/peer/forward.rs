@@ -65,7 +65,7 @@ impl Forwards {
 
     /// Records the outcome of some messages of a forwarded push. When all messages of the push have an outcome, sends
     /// the outcomes to the node that forwarded the push.
-    pub(crate) fn tell(&self, key: usize, outcome: PartOutcome) {
+    pub(crate) fn handle_outcome(&self, key: usize, outcome: PartOutcome) {
         let mut waiting = self.waiting.borrow_mut();
         let Some(known) = waiting.get_mut(key) else { return };
         if known.collector.take(outcome) {

@@ -17,11 +17,13 @@ use hyper::service::Service;
 use hyper_util::rt::TokioIo;
 
 use super::consume::MemberBody;
+use super::forward::ForwardLink;
 use super::keep_alive::{PingTimer, SERVED_KEEP_ALIVE, SERVED_KEEP_ALIVE_TIMEOUT};
 use super::outbound::poll_message;
 use super::relay_bodies::{HistoryBody, RelayBody};
 use super::{FRAME_BYTES_MAX, FrameQueue, Frames, Method, SERIAL, STREAM_WINDOW_BYTES};
-use crate::worker::{ForwardLink, LocalExecutor, Worker};
+use crate::task::LocalExecutor;
+use crate::worker::Worker;
 use tokio::task::spawn_local;
 
 /// Serves the streams of one connection.

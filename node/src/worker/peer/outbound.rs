@@ -20,7 +20,7 @@ use hyper_util::rt::TokioIo;
 use super::keep_alive::{KEEP_ALIVE, KEEP_ALIVE_TIMEOUT, PingTimer};
 use super::{FRAME_BYTES_MAX, FrameQueue, Method, SERIAL};
 use crate::task::AbortOnDrop;
-use crate::worker::LocalExecutor;
+use crate::task::LocalExecutor;
 use tokio::task::spawn_local;
 
 /// A stream that this worker opened to another process. This value reads the responses; a [`FrameQueue`] supplies the

@@ -1,7 +1,7 @@
 //! Applies a user's rate limit to the requests of a push call.
 //!
-//! While the user exceeds the limit, the node reads no request of that user. HTTP/2 flow control then stops the client
-//! as soon as the stream's window is full.
+//! While the user exceeds the limit, the node reads no request of that user. The transport's flow control then stops
+//! the client.
 
 use std::future::Future as _;
 use std::pin::Pin;
@@ -12,13 +12,14 @@ use std::time::Instant;
 use crate::access::{Meter, User};
 use broky_proto::error::Refusal;
 use bytes::Bytes;
+use futures_util::StreamExt as _;
 use tokio::time::Sleep;
 
-use super::read::Messages;
+use super::Requests;
 
 /// The requests of a push call, delayed when the user exceeds its rate limit.
-pub(crate) struct PacedMessages {
-    messages: Messages,
+pub(super) struct Paced<R> {
+    requests: R,
     /// The user's rate limiter, and this call's current wait. `None` when the user has no rate limit.
     pace: Option<Pace>,
 }
@@ -29,8 +30,8 @@ struct Pace {
     wait: Option<Pin<Box<Sleep>>>,
 }
 
-impl PacedMessages {
-    pub(crate) fn new(messages: Messages, user: &User) -> Self {
+impl<R: Requests> Paced<R> {
+    pub(super) fn new(requests: R, user: &User) -> Self {
         let pace = user.meter.as_ref().filter(|meter| meter.has_rate()).map(|meter| {
             let mut pace = Pace { meter: meter.clone(), wait: None };
             // A new call also waits. Otherwise a user could evade its rate limit by opening a new call for each
@@ -38,17 +39,17 @@ impl PacedMessages {
             pace.note_pushed(0);
             pace
         });
-        Self { messages, pace }
+        Self { requests, pace }
     }
 
     /// The next request. `None` after the last request of the client.
-    pub(crate) fn poll_message(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Refusal>>> {
-        let Some(pace) = &mut self.pace else { return self.messages.poll_message(cx) };
+    pub(super) fn poll_request(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Refusal>>> {
+        let Some(pace) = &mut self.pace else { return self.requests.poll_next_unpin(cx) };
         if let Some(wait) = &mut pace.wait {
             ready!(wait.as_mut().poll(cx));
             pace.wait = None;
         }
-        let message = ready!(self.messages.poll_message(cx));
+        let message = ready!(self.requests.poll_next_unpin(cx));
         if let Some(Ok(request)) = &message {
             pace.note_pushed(request.len());
         }

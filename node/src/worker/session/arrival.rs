@@ -1,0 +1,74 @@
+//! Bounds the requests that have arrived only in part.
+
+use std::future::Future as _;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use broky_proto::error::Refusal;
+use broky_proto::v1::ErrorCode;
+use tokio::time::Sleep;
+
+use super::Session;
+use crate::worker::Worker;
+
+/// Time that a client has to complete a message after its first byte.
+const MESSAGE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The partly received request of one call. Its bytes count towards a limit that all calls of the worker share.
+pub(crate) struct Arrival {
+    worker: Rc<Worker>,
+    /// Number of buffered bytes. The worker's total, `Clients::incomplete`, includes this number.
+    buffered: usize,
+    /// Expires when a message has been incomplete for too long. `None` while no message is incomplete.
+    deadline: Option<Pin<Box<Sleep>>>,
+}
+
+impl Session {
+    /// Starts to account for the bytes that a gateway buffers while it waits for the rest of a request.
+    pub(crate) fn arrival(&self) -> Arrival {
+        Arrival { worker: self.worker.clone(), buffered: 0, deadline: None }
+    }
+}
+
+impl Arrival {
+    /// Records that a request is complete. The time limit of the next request starts anew.
+    pub(crate) fn note_complete(&mut self) {
+        self.deadline = None;
+    }
+
+    /// Records how many bytes the gateway buffers now.
+    ///
+    /// # Errors
+    /// `Overloaded` when all connections together buffer too much. The gateway must end the call.
+    pub(crate) fn note_buffered(&mut self, now: usize) -> Result<(), Refusal> {
+        if now == self.buffered {
+            return Ok(());
+        }
+        let grows = now > self.buffered;
+        let fits = self.worker.clients.incomplete.resize(self.buffered, now);
+        self.buffered = now;
+        if grows && !fits {
+            return Err(Refusal::new(ErrorCode::Overloaded, "too many messages are arriving at once"));
+        }
+        Ok(())
+    }
+
+    /// Ready when a message has been incomplete for too long. Poll this while the client sends nothing.
+    pub(crate) fn poll_timeout(&mut self, cx: &mut Context<'_>) -> Poll<Refusal> {
+        if self.buffered == 0 {
+            self.deadline = None;
+            return Poll::Pending;
+        }
+        ready!(self.deadline.get_or_insert_with(|| Box::pin(tokio::time::sleep(MESSAGE_TIMEOUT))).as_mut().poll(cx));
+        let reason = format!("a message was not completed within {} s", MESSAGE_TIMEOUT.as_secs());
+        Poll::Ready(Refusal::new(ErrorCode::TimedOut, reason))
+    }
+}
+
+impl Drop for Arrival {
+    fn drop(&mut self) {
+        self.worker.clients.incomplete.resize(self.buffered, 0);
+    }
+}

@@ -1,0 +1,116 @@
+//! The call of a consumer group's member. The session passes its requests to the group's coordinator.
+
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use broky_proto::error::Refusal;
+use broky_proto::limits::SUBSCRIBE_REQUEST_BYTES_MAX;
+use broky_proto::v1::consume_request::Request;
+use broky_proto::v1::{ConsumeRequest, ErrorCode};
+use bytes::Bytes;
+use futures_util::StreamExt as _;
+use prost::Message as _;
+use tokio::sync::mpsc;
+use tokio::task::spawn_local;
+
+use super::{Requests, Session};
+use crate::worker::StopWatch;
+use crate::worker::groups::{MemberCall, ResponseReceiver, group_name};
+
+/// A client must send its first request within this time.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The responses to a member of a consumer group. Dropping this value ends the member's call.
+pub(crate) struct Membership {
+    stop: StopWatch,
+    responses: ResponseReceiver,
+}
+
+impl Session {
+    /// Serves a member of a consumer group. `requests` are encoded `ConsumeRequest`s, and the first one must be a join.
+    /// `agent` names the client's program.
+    ///
+    /// A separate task reads the requests. So the client's acks reach the coordinator also while the client reads no
+    /// responses.
+    pub(crate) fn join(&self, requests: impl Requests, agent: String) -> Membership {
+        let (call, to_coordinator, responses) = self.worker.new_call();
+        spawn_local(read(self.clone(), requests, agent, call, to_coordinator));
+        Membership { stop: self.stop_watch(), responses }
+    }
+}
+
+impl Membership {
+    /// The next `ConsumeResponse`, encoded and with a gRPC prefix, or the error that ends the call.
+    pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Refusal>>> {
+        self.stop.check(cx)?;
+        self.responses.poll_next(cx)
+    }
+}
+
+/// Reads the requests of a client until it leaves, or until its call has ended.
+async fn read(
+    session: Session,
+    mut messages: impl Requests,
+    agent: String,
+    call: MemberCall,
+    requests: mpsc::Sender<Bytes>,
+) {
+    let responses = call.responses.clone();
+    let reading = async {
+        let first = tokio::time::timeout(JOIN_TIMEOUT, next(&mut messages)).await;
+        let first = first.map_err(|_| {
+            Refusal::new(ErrorCode::TimedOut, format!("no group was joined within {} s", JOIN_TIMEOUT.as_secs()))
+        })??;
+        let Some(first) = first else {
+            return Err(Refusal::new(ErrorCode::ProtocolViolation, "the stream ended without joining a group"));
+        };
+        join(&session, first, &agent, call, &requests).await?;
+        while let Some(request) = next(&mut messages).await? {
+            // Ignore a failed send: it means that the coordinator has already ended the call.
+            let _ = requests.send(request).await;
+        }
+        Ok(())
+    };
+    let ended = tokio::select! {
+        ended = reading => ended,
+        () = responses.closed() => Ok(()),
+    };
+    if let Err(refusal) = ended {
+        responses.end(refusal);
+    }
+}
+
+/// Passes the call to the coordinator of the consumer group. The first request names the group. If the client sends no
+/// name for the member, the name is `agent`.
+async fn join(
+    Session { worker, user, .. }: &Session,
+    first: Bytes,
+    agent: &str,
+    call: MemberCall,
+    requests: &mpsc::Sender<Bytes>,
+) -> Result<(), Refusal> {
+    let mut join = MemberCall::decode_join(first.clone())?;
+    let group = group_name(&join.group)?;
+    worker.clients.access.check_join(user, &join)?;
+    let first = if join.name.is_empty() {
+        agent.clone_into(&mut join.name);
+        ConsumeRequest { request: Some(Request::Join(join)) }.encode_to_vec().into()
+    } else {
+        first
+    };
+    // Queue the join request for the coordinator. No task reads the channel yet, but the send cannot block, because the
+    // channel is still empty.
+    let _ = requests.send(first).await;
+    worker.consume(&group, call)
+}
+
+async fn next(requests: &mut impl Requests) -> Result<Option<Bytes>, Refusal> {
+    let request = requests.next().await.transpose()?;
+    match request.as_ref().map(Bytes::len).filter(|bytes| *bytes > SUBSCRIBE_REQUEST_BYTES_MAX) {
+        Some(bytes) => {
+            let reason = format!("the request has {bytes} bytes; the limit is {SUBSCRIBE_REQUEST_BYTES_MAX}");
+            Err(Refusal::new(ErrorCode::LimitExceeded, reason))
+        }
+        None => Ok(request),
+    }
+}

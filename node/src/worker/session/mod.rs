@@ -1,0 +1,70 @@
+//! The one door through which clients reach a worker, whatever their protocol.
+//!
+//! A gateway gets a [`Connection`](super::Connection) from its worker, and a [`Session`] for the user of each call. It
+//! translates bytes, and holds no rule. The session applies all guards:
+//!
+//! | call | guards |
+//! |---|---|
+//! | [`Session::push`] | push permissions, the user's rate limit, the bounds of requests in flight |
+//! | [`Session::subscribe`] | subscribe permissions, the time limit for the start |
+//! | [`Session::join`] | permissions for the patterns, the group and its dead letters, the bounds of the call's queues |
+//! | [`Session::arrival`] | the bounds of partly received requests, in bytes and time |
+//!
+//! A session *pulls* requests from its gateway. While a guard says to wait, the session does not pull, and the
+//! transport's flow control stops the client.
+//!
+//! **Invariant:** the type `Worker` is private to the module `worker`, so a gateway cannot bypass the session.
+
+mod arrival;
+mod join;
+mod pace;
+mod push;
+mod subscribe;
+#[cfg(test)]
+mod tests;
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use broky_proto::error::Refusal;
+use broky_proto::v1::TopologyResponse;
+use bytes::Bytes;
+use futures_util::Stream;
+use tokio::sync::watch;
+
+pub(crate) use self::arrival::Arrival;
+pub(crate) use self::join::Membership;
+pub(crate) use self::push::PushCall;
+pub(crate) use self::subscribe::Subscription;
+use super::connection::ConnectionId;
+use super::{StopWatch, Worker};
+use crate::access::User;
+
+/// The encoded requests of one call, as a gateway receives them. An error ends the call.
+pub(crate) trait Requests: Stream<Item = Result<Bytes, Refusal>> + Unpin + 'static {}
+
+impl<S: Stream<Item = Result<Bytes, Refusal>> + Unpin + 'static> Requests for S {}
+
+/// An identified user on one connection of a worker.
+#[derive(Clone)]
+pub(crate) struct Session {
+    worker: Rc<Worker>,
+    connection: ConnectionId,
+    user: Arc<User>,
+}
+
+impl Session {
+    pub(super) fn new(worker: Rc<Worker>, connection: ConnectionId, user: Arc<User>) -> Self {
+        Self { worker, connection, user }
+    }
+
+    /// The cluster map in the form that clients get. Every user may read it.
+    pub(crate) fn topology(&self) -> watch::Receiver<TopologyResponse> {
+        self.worker.clients.topology.clone()
+    }
+
+    /// Lets a call notice that the node stops.
+    pub(crate) fn stop_watch(&self) -> StopWatch {
+        StopWatch::new(self.worker.clients.stop.clone())
+    }
+}

@@ -1,0 +1,107 @@
+//! The pushes of one call.
+
+use std::collections::VecDeque;
+use std::task::{Context, Poll, ready};
+
+use broky_proto::error::Refusal;
+use broky_proto::v1::PushResponse;
+
+use super::pace::Paced;
+use super::{Requests, Session};
+use crate::worker::StopWatch;
+use crate::worker::requests::PushTicket;
+
+/// When this many requests of a stream wait for their outcome, the node stops reading the stream.
+pub(super) const IN_FLIGHT_MAX: usize = 1024;
+/// When this many bytes of a stream wait for their outcome, the node stops reading the stream: 16 MiB.
+pub(super) const IN_FLIGHT_BYTES_MAX: usize = 16 << 20;
+/// After this many bytes from one push stream, other streams get their turn: 1 MiB.
+const TURN_BYTES_MAX: usize = 1 << 20;
+
+/// A call that pushes requests. It answers them in order.
+pub(crate) struct PushCall<R> {
+    session: Session,
+    stop: StopWatch,
+    requests: Paced<R>,
+    /// The requests without a response, oldest first. Each has its size in bytes.
+    in_flight: VecDeque<(PushTicket, usize)>,
+    in_flight_bytes: usize,
+    /// The status with which the call will end, once all requests in flight are answered. `None` while the node still
+    /// accepts requests on this stream.
+    end: Option<Result<(), Refusal>>,
+}
+
+impl Session {
+    /// Pushes encoded `PushRequest`s. Messages that the user may not push are rejected one by one.
+    pub(crate) fn push<R: Requests>(&self, requests: R) -> PushCall<R> {
+        PushCall {
+            session: self.clone(),
+            stop: self.stop_watch(),
+            requests: Paced::new(requests, &self.user),
+            in_flight: VecDeque::new(),
+            in_flight_bytes: 0,
+            end: None,
+        }
+    }
+}
+
+impl<R: Requests> PushCall<R> {
+    /// Reads the requests that have arrived, as far as the guards allow. Then passes the responses to the oldest
+    /// requests to `respond`, up to the first request without an outcome.
+    ///
+    /// Returns `Ready` with the call's final status when no further response will follow.
+    pub(crate) fn poll(
+        &mut self,
+        cx: &mut Context<'_>,
+        mut respond: impl FnMut(PushResponse),
+    ) -> Poll<Result<(), Refusal>> {
+        if self.end.is_none()
+            && let Poll::Ready(end) = self.poll_read(cx)
+        {
+            self.end = Some(end);
+        }
+        let had_room = self.has_room();
+        while let Some((ticket, bytes)) = self.in_flight.front_mut() {
+            let Poll::Ready(response) = ticket.poll(cx) else { break };
+            self.in_flight_bytes -= *bytes;
+            self.in_flight.pop_front();
+            respond(response);
+        }
+        if !had_room && self.has_room() {
+            cx.waker().wake_by_ref();
+        }
+        match &self.end {
+            Some(end) if self.in_flight.is_empty() => Poll::Ready(end.clone()),
+            Some(_) | None => Poll::Pending,
+        }
+    }
+
+    /// Reads the requests that have arrived, while [`Self::has_room`] allows it. Returns `Ready` after the client's
+    /// last request, or after an error.
+    fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Refusal>> {
+        let mut taken = 0;
+        while self.has_room() {
+            if taken >= TURN_BYTES_MAX {
+                cx.waker().wake_by_ref();
+                break;
+            }
+            self.stop.check(cx)?;
+            let Some(request) = ready!(self.requests.poll_request(cx)?) else { return Poll::Ready(Ok(())) };
+            let bytes = request.len();
+            self.in_flight.push_back((self.session.worker.push_as(&self.session.user, request)?, bytes));
+            taken += bytes;
+            self.in_flight_bytes += bytes;
+        }
+        Poll::Pending
+    }
+
+    /// Whether the stream may read its next request. The requests in flight must be below this stream's limits, and
+    /// below the byte limit of the whole worker.
+    ///
+    /// A stream with no request in flight ignores the worker's limit. A paused stream resumes only when one of its own
+    /// requests completes. If it paused without any request, it would never resume.
+    fn has_room(&self) -> bool {
+        let is_short = self.in_flight.len() < IN_FLIGHT_MAX && self.in_flight_bytes < IN_FLIGHT_BYTES_MAX;
+        is_short && (self.in_flight.is_empty() || self.session.worker.pushes.bytes.may_read())
+    }
+}

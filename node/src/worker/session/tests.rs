@@ -1,0 +1,163 @@
+//! Tests of a caller that uses a [`Session`] without any protocol.
+
+use std::cell::Cell;
+use std::future::poll_fn;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use broky_proto::v1::consume_request::Request;
+use broky_proto::v1::{ConsumeRequest, ErrorCode, Join, Message, Open, OutcomeKind, PushRequest};
+use broky_ring::state::ClusterState;
+use futures_util::{StreamExt as _, stream};
+use http::HeaderMap;
+use prost::Message as _;
+use tokio::task::{LocalSet, spawn_local};
+
+use super::push::{IN_FLIGHT_BYTES_MAX, IN_FLIGHT_MAX};
+use super::*;
+use crate::access::Access;
+use crate::worker::testing::found;
+
+const USERS: &str = r#"
+[users.shop]
+certificate = "shop"
+push = ["orders.*"]
+subscribe = ["orders.*"]
+groups = ["shop"]
+
+[users.slow]
+certificate = "slow"
+push = ["*"]
+limit = { bytes = "1KiB/s", connections = 1 }
+"#;
+
+/// A worker that commits nothing until the test starts its task `keep_flushing`.
+fn worker() -> Rc<Worker> {
+    let name = format!("broky-session-{}-{:?}.toml", std::process::id(), std::thread::current().id());
+    let file = std::env::temp_dir().join(name);
+    std::fs::write(&file, USERS).unwrap();
+    let access = Access::new(file.clone());
+    std::fs::remove_file(file).unwrap();
+    found(&mut ClusterState::new(), access.unwrap())
+}
+
+fn connect(worker: &Rc<Worker>, certificate: &str) -> Result<Session, Refusal> {
+    let connection = worker.connect(None);
+    connection.note_tls(true, Some(certificate.to_owned()));
+    connection.session(&HeaderMap::new())
+}
+
+fn request(key: &'static str, payload_bytes: usize) -> Bytes {
+    let message = Message { key: key.into(), payload: vec![7; payload_bytes].into(), ..Message::default() };
+    PushRequest { messages: vec![message], ..PushRequest::default() }.encode_to_vec().into()
+}
+
+/// Offers `request` to a session without end, and returns how many the session takes while no time passes.
+fn taken_at_once(session: &Session, request: Bytes) -> usize {
+    let taken = Rc::new(Cell::new(0));
+    let counter = taken.clone();
+    let mut call = session.push(stream::repeat(Ok(request)).inspect(move |_| counter.set(counter.get() + 1)));
+    for _ in 0..100 {
+        assert!(call.poll(&mut Context::from_waker(Waker::noop()), drop).is_pending());
+    }
+    taken.get()
+}
+
+#[tokio::test]
+async fn unknown_user_gets_no_session() {
+    assert_eq!(connect(&worker(), "stranger").err().map(|refusal| refusal.code), Some(ErrorCode::Unauthenticated));
+}
+
+#[tokio::test]
+async fn push_is_bound_by_permissions() {
+    let test = async {
+        let worker = worker();
+        spawn_local(worker.clone().keep_flushing());
+        let requests = stream::iter([Ok(request("orders.eu", 1)), Ok(request("salaries", 1))]);
+        let (mut call, mut outcomes) = (connect(&worker, "shop").unwrap().push(requests), Vec::new());
+        poll_fn(|cx| call.poll(cx, |response| outcomes.extend(response.outcomes))).await.unwrap();
+        let outcomes: Vec<_> = outcomes.iter().map(|outcome| (outcome.kind(), outcome.code())).collect();
+        assert_eq!(
+            outcomes,
+            [(OutcomeKind::Committed, ErrorCode::Unspecified), (OutcomeKind::Rejected, ErrorCode::Denied)]
+        );
+    };
+    LocalSet::new().run_until(tokio::time::timeout(Duration::from_secs(30), test)).await.unwrap();
+}
+
+#[tokio::test]
+async fn subscribe_is_bound_by_permissions() {
+    let session = connect(&worker(), "shop").unwrap();
+    let refusal = |pattern: &'static str| {
+        session.subscribe(&Open { patterns: vec![pattern.into()], ..Open::default() }, "").err().map(|it| it.code)
+    };
+    assert_eq!([refusal("orders.*"), refusal("*")], [None, Some(ErrorCode::Denied)]);
+}
+
+#[tokio::test]
+async fn join_is_bound_by_permissions() {
+    let test = async {
+        let session = connect(&worker(), "shop").unwrap();
+        for (group, pattern, dead_letter_key) in
+            [("other", "orders.eu", "orders.dead"), ("shop", "*", "orders.dead"), ("shop", "orders.eu", "salaries")]
+        {
+            let options = [("dead_letter_key".to_owned(), dead_letter_key.to_owned())].into();
+            let join = Join {
+                group: group.into(),
+                patterns: vec![pattern.into()],
+                options,
+                member_id: 1,
+                credit: 1,
+                ..Join::default()
+            };
+            let request = ConsumeRequest { request: Some(Request::Join(join)) }.encode_to_vec().into();
+            let mut member = session.join(stream::iter([Ok(request)]), String::new());
+            let refusal = poll_fn(|cx| member.poll_next(cx)).await.and_then(Result::err);
+            assert_eq!(refusal.map(|it| it.code), Some(ErrorCode::Denied), "{group} {pattern} {dead_letter_key}");
+        }
+    };
+    LocalSet::new().run_until(tokio::time::timeout(Duration::from_secs(30), test)).await.unwrap();
+}
+
+#[tokio::test]
+async fn push_is_bound_by_the_rate_limit() {
+    let session = connect(&worker(), "slow").unwrap();
+    assert_eq!(taken_at_once(&session, request("a", 100 << 10)), 1);
+    assert_eq!(taken_at_once(&session, request("a", 100 << 10)), 0, "a new call does not evade the limit");
+}
+
+#[tokio::test]
+async fn user_is_bound_by_its_limit_of_connections() {
+    let worker = worker();
+    assert!(connect(&worker, "slow").is_ok());
+    assert_eq!(connect(&worker, "slow").err().map(|refusal| refusal.code), Some(ErrorCode::Overloaded));
+}
+
+#[tokio::test]
+async fn push_is_bound_by_the_requests_in_flight() {
+    assert_eq!(taken_at_once(&connect(&worker(), "shop").unwrap(), request("orders.eu", 1)), IN_FLIGHT_MAX);
+}
+
+#[tokio::test]
+async fn push_is_bound_by_the_bytes_in_flight() {
+    let (first, large) = (request("orders.eu", 1), request("salaries", 512 << 10));
+    let taken = Rc::new(Cell::new(0));
+    let counter = taken.clone();
+    // The first request gets no outcome, so the rejected requests behind it stay in flight too.
+    let rest = stream::repeat(Ok(large.clone())).inspect(move |_| counter.set(counter.get() + 1));
+    let mut call = connect(&worker(), "shop").unwrap().push(stream::iter([Ok(first)]).chain(rest));
+    for _ in 0..100 {
+        assert_eq!(call.poll(&mut Context::from_waker(Waker::noop()), drop), Poll::Pending);
+    }
+    assert_eq!(taken.get(), IN_FLIGHT_BYTES_MAX.div_ceil(large.len()));
+}
+
+#[tokio::test]
+async fn partly_received_requests_share_one_bound() {
+    let session = connect(&worker(), "shop").unwrap();
+    let (mut one, mut other) = (session.arrival(), session.arrival());
+    assert_eq!(one.note_buffered(20 << 20), Ok(()));
+    assert_eq!(other.note_buffered(20 << 20).map_err(|refusal| refusal.code), Err(ErrorCode::Overloaded));
+    drop((one, other));
+    assert_eq!(session.arrival().note_buffered(20 << 20), Ok(()));
+}

@@ -1,0 +1,57 @@
+//! A worker without a thread and without sockets, for tests.
+
+use std::num::NonZeroU16;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use broky_proto::id::{ClusterId, Member, VBucketCount};
+use broky_proto::v1::TopologyResponse;
+use broky_ring::command::{Command, Outcome};
+use broky_ring::member::{Addresses, BootId, Copies, LogIndex, Zone};
+use broky_ring::placement::Placement;
+use broky_ring::state::ClusterState;
+use broky_shard::{Shard, ShardConfig, ShardId};
+use tokio::sync::{mpsc, watch};
+
+use super::{Worker, WorkerConfig};
+use crate::access::Access;
+
+pub(super) fn apply(state: &mut ClusterState, command: Command) -> Outcome {
+    state.apply(LogIndex(state.applied().0 + 1), command)
+}
+
+/// Registers a new process of the only node.
+pub(super) fn register(state: &mut ClusterState, boot: BootId) -> Member {
+    let (name, addresses, zone) = ("a".to_owned(), Addresses::default(), Zone::default());
+    let Outcome::Register(registration) = apply(state, Command::Register { name, boot, addresses, zone }) else {
+        panic!("the outcome belongs to another command");
+    };
+    registration.unwrap().member
+}
+
+/// Founds a cluster of one node, and returns its only worker.
+pub(super) fn found(state: &mut ClusterState, access: Access) -> Rc<Worker> {
+    let (cluster, vbuckets) = (ClusterId([5; 16]), VBucketCount::new(16).unwrap());
+    let copies = Copies { replicas: 1, min_isr: 1 };
+    apply(state, Command::Found { cluster, vbuckets, shards: NonZeroU16::MIN, copies, expect: 1 });
+    let me = register(state, BootId([1; 16]));
+    let targets = vbuckets.iter().map(|vbucket| (vbucket, Placement(vec![me.node]))).collect();
+    apply(state, Command::Reassign { targets });
+    let (memory_bytes, block_bytes_max) = (ShardConfig::MEMORY_BYTES_MIN, 1 << 16);
+    let config = WorkerConfig {
+        shard: ShardConfig { shard: ShardId(0), shards: 1, me, cluster, vbuckets, memory_bytes, block_bytes_max },
+        message_bytes_max: 1 << 20,
+        inboxes: vec![mpsc::unbounded_channel().0],
+        topology: watch::channel(TopologyResponse::default()).1,
+        map: Arc::new(state.map().clone()),
+        to_control: mpsc::unbounded_channel().0,
+        group_idle: Duration::MAX,
+        tls: None,
+        access: Arc::new(access),
+    };
+    let worker = Rc::new(Worker::new(&config, Shard::new(config.shard.clone()).unwrap()));
+    worker.take_map(config.map);
+    tokio::task::spawn_local(worker.clone().keep_flushing());
+    worker
+}
