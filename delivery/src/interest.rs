@@ -4,12 +4,13 @@
 //! For example, ten thousand subscribers of the same key have one interest. A block is matched, gathered and framed for
 //! it once, and each subscriber gets a reference to the same bytes.
 
+use std::collections::BTreeMap;
+
 use broky_proto::error::Refusal;
 use broky_proto::id::{Token, VBucketCount, VBucketId};
 use broky_proto::v1::ErrorCode;
 use broky_proto::wire::Fields;
 use bytes::Bytes;
-use rustc_hash::FxHashMap;
 use slab::Slab;
 
 use crate::feed::{Block, BlockSeq, FeedId};
@@ -233,7 +234,7 @@ pub(crate) fn effective_partition<'a>(message: &'a [u8], fields: &Fields) -> &'a
 pub(crate) struct Interests {
     vbuckets: VBucketCount,
     table: Slab<Interest>,
-    by_key: FxHashMap<InterestKey, InterestId>,
+    by_key: BTreeMap<InterestKey, InterestId>,
     /// Finds interests by the key of a message. It lacks the interests in `match_all`.
     index: PatternIndex<InterestId>,
     /// Interests that want every message except those with system keys. They need no lookup by key.
@@ -248,7 +249,7 @@ impl Interests {
         Self {
             vbuckets,
             table: Slab::new(),
-            by_key: FxHashMap::default(),
+            by_key: BTreeMap::new(),
             index: PatternIndex::default(),
             match_all: Vec::new(),
             generation: 0,

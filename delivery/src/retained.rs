@@ -14,7 +14,6 @@ use broky_proto::id::{Epoch, Offset, VBucketCount, VBucketId};
 use broky_proto::vbucket_map::VBucketMap;
 use broky_proto::wire::{Fields, Stored, stored_len};
 use bytes::Bytes;
-use rustc_hash::FxHashMap;
 
 use crate::delivery::expires_at;
 use crate::interest::effective_partition;
@@ -26,7 +25,7 @@ const VALUE_OVERHEAD_BYTES: usize = 240;
 const EXPIRED_MAX: usize = 4_096;
 
 /// The key and key_partition of a value. Both are slices of the value's message, so they need no memory of their own.
-#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct Identity {
     key_partition: Bytes,
     key: Bytes,
@@ -36,7 +35,7 @@ struct Identity {
 #[derive(Default, Debug)]
 struct Values {
     by_offset: BTreeMap<Offset, Bytes>,
-    by_identity: FxHashMap<Identity, Offset>,
+    by_identity: BTreeMap<Identity, Offset>,
 }
 
 /// The retained values of all vbuckets.

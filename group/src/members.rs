@@ -21,11 +21,11 @@
 //!
 //! Each choice of a member scans all members. Up to about a hundred members, that is faster than a heap.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use broky_proto::id::Token;
 use broky_proto::time::Timestamp;
-use rustc_hash::FxHashMap;
 
 use crate::partitions::Partition;
 use crate::pool::{Key, List, Pool};
@@ -116,7 +116,7 @@ const STRIDE: u128 = 1 << 64;
 #[derive(Default)]
 pub(crate) struct Members {
     pub(crate) all: Pool<Member>,
-    by_id: FxHashMap<MemberId, Key<Member>>,
+    by_id: BTreeMap<MemberId, Key<Member>>,
     /// The number of members in the state [`Presence::Active`].
     active: usize,
     /// The scheduler's current virtual time: the highest [`Member::pass`] at which a member has received a message.

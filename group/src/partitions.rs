@@ -17,12 +17,12 @@
 //!
 //! Two key_partitions with the same token (hash) count as one. Each keeps its order, but a failure in one blocks both.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use broky_proto::id::Token;
 use broky_proto::planted::Bug;
 use broky_proto::time::Timestamp;
-use rustc_hash::FxHashMap;
 
 use crate::members::{Member, Members};
 use crate::message::{Message, Queue, State};
@@ -82,7 +82,7 @@ impl Partition {
 #[derive(Default)]
 pub(crate) struct Partitions {
     all: Pool<Partition>,
-    by_token: FxHashMap<Token, Key<Partition>>,
+    by_token: BTreeMap<Token, Key<Partition>>,
 }
 
 impl Partitions {

@@ -19,6 +19,8 @@ pub(crate) struct ProducerMap<T> {
     inline: Option<(ProducerId, T)>,
     /// Number of updates of `others` since the last update of `inline`.
     misses: u8,
+    /// Clients choose the ids, so they can make the hashes collide. That is tolerable only because a vbucket remembers
+    /// at most [`PRODUCERS_MAX`](crate::dedup::PRODUCERS_MAX) producers.
     others: FxHashMap<ProducerId, T>,
 }
 

@@ -27,7 +27,6 @@ mod config;
 mod follower;
 mod leader;
 mod memory;
-mod node_map;
 mod outbox;
 mod post;
 mod relay;

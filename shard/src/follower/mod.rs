@@ -13,7 +13,7 @@
 
 mod attach;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use broky_delivery::{Block, Run};
@@ -26,7 +26,6 @@ use broky_replication::{Following, ProducerState, Replica, Role, SequenceRun};
 use thiserror::Error;
 
 use crate::commit::block::{Part, origins_of, part_of};
-use crate::node_map::NodeMap;
 use crate::outbox::{Frame, InboundId, Outbox};
 use crate::shard::Shard;
 use crate::store::open_block::{Origin, Sealed};
@@ -79,7 +78,7 @@ struct Inbound {
 /// The links from leaders.
 #[derive(Debug, Default)]
 pub(crate) struct FromLeaders {
-    links: NodeMap<InboundId, Inbound>,
+    links: BTreeMap<InboundId, Inbound>,
     /// Whether a leader sent a frame since the last flush.
     pub(crate) is_turn_due: bool,
     /// Vbuckets whose retained values (the last `retain` message of each key) are incomplete at this follower. Its copy
@@ -98,9 +97,7 @@ impl FromLeaders {
 impl Shard {
     /// Handles a newly opened link from a leader. Closes an older link from the same node.
     pub fn handle_inbound_open(&mut self, id: InboundId, leader: Member, out: &mut Outbox) {
-        let older = self.from_leaders.links.iter().find(|(_, link)| link.leader.node == leader.node);
-        if let Some((&older, _)) = older {
-            self.from_leaders.links.remove(&older);
+        for (older, _) in self.from_leaders.links.extract_if(.., |_, link| link.leader.node == leader.node) {
             out.close_inbound.push((older, "replaced by a newer link".to_owned()));
         }
         let link = Inbound { leader, waiting: None, blocks: VecDeque::new(), taken: 0, acknowledged: 0 };
@@ -165,7 +162,7 @@ impl Shard {
 
     /// Acknowledges the frames that arrived since the last flush.
     pub(crate) fn acknowledge(&mut self, out: &mut Outbox) {
-        for (id, link) in self.from_leaders.links.iter_mut() {
+        for (id, link) in &mut self.from_leaders.links {
             if link.taken > link.acknowledged {
                 link.acknowledged = link.taken;
                 let ack = to_leader::Frame::Ack(Ack { seq: link.taken });

@@ -2,13 +2,13 @@
 //!
 //! A follower is in sync or out of sync as a whole, for all vbuckets on its link. [`super::isr`] has the rules.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use broky_proto::id::{Member, NodeId};
 use broky_proto::time::Timestamp;
 
 use super::isr::PING_PERIOD;
-use crate::node_map::NodeMap;
 
 /// A follower that acknowledges nothing for this long is out of sync.
 pub const LAG_MAX: Duration = Duration::from_secs(1);
@@ -44,7 +44,7 @@ pub(crate) struct Round {
 #[derive(Debug, Default)]
 pub(crate) struct Followers {
     /// Followers that are disconnected or still catching up.
-    absent: NodeMap<Member, Absent>,
+    absent: BTreeMap<Member, Absent>,
     /// Nodes that may not enter an ISR, because they are dead or being drained.
     barred: Vec<NodeId>,
     /// When a node was last removed from `barred`.
@@ -96,7 +96,7 @@ impl Followers {
     /// Marks a follower as [`Absent`]: it has no link, or has not caught up on its link. After [`LAG_MAX`], it is out
     /// of sync. If it refuses connections (`is_refused`), it is out of sync at once.
     pub(crate) fn note_absent(&mut self, now: Timestamp, member: Member, is_refused: bool) {
-        let absent = self.absent.get_or_insert(member, Absent { since: now, is_refused });
+        let absent = self.absent.entry(member).or_insert(Absent { since: now, is_refused });
         absent.is_refused |= is_refused;
     }
 

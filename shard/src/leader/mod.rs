@@ -225,7 +225,7 @@ impl Shard {
         }
         let mut meta: Option<Replicated> = None;
         let nodes = self.writers.nodes(set);
-        for (id, session) in self.leading.sessions.iter_mut() {
+        for (id, session) in &mut self.leading.sessions {
             if !nodes.contains(&session.member.node) {
                 continue;
             }
@@ -250,7 +250,7 @@ impl Shard {
 
     /// Queues a commit notice for this block on each link to a follower.
     pub(crate) fn note_commit(&mut self, sealed: &Sealed) {
-        for (id, session) in self.leading.sessions.iter_mut() {
+        for (id, session) in &mut self.leading.sessions {
             match sealed.sent.iter().find(|(sent, _)| sent == id) {
                 Some((_, seq)) => {
                     session.notices.seqs.push(*seq);
@@ -273,7 +273,7 @@ impl Shard {
     /// Sends the queued commit notices to each follower that has subscribers. Other followers get their notices with
     /// the next block, or from [`Shard::send_late_notices`]. The delay saves those followers a wake-up.
     pub(crate) fn send_notices(&mut self, out: &mut Outbox) {
-        for (id, session) in self.leading.sessions.iter_mut() {
+        for (id, session) in &mut self.leading.sessions {
             if session.is_read {
                 send_notice(*id, session, out);
             }
@@ -283,7 +283,7 @@ impl Shard {
 
     /// Sends all waiting commit notices. Call it [`NOTICE_DELAY`] after [`Outbox::has_late_notices`] was set.
     pub fn send_late_notices(&mut self, out: &mut Outbox) {
-        for (id, session) in self.leading.sessions.iter_mut() {
+        for (id, session) in &mut self.leading.sessions {
             send_notice(*id, session, out);
         }
     }

@@ -20,7 +20,6 @@ use broky_proto::data_v1::Committed;
 use broky_proto::id::{Member, Offset, VBucketCount, VBucketId};
 use broky_proto::time::Timestamp;
 
-use crate::node_map::NodeMap;
 use crate::outbox::SessionId;
 
 /// The stage of a vbucket's replication on a link to a follower.
@@ -354,4 +353,4 @@ impl Session {
 }
 
 /// All links to followers.
-pub(crate) type Sessions = NodeMap<SessionId, Session>;
+pub(crate) type Sessions = BTreeMap<SessionId, Session>;

@@ -1,6 +1,8 @@
 //! Requests older messages (*history*) from the leaders of vbuckets, for subscriptions at this node that start in the
 //! past. When a request fails, the shard repeats it.
 
+use std::collections::BTreeMap;
+
 use broky_delivery::{Range, SubscriptionId};
 use broky_proto::data_v1::{History, HistoryRange};
 use broky_proto::error::Refusal;
@@ -8,9 +10,7 @@ use broky_proto::frame;
 use broky_proto::id::{Member, VBucketId};
 use broky_proto::v1::ErrorCode;
 use bytes::Bytes;
-use rustc_hash::FxHashMap;
 
-use crate::node_map::NodeMap;
 use crate::outbox::{HistoryId, Outbox};
 use crate::shard::Shard;
 
@@ -21,7 +21,7 @@ type Ranges = Vec<(VBucketId, Range)>;
 #[derive(Debug, Default)]
 pub(crate) struct Histories {
     next: u64,
-    open: FxHashMap<HistoryId, (SubscriptionId, Vec<VBucketId>)>,
+    open: BTreeMap<HistoryId, (SubscriptionId, Vec<VBucketId>)>,
     waiting: Vec<(SubscriptionId, Ranges)>,
 }
 
@@ -39,7 +39,7 @@ impl Shard {
         for (id, ranges) in wanted {
             let Some(interest) = self.delivery.interest(id) else { continue };
             let (patterns, key_partitions) = interest.to_parts();
-            let mut by_member = NodeMap::<Member, Ranges>::default();
+            let mut by_member: BTreeMap<Member, Ranges> = BTreeMap::new();
             let mut waiting = Vec::new();
             for (vbucket, range) in ranges {
                 match self.cluster.leader_of(vbucket) {
@@ -50,7 +50,7 @@ impl Shard {
                         self.delivery.end(id, Refusal::new(ErrorCode::NotReady, reason));
                         out.wake.push(id);
                     }
-                    Some(leader) => by_member.get_or_insert(leader, Ranges::new()).push((vbucket, range)),
+                    Some(leader) => by_member.entry(leader).or_default().push((vbucket, range)),
                     None => waiting.push((vbucket, range)),
                 }
             }

@@ -12,7 +12,7 @@
 //! The shard repeatedly compares its watches with the cluster map and the interests. When a vbucket gets a new leader,
 //! the shard asks that leader to continue after the last relayed offset. So readers do not notice a failover.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use broky_delivery::{Block, Coverage, History, InterestKey, Kind, Run, Want, WantId};
@@ -26,13 +26,11 @@ use broky_proto::replicate::{PeerError, vbucket as vbucket_of};
 use broky_proto::time::Timestamp;
 use broky_proto::v1::Gap;
 use broky_proto::vbucket_map::VBucketMap;
-use rustc_hash::FxHashMap;
 
 use super::histories::Histories;
 use crate::commit::block::{Part, entries_of, part_of};
 use crate::config::ShardId;
 use crate::memory::cost;
-use crate::node_map::NodeMap;
 use crate::outbox::{Outbox, UpstreamId};
 use crate::post::Item;
 use crate::post::mirror::Mirror;
@@ -79,15 +77,15 @@ struct Asked {
     key: InterestKey,
     holders: Vec<(ShardId, WantId)>,
     /// Links to leaders that have not confirmed this interest yet.
-    pending: Vec<UpstreamId>,
+    pending: BTreeSet<UpstreamId>,
 }
 
 /// The vbuckets that other nodes relay to this shard, and the interests of this node's subscriptions.
 #[derive(Debug)]
 pub(crate) struct Upstreams {
-    links: NodeMap<UpstreamId, Member>,
+    links: BTreeMap<UpstreamId, Member>,
     asked: BTreeMap<u64, Asked>,
-    names: FxHashMap<InterestKey, u64>,
+    names: BTreeMap<InterestKey, u64>,
     next_name: u64,
     /// Number of interests that do not filter by key_partition. These interests can match messages in every vbucket.
     wide: usize,
@@ -105,9 +103,9 @@ pub(crate) struct Upstreams {
 impl Upstreams {
     pub(crate) fn new(vbuckets: VBucketCount) -> Self {
         Self {
-            links: NodeMap::default(),
+            links: BTreeMap::new(),
             asked: BTreeMap::new(),
-            names: FxHashMap::default(),
+            names: BTreeMap::new(),
             next_name: 0,
             wide: 0,
             narrow: VBucketMap::new(vbuckets, |_| 0),
@@ -273,9 +271,7 @@ impl Shard {
 
     fn note_answered(&mut self, name: u64, id: UpstreamId, out: &mut Outbox) {
         let Some(asked) = self.upstreams.asked.get_mut(&name) else { return };
-        let Some(at) = asked.pending.iter().position(|link| *link == id) else { return };
-        asked.pending.swap_remove(at);
-        if asked.pending.is_empty() {
+        if asked.pending.remove(&id) && asked.pending.is_empty() {
             let holders = asked.holders.clone();
             self.cover(&holders, Coverage::Relayed, out);
         }
@@ -295,9 +291,9 @@ impl Shard {
         if self.upstreams.asked.is_empty() && self.upstreams.links.is_empty() {
             return;
         }
-        let links: FxHashMap<Member, UpstreamId> = self.upstreams.links.iter().map(|(id, it)| (*it, *id)).collect();
-        let mut watch = NodeMap::default();
-        let mut unwatch = NodeMap::default();
+        let links: BTreeMap<Member, UpstreamId> = self.upstreams.links.iter().map(|(id, it)| (*it, *id)).collect();
+        let mut watch: BTreeMap<UpstreamId, Watch> = BTreeMap::new();
+        let mut unwatch: BTreeMap<UpstreamId, Unwatch> = BTreeMap::new();
         for vbucket in self.owned().collect::<Vec<_>>() {
             let wanted = self.wanted_source(vbucket).and_then(|member| links.get(&member).copied());
             let present = self.upstreams.sources.at(vbucket).link();
@@ -305,7 +301,7 @@ impl Shard {
             if present != wanted {
                 self.leave_source(vbucket, out);
                 if let Some(present) = present.filter(|link| self.upstreams.links.contains_key(link)) {
-                    unwatch.get_or_insert(present, Unwatch::default()).vbuckets.push(number);
+                    unwatch.entry(present).or_default().vbuckets.push(number);
                 }
                 if let Some(link) = wanted {
                     self.upstreams.next_name += 1;
@@ -319,7 +315,7 @@ impl Shard {
                     let has_position = view.is_relayed() && !is_forgotten;
                     let (lineage, offset) = (view.seen().lineage().0, view.seen().end().0);
                     let entry = WatchVBucket { vbucket: number, watch: name, has_position, lineage, offset };
-                    watch.get_or_insert(link, Watch::default()).vbuckets.push(entry);
+                    watch.entry(link).or_default().vbuckets.push(entry);
                 }
             }
             self.note_missing(vbucket, out);

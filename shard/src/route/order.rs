@@ -10,9 +10,10 @@
 //! The router keeps a row's state even after the retry. A delayed message, for example from an older producer epoch,
 //! can still arrive, and the router needs the state to reject it.
 
+use std::collections::BTreeMap;
+
 use broky_proto::id::{Numbered, ProducerEpoch, ProducerId, Sequence, VBucketId};
 use broky_replication::Row;
-use rustc_hash::FxHashMap;
 
 /// The router keeps ordering state for at most this many pairs of producer and vbucket. At the limit, it forgets half
 /// of the producers, and keeps those with the most recent failures.
@@ -22,7 +23,7 @@ const ROWS_MAX: usize = 1 << 16;
 /// failed when its outcome is rejected or `unknown`.
 #[derive(Default, Debug)]
 pub(crate) struct Rows {
-    producers: FxHashMap<ProducerId, Producer>,
+    producers: BTreeMap<ProducerId, Producer>,
     /// Number of entries in the `rows` of all producers together.
     count: usize,
 }
@@ -30,7 +31,7 @@ pub(crate) struct Rows {
 /// One producer's ordering state, for each vbucket in which one of its messages has failed (rejected or `unknown`).
 #[derive(Default, Debug)]
 pub(crate) struct Producer {
-    rows: FxHashMap<VBucketId, Held>,
+    rows: BTreeMap<VBucketId, Held>,
     /// The number of the producer's latest request that had a failed message. The router numbers requests as they
     /// arrive.
     broken_at: u64,
