@@ -1,22 +1,35 @@
 //! One core's share of the broker, without I/O: replication and delivery under one memory budget.
 //!
 //! A shard owns a vbucket when the vbucket's number modulo the number of shards equals the shard's number. It appends
-//! pushed messages to an open block ([`open_block`]). When all tasks that are ready to push have run, the shard seals
-//! the block. The block is committed when the high watermarks of its vbuckets have passed its messages. Then the node's
-//! readers receive it, on all shards.
+//! pushed messages to an open block. When all tasks that are ready to push have run, the shard seals the block. The
+//! block is committed when the high watermarks of its vbuckets have passed its messages. Then the node's readers
+//! receive it, on all shards. Towards other nodes, a shard leads a vbucket or follows it.
 //!
-//! Towards other nodes, a shard leads a vbucket ([`leading`], [`catch_up`], [`isr`]) or follows it ([`following`]). The
-//! cluster map decides which ([`roles`]).
+//! Three modules have entry points of [`Shard`] that combine several subjects:
+//!
+//! - `push` stores, seals, commits and delivers messages.
+//! - `links` handles the replication links and the periodic tick.
+//! - `roles` applies the cluster map, which decides whether the shard leads or follows a vbucket.
+//!
+//! Each folder has one subject. A *handler* borrows only those components of the shard that its subject needs.
+//!
+//! - `route` divides a request among the leaders of its vbuckets ([`Router`]).
+//! - `store` appends messages to the open blocks (handler `Store`).
+//! - `commit` holds the sealed blocks until they are committed.
+//! - `leader` sends blocks to followers, brings followers up to date, and proposes ISR changes (handler `Leader`).
+//! - `follower` stores the blocks that leaders send (handler `Follower`).
+//! - `relay` serves subscribers whose node has no in-sync copy of a vbucket.
+//! - `post` connects the shards of one node.
+//! - `memory` keeps the memory budget.
 //!
 //! Words that this crate uses:
 //!
 //! - *Run*: a range of consecutive offsets of one vbucket in a block.
-//! - *Replica set*: the nodes that hold copies of a vbucket ([`writers`]).
-//! - *Arena*: a large buffer that holds many blocks ([`arena`]).
+//! - *Replica set*: the nodes that hold copies of a vbucket.
+//! - *Arena*: a large buffer that holds many blocks.
 //! - *Feed*: the committed blocks of one shard, in the order in which readers see them.
 //! - *Interest*: the patterns and key partitions that a subscription asks for.
-//! - *Relay*: a node sends messages to a node with subscribers but without an in-sync copy ([`upstream`],
-//!   [`downstream`]).
+//! - *Relay*: a node sends messages to a node with subscribers but without an in-sync copy.
 //! - *Lineage*: one unbroken history of a vbucket. A new one begins when all copies are lost.
 
 #![deny(missing_docs)]
@@ -26,9 +39,11 @@ mod commit;
 mod config;
 mod follower;
 mod leader;
+mod links;
 mod memory;
 mod outbox;
 mod post;
+mod push;
 mod relay;
 mod roles;
 mod route;
@@ -37,12 +52,10 @@ mod store;
 
 pub use config::{ConfigError, ShardConfig, ShardId};
 pub use follower::InboundError;
-pub use leader::NOTICE_DELAY;
-pub use leader::followers::LAG_MAX;
-pub use leader::isr::{IDLE_PERIOD, TICK};
+pub use leader::{IDLE_PERIOD, LAG_MAX, NOTICE_DELAY, TICK};
 pub use outbox::{Frame, HistoryId, InboundId, Outbox, Proposals, Reply, SessionId, Ticket, UpstreamId, Waits};
 pub use post::{Post, Posts};
 pub use route::router::{Part, PartId, RequestOutcome, Routed, Router, Target, Whole};
 pub use shard::{Shard, ShardStats};
 pub use store::outcome::{Collector, Exception, ExceptionKind, PartOutcome};
-pub use store::push::{ValueLimit, shards_of};
+pub use store::{ValueLimit, shards_of};

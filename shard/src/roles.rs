@@ -10,8 +10,7 @@ use broky_ring::lineage::lineage_base;
 use broky_ring::map::ClusterMap;
 
 use crate::cluster_view::Assignment;
-use crate::leader::sessions::Stage;
-use crate::outbox::{Outbox, SessionId};
+use crate::outbox::Outbox;
 use crate::post::mirror::Mirror;
 use crate::shard::Shard;
 
@@ -26,7 +25,7 @@ impl Shard {
         self.cluster.handle_map(map);
         let is_barred = |node: &NodeId| map.alive(*node).is_none() || map.node(*node).is_some_and(|it| it.is_draining);
         let barred: Vec<NodeId> = map.nodes().map(|(node, _)| node).filter(is_barred).collect();
-        self.leading.followers.handle_map(self.now, &self.cluster.members, barred);
+        self.leader().handle_map(barred);
         self.delivery.handle_map(map.version(), self.cluster.members.len() > 1);
         let mut has_changed = false;
         for (id, vbucket) in map.vbuckets().filter(|(id, _)| self.config.owns(*id)).collect::<Vec<_>>() {
@@ -38,13 +37,13 @@ impl Shard {
         self.cluster.update_wanted_sessions();
         if has_changed {
             self.pending.note_uneven();
-            for id in self.leading.sessions.keys().copied().collect::<Vec<SessionId>>() {
-                self.ask(id, out);
+            for id in self.leading.session_ids() {
+                self.leader().ask(id, out);
                 self.catch_up(id, out);
             }
-            self.leading.followers.request_round();
+            self.leading.request_round();
         }
-        self.answer_waiting(out);
+        self.follower().answer_waiting(out);
         self.deliver_committed(out);
         self.rewatch(out);
         self.settle_subscriptions(out);
@@ -65,7 +64,7 @@ impl Shard {
             self.hold(id, &assignment, out);
             self.take_role(id, &assignment, early);
         }
-        self.restage(id, &former, &assignment);
+        self.leader().restage(id, &former, &assignment);
         self.show(id, out);
     }
 
@@ -179,29 +178,6 @@ impl Shard {
         self.pending.purge(id, from);
         for arena in self.pending.take_gone() {
             self.memory.arenas.note_gone(arena);
-        }
-    }
-
-    /// Starts or stops the replication of a vbucket on the links to its followers.
-    ///
-    /// After an ISR change, the leader also asks each learner (a replica that is being added) again where its log ends.
-    /// The learner may have been removed and added again, in versions of the cluster map that this shard never saw. It
-    /// would then have dropped its log.
-    fn restage(&mut self, id: VBucketId, former: &Assignment, assignment: &Assignment) {
-        let leads = assignment.leader == Some(self.config.me) && assignment.is_held;
-        let (epoch_changed, isr_changed) =
-            (former.epoch != assignment.epoch, former.isr_version != assignment.isr_version);
-        for session in self.leading.sessions.values_mut() {
-            let is_wanted = leads && assignment.others.contains(&session.member.node);
-            let stage = session.stage(id);
-            if !is_wanted {
-                session.set_stage(id, Stage::Absent);
-            } else if stage == Stage::Absent
-                || epoch_changed
-                || isr_changed && assignment.learners.contains(&session.member.node)
-            {
-                session.set_stage(id, Stage::Asked);
-            }
         }
     }
 

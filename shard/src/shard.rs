@@ -1,6 +1,9 @@
-//! The [`Shard`] struct, its constructor and its getters. The other modules add the methods that change its state.
+//! The [`Shard`] struct, its constructor and its getters.
+//!
+//! A shard lends its components to *handlers*: [`Store`], [`Leader`] and [`Follower`]. Each handler borrows only the
+//! components of its subject, and calls no other handler.
 
-use broky_delivery::{Delivery, DeliveryConfig, DeliveryStats};
+use broky_delivery::{Delivery, DeliveryConfig, DeliveryStats, FeedId};
 use broky_proto::id::{MapVersion, VBucketId};
 use broky_proto::time::Timestamp;
 use broky_proto::vbucket_map::VBucketMap;
@@ -9,11 +12,11 @@ use broky_replication::{Replica, Role};
 use crate::cluster_view::ClusterView;
 use crate::commit::pending::Pending;
 use crate::config::{ConfigError, ShardConfig};
-use crate::follower::FromLeaders;
-use crate::leader::followers::Followers;
-use crate::leader::sessions::Sessions;
+use crate::follower::{Follower, FromLeaders};
+use crate::leader::{Leader, Leading};
 use crate::memory::Memory;
 use crate::relay::upstream::Upstreams;
+use crate::store::Store;
 use crate::store::early::EarlyRejections;
 use crate::store::replies::Replies;
 use crate::store::writers::Writers;
@@ -67,21 +70,9 @@ pub struct Shard {
     pub(crate) stats: ShardStats,
 }
 
-/// The state that a shard keeps about its followers.
-#[derive(Default, Debug)]
-pub(crate) struct Leading {
-    /// Links to followers.
-    pub(crate) sessions: Sessions,
-    /// The leader's state about each follower. This state remains when the link to the follower closes.
-    pub(crate) followers: Followers,
-}
-
 /// The times at which the shard last did its periodic work.
 #[derive(Default, Debug)]
 pub(crate) struct Periodic {
-    /// When the shard last checked whether the vbuckets that it leads need more offsets. A leader reserves offsets in
-    /// the cluster state before it assigns them to messages.
-    pub(crate) extended_at: Timestamp,
     /// When the shard last reported its current offsets to the nodes to which it relays messages.
     pub(crate) passed_at: Timestamp,
     /// The time of the latest tick that found work on the links to other nodes. Pings do not count as work.
@@ -122,6 +113,58 @@ impl Shard {
             stats: ShardStats::default(),
             config,
         })
+    }
+
+    /// The handler that stores pushed messages.
+    #[inline]
+    pub(crate) fn store(&mut self) -> Store<'_> {
+        Store {
+            config: &self.config,
+            cluster: &self.cluster,
+            retained: self.delivery.retained(),
+            replicas: &mut self.replicas,
+            writers: &mut self.writers,
+            pending: &mut self.pending,
+            replies: &mut self.replies,
+            early: &mut self.early,
+            stats: &mut self.stats,
+        }
+    }
+
+    /// The handler for the links to followers. It uses the shard's time at this call.
+    #[inline]
+    pub(crate) fn leader(&mut self) -> Leader<'_> {
+        Leader {
+            now: self.now,
+            feed: self.feed(),
+            config: &self.config,
+            cluster: &self.cluster,
+            feeds: self.delivery.feeds(),
+            retained: self.delivery.retained(),
+            writers: &self.writers,
+            pending: &self.pending,
+            replicas: &mut self.replicas,
+            leading: &mut self.leading,
+        }
+    }
+
+    /// The handler for the links from leaders.
+    #[inline]
+    pub(crate) fn follower(&mut self) -> Follower<'_> {
+        Follower {
+            vbuckets: self.config.vbuckets,
+            map_version: self.cluster.version,
+            replicas: &mut self.replicas,
+            pending: &mut self.pending,
+            arenas: &mut self.memory.arenas,
+            producers: &mut self.memory.producers,
+            from_leaders: &mut self.from_leaders,
+            stats: &mut self.stats,
+        }
+    }
+
+    pub(crate) fn feed(&self) -> FeedId {
+        FeedId(self.config.shard.0)
     }
 
     /// The version of the cluster map that this shard applies.
@@ -166,7 +209,7 @@ impl Shard {
     /// frames, since the last flush.
     #[must_use]
     pub fn needs_flush(&self) -> bool {
-        self.from_leaders.is_turn_due || !self.writers.is_empty()
+        self.from_leaders.is_turn_due() || !self.writers.is_empty()
     }
 
     /// Counters of this shard since its start.

@@ -4,17 +4,24 @@
 //! leader sends the offset at which the follower continues (`Begin`). The follower truncates its log to that offset. If
 //! the logs have no usable part in common, the follower *restarts* with an empty log at that offset.
 
-use broky_proto::data_v1::{Attach, Begin, BeginVBucket, Detached, Summaries, Summary, to_leader};
+use broky_proto::data_v1::{Attach, BeginVBucket, Summaries, Summary, to_leader};
 use broky_proto::id::{Epoch, Lineage, MapVersion, Offset, VBucketId};
 use broky_proto::replicate::{encode_to_leader, vbucket as vbucket_of};
 use broky_replication::{AttachError, Attachment, Role};
 
-use super::{InboundError, detach};
+use super::{Follower, InboundError};
 use crate::outbox::{InboundId, Outbox};
-use crate::post::mirror::Mirror;
-use crate::shard::Shard;
 
-impl Shard {
+/// How an attachment has changed a follower's log. The caller applies these changes to the blocks and the readers.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Attached {
+    /// The log has lost its uncommitted messages from this offset on.
+    pub(crate) truncated_from: Option<Offset>,
+    /// The log has restarted at this offset, and has skipped earlier offsets.
+    pub(crate) skipped_to: Option<Offset>,
+}
+
+impl Follower<'_> {
     /// Retries the waiting `Attach` requests, in which leaders ask how far this follower's logs go. A request waits
     /// while this shard's cluster map is older than the leader's.
     pub(crate) fn answer_waiting(&mut self, out: &mut Outbox) {
@@ -26,14 +33,15 @@ impl Shard {
         }
     }
 
-    pub(super) fn handle_attach(
+    /// Answers a leader's request for summaries of this follower's logs, or keeps the request until the map arrives.
+    pub(crate) fn handle_attach(
         &mut self,
         id: InboundId,
         attach: Attach,
         out: &mut Outbox,
     ) -> Result<(), InboundError> {
-        attach.vbuckets.iter().try_for_each(|asked| vbucket_of(asked.vbucket, self.config.vbuckets).map(drop))?;
-        if MapVersion(attach.map_version) > self.cluster.version {
+        attach.vbuckets.iter().try_for_each(|asked| vbucket_of(asked.vbucket, self.vbuckets).map(drop))?;
+        if MapVersion(attach.map_version) > self.map_version {
             if let Some(link) = self.from_leaders.links.get_mut(&id) {
                 link.waiting = Some(attach);
             }
@@ -41,7 +49,7 @@ impl Shard {
         }
         let mut summaries = Vec::with_capacity(attach.vbuckets.len());
         for asked in attach.vbuckets {
-            let vbucket = vbucket_of(asked.vbucket, self.config.vbuckets)?;
+            let vbucket = vbucket_of(asked.vbucket, self.vbuckets)?;
             summaries.push(self.summary(vbucket, Epoch(asked.epoch)));
         }
         let frame = to_leader::Frame::Summaries(Summaries { summaries });
@@ -67,56 +75,37 @@ impl Shard {
         }
     }
 
-    pub(super) fn handle_begin(&mut self, id: InboundId, begin: Begin, out: &mut Outbox) -> Result<u64, InboundError> {
-        let mut detached = Detached::default();
-        for entry in begin.vbuckets {
-            let vbucket = vbucket_of(entry.vbucket, self.config.vbuckets)?;
-            if !self.attach(vbucket, &entry, out)? {
-                detached.vbuckets.push(entry.vbucket);
-                detached.epochs.push(entry.epoch);
-            }
-        }
-        detach(id, detached, out);
-        Ok(begin.seq)
-    }
-
     /// Makes this follower's log continue at the offset that the leader sends next. For that, truncates the log, or
     /// replaces it with an empty one.
     ///
-    /// Returns false when the follower must ignore the leader's messages of this vbucket:
+    /// Returns `None` when the follower must ignore the leader's messages of this vbucket:
     /// - The follower has no replica of the vbucket.
     /// - The follower is in another epoch or lineage.
     /// - The log ends before that offset. The follower has discarded the log that it described to the leader, and
     ///   started an empty one.
-    fn attach(&mut self, vbucket: VBucketId, entry: &BeginVBucket, out: &mut Outbox) -> Result<bool, InboundError> {
+    pub(crate) fn attach(
+        &mut self,
+        vbucket: VBucketId,
+        entry: &BeginVBucket,
+    ) -> Result<Option<Attached>, InboundError> {
         let next = Offset(entry.next);
         let attachment =
             if entry.restart { Attachment::Restart { start: next } } else { Attachment::Keep { to: next } };
-        if entry.restart {
-            // A restart discards this follower's log, and can continue at a higher offset. Deliver the committed
-            // messages first, so that readers get them before the resulting gap.
-            self.deliver_committed(out);
-        }
-        let Some(replica) = self.replicas.at_mut(vbucket) else { return Ok(false) };
+        let Some(replica) = self.replicas.at_mut(vbucket) else { return Ok(None) };
         let before = replica.log().clone();
         let attached = replica.attach(Epoch(entry.epoch), Lineage(entry.lineage), attachment);
         match attached {
             Ok(_) => {}
             Err(AttachError::OtherEpoch { .. } | AttachError::OtherLineage { .. } | AttachError::Short { .. }) => {
-                return Ok(false);
+                return Ok(None);
             }
             Err(source @ AttachError::Diverged { .. }) => return Err(InboundError::Attach { vbucket, source }),
         }
         let after = replica.log().clone();
         let kept = if entry.restart { before.high_watermark() } else { after.end() };
-        if before.end() > kept {
-            self.purge(vbucket, kept);
-        }
-        if entry.restart && after.start() > before.high_watermark() {
-            self.publish(Mirror::Skip { vbucket, next: after.start() }, out);
-            self.drop_values(vbucket, out);
-            self.from_leaders.lacks_values.insert(vbucket);
-        }
-        Ok(true)
+        Ok(Some(Attached {
+            truncated_from: (before.end() > kept).then_some(kept),
+            skipped_to: (entry.restart && after.start() > before.high_watermark()).then_some(after.start()),
+        }))
     }
 }

@@ -1,7 +1,7 @@
 //! The follower's side of replication: storing the blocks that leaders send.
 //!
 //! One link from a leader carries many vbuckets, and so can one frame. The follower acknowledges all received frames
-//! together at the next [`Shard::flush`]. Messages become readable when the leader reports their commit.
+//! together at the next [`crate::Shard::flush`]. Messages become readable when the leader reports their commit.
 //!
 //! When a frame's messages do not start at the follower's log end, the follower closes the link. On the next link, both
 //! sides compare their logs again.
@@ -16,18 +16,23 @@ mod attach;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use broky_delivery::{Block, Run};
-use broky_proto::data_v1::{Ack, Attach, Committed, Detached, Reading, Replicated, Synced, to_follower, to_leader};
-use broky_proto::id::{Epoch, Member, Offset, ProducerId, Sequence, VBucketId};
+use broky_delivery::{ArenaId, Block, Run};
+use broky_proto::data_v1::{Ack, Attach, Committed, Detached, Reading, Replicated, Synced, to_leader};
+use broky_proto::id::{Epoch, MapVersion, Member, Offset, ProducerId, Sequence, VBucketCount, VBucketId};
 use broky_proto::replicate::{PeerError, ReplicatedOrigin, ReplicatedRun, encode_to_leader, vbucket as vbucket_of};
-use broky_proto::time::Timestamp;
+use broky_proto::vbucket_map::VBucketMap;
 use broky_proto::wire::{Fields, stored_messages};
 use broky_replication::{Following, ProducerState, Replica, Role, SequenceRun};
+use bytes::Bytes;
 use thiserror::Error;
 
+pub(crate) use self::attach::Attached;
 use crate::commit::block::{Part, origins_of, part_of};
+use crate::commit::pending::Pending;
+use crate::memory::arena::Arenas;
+use crate::memory::producers::ProducerCounts;
 use crate::outbox::{Frame, InboundId, Outbox};
-use crate::shard::Shard;
+use crate::shard::ShardStats;
 use crate::store::open_block::{Origin, Sealed};
 
 /// Why the follower closes a link from a leader. The follower keeps the messages that it has already stored, and the
@@ -80,84 +85,91 @@ struct Inbound {
 pub(crate) struct FromLeaders {
     links: BTreeMap<InboundId, Inbound>,
     /// Whether a leader sent a frame since the last flush.
-    pub(crate) is_turn_due: bool,
+    is_turn_due: bool,
     /// Vbuckets whose retained values (the last `retain` message of each key) are incomplete at this follower. Its copy
     /// of the log starts after messages that the leader had already evicted. So the leader still has to send their
     /// retained values separately.
-    pub(crate) lacks_values: BTreeSet<VBucketId>,
+    lacks_values: BTreeSet<VBucketId>,
+}
+
+/// The checked header of a replicated block.
+pub(crate) struct Header {
+    runs: Vec<ReplicatedRun>,
+    origins: Vec<Origin>,
+}
+
+/// Stores the vbuckets that a shard follows. Borrows only the necessary components of [`crate::Shard`].
+pub(crate) struct Follower<'a> {
+    pub(crate) vbuckets: VBucketCount,
+    pub(crate) map_version: MapVersion,
+    pub(crate) replicas: &'a mut VBucketMap<Option<Replica>>,
+    pub(crate) pending: &'a mut Pending,
+    pub(crate) arenas: &'a mut Arenas,
+    pub(crate) producers: &'a mut ProducerCounts,
+    pub(crate) from_leaders: &'a mut FromLeaders,
+    pub(crate) stats: &'a mut ShardStats,
 }
 
 impl FromLeaders {
+    /// The leader at the other end of a link.
+    pub(crate) fn leader_of(&self, id: InboundId) -> Result<Member, InboundError> {
+        self.links.get(&id).map(|link| link.leader).ok_or(InboundError::Closed)
+    }
+
+    /// Whether a leader sent a frame since the last flush.
+    pub(crate) fn is_turn_due(&self) -> bool {
+        self.is_turn_due
+    }
+
+    /// Records that the leader still has to send the older retained values of a vbucket.
+    pub(crate) fn await_values(&mut self, vbucket: VBucketId) {
+        self.lacks_values.insert(vbucket);
+    }
+
+    /// Records that this follower needs no older retained values of a vbucket any more.
+    pub(crate) fn stop_awaiting_values(&mut self, vbucket: VBucketId) {
+        self.lacks_values.remove(&vbucket);
+    }
+
     /// Whether no leader has a link to this shard.
     pub(crate) fn is_unused(&self) -> bool {
         self.links.is_empty()
     }
 }
 
-impl Shard {
+impl Follower<'_> {
     /// Handles a newly opened link from a leader. Closes an older link from the same node.
-    pub fn handle_inbound_open(&mut self, id: InboundId, leader: Member, out: &mut Outbox) {
+    /// `is_read` is true when this node has subscribers.
+    pub(crate) fn handle_inbound_open(&mut self, id: InboundId, leader: Member, is_read: bool, out: &mut Outbox) {
         for (older, _) in self.from_leaders.links.extract_if(.., |_, link| link.leader.node == leader.node) {
             out.close_inbound.push((older, "replaced by a newer link".to_owned()));
         }
         let link = Inbound { leader, waiting: None, blocks: VecDeque::new(), taken: 0, acknowledged: 0 };
         self.from_leaders.links.insert(id, link);
-        if self.upstreams.is_read() {
+        if is_read {
             out.to_leaders.push((id, reading(true)));
         }
     }
 
-    /// Notifies the leaders when this node gets its first subscriber or loses its last one. Leaders need to know this,
-    /// because they delay their commit notices while a follower has no subscribers.
-    pub(crate) fn note_readers(&mut self, were_here: bool, out: &mut Outbox) {
-        let is_read = self.upstreams.is_read();
-        if is_read != were_here {
-            out.to_leaders.extend(self.from_leaders.links.keys().map(|id| (*id, reading(is_read))));
-        }
+    /// Reports to all leaders whether this node has subscribers.
+    pub(crate) fn send_reading(&self, is_read: bool, out: &mut Outbox) {
+        out.to_leaders.extend(self.from_leaders.links.keys().map(|id| (*id, reading(is_read))));
     }
 
     /// Handles the end of a link from a leader.
-    pub fn handle_inbound_closed(&mut self, id: InboundId) {
+    pub(crate) fn handle_inbound_closed(&mut self, id: InboundId) {
         self.from_leaders.links.remove(&id);
     }
 
-    /// Handles a frame from a leader. The next [`Shard::flush`] acknowledges it.
-    ///
-    /// # Errors
-    /// [`InboundError`] gives the reason to close the link.
-    pub fn handle_to_follower(
-        &mut self,
-        now: Timestamp,
-        id: InboundId,
-        frame: to_follower::Frame,
-        out: &mut Outbox,
-    ) -> Result<(), InboundError> {
-        self.now = self.now.max(now);
-        let leader = self.from_leaders.links.get(&id).ok_or(InboundError::Closed)?.leader;
-        let seq = match frame {
-            to_follower::Frame::Attach(attach) => {
-                self.handle_attach(id, attach, out)?;
-                None
-            }
-            to_follower::Frame::Begin(begin) => Some(self.handle_begin(id, begin, out)?),
-            to_follower::Frame::Block(block) => Some(self.handle_block(id, leader, &block, out)?),
-            to_follower::Frame::Synced(synced) => Some(self.handle_synced(leader, synced)?),
-            to_follower::Frame::Committed(committed) => {
-                self.handle_committed(id, leader, &committed)?;
-                None
-            }
-            to_follower::Frame::Ping(ping) => {
-                self.handle_values(leader, ping.values, out)?;
-                Some(ping.seq)
-            }
-        };
+    /// Records that a frame was handled, so that the next flush acknowledges it. `seq` is `None` for a frame without a
+    /// number.
+    pub(crate) fn note_frame(&mut self, id: InboundId, seq: Option<u64>) {
         if let Some(seq) = seq
             && let Some(link) = self.from_leaders.links.get_mut(&id)
         {
             link.taken = link.taken.max(seq);
         }
         self.from_leaders.is_turn_due = true;
-        Ok(())
     }
 
     /// Acknowledges the frames that arrived since the last flush.
@@ -169,22 +181,33 @@ impl Shard {
                 out.to_leaders.push((*id, encode_to_leader(ack).into()));
             }
         }
+        self.from_leaders.is_turn_due = false;
     }
 
-    fn handle_block(
+    /// Checks the header of a block, and applies the commit notices in that header.
+    pub(crate) fn handle_header(
         &mut self,
         id: InboundId,
         leader: Member,
         block: &Replicated,
-        out: &mut Outbox,
-    ) -> Result<u64, InboundError> {
+    ) -> Result<Header, InboundError> {
         block.check()?;
         if let Some(committed) = &block.committed {
             self.handle_committed(id, leader, committed)?;
         }
-        let mut runs = block.runs(self.config.vbuckets)?;
-        let origins: Vec<Origin> = block.origins()?.iter().map(origin).collect();
-        let (arena, framed) = self.keep_copy(&block.messages, out);
+        Ok(Header { runs: block.runs(self.vbuckets)?, origins: block.origins()?.iter().map(origin).collect() })
+    }
+
+    /// Appends a block to the logs of its vbuckets. `framed` is this shard's copy of the messages, and lies in `arena`.
+    pub(crate) fn store_block(
+        &mut self,
+        id: InboundId,
+        leader: Member,
+        block: &Replicated,
+        Header { mut runs, origins }: Header,
+        (arena, framed): (ArenaId, Bytes),
+        out: &mut Outbox,
+    ) -> Result<u64, InboundError> {
         let messages = runs.iter().map(|run| run.count).fold(0_u32, u32::saturating_add);
         let whole = Block {
             framed,
@@ -202,13 +225,13 @@ impl Shard {
             let is_detached = |vbucket: VBucketId| detached.vbuckets.contains(&u32::from(vbucket.0));
             runs.retain(|run| !is_detached(run.vbucket));
             let part = part_of(&whole, |vbucket, _| !is_detached(vbucket));
-            self.memory.arenas.note_gone(whole.arena);
+            self.arenas.note_gone(whole.arena);
             detach(id, detached, out);
             let Some(Part { block: kept, numbers }) = part else { return Ok(block.seq) };
             (kept, origins_of(&origins, &numbers))
         };
         if let Err(error) = self.accept(&runs) {
-            self.memory.arenas.note_gone(stored.arena);
+            self.arenas.note_gone(stored.arena);
             return Err(error);
         }
         self.note_producers(&origins, &runs, &stored)?;
@@ -302,9 +325,10 @@ impl Shard {
         Ok(())
     }
 
-    fn handle_synced(&mut self, leader: Member, synced: Synced) -> Result<u64, InboundError> {
+    /// Restores the deduplication state that the leader sends at the end of a catch-up.
+    pub(crate) fn handle_synced(&mut self, leader: Member, synced: Synced) -> Result<u64, InboundError> {
         for entry in synced.vbuckets {
-            let vbucket = vbucket_of(entry.vbucket, self.config.vbuckets)?;
+            let vbucket = vbucket_of(entry.vbucket, self.vbuckets)?;
             let states = entry.producers.into_iter().map(producer_state).collect::<Result<Vec<_>, _>>()?;
             if self.follows_in(vbucket, leader, Epoch(entry.epoch))
                 && let Some(replica) = self.replica_mut(vbucket)
@@ -323,7 +347,13 @@ impl Shard {
         matches!(role, Some(Role::Follower(following)) if *following == Following { epoch, leader, is_attached: true })
     }
 
-    fn handle_committed(&mut self, id: InboundId, leader: Member, news: &Committed) -> Result<(), InboundError> {
+    /// Advances the high watermarks past the messages that the leader reports as committed.
+    pub(crate) fn handle_committed(
+        &mut self,
+        id: InboundId,
+        leader: Member,
+        news: &Committed,
+    ) -> Result<(), InboundError> {
         for seq in &news.seqs {
             let Some(link) = self.from_leaders.links.get_mut(&id) else { return Err(InboundError::Closed) };
             let Some(at) = link.blocks.iter().position(|(known, _)| known == seq) else { continue };
@@ -336,7 +366,7 @@ impl Shard {
             return Err(PeerError::Lengths.into());
         }
         for (number, high) in news.vbuckets.iter().zip(&news.high_watermarks) {
-            let vbucket = vbucket_of(*number, self.config.vbuckets)?;
+            let vbucket = vbucket_of(*number, self.vbuckets)?;
             self.commit_to(leader, vbucket, Offset(*high));
             self.pending.note_uneven();
         }
@@ -352,7 +382,7 @@ impl Shard {
     /// `handle_committed` removes the block itself. This function handles the second case.
     fn forget_committed(&mut self, id: InboundId) {
         let Some(link) = self.from_leaders.links.get_mut(&id) else { return };
-        let replicas = &self.replicas;
+        let replicas = &*self.replicas;
         let is_committed = |run: &Run| {
             let replica = replicas.get(run.vbucket).and_then(Option::as_ref);
             replica.is_none_or(|replica| replica.log().high_watermark() >= run.end())
@@ -369,6 +399,20 @@ impl Shard {
             replica.commit_to(to);
         }
     }
+
+    fn count_producers(&mut self, vbucket: VBucketId) {
+        let count = self.replica(vbucket).map_or(0, |replica| replica.dedup().len());
+        self.producers.set(vbucket, count);
+    }
+
+    /// `None` also for a vbucket that does not exist, because the number can come from the messages of a faulty leader.
+    fn replica(&self, vbucket: VBucketId) -> Option<&Replica> {
+        self.replicas.get(vbucket).and_then(Option::as_ref)
+    }
+
+    fn replica_mut(&mut self, vbucket: VBucketId) -> Option<&mut Replica> {
+        self.replicas.get_mut(vbucket).and_then(Option::as_mut)
+    }
 }
 
 fn reading(is_read: bool) -> Frame {
@@ -377,7 +421,7 @@ fn reading(is_read: bool) -> Frame {
 
 /// Reports to the leader the vbuckets whose messages this follower ignores. Call this before the follower acknowledges
 /// the frame. Otherwise the leader would count the ignored messages as replicated.
-fn detach(id: InboundId, detached: Detached, out: &mut Outbox) {
+pub(crate) fn detach(id: InboundId, detached: Detached, out: &mut Outbox) {
     if !detached.vbuckets.is_empty() {
         out.to_leaders.push((id, encode_to_leader(to_leader::Frame::Detached(detached)).into()));
     }

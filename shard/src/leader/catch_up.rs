@@ -16,7 +16,7 @@
 //! Under heavy load, the leader may evict blocks before the pass reads them. Then the follower's log restarts at the
 //! current start of the leader's log.
 
-use broky_delivery::{Block, BlockSeq};
+use broky_delivery::{Block, BlockSeq, Feeds};
 use broky_proto::data_v1::{ProducerState, Replicated, Synced, SyncedVBucket, to_follower};
 use broky_proto::frame::PREFIX_LEN;
 use broky_proto::id::{Epoch, Offset, VBucketId};
@@ -26,11 +26,10 @@ use broky_proto::vbucket_map::VBucketMap;
 use broky_replication::{Attachment, Replica};
 use prost::Message as _;
 
-use super::note_origins;
 use super::sessions::{Ends, Pass, Session, Stage, Turn};
+use super::{Leader, note_origins};
 use crate::commit::block::{PartBuilder, StoredMessage, add_origin, origins_of, stored_of};
 use crate::outbox::{Frame, Outbox, SessionId};
-use crate::shard::Shard;
 use crate::store::open_block::Origin;
 
 /// The leader collects missing messages into a chunk, and sends the chunk at this size: 256 KiB.
@@ -48,9 +47,16 @@ const SKIPPED: usize = 64;
 /// The leader sends the deduplication state of its vbuckets in frames of about this size: 1 MiB.
 const SYNCED_BYTES: usize = 1 << 20;
 
-/// Maximum number of loop iterations in one call of [`Shard::catch_up`]. The next acknowledgement or tick continues the
-/// work.
-const STEPS_MAX: usize = 16;
+/// The result of one step of a follower's catch-up.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum CatchUp {
+    /// The next step can follow at once.
+    Continues,
+    /// The follower lacks nothing, or the link has reached a limit.
+    Stops,
+    /// The pass has sent all committed blocks. The caller must seal the open blocks, and call [`Leader::end_pass`].
+    PassSent,
+}
 
 /// Messages that the leader collects for a follower, until it sends them in one frame.
 #[derive(Default)]
@@ -99,67 +105,49 @@ impl Chunk {
     }
 }
 
-impl Shard {
-    /// Sends a follower more of its missing messages. Stops when too many bytes are unacknowledged, or when the link
-    /// reaches its rate limit for catch-up (`Session::allowance`).
-    pub(crate) fn catch_up(&mut self, id: SessionId, out: &mut Outbox) {
-        self.send_values(id, out);
-        self.finish_current(id, out);
-        for _ in 0..STEPS_MAX {
-            let Some(session) = self.leading.sessions.get(&id) else { return };
-            if session.is_settled() || session.catch_up_bytes() >= IN_FLIGHT_BYTES_MAX {
-                return;
-            }
-            let Some(pass) = session.pass else {
-                if !self.start_pass(id, out) {
-                    return;
-                }
-                continue;
-            };
-            let feed = self.feed();
-            if pass.at >= self.delivery.feeds().tail(feed) {
-                // The pass has sent all committed blocks, and `finish` will send the uncommitted ones. It sends only
-                // sealed blocks, so flush first to seal the open ones. If the flush commits more blocks, the pass must
-                // send those before `finish` runs. So check the end of the feed again.
-                self.flush(out);
-                if pass.at >= self.delivery.feeds().tail(feed) {
-                    if let Some(session) = self.leading.sessions.get_mut(&id) {
-                        session.pass = None;
-                    }
-                    self.finish(id, Turn::InPass, out);
-                }
-                continue;
-            }
-            if self.leading.sessions.get(&id).is_some_and(|session| session.allowance == 0) {
-                return;
-            }
-            self.send_chunk(id, pass, out);
+impl Leader<'_> {
+    /// Does one step of a follower's catch-up: begins a pass, or sends a chunk.
+    pub(crate) fn step_catch_up(&mut self, id: SessionId, out: &mut Outbox) -> CatchUp {
+        let Some(session) = self.leading.sessions.get(&id) else { return CatchUp::Stops };
+        if session.is_settled() || session.catch_up_bytes() >= IN_FLIGHT_BYTES_MAX {
+            return CatchUp::Stops;
         }
+        let Some(pass) = session.pass else {
+            return if self.start_pass(id, out) { CatchUp::Continues } else { CatchUp::Stops };
+        };
+        if pass.at >= self.feeds.tail(self.feed) {
+            return CatchUp::PassSent;
+        }
+        if session.allowance == 0 {
+            return CatchUp::Stops;
+        }
+        self.send_chunk(id, pass, out);
+        CatchUp::Continues
+    }
+
+    /// Ends the pass, and the catch-up of its vbuckets. Does nothing if sealing the open blocks has committed more
+    /// blocks, because the pass must send those first.
+    pub(crate) fn end_pass(&mut self, id: SessionId, out: &mut Outbox) {
+        let Some(session) = self.leading.sessions.get_mut(&id) else { return };
+        if session.pass.take_if(|pass| pass.at >= self.feeds.tail(self.feed)).is_some() {
+            self.finish(id, Turn::InPass, out);
+        }
+    }
+
+    /// Whether a vbucket waits for a pass, although the follower already holds all its committed messages.
+    pub(crate) fn has_current(&self, id: SessionId) -> bool {
+        let Some(session) = self.leading.sessions.get(&id) else { return false };
+        !session.is_settled() && session.stages().any(|stage| is_current(self.feeds, stage))
     }
 
     /// Ends the catch-up of each vbucket in which the follower already holds all committed messages. From then on, the
     /// follower gets each new block of these vbuckets.
-    fn finish_current(&mut self, id: SessionId, out: &mut Outbox) {
-        let lacks_nothing = |shard: &Self, stage: &(VBucketId, Stage)| match stage {
-            (vbucket, Stage::Behind { next, turn: Turn::Waits, .. }) => {
-                let log = shard.delivery.feeds().view(*vbucket).log();
-                *next >= log.end() && *next >= log.start()
-            }
-            (_, Stage::Absent | Stage::Asked | Stage::Behind { .. } | Stage::Live { .. }) => false,
-        };
-        let is_current = |shard: &Self| {
-            let session = shard.leading.sessions.get(&id).filter(|session| !session.is_settled());
-            session.is_some_and(|session| session.stages().any(|stage| lacks_nothing(shard, &stage)))
-        };
-        if !is_current(self) {
-            return;
-        }
-        // Seal the open blocks, because `finish` sends only sealed blocks. The flush can commit messages that the
-        // follower lacks, so check the vbuckets again.
-        self.flush(out);
-        let Some(session) = self.leading.sessions.get(&id) else { return };
-        let current: Vec<_> = session.stages().filter(|stage| lacks_nothing(self, stage)).collect();
+    ///
+    /// The caller must seal the open blocks first. That can commit messages that the follower lacks, so this method
+    /// checks the vbuckets again.
+    pub(crate) fn finish_current(&mut self, id: SessionId, out: &mut Outbox) {
         let Some(session) = self.leading.sessions.get_mut(&id) else { return };
+        let current: Vec<_> = session.stages().filter(|stage| is_current(self.feeds, *stage)).collect();
         for (vbucket, stage) in current {
             if let Stage::Behind { begun, next, .. } = stage {
                 session.set_stage(vbucket, Stage::Behind { begun, next, turn: Turn::Now });
@@ -190,8 +178,8 @@ impl Shard {
             })
             .collect();
         self.begin(id, &restarts, out);
-        let feed = self.feed();
-        let feeds = self.delivery.feeds();
+        let feed = self.feed;
+        let feeds = self.feeds;
         let first = behind.iter().filter_map(|(vbucket, next)| feeds.search_from(*vbucket, *next)).min();
         let at = first.unwrap_or_else(|| feeds.tail(feed));
         let Some(session) = self.leading.sessions.get_mut(&id) else { return false };
@@ -206,8 +194,8 @@ impl Shard {
 
     /// Sends the follower the next chunk of missing messages.
     fn send_chunk(&mut self, id: SessionId, pass: Pass, out: &mut Outbox) {
-        let feed = self.feed();
-        let oldest = self.delivery.feeds().oldest(feed);
+        let feed = self.feed;
+        let oldest = self.feeds.oldest(feed);
         if pass.at < oldest {
             // The shard has evicted the next block to send, so start the catch-up again. If the follower lacks evicted
             // messages, `start_pass` restarts the follower's log at the leader's log start.
@@ -216,14 +204,14 @@ impl Shard {
             }
             return;
         }
-        let tail = self.delivery.feeds().tail(feed);
+        let tail = self.feeds.tail(feed);
         let Some(session) = self.leading.sessions.get_mut(&id) else { return };
         let mut chunk = Chunk { meta: Replicated { is_committed: true, ..Replicated::default() }, ..Chunk::default() };
         let mut at = pass.at;
         let (mut looked, mut work) = (0, 0);
         while at < tail && chunk.part.len() < CHUNK_BYTES && looked < 4 * CHUNK_BYTES {
-            if let Some(block) = self.delivery.feeds().block(feed, at) {
-                let has_some = collect(session, Turn::InPass, &self.replicas, block, &[], &mut chunk);
+            if let Some(block) = self.feeds.block(feed, at) {
+                let has_some = collect(session, Turn::InPass, self.replicas, block, &[], &mut chunk);
                 work += if has_some { work_of(block) } else { SKIPPED };
                 looked += if has_some { block.framed.len() } else { SKIPPED };
             }
@@ -244,7 +232,7 @@ impl Shard {
         let Some(session) = self.leading.sessions.get_mut(&id) else { return };
         for sealed in self.pending.iter() {
             let mut chunk = Chunk::default();
-            collect(session, turn, &self.replicas, &sealed.block, &sealed.origins, &mut chunk);
+            collect(session, turn, self.replicas, &sealed.block, &sealed.origins, &mut chunk);
             send(session, id, now, chunk, out);
         }
         let mut synced = SyncedChunk::default();
@@ -275,6 +263,17 @@ impl Shard {
             }
         }
         synced.send(session, id, now, out);
+    }
+}
+
+/// Whether this vbucket waits for a pass, although the follower lacks none of its committed messages.
+fn is_current(feeds: &Feeds, (vbucket, stage): (VBucketId, Stage)) -> bool {
+    match stage {
+        Stage::Behind { next, turn: Turn::Waits, .. } => {
+            let log = feeds.view(vbucket).log();
+            next >= log.end() && next >= log.start()
+        }
+        Stage::Absent | Stage::Asked | Stage::Behind { .. } | Stage::Live { .. } => false,
     }
 }
 

@@ -29,25 +29,21 @@ use broky_proto::time::Timestamp;
 use broky_ring::command::{BATCH_MAX, IsrChange};
 use broky_ring::lineage::extension_due;
 
+use super::Leader;
 use super::followers::{LAG_MAX, PROPOSE_AGAIN, Round};
 use super::sessions::{Session, Stage};
 use crate::outbox::{Outbox, SessionId};
-use crate::shard::Shard;
 
 /// When the leader has sent no frame for this long, it pings the follower.
 pub(crate) const PING_PERIOD: Duration = Duration::from_millis(750);
 /// A shard is *idle* when it has had no work on its links for this long, except pings.
-const IDLE_AFTER: Duration = Duration::from_secs(2);
+pub(crate) const IDLE_AFTER: Duration = Duration::from_secs(2);
 /// The pause between the pings of an idle shard. It can be long, because a broken link delays no message while the
 /// shard is idle. The next block detects a broken link as quickly as a ping would.
 pub const IDLE_PERIOD: Duration = Duration::from_secs(8);
-/// The shortest pause between two calls of [`Shard::handle_tick`]. It applies, for example, while a follower is slow or
-/// out of sync.
+/// The shortest pause between two calls of [`crate::Shard::handle_tick`]. It applies, for example, while a follower is
+/// slow or out of sync.
 pub const TICK: Duration = Duration::from_millis(50);
-/// How often this shard reports skipped offsets to the nodes to which it relays messages. It skips the messages that no
-/// subscription at the other node matches. With the report, the subscribers' positions advance even when they receive
-/// no message.
-const PASS_PERIOD: Duration = Duration::from_secs(1);
 /// How many bytes a link may copy per [`TICK`] to a follower that catches up. Applies while one of the copied vbuckets
 /// is under-replicated: a replica is outside its ISR. Each message is charged its length plus 512 bytes
 /// (`MESSAGE_WORK`).
@@ -75,98 +71,30 @@ struct Findings {
     released: Vec<VBucketId>,
 }
 
-impl Shard {
-    /// The pause before the next [`Shard::handle_tick`]. The pause is longer while all followers are in sync.
-    ///
-    /// The result can shrink while the caller sleeps. So call this again when a link opens or closes, a follower
-    /// becomes unreachable, or the cluster map changes. During a pause of [`IDLE_PERIOD`], call it after every method
-    /// that changes the shard.
-    #[must_use]
-    pub fn tick_pause(&self) -> Duration {
-        if !self.is_calm() {
-            TICK
-        } else if self.periodic.is_idle && !self.has_traffic() {
-            IDLE_PERIOD
-        } else {
-            PING_PERIOD
-        }
-    }
-
-    /// Advances the shard's clock. An idle shard ticks only once per [`IDLE_PERIOD`], so its clock falls behind.
-    ///
-    /// While the shard is idle, call this before any method that changes the shard. Otherwise a timeout could start in
-    /// the past, and expire too early. A push does not need this call, because the next tick restarts the timeouts of
-    /// the sent blocks.
-    pub fn handle_time(&mut self, now: Timestamp) {
-        self.now = self.now.max(now);
-    }
-
-    /// Whether the shard can tick less often. All conditions must hold:
-    /// - Every follower is in sync and answers quickly, and no ISR proposal is due.
-    /// - This shard fetches no messages from other nodes for subscribers.
-    fn is_calm(&self) -> bool {
-        // A frame that is unacknowledged after one `TICK` may time out soon, so the shard must tick often.
-        let is_calm = |session: &Session| {
-            let is_answered = session.waits_since().is_none_or(|since| self.now.since(since) < TICK);
-            session.is_synced_throughout() && !session.has_joiners && is_answered
-        };
-        self.leading.followers.is_calm()
-            && self.leading.sessions.values().all(is_calm)
-            && self.upstreams.is_unused()
-            && !self.has_histories()
-    }
-
-    /// True in each of these cases:
-    /// - This shard has sent messages to a follower since the last tick.
-    /// - This shard relays to another node.
-    /// - A subscription waits for a vbucket that this node cannot serve yet.
-    fn has_traffic(&self) -> bool {
-        self.leading.sessions.values().any(|session| session.has_sent_messages)
-            || self.delivery.has_relays()
-            || self.upstreams.lacks_vbuckets
-    }
-
-    /// Does the periodic work on links and ISRs: pings, time-outs, catching up, and proposals. In a cluster of several
-    /// nodes, [`Shard::tick_pause`] returns the time between two calls. `due` is the planned time of this call.
-    pub fn handle_tick(&mut self, now: Timestamp, due: Timestamp, out: &mut Outbox) {
-        self.handle_time(now);
-        if !self.is_calm() || self.has_traffic() {
-            self.periodic.busy_at = self.now;
-        }
-        let is_idle = self.now.since(self.periodic.busy_at) >= IDLE_AFTER;
+impl Leader<'_> {
+    /// Begins a tick that was planned for `due`: reviews the followers' timeouts. `was_idle` is true when the previous
+    /// tick found the shard idle.
+    pub(crate) fn begin_tick(&mut self, due: Timestamp, was_idle: bool) {
         // Restart the followers' timeouts in two cases, in which a healthy follower could seem late:
         // - This worker was stalled, so acknowledgements may have arrived but still be unread.
         // - The shard was idle, so its clock was up to `IDLE_PERIOD` behind. A push does not advance the clock, so a
         //   block that was just sent can seem seconds old.
-        if self.leading.followers.handle_tick(self.now, due) || self.periodic.is_idle {
+        if self.leading.followers.handle_tick(self.now, due) || was_idle {
             self.leading.sessions.values_mut().for_each(|session| session.restart_timeouts(self.now));
         }
         self.note_absent_followers();
-        for id in self.leading.sessions.keys().copied().collect::<Vec<SessionId>>() {
-            let is_urgent = self.lacks_copies(id);
-            let Some(session) = self.leading.sessions.get_mut(&id) else { continue };
-            session.allowance = if is_urgent { CATCH_UP_PER_TICK } else { MOVE_PER_TICK };
-            session.has_sent_messages = false;
-            if self.now.since(session.last_sent) >= if is_idle { IDLE_AFTER } else { PING_PERIOD } {
-                self.ping(id, out);
-            }
-            self.ask(id, out);
-            self.catch_up(id, out);
+    }
+
+    /// Does the periodic work on one link: renews its rate limit for catch-up, pings, and asks for log ends again.
+    pub(crate) fn tick_session(&mut self, id: SessionId, is_idle: bool, out: &mut Outbox) {
+        let is_urgent = self.lacks_copies(id);
+        let Some(session) = self.leading.sessions.get_mut(&id) else { return };
+        session.allowance = if is_urgent { CATCH_UP_PER_TICK } else { MOVE_PER_TICK };
+        session.has_sent_messages = false;
+        if self.now.since(session.last_sent) >= if is_idle { IDLE_AFTER } else { PING_PERIOD } {
+            self.ping(id, out);
         }
-        self.close_laggards(out);
-        self.propose(out);
-        self.extend_lineages(out);
-        self.flush(out);
-        self.send_late_notices(out);
-        self.rewatch(out);
-        self.settle_subscriptions(out);
-        if self.now.since(self.periodic.passed_at) >= PASS_PERIOD {
-            self.periodic.passed_at = self.now;
-            self.delivery.relays().pass();
-            self.wake_relays(out);
-        }
-        self.periodic.is_idle =
-            is_idle && self.leading.sessions.values().all(|session| session.waits_since().is_none());
+        self.ask(id, out);
     }
 
     /// Records which followers have a link that keeps them in sync, and which have none.
@@ -200,7 +128,7 @@ impl Shard {
     }
 
     /// Closes links to followers that do not acknowledge, or that have too many bytes in flight.
-    fn close_laggards(&mut self, out: &mut Outbox) {
+    pub(crate) fn close_laggards(&mut self, out: &mut Outbox) {
         let bytes_max = (self.config.memory_bytes / 2).max(8 << 20);
         let now = self.now;
         let lags = |session: &Session| {
@@ -221,13 +149,14 @@ impl Shard {
         }
     }
 
-    /// Proposes the ISR changes that are due.
-    fn propose(&mut self, out: &mut Outbox) {
+    /// Begins a round of ISR proposals, if one is due.
+    pub(crate) fn begin_round(&mut self) -> Option<Round> {
         let has_joiners = self.leading.sessions.values().any(|session| session.has_joiners);
-        let Some(round) = self.leading.followers.begin_round(self.now, has_joiners) else { return };
-        // Seal the open blocks first. This round may advance high watermarks, and a high watermark must not pass
-        // messages of an open block.
-        self.flush(out);
+        self.leading.followers.begin_round(self.now, has_joiners)
+    }
+
+    /// Proposes the ISR changes of a round. The caller must seal the open blocks first.
+    pub(crate) fn propose(&mut self, round: &Round, out: &mut Outbox) {
         let considered = self.leading.sessions.iter().filter(|(_, s)| round.is_again || s.has_joiners);
         let sessions: Vec<(SessionId, Member)> = considered.map(|(id, s)| (*id, s.member)).collect();
         if round.may_join && !sessions.is_empty() {
@@ -236,7 +165,7 @@ impl Shard {
         let led: Vec<VBucketId> = self.cluster.led().map(|(vbucket, _)| vbucket).collect();
         let mut findings = Findings::default();
         for vbucket in led {
-            self.propose_one(vbucket, &round, &sessions, &mut findings, out);
+            self.propose_one(vbucket, round, &sessions, &mut findings, out);
         }
         // Advance the high watermarks only after the ISR proposals are made. A follower may join the ISR only if it
         // holds all committed messages. An earlier advance could commit messages that a joining follower lacks. Once
@@ -319,11 +248,12 @@ impl Shard {
             && !self.leading.sessions.values().any(|it| it.stage(vbucket) != Stage::Absent)
     }
 
-    fn extend_lineages(&mut self, out: &mut Outbox) {
-        if self.now.since(self.periodic.extended_at) < PROPOSE_AGAIN {
+    /// Asks the control plane for more offsets, for each led vbucket whose reserved offsets run low.
+    pub(crate) fn extend_lineages(&mut self, out: &mut Outbox) {
+        if self.now.since(self.leading.extended_at) < PROPOSE_AGAIN {
             return;
         }
-        self.periodic.extended_at = self.now;
+        self.leading.extended_at = self.now;
         for (vbucket, assignment) in self.cluster.led() {
             let Some(replica) = self.replica(vbucket) else { continue };
             if let Some(end) = extension_due(assignment.lineage_end, replica.log().end()) {

@@ -2,20 +2,23 @@
 //!
 //! First the leader *attaches* each follower: it determines the offset at which the follower's log continues. Then the
 //! leader sends blocks and handles the acknowledgements. When blocks are committed, it notifies the followers.
+//!
+//! [`Leader`] neither seals nor delivers blocks. When a step needs that, a method returns, and [`crate::links`] does it.
 
-pub(crate) mod catch_up;
-pub(crate) mod followers;
-pub(crate) mod isr;
-pub(crate) mod sessions;
+mod catch_up;
+mod followers;
+mod isr;
+mod sessions;
+mod values;
 
 use std::time::Duration;
 
-use broky_delivery::Block;
+use broky_delivery::{Block, FeedId, Feeds, Retained};
 use broky_proto::data_v1::{
-    Attach, AttachVBucket, Begin, BeginVBucket, Detached, Ping, Reading, Replicated, Summary, to_follower, to_leader,
+    Attach, AttachVBucket, Begin, BeginVBucket, Detached, Ping, Replicated, Summary, to_follower,
 };
 use broky_proto::frame::PREFIX_LEN;
-use broky_proto::id::{Epoch, Lineage, Member, Offset, VBucketId};
+use broky_proto::id::{Epoch, Lineage, Member, NodeId, Offset, VBucketId};
 use broky_proto::replicate::{
     PeerError, ReplicatedOrigin, ReplicatedRun, encode_block, encode_to_follower, vbucket as vbucket_of,
 };
@@ -23,12 +26,19 @@ use broky_proto::time::Timestamp;
 use broky_proto::vbucket_map::VBucketMap;
 use broky_replication::{Attachment, EpochHistory, LogSummary, Replica};
 
-use self::sessions::{Ends, Session, Stage, Turn};
+pub(crate) use self::catch_up::CatchUp;
+use self::followers::Followers;
+pub use self::followers::LAG_MAX;
+pub(crate) use self::isr::{IDLE_AFTER, PING_PERIOD};
+pub use self::isr::{IDLE_PERIOD, TICK};
+use self::sessions::{Ends, Session, Sessions, Stage, Turn};
+use crate::cluster_view::{Assignment, ClusterView};
 use crate::commit::block::{Part, origins_of, part_of};
+use crate::commit::pending::Pending;
+use crate::config::ShardConfig;
 use crate::outbox::{Frame, Outbox, SessionId};
-use crate::shard::Shard;
 use crate::store::open_block::{Origin, Sealed};
-use crate::store::writers::SetId;
+use crate::store::writers::{SetId, Writers};
 
 /// The nominal size of a frame without messages, such as a ping. The leader uses it when it counts a link's
 /// unacknowledged bytes.
@@ -36,10 +46,96 @@ const FRAME_OVERHEAD: usize = 64;
 /// Maximum delay before the leader notifies a follower of a commit, when the follower's node has no subscribers.
 pub const NOTICE_DELAY: Duration = Duration::from_millis(2);
 
-impl Shard {
+/// The state that a shard keeps about its followers.
+#[derive(Default, Debug)]
+pub(crate) struct Leading {
+    /// Links to followers.
+    sessions: Sessions,
+    /// The leader's state about each follower. This state remains when the link to the follower closes.
+    followers: Followers,
+    /// When the shard last checked whether the vbuckets that it leads need more offsets. A leader reserves offsets in
+    /// the cluster state before it assigns them to messages.
+    extended_at: Timestamp,
+}
+
+/// Replicates the vbuckets that a shard leads. Borrows only the necessary components of [`crate::Shard`].
+pub(crate) struct Leader<'a> {
+    pub(crate) now: Timestamp,
+    /// The shard's own feed in `feeds`.
+    pub(crate) feed: FeedId,
+    pub(crate) config: &'a ShardConfig,
+    pub(crate) cluster: &'a ClusterView,
+    pub(crate) feeds: &'a Feeds,
+    pub(crate) retained: &'a Retained,
+    pub(crate) writers: &'a Writers,
+    pub(crate) pending: &'a Pending,
+    pub(crate) replicas: &'a mut VBucketMap<Option<Replica>>,
+    pub(crate) leading: &'a mut Leading,
+}
+
+impl Leading {
+    /// The open links to followers, ascending.
+    pub(crate) fn session_ids(&self) -> Vec<SessionId> {
+        self.sessions.keys().copied().collect()
+    }
+
+    /// Requests a round of ISR proposals at the next tick.
+    pub(crate) fn request_round(&mut self) {
+        self.followers.request_round();
+    }
+
+    /// Whether every follower is in sync and answers quickly, and no ISR proposal is due.
+    pub(crate) fn is_calm(&self, now: Timestamp) -> bool {
+        // A frame that is unacknowledged after one `TICK` may time out soon, so the shard must tick often.
+        let is_calm = |session: &Session| {
+            let is_answered = session.waits_since().is_none_or(|since| now.since(since) < TICK);
+            session.is_synced_throughout() && !session.has_joiners && is_answered
+        };
+        self.followers.is_calm() && self.sessions.values().all(is_calm)
+    }
+
+    /// Whether the leader has sent messages to a follower since the last tick.
+    pub(crate) fn has_sent_messages(&self) -> bool {
+        self.sessions.values().any(|session| session.has_sent_messages)
+    }
+
+    /// Whether the followers have acknowledged all frames.
+    pub(crate) fn is_acknowledged(&self) -> bool {
+        self.sessions.values().all(|session| session.waits_since().is_none())
+    }
+}
+
+impl Leader<'_> {
+    /// Applies the members of a new cluster map. `barred` has the nodes that may not enter an ISR.
+    pub(crate) fn handle_map(&mut self, barred: Vec<NodeId>) {
+        self.leading.followers.handle_map(self.now, &self.cluster.members, barred);
+    }
+
+    /// Starts or stops the replication of a vbucket on the links to its followers.
+    ///
+    /// After an ISR change, the leader also asks each learner (a replica that is being added) again where its log ends.
+    /// The learner may have been removed and added again, in versions of the cluster map that this shard never saw. It
+    /// would then have dropped its log.
+    pub(crate) fn restage(&mut self, id: VBucketId, former: &Assignment, assignment: &Assignment) {
+        let leads = assignment.leader == Some(self.config.me) && assignment.is_held;
+        let (epoch_changed, isr_changed) =
+            (former.epoch != assignment.epoch, former.isr_version != assignment.isr_version);
+        for session in self.leading.sessions.values_mut() {
+            let is_wanted = leads && assignment.others.contains(&session.member.node);
+            let stage = session.stage(id);
+            if !is_wanted {
+                session.set_stage(id, Stage::Absent);
+            } else if stage == Stage::Absent
+                || epoch_changed
+                || isr_changed && assignment.learners.contains(&session.member.node)
+            {
+                session.set_stage(id, Stage::Asked);
+            }
+        }
+    }
+
     /// Handles a newly opened link to a follower.
-    pub fn handle_session_open(&mut self, now: Timestamp, id: SessionId, member: Member, out: &mut Outbox) {
-        self.now = self.now.max(now);
+    pub(crate) fn handle_session_open(&mut self, now: Timestamp, id: SessionId, member: Member, out: &mut Outbox) {
         self.leading.followers.note_link(member);
         let mut session = Session::new(member, self.config.vbuckets, now);
         let led = self.cluster.led_with_copy_at(member);
@@ -50,8 +146,7 @@ impl Shard {
 
     /// Handles the end of a link to a follower. `is_refused` is true when nothing listens at the follower's address any
     /// more.
-    pub fn handle_session_closed(&mut self, now: Timestamp, id: SessionId, is_refused: bool) {
-        self.now = self.now.max(now);
+    pub(crate) fn handle_session_closed(&mut self, id: SessionId, is_refused: bool) {
         let Some(session) = self.leading.sessions.remove(&id) else { return };
         if session.has_joiners {
             // This follower was about to join an ISR, so the high watermark may already wait for its acknowledgements.
@@ -63,7 +158,7 @@ impl Shard {
 
     /// Records that a follower's process is unreachable. `is_refused` is true when nothing listens at its address any
     /// more.
-    pub fn note_absent(&mut self, member: Member, is_refused: bool) {
+    pub(crate) fn note_absent(&mut self, member: Member, is_refused: bool) {
         self.leading.followers.note_absent(self.now, member, is_refused);
     }
 
@@ -80,35 +175,18 @@ impl Shard {
         }
     }
 
-    /// Handles a frame from a follower.
-    ///
-    /// # Errors
-    /// The follower breaks the protocol: close the link.
-    pub fn handle_to_leader(
-        &mut self,
-        now: Timestamp,
-        id: SessionId,
-        frame: to_leader::Frame,
-        out: &mut Outbox,
-    ) -> Result<(), PeerError> {
-        self.now = self.now.max(now);
-        match frame {
-            to_leader::Frame::Summaries(summaries) => self.handle_summaries(id, summaries.summaries, out),
-            to_leader::Frame::Ack(ack) => self.handle_ack(id, ack.seq, out),
-            to_leader::Frame::Detached(detached) => self.handle_detached(id, &detached),
-            to_leader::Frame::Reading(Reading { is_read }) => {
-                if let Some(session) = self.leading.sessions.get_mut(&id) {
-                    session.is_read = is_read;
-                }
-                self.send_notices(out);
-                Ok(())
-            }
+    /// Records whether the follower's node has subscribers. Such a follower gets its commit notices without delay.
+    pub(crate) fn handle_reading(&mut self, id: SessionId, is_read: bool, out: &mut Outbox) {
+        if let Some(session) = self.leading.sessions.get_mut(&id) {
+            session.is_read = is_read;
         }
+        self.send_notices(out);
     }
 
-    fn handle_ack(&mut self, id: SessionId, seq: u64, out: &mut Outbox) -> Result<(), PeerError> {
-        let Some(session) = self.leading.sessions.get_mut(&id) else { return Ok(()) };
-        let (member, replicas) = (session.member, &mut self.replicas);
+    /// Handles the acknowledgement of all frames up to `seq`. Returns whether a high watermark has advanced.
+    pub(crate) fn handle_ack(&mut self, id: SessionId, seq: u64) -> Result<bool, PeerError> {
+        let Some(session) = self.leading.sessions.get_mut(&id) else { return Ok(false) };
+        let (member, replicas) = (session.member, &mut *self.replicas);
         let mut has_moved = false;
         let mut has_joiner = false;
         let is_sane = session.handle_ack(seq, |vbucket, end| {
@@ -121,17 +199,13 @@ impl Shard {
         if !is_sane {
             return Err(PeerError::Malformed(format!("frame {seq} was never sent")));
         }
-        if has_moved {
-            self.deliver_committed(out);
-        }
-        self.catch_up(id, out);
-        Ok(())
+        Ok(has_moved)
     }
 
     /// Handles a follower's notice that it now ignores this leader's messages for some vbuckets. Most likely, the
     /// follower's cluster map already has a newer leader epoch for them. The leader stops sending these vbuckets. At
     /// the next tick, it asks again for the follower's log ends.
-    fn handle_detached(&mut self, id: SessionId, detached: &Detached) -> Result<(), PeerError> {
+    pub(crate) fn handle_detached(&mut self, id: SessionId, detached: &Detached) -> Result<(), PeerError> {
         if detached.vbuckets.len() != detached.epochs.len() {
             return Err(PeerError::Lengths);
         }
@@ -147,7 +221,13 @@ impl Shard {
         Ok(())
     }
 
-    fn handle_summaries(&mut self, id: SessionId, summaries: Vec<Summary>, out: &mut Outbox) -> Result<(), PeerError> {
+    /// Compares a follower's logs with the leader's, and sends the offsets at which the follower continues.
+    pub(crate) fn handle_summaries(
+        &mut self,
+        id: SessionId,
+        summaries: Vec<Summary>,
+        out: &mut Outbox,
+    ) -> Result<(), PeerError> {
         let (mut begins, mut lacking) = (Vec::new(), Vec::new());
         for summary in summaries {
             let vbucket = vbucket_of(summary.vbucket, self.config.vbuckets)?;
@@ -169,13 +249,12 @@ impl Shard {
         if let Some(session) = self.leading.sessions.get_mut(&id) {
             lacking.into_iter().for_each(|(vbucket, below)| session.lack_values(vbucket, below));
         }
-        self.catch_up(id, out);
         Ok(())
     }
 
     /// Sends a `Begin` frame to a follower. For each vbucket in `begins`, it names the offset at which the follower's
     /// log continues.
-    pub(crate) fn begin(&mut self, id: SessionId, begins: &[(VBucketId, Attachment)], out: &mut Outbox) {
+    fn begin(&mut self, id: SessionId, begins: &[(VBucketId, Attachment)], out: &mut Outbox) {
         if begins.is_empty() {
             return;
         }
@@ -232,14 +311,14 @@ impl Shard {
             let is_live = |vbucket| session.stage(vbucket).is_live();
             if session.is_settled() || sealed.block.runs.iter().all(|run| is_live(run.vbucket)) {
                 let block = &sealed.block;
-                let meta = meta.get_or_insert_with(|| meta_of(block, &sealed.origins, &self.replicas));
+                let meta = meta.get_or_insert_with(|| meta_of(block, &sealed.origins, self.replicas));
                 let body = block.framed.slice(PREFIX_LEN..);
                 meta.seq = session.send(self.now, body.len(), false, Ends::Runs(block.runs.clone()));
                 meta.committed = session.notices.take();
                 sealed.sent.push((*id, meta.seq));
                 out.to_followers.push((*id, Frame { head: encode_block(meta, body.len()), body }));
             } else if let Some(Part { block, numbers }) = part_of(&sealed.block, |vbucket, _| is_live(vbucket)) {
-                let mut meta = meta_of(&block, &origins_of(&sealed.origins, &numbers), &self.replicas);
+                let mut meta = meta_of(&block, &origins_of(&sealed.origins, &numbers), self.replicas);
                 let body = block.framed.slice(PREFIX_LEN..);
                 meta.seq = session.send(self.now, body.len(), false, Ends::Runs(block.runs));
                 meta.committed = session.notices.take();
@@ -271,7 +350,7 @@ impl Shard {
     }
 
     /// Sends the queued commit notices to each follower that has subscribers. Other followers get their notices with
-    /// the next block, or from [`Shard::send_late_notices`]. The delay saves those followers a wake-up.
+    /// the next block, or from [`Leader::send_late_notices`]. The delay saves those followers a wake-up.
     pub(crate) fn send_notices(&mut self, out: &mut Outbox) {
         for (id, session) in &mut self.leading.sessions {
             if session.is_read {
@@ -281,20 +360,28 @@ impl Shard {
         }
     }
 
-    /// Sends all waiting commit notices. Call it [`NOTICE_DELAY`] after [`Outbox::has_late_notices`] was set.
-    pub fn send_late_notices(&mut self, out: &mut Outbox) {
+    /// Sends all waiting commit notices.
+    pub(crate) fn send_late_notices(&mut self, out: &mut Outbox) {
         for (id, session) in &mut self.leading.sessions {
             send_notice(*id, session, out);
         }
     }
 
     /// Sends a frame without content. The follower has to acknowledge it, so the leader detects a silent follower.
-    pub(crate) fn ping(&mut self, id: SessionId, out: &mut Outbox) {
+    fn ping(&mut self, id: SessionId, out: &mut Outbox) {
         let now = self.now;
         let Some(session) = self.leading.sessions.get_mut(&id) else { return };
         let seq = session.send(now, FRAME_OVERHEAD, false, Ends::Nothing);
         out.to_followers
             .push((id, encode_to_follower(to_follower::Frame::Ping(Ping { seq, values: Vec::new() })).into()));
+    }
+
+    fn replica(&self, vbucket: VBucketId) -> Option<&Replica> {
+        self.replicas.at(vbucket).as_ref()
+    }
+
+    fn replica_mut(&mut self, vbucket: VBucketId) -> Option<&mut Replica> {
+        self.replicas.at_mut(vbucket).as_mut()
     }
 }
 
@@ -325,7 +412,7 @@ fn meta_of(block: &Block, origins: &[Origin], replicas: &VBucketMap<Option<Repli
 }
 
 /// Adds the producers of the messages to the header of a frame, so that the follower can recognise retries.
-pub(crate) fn note_origins(meta: &mut Replicated, origins: &[Origin]) {
+fn note_origins(meta: &mut Replicated, origins: &[Origin]) {
     for origin in origins.iter().filter(|origin| origin.producer.0 != 0) {
         let (first, count, producer, sequence) = (origin.first, origin.count, origin.producer, origin.sequence);
         meta.push_origin(ReplicatedOrigin { first, count, producer, sequence });

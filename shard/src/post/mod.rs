@@ -18,7 +18,7 @@ use self::mirror::Mirror;
 use crate::config::ShardId;
 use crate::outbox::{Outbox, Reply, Ticket, Waits};
 use crate::shard::Shard;
-use crate::store::push::shards_of;
+use crate::store::shards_of;
 
 /// Messages from one shard to another shard of the same node. The receiver passes them to [`Shard::handle_post`].
 #[derive(Debug)]

@@ -1,6 +1,6 @@
 //! Routing: divides a request among the leaders of its vbuckets, and keeps its order when a leader changes.
 
-pub(crate) mod forwarded;
-pub(crate) mod order;
+mod forwarded;
+mod order;
 pub(crate) mod router;
-pub(crate) mod targets;
+mod targets;

@@ -3,6 +3,9 @@
 pub(crate) mod early;
 pub(crate) mod open_block;
 pub(crate) mod outcome;
-pub(crate) mod push;
+mod push;
 pub(crate) mod replies;
 pub(crate) mod writers;
+
+pub(crate) use self::push::{Store, Storing, room_needed};
+pub use self::push::{ValueLimit, shards_of};

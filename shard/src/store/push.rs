@@ -2,20 +2,25 @@
 
 use std::sync::Arc;
 
+use broky_delivery::Retained;
 use broky_proto::frame::PREFIX_LEN;
 use broky_proto::id::{Epoch, Offset, VBucketCount, VBucketId};
 use broky_proto::limits::DELIVERY_BYTES_MAX;
 use broky_proto::v1::{self, Acks, ErrorCode};
-use broky_proto::wire::{self, Push, stored_len_max};
+use broky_proto::vbucket_map::VBucketMap;
+use broky_proto::wire::{self, Fields, Push, stored_len_max};
 use broky_replication::{Append, Replica};
 
+use super::early::EarlyRejections;
 use super::open_block::{OpenBlock, Source, StoredAt, Waiter};
 use super::outcome::{Exception, ExceptionKind, PartOutcome, exception};
 use super::replies::{Replies, ReplyKey};
-use super::writers::SetId;
-use crate::config::ShardId;
+use super::writers::{SetId, Writers};
+use crate::cluster_view::ClusterView;
+use crate::commit::pending::Pending;
+use crate::config::{ShardConfig, ShardId};
 use crate::outbox::{Outbox, Reply, Ticket};
-use crate::shard::Shard;
+use crate::shard::ShardStats;
 
 /// The shards that own messages of a request, ascending.
 #[must_use]
@@ -34,10 +39,12 @@ pub fn shards_of(push: &Push, vbuckets: VBucketCount, shards: u16) -> Vec<ShardI
 }
 
 /// The state of one push request while the shard stores its messages.
-struct Storing<'a> {
+pub(crate) struct Storing<'a> {
     now_unix_ns: i64,
     request: &'a [u8],
     push: &'a Push,
+    /// The messages at which [`Store::store_runs`] continues.
+    rest: &'a [wire::Entry],
     /// The reply that waits for the request's blocks; `None` when the producer does not wait for the commit.
     reply: Option<ReplyKey>,
     value_limit: ValueLimit,
@@ -54,40 +61,43 @@ pub enum ValueLimit {
     Ignored,
 }
 
-impl Shard {
-    /// Stores those messages of a scanned request that this shard owns.
-    ///
-    /// `request` holds the scanned bytes, and `now_unix_ns` is the wall clock. The shard adds a reply with `ticket` and
-    /// the outcome to `out.replies`. With [`Acks::Committed`] this happens when all blocks with messages of the request
-    /// are committed, otherwise at once.
-    pub fn push(&mut self, now_unix_ns: i64, request: &[u8], push: &Push, ticket: Ticket, out: &mut Outbox) {
-        self.push_with(ValueLimit::Enforced, now_unix_ns, request, push, ticket, out);
-    }
+/// Stores pushed messages. Borrows only the necessary components of [`crate::Shard`], and never seals a block.
+pub(crate) struct Store<'a> {
+    pub(crate) config: &'a ShardConfig,
+    pub(crate) cluster: &'a ClusterView,
+    pub(crate) retained: &'a Retained,
+    pub(crate) replicas: &'a mut VBucketMap<Option<Replica>>,
+    pub(crate) writers: &'a mut Writers,
+    pub(crate) pending: &'a mut Pending,
+    pub(crate) replies: &'a mut Replies,
+    pub(crate) early: &'a mut EarlyRejections,
+    pub(crate) stats: &'a mut ShardStats,
+}
 
-    /// Does the same as [`Shard::push`], with or without the limit for retained values.
-    pub fn push_with(
+impl Store<'_> {
+    /// Begins to store a request. With [`Acks::Committed`], creates the reply that waits for the request's blocks.
+    #[inline]
+    pub(crate) fn begin<'a>(
         &mut self,
         value_limit: ValueLimit,
         now_unix_ns: i64,
-        request: &[u8],
-        push: &Push,
+        request: &'a [u8],
+        push: &'a Push,
         ticket: Ticket,
-        out: &mut Outbox,
-    ) {
-        if push.has_retained {
-            self.delivery.retained_mut().expire(now_unix_ns);
-        }
-        if let Err(refusal) = self.make_room_for(request, push, out) {
-            let outcome = self.refuse(push, &refusal);
-            out.replies.push(Reply { ticket, outcome });
-            return;
-        }
+    ) -> Storing<'a> {
         let reply = match push.acks {
             Acks::Committed => Some(self.replies.begin(ticket)),
             Acks::Leader | Acks::None => None,
         };
-        let mut storing = Storing { now_unix_ns, request, push, reply, value_limit, outcome: PartOutcome::default() };
-        let mut rest = push.entries.as_slice();
+        let (rest, outcome) = (push.entries.as_slice(), PartOutcome::default());
+        Storing { now_unix_ns, request, push, rest, reply, value_limit, outcome }
+    }
+
+    /// Stores the remaining messages of a request, run by run. Stops at a run that needs the slow path, and returns
+    /// that run. The caller must store it with [`Store::store`], and then call this method again.
+    #[inline]
+    pub(crate) fn store_runs<'a>(&mut self, storing: &mut Storing<'a>) -> Option<(VBucketId, &'a [wire::Entry])> {
+        let (push, mut rest) = (storing.push, storing.rest);
         while let Some(first) = rest.first() {
             let vbucket = self.config.vbuckets.vbucket_of(first.token);
             let at = push.entries.len() - rest.len();
@@ -98,12 +108,19 @@ impl Shard {
             }
             storing.outcome.messages += u32::try_from(run.len()).unwrap_or(u32::MAX);
             if let Some(epoch) = push.epochs.get(at).filter(|epoch| !self.leads_in(vbucket, **epoch)) {
-                self.reject_run(&mut storing, run, *epoch, vbucket);
-            } else if self.lacks_room_for_values(&storing) || !self.store_run(&mut storing, run, vbucket) {
-                self.store_each(&mut storing, run, vbucket, out);
+                self.reject_run(storing, run, *epoch, vbucket);
+            } else if self.lacks_room_for_values(storing) || !self.store_run(storing, run, vbucket) {
+                storing.rest = rest;
+                return Some((vbucket, run));
             }
         }
-        match reply {
+        None
+    }
+
+    /// Ends the storing of a request. Replies at once, unless the reply waits for a commit.
+    #[inline]
+    pub(crate) fn finish(&mut self, storing: Storing<'_>, ticket: Ticket, out: &mut Outbox) {
+        match storing.reply {
             Some(key) => self.replies.settle(key, storing.outcome, &mut out.replies),
             None => out.replies.push(Reply { ticket, outcome: storing.outcome }),
         }
@@ -122,28 +139,52 @@ impl Shard {
 
     /// Whether the request may contain retained values for which there is no room.
     #[inline]
-    fn lacks_room_for_values(&self, storing: &Storing<'_>) -> bool {
+    pub(crate) fn lacks_room_for_values(&self, storing: &Storing<'_>) -> bool {
         storing.push.has_retained
             && storing.value_limit == ValueLimit::Enforced
             && !self.has_room_for_values(storing.request.len())
     }
 
-    /// The slow path: stores consecutive messages of a vbucket individually. It handles duplicates, rejections and a
-    /// full block.
-    #[cold]
-    fn store_each(&mut self, storing: &mut Storing<'_>, run: &[wire::Entry], vbucket: VBucketId, out: &mut Outbox) {
-        let (set, lacks_room) = (self.writers.set_of(vbucket), self.lacks_room_for_values(storing));
-        for entry in run {
-            if lacks_room && let Some(refused) = self.refuse_value(storing.request, storing.push, entry) {
-                storing.outcome.exceptions.push(refused);
-                continue;
-            }
-            let open = self.writers.open(set);
-            if !fits(std::slice::from_ref(entry), open) && !open.is_empty() {
-                self.flush(out);
-            }
-            self.store(storing, entry, vbucket, set);
+    /// Whether the open block of a replica set must be sealed before it can take this message.
+    pub(crate) fn is_full_for(&mut self, set: SetId, entry: &wire::Entry) -> bool {
+        let open = self.writers.open(set);
+        !fits(std::slice::from_ref(entry), open) && !open.is_empty()
+    }
+
+    /// Checks a message against the memory limit for retained values. Rejects the message and returns true if it
+    /// has a retained value that does not fit.
+    pub(crate) fn refuse_value(&mut self, storing: &mut Storing<'_>, entry: &wire::Entry) -> bool {
+        let Storing { request, push, .. } = *storing;
+        let (message, vbucket) = (entry.message.of(request), self.config.vbuckets.vbucket_of(entry.token));
+        let Some(fields) = Fields::scan(message).ok().filter(|fields| fields.retain && fields.payload.len > 0) else {
+            return false;
+        };
+        if self.has_room_for_values(message.len()) || self.retained.fits_in_place(vbucket, message, &fields) {
+            return false;
         }
+        if let (Some(replica), Some(message)) = (self.replicas.at_mut(vbucket), push.message_of(entry.index)) {
+            replica.refuse(message);
+        }
+        self.stats.rejected_messages += 1;
+        let (used, max) = (self.retained.bytes(), self.retained_bytes_max());
+        let reason = format!("retained values use {used} of {max} bytes, and the message does not fit");
+        let kind = ExceptionKind::Rejected { code: ErrorCode::RetainedFull, reason };
+        storing.outcome.exceptions.push(Exception { index: entry.index, kind });
+        true
+    }
+
+    /// Whether `bytes` more bytes fit into the memory limit for retained values. Uncommitted values count as used
+    /// memory too. Their size is overestimated as the size of the blocks that contain them.
+    fn has_room_for_values(&self, bytes: usize) -> bool {
+        let pending = self.pending.iter().filter(|sealed| sealed.block.has_retained);
+        let pending: usize = pending.map(|sealed| sealed.block.framed.len()).sum();
+        let open = self.writers.retained_bytes();
+        self.retained.bytes() + pending + open + bytes <= self.retained_bytes_max()
+    }
+
+    /// Bytes that retained values may use: a quarter of the memory budget.
+    fn retained_bytes_max(&self) -> usize {
+        self.config.memory_bytes / 4
     }
 
     /// Remembers a rejected message if it was sent for a leader `epoch` that this shard's cluster map does not have
@@ -159,15 +200,12 @@ impl Shard {
 
     /// Whether this shard leads a vbucket in exactly this epoch.
     fn leads_in(&self, vbucket: VBucketId, epoch: Epoch) -> bool {
-        let leader = self.replica(vbucket).and_then(Replica::leader);
+        let leader = self.replicas.at(vbucket).as_ref().and_then(Replica::leader);
         leader.is_some_and(|leader| leader.epoch() == epoch)
     }
 
-    /// Makes room for a request in the open blocks to which its messages go.
-    fn make_room_for(&mut self, request: &[u8], push: &Push, out: &mut Outbox) -> Result<(), Arc<str>> {
-        if let Some(set) = self.writers.only() {
-            return self.make_room(set, room_needed(request.len(), push.entries.len()), out);
-        }
+    /// The bytes that a request needs in the open block of each replica set.
+    pub(crate) fn room_by_set(&self, push: &Push) -> impl Iterator<Item = (SetId, usize)> + use<> {
         let mut needs: Vec<(SetId, usize, usize)> = Vec::new();
         for entry in &push.entries {
             let vbucket = self.config.vbuckets.vbucket_of(entry.token);
@@ -180,10 +218,7 @@ impl Shard {
                 None => needs.push((set, len, 1)),
             }
         }
-        for (set, bytes, messages) in needs {
-            self.make_room(set, room_needed(bytes, messages), out)?;
-        }
-        Ok(())
+        needs.into_iter().map(|(set, bytes, messages)| (set, room_needed(bytes, messages)))
     }
 
     /// The fast path: stores consecutive messages of one vbucket together. Returns false, and changes nothing, in these
@@ -200,7 +235,7 @@ impl Shard {
             && fits(run, open)
             && let Some(offset) = replica.append_run(storing.push.message_of(first.index), run.len() as u64)
         {
-            storing.write(run, (vbucket, offset), replica, open, &mut self.replies);
+            storing.write(run, (vbucket, offset), replica, open, self.replies);
             self.stats.pushed_messages += run.len() as u64;
             return true;
         }
@@ -208,7 +243,7 @@ impl Shard {
     }
 
     /// Stores one message, or records why it is not stored.
-    fn store(&mut self, storing: &mut Storing<'_>, entry: &wire::Entry, vbucket: VBucketId, set: SetId) {
+    pub(crate) fn store(&mut self, storing: &mut Storing<'_>, entry: &wire::Entry, vbucket: VBucketId, set: SetId) {
         let Storing { push, outcome, .. } = storing;
         let Some(replica) = self.replicas.at_mut(vbucket) else {
             outcome.exceptions.extend(exception(entry.index, Append::NotLeader));
@@ -220,7 +255,7 @@ impl Shard {
         match append {
             Append::Stored(offset) => {
                 let (run, open) = (std::slice::from_ref(entry), self.writers.open(set));
-                storing.write(run, (vbucket, offset), replica, open, &mut self.replies);
+                storing.write(run, (vbucket, offset), replica, open, self.replies);
                 self.stats.pushed_messages += 1;
             }
             Append::Duplicate(offset) => {
@@ -256,7 +291,7 @@ impl Shard {
 
     /// Rejects this shard's messages of a request as `Overloaded`. To keep the order, the shard also rejects the
     /// producer's later messages for the same vbuckets, until the producer retries.
-    fn refuse(&mut self, push: &Push, reason: &Arc<str>) -> PartOutcome {
+    pub(crate) fn refuse(&mut self, push: &Push, reason: &Arc<str>) -> PartOutcome {
         let mut exceptions = Vec::new();
         for (at, entry) in push.entries.iter().enumerate() {
             let vbucket = self.config.vbuckets.vbucket_of(entry.token);
@@ -324,7 +359,7 @@ fn forgotten(entry: &wire::Entry) -> Exception {
 }
 
 /// Bytes that messages need in blocks, including their broker-assigned fields and the gRPC prefix of each block.
-fn room_needed(bytes: usize, messages: usize) -> usize {
+pub(crate) fn room_needed(bytes: usize, messages: usize) -> usize {
     let bytes = bytes + messages * stored_len_max(0);
     bytes + PREFIX_LEN * (1 + bytes / (DELIVERY_BYTES_MAX / 2))
 }

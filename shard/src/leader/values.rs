@@ -1,0 +1,60 @@
+//! Sends retained values to followers. A key's retained value is its last committed message with the `retain` flag.
+//!
+//! Leaders and followers take the values from committed blocks, so all in-sync replicas hold the same values. A
+//! follower that catches up cannot get values from blocks that the leader has evicted. The leader sends these values
+//! separately, and the follower joins the ISR only after it has them. Meanwhile the follower already gets new blocks.
+//! If a new block replaces or removes a value, the leader need not send the old value.
+
+use broky_proto::data_v1::{Ping, Values, to_follower};
+use broky_proto::replicate::encode_to_follower;
+use broky_replication::Replica;
+
+use super::Leader;
+use super::sessions::{Ends, Lacking};
+use crate::outbox::{Outbox, SessionId};
+
+/// The leader sends retained values to a follower in frames of about this size: 256 KiB.
+const FRAME_BYTES: usize = 256 << 10;
+/// While a follower has this many bytes of unacknowledged catch-up data (1 MiB), the leader sends it no more values.
+const IN_FLIGHT_BYTES_MAX: usize = 1 << 20;
+
+impl Leader<'_> {
+    /// Sends a follower the next retained values that it lacks, in one frame.
+    pub(crate) fn send_values(&mut self, id: SessionId, out: &mut Outbox) {
+        let now = self.now;
+        let Some(session) = self.leading.sessions.get_mut(&id) else { return };
+        if session.catch_up_bytes() >= IN_FLIGHT_BYTES_MAX {
+            return;
+        }
+        let (mut frames, mut bytes) = (Vec::new(), 0);
+        let lacking: Vec<_> = session.lacking().collect();
+        for (vbucket, Lacking { next, below }) in lacking {
+            if bytes >= FRAME_BYTES {
+                break;
+            }
+            let mut messages = Vec::new();
+            let mut rest = self.retained.from(vbucket, next).take_while(|(offset, _)| *offset < below);
+            let next = loop {
+                let Some((offset, stored)) = rest.next() else { break None };
+                if bytes + messages.len() >= FRAME_BYTES {
+                    break Some(offset);
+                }
+                messages.extend_from_slice(stored);
+            };
+            bytes += messages.len();
+            let epoch = self.replicas.at(vbucket).as_ref().map(Replica::epoch).unwrap_or_default();
+            frames.push(Values {
+                vbucket: u32::from(vbucket.0),
+                epoch: epoch.0,
+                messages: messages.into(),
+                is_last: next.is_none(),
+            });
+            session.note_values(vbucket, next);
+        }
+        if !frames.is_empty() {
+            let seq = session.send(now, bytes, true, Ends::Nothing);
+            let ping = to_follower::Frame::Ping(Ping { seq, values: frames });
+            out.to_followers.push((id, encode_to_follower(ping).into()));
+        }
+    }
+}

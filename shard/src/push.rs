@@ -1,0 +1,230 @@
+//! The path of a pushed message to its readers: the shard stores, seals, replicates, commits and delivers it.
+//!
+//! [`Store`](crate::store::Store) writes the messages into the open blocks, and [`Leader`](crate::leader::Leader) sends
+//! the sealed blocks to followers. This module calls them in order. It also opens and closes subscriptions.
+
+use std::sync::Arc;
+
+use broky_delivery::{Kind, SubscriptionId};
+use broky_proto::error::Refusal;
+use broky_proto::id::VBucketId;
+use broky_proto::planted::Bug;
+use broky_proto::v1::Open;
+use broky_proto::wire::{self, Push};
+use broky_replication::Replica;
+use bytes::Bytes;
+
+use crate::commit::block::{entries_of, stored_of};
+use crate::commit::pending::Progress;
+use crate::memory::cost;
+use crate::outbox::{Outbox, Reply, Ticket};
+use crate::post::Item;
+use crate::post::mirror::Mirror;
+use crate::shard::Shard;
+use crate::store::open_block::Sealed;
+use crate::store::writers::SetId;
+use crate::store::{Storing, ValueLimit, room_needed};
+
+impl Shard {
+    /// Stores those messages of a scanned request that this shard owns.
+    ///
+    /// `request` holds the scanned bytes, and `now_unix_ns` is the wall clock. The shard adds a reply with `ticket` and
+    /// the outcome to `out.replies`. With `Acks::Committed` this happens when all blocks with messages of the request
+    /// are committed, otherwise at once.
+    pub fn push(&mut self, now_unix_ns: i64, request: &[u8], push: &Push, ticket: Ticket, out: &mut Outbox) {
+        self.push_with(ValueLimit::Enforced, now_unix_ns, request, push, ticket, out);
+    }
+
+    /// Does the same as [`Shard::push`], with or without the limit for retained values.
+    pub fn push_with(
+        &mut self,
+        value_limit: ValueLimit,
+        now_unix_ns: i64,
+        request: &[u8],
+        push: &Push,
+        ticket: Ticket,
+        out: &mut Outbox,
+    ) {
+        if push.has_retained {
+            self.delivery.retained_mut().expire(now_unix_ns);
+        }
+        if let Err(refusal) = self.make_room_for(request, push, out) {
+            let outcome = self.store().refuse(push, &refusal);
+            out.replies.push(Reply { ticket, outcome });
+            return;
+        }
+        let mut storing = self.store().begin(value_limit, now_unix_ns, request, push, ticket);
+        while let Some((vbucket, run)) = self.store().store_runs(&mut storing) {
+            self.store_each(&mut storing, run, vbucket, out);
+        }
+        self.store().finish(storing, ticket, out);
+    }
+
+    /// Makes room for a request in the open blocks to which its messages go.
+    fn make_room_for(&mut self, request: &[u8], push: &Push, out: &mut Outbox) -> Result<(), Arc<str>> {
+        if let Some(set) = self.writers.only() {
+            return self.make_room(set, room_needed(request.len(), push.entries.len()), out);
+        }
+        self.store().room_by_set(push).try_for_each(|(set, need)| self.make_room(set, need, out))
+    }
+
+    /// The slow path: stores consecutive messages of a vbucket individually. It handles duplicates, rejections and a
+    /// full block.
+    #[cold]
+    fn store_each(&mut self, storing: &mut Storing<'_>, run: &[wire::Entry], vbucket: VBucketId, out: &mut Outbox) {
+        let (set, lacks_room) = (self.writers.set_of(vbucket), self.store().lacks_room_for_values(storing));
+        for entry in run {
+            if lacks_room && self.store().refuse_value(storing, entry) {
+                continue;
+            }
+            if self.store().is_full_for(set, entry) {
+                self.flush(out);
+            }
+            self.store().store(storing, entry, vbucket, set);
+        }
+    }
+
+    /// Seals the open blocks, sends them to followers, and delivers all committed messages.
+    ///
+    /// Call this when all tasks that are ready to push have run. Under load, many tasks are ready, so their messages
+    /// share one large block. On an idle shard, a single message is sent at once.
+    pub fn flush(&mut self, out: &mut Outbox) {
+        self.seal_blocks(out);
+        self.advance(out);
+    }
+
+    /// Seals the open blocks, and sends them to followers.
+    fn seal_blocks(&mut self, out: &mut Outbox) {
+        for set in self.writers.sets() {
+            if let Some(sealed) = self.writers.open(set).seal() {
+                self.handle_sealed(set, sealed, out);
+            }
+        }
+    }
+
+    /// Delivers all committed messages, and evicts old ones if the memory budget is exceeded. As a follower, also
+    /// acknowledges the frames that leaders have sent.
+    fn advance(&mut self, out: &mut Outbox) {
+        self.deliver_committed(out);
+        self.forget_producers();
+        self.enforce_budget(out);
+        self.follower().acknowledge(out);
+    }
+
+    fn handle_sealed(&mut self, set: SetId, mut sealed: Sealed, out: &mut Outbox) {
+        self.memory.arenas.note_cut(sealed.block.arena);
+        for run in sealed.block.runs.iter() {
+            if let Some(replica) = self.replicas.at_mut(run.vbucket) {
+                replica.advance_high_watermark();
+            }
+            self.count_producers(run.vbucket);
+        }
+        self.leader().send_block(set, &mut sealed, out);
+        self.pending.push(sealed);
+    }
+
+    /// Delivers all newly committed messages, and notifies followers.
+    pub(crate) fn deliver_committed(&mut self, out: &mut Outbox) {
+        while let Some(sealed) = self.next_committed() {
+            self.deliver(sealed, out);
+        }
+        for arena in self.pending.take_gone() {
+            self.memory.arenas.note_gone(arena);
+        }
+        self.replies.take_done(&mut out.replies);
+        self.leader().send_notices(out);
+    }
+
+    fn next_committed(&mut self) -> Option<Sealed> {
+        let (replicas, feeds) = (&self.replicas, self.delivery.feeds());
+        let committed = |replica: &Replica| match replica.leader() {
+            // A deliberate bug that tests the simulator: a follower serves uncommitted messages.
+            None if Bug::ServePastHw.is_planted() => replica.log().end(),
+            Some(_) | None => replica.log().high_watermark(),
+        };
+        self.pending.next_committed(|vbucket| {
+            // Use lookups that cannot panic: a faulty leader may have named a vbucket that does not exist.
+            let replica = replicas.get(vbucket).and_then(Option::as_ref);
+            Progress {
+                readable: feeds.find(vbucket).map(|view| view.log().end()).unwrap_or_default(),
+                committed: replica.map(committed).unwrap_or_default(),
+            }
+        })
+    }
+
+    fn deliver(&mut self, sealed: Sealed, out: &mut Outbox) {
+        self.leader().note_commit(&sealed);
+        match self.visibility(&sealed.block) {
+            Some(kind) => self.deliver_as(kind, sealed, out),
+            None => {
+                for (kind, part) in self.split_by_visibility(sealed) {
+                    self.deliver_as(kind, part, out);
+                }
+            }
+        }
+        self.wake_relays(out);
+    }
+
+    fn deliver_as(&mut self, kind: Kind, sealed: Sealed, out: &mut Outbox) {
+        let Sealed { block, mut entries, waiting, .. } = sealed;
+        let feed = self.feed();
+        if block.has_retained {
+            self.retain(block.encoded(), out);
+        }
+        self.memory.overhead_bytes += cost(&block);
+        self.stats.blocks += 1;
+        self.stats.block_bytes += block.framed.len() as u64;
+        self.memory.arenas.note_delivered(block.arena, self.delivery.feeds().tail(feed));
+        if entries.is_empty() && kind != Kind::Hidden && self.delivery.needs_entries(&block) {
+            entries = entries_of(&block);
+        }
+        self.publish_block(kind, block, &entries, out);
+        self.writers.recycle(entries);
+        for waiter in waiting {
+            self.replies.done(waiter.reply, &mut out.replies);
+        }
+    }
+
+    /// Updates the retained values from a committed block. Only messages with the `retain` flag change a value.
+    pub(crate) fn retain(&mut self, encoded: &[u8], out: &mut Outbox) {
+        let retained = stored_of(encoded).filter(|stored| stored.is_retained);
+        // Copy each message, because a retained value must outlive its block. A slice would keep the block's memory
+        // allocated after eviction.
+        let values = retained.map(|stored| (stored.vbucket, Bytes::copy_from_slice(stored.bytes)));
+        self.publish(Mirror::Retained(values.collect()), out);
+    }
+
+    /// Drops the retained values of a vbucket. Called when this node discards its log of the vbucket.
+    pub(crate) fn drop_values(&mut self, vbucket: VBucketId, out: &mut Outbox) {
+        self.from_leaders.stop_awaiting_values(vbucket);
+        self.publish(Mirror::DropRetained { vbucket }, out);
+    }
+
+    /// Opens a subscription.
+    ///
+    /// # Errors
+    /// See [`broky_delivery::Delivery::open`].
+    pub fn open_subscription(&mut self, open: &Open, out: &mut Outbox) -> Result<SubscriptionId, Refusal> {
+        let opened = self.delivery.open(open);
+        self.settle_subscriptions(out);
+        opened
+    }
+
+    /// Closes a subscription at the reader's request.
+    pub fn close_subscription(&mut self, id: SubscriptionId, out: &mut Outbox) {
+        self.delivery.close(id);
+        self.settle_subscriptions(out);
+    }
+
+    /// Acts on opened and closed subscriptions. Notifies all shards of this node of the added and removed interests
+    /// (subscription filters). If a subscription starts in the past and this node lacks the older messages, requests
+    /// them from other nodes.
+    pub(crate) fn settle_subscriptions(&mut self, out: &mut Outbox) {
+        let wants = self.delivery.take_wants();
+        if !wants.is_empty() {
+            self.post_to_all(|| Item::Wants(wants.clone()), out);
+            self.handle_wants(self.config.shard, wants, out);
+        }
+        self.ask_for_histories(out);
+    }
+}
