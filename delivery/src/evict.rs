@@ -70,13 +70,12 @@ fn skip_part(
     interests: &Interests,
 ) {
     let oldest = feeds.oldest(feed);
-    let Some(slot) = feeds.at(feed).slot(oldest) else { return };
+    let Some(slot) = feeds.at(feed).slot(oldest) else { unreachable!("{feed:?} evicts {oldest:?}, but is empty") };
     let resuming = subscription.resuming.as_deref().filter(|resuming| resuming.applies(feed));
     let wants = resuming.map(|resuming| resuming.wants_at(feed, oldest));
     let pieces = wanted_pieces(interests.at(subscription.interest), &slot.block, wants);
     for piece in pieces.iter().take(skip as usize) {
-        let stored = slot.block.framed.get(piece.start as usize..(piece.start + piece.len) as usize);
-        for (_, message) in stored_messages(stored.unwrap_or_default()).flatten() {
+        for (_, message) in stored_messages(piece.of(&slot.block)).flatten() {
             let Ok(fields) = Fields::scan(message) else { continue };
             // Skip a vbucket number that does not exist. The message may come from another node, so the number is not
             // trusted.

@@ -283,7 +283,8 @@ fn take(filling: &mut Filling, delivery: Bytes, allowance: u64) -> Option<Taken>
     let framed = (taken > 0).then(|| {
         let mut framed = Vec::with_capacity(frame::PREFIX_LEN + end);
         framed.extend_from_slice(&frame::prefix(end));
-        framed.extend_from_slice(delivery.get(..end).unwrap_or_default());
+        #[expect(clippy::indexing_slicing, reason = "the scan found a message that ends there")]
+        framed.extend_from_slice(&delivery[..end]);
         (Bytes::from(framed), taken)
     });
     Some(Taken { framed, gaps: Vec::new(), rest, is_retained })

@@ -70,7 +70,8 @@ impl Latest {
                 searched += 1;
                 if scan_stored(stored).is_some_and(|(message, fields)| interest.wants(message, &fields, &mut scratch)) {
                     values.framed.push(TAG_RETAINED);
-                    values.framed.extend_from_slice(stored.get(1..).unwrap_or_default());
+                    #[expect(clippy::indexing_slicing, reason = "the scan found a tag in the first byte")]
+                    values.framed.extend_from_slice(&stored[1..]);
                     values.messages += 1;
                 }
             }

@@ -16,9 +16,21 @@ pub(crate) struct Piece {
 }
 
 impl Piece {
+    /// The bytes in this range of a block.
+    ///
+    /// # Panics
+    /// When the range is outside the block. This node computes each range from the block's own bytes, even for a block
+    /// from another node.
+    #[inline]
+    #[expect(clippy::indexing_slicing, reason = "the range was computed from this block")]
+    pub(crate) fn of(self, block: &Block) -> &[u8] {
+        let start = self.start as usize;
+        &block.framed[start..start + self.len as usize]
+    }
+
     /// The message in this range of a block, and its fields.
     pub(crate) fn scan(self, block: &Block) -> Option<(&[u8], Fields)> {
-        scan_stored(block.framed.get(self.start as usize..(self.start + self.len) as usize)?)
+        scan_stored(self.of(block))
     }
 }
 
@@ -37,6 +49,15 @@ struct Matched {
     count: u32,
     /// A framed delivery of these messages. It is built when the first reader needs it, and then shared.
     framed: Option<Bytes>,
+}
+
+impl Matched {
+    /// This interest's part of [`Matches::pieces`]. An interest that wants every message can have no such part, so the
+    /// caller must handle that case first.
+    #[expect(clippy::indexing_slicing, reason = "`Matcher::collect` adds one piece for each counted message")]
+    fn pieces<'a>(&self, all: &'a [Piece]) -> &'a [Piece] {
+        &all[self.first as usize..(self.first + self.count) as usize]
+    }
 }
 
 /// The messages of a block that each interest wants.
@@ -95,8 +116,7 @@ impl Matches {
             if matched.count == block.messages {
                 return Some(Found::All);
             }
-            let of = self.pieces.get(matched.first as usize..(matched.first + matched.count) as usize);
-            pieces.extend_from_slice(of.unwrap_or_default());
+            pieces.extend_from_slice(matched.pieces(&self.pieces));
             lists += 1;
         }
         if lists > 1 {
@@ -108,18 +128,19 @@ impl Matches {
 
     /// Returns a framed delivery of the messages that one interest wants. `at` is the index from [`Matches::find`]. The
     /// caller must pass `gathered_bytes` to `Feed::note_gathered`, which tracks the size of the cached deliveries.
-    pub(crate) fn wanted(&mut self, at: usize, block: &Block) -> Option<Wanted> {
-        let matched = self.matched.get_mut(at)?;
+    pub(crate) fn wanted(&mut self, at: usize, block: &Block) -> Wanted {
+        #[expect(clippy::indexing_slicing, reason = "`find` returned this index")]
+        let matched = &mut self.matched[at];
         if let Some(framed) = &matched.framed {
-            return Some(Wanted { framed: framed.clone(), gathered_bytes: 0 });
+            return Wanted { framed: framed.clone(), gathered_bytes: 0 };
         }
-        let pieces = self.pieces.get(matched.first as usize..(matched.first + matched.count) as usize)?;
+        let pieces = matched.pieces(&self.pieces);
         let framed = frame_pieces(block, pieces);
         // A delivery of the whole block shares the block's bytes, so nothing was copied.
         let gathered_bytes = if matched.count == block.messages { 0 } else { framed.len() };
         matched.framed = Some(framed.clone());
         self.gathered_bytes += gathered_bytes;
-        Some(Wanted { framed, gathered_bytes })
+        Wanted { framed, gathered_bytes }
     }
 }
 
@@ -145,8 +166,7 @@ pub(crate) fn frame_pieces(block: &Block, pieces: &[Piece]) -> Bytes {
     let mut out = BytesMut::with_capacity(PREFIX_LEN + len);
     out.put_slice(&prefix(len));
     for piece in pieces {
-        let start = piece.start as usize;
-        out.put_slice(block.framed.get(start..start + piece.len as usize).unwrap_or_default());
+        out.put_slice(piece.of(block));
     }
     out.freeze()
 }
@@ -184,7 +204,8 @@ impl Matcher {
         let mut previous: &[u8] = &[];
         for (number, entry) in (0_u32..).zip(entries) {
             let start = entry.key_start as usize;
-            let key = block.framed.get(start..start + entry.key_len as usize).unwrap_or_default();
+            #[expect(clippy::indexing_slicing, reason = "this node computed the entries from this block")]
+            let key = &block.framed[start..start + entry.key_len as usize];
             // Reuse the previous lookup if the keys agree in all bytes that the patterns examine. With the pattern
             // `orders.*`, one lookup serves `orders.1` and `orders.2`.
             let deciding = key.get(..deciding_bytes).unwrap_or(key);
@@ -210,7 +231,8 @@ impl Matcher {
         self.hits.sort_unstable();
         matches.pieces.reserve_exact(self.hits.len());
         for (interest, number) in &self.hits {
-            let Some(entry) = entries.get(*number as usize) else { continue };
+            #[expect(clippy::indexing_slicing, reason = "`match_entries` numbered these entries")]
+            let entry = &entries[*number as usize];
             match matches.matched.last_mut() {
                 Some(last) if last.interest == *interest => last.count += 1,
                 _ => {

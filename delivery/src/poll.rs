@@ -316,7 +316,7 @@ impl Reader<'_> {
             let (at, messages) = matches.find(subscription.interest)?;
             if u64::from(messages) <= allowance {
                 let is_copy = messages != slot.block.messages;
-                let wanted = matches.wanted(at, &slot.block)?;
+                let wanted = matches.wanted(at, &slot.block);
                 source.note_gathered(wanted.gathered_bytes);
                 return Some(Part { framed: wanted.framed, messages, rest: 0, is_copy, gaps: Vec::new() });
             }

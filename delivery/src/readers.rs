@@ -50,6 +50,11 @@ impl Readers {
         (*generation == id.generation).then_some(subscription)
     }
 
+    /// A subscription that the caller knows to be open. Panics if the subscription is closed.
+    pub(crate) fn at_mut(&mut self, id: SubscriptionId) -> &mut Subscription {
+        self.get_mut(id).unwrap_or_else(|| unreachable!("{id:?} is closed"))
+    }
+
     pub(crate) fn iter(&self) -> impl Iterator<Item = (SubscriptionId, &Subscription)> {
         self.table.iter().map(|(index, (generation, subscription))| (id_of(index, *generation), subscription))
     }

@@ -120,7 +120,9 @@ impl Retained {
     /// its size from `bytes`.
     fn release(&mut self, vbucket: VBucketId, stored: &Bytes) {
         self.bytes -= stored.len() + VALUE_OVERHEAD_BYTES;
-        let Some((message, fields)) = scan_stored(stored) else { return };
+        let Some((message, fields)) = scan_stored(stored) else {
+            unreachable!("`take` kept a value of vbucket {vbucket} that it could not scan")
+        };
         if let Some(values) = self.vbuckets.at_mut(vbucket) {
             values.by_identity.remove(&Identity::of(message, &fields, |part| stored.slice_ref(part)));
         }

@@ -85,6 +85,9 @@ impl Shard {
     /// At the end of a catch-up, the leader sends the uncommitted messages, but only from sealed blocks. So this method
     /// flushes before each such end.
     pub(crate) fn catch_up(&mut self, id: SessionId, out: &mut Outbox) {
+        if !self.leading.is_open(id) {
+            return;
+        }
         self.leader().send_values(id, out);
         if self.leader().has_current(id) {
             self.flush(out);

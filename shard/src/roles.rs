@@ -101,7 +101,7 @@ impl Shard {
     fn take_role(&mut self, id: VBucketId, assignment: &Assignment, early: Vec<Numbered>) {
         let me = self.config.me;
         let limit = lineage_base(assignment.lineage_end);
-        let Some(replica) = self.replicas.at_mut(id) else { return };
+        let Some(replica) = self.replicas.at_mut(id) else { unreachable!("held vbucket {id} has no replica") };
         match (replica.role(), assignment.leader) {
             (Role::Leader(leader), Some(member)) if member == me && leader.epoch() == assignment.epoch => {
                 if let Some(leader) = replica.leader_mut() {

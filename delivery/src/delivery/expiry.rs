@@ -81,7 +81,8 @@ fn fresh_part(framed: &Bytes, now: i64) -> Option<Fresh> {
         let (start, len) = (span.start as usize, span.len as usize);
         // Also copy the protobuf tag (one byte) and the length, which precede the message.
         let start = start - prost::length_delimiter_len(len) - 1;
-        fresh.extend_from_slice(delivery.get(start..span.start as usize + len).unwrap_or_default());
+        #[expect(clippy::indexing_slicing, reason = "the scan found the message in these bytes")]
+        fresh.extend_from_slice(&delivery[start..span.start as usize + len]);
     });
     let rest = rest.ok().filter(|_| expired > 0)?;
     fresh.extend_from_slice(&rest);

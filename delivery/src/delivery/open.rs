@@ -32,7 +32,7 @@ impl Delivery {
     pub fn open(&mut self, open: &v1::Open) -> Result<SubscriptionId, Refusal> {
         let key = validate(open, self.readers.len())?;
         let id = self.insert(key, open, true);
-        let Some(subscription) = self.readers.get_mut(id) else { return Ok(id) };
+        let subscription = self.readers.at_mut(id);
         let interest = self.interests.at(subscription.interest);
         if !Readiness::new(&self.feeds).is_enough_for(interest, &self.feeds) {
             subscription.opening = Some(Box::new(open.clone()));
@@ -78,12 +78,10 @@ impl Delivery {
             gap.to = gap.to.min(to.at(vbucket_of(gap)).0);
         }
         let id = self.insert(key, &v1::Open::default(), false);
-        if ranges.iter().any(|(_, range)| range.is_latest)
-            && let Some(subscription) = self.readers.get_mut(id)
-        {
+        if ranges.iter().any(|(_, range)| range.is_latest) {
             let mut below = self.feeds.per_vbucket(|_| Offset::ZERO);
             ranges.iter().filter(|(_, it)| it.is_latest).for_each(|(vbucket, it)| *below.at_mut(*vbucket) = it.to);
-            subscription.filling = Filling::new(&[], &[], Some(Latest::new(below)));
+            self.readers.at_mut(id).filling = Filling::new(&[], &[], Some(Latest::new(below)));
         }
         let mut begin = Begin::at(&self.feeds, from);
         begin.end_at(&self.feeds, to);
@@ -152,7 +150,7 @@ impl Delivery {
             begin.end_at(&self.feeds, to);
         }
         let Begin { positions, mut resuming, mut gaps, from, mut elsewhere } = begin;
-        let Some(subscription) = self.readers.get_mut(id) else { return Ok(()) };
+        let subscription = self.readers.at_mut(id);
         let interest = self.interests.at(subscription.interest);
         // Drop gaps in vbuckets that cannot hold messages for this subscription. Such gaps occur when the client took
         // its resume position from a subscription that read more vbuckets.
@@ -191,7 +189,7 @@ impl Delivery {
         resuming: Option<Box<Resuming>>,
         first: Option<Bytes>,
     ) {
-        let Some(subscription) = self.readers.get_mut(id) else { return };
+        let subscription = self.readers.at_mut(id);
         subscription.positions = positions;
         // A subscription with end offsets (`to`) may have nothing to read before these offsets. Then it is done at
         // once.

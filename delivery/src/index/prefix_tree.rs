@@ -54,7 +54,7 @@ impl<T: Slot> PrefixTree<T> {
             if shared < below.label.len() {
                 below.split(shared);
             }
-            text = text.get(shared..).unwrap_or_default();
+            (_, text) = text.split_at(shared);
             knot = below;
         }
         knot.slot.get_or_insert_default()

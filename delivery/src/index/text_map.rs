@@ -107,7 +107,7 @@ impl<T: Slot> TextMap<T> {
 
     fn discount_length(&mut self, length: usize) {
         let at = self.lengths.partition_point(|entry| entry.length < length);
-        let Some(entry) = self.lengths.get_mut(at) else { return };
+        let Some(entry) = self.lengths.get_mut(at) else { unreachable!("no text of length {length} is counted") };
         debug_assert_eq!(entry.length, length);
         entry.count -= 1;
         if entry.count == 0 {

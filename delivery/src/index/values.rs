@@ -92,8 +92,9 @@ impl<'a, V: Copy + Ord> Hits<'a, V> {
         self.out.truncate(self.start + self.sorted + rest_len);
     }
 
+    #[expect(clippy::indexing_slicing, reason = "`start` is an earlier length of `out`, which never shrinks below it")]
     fn found(&mut self) -> &mut [V] {
-        self.out.get_mut(self.start..).unwrap_or_default()
+        &mut self.out[self.start..]
     }
 }
 

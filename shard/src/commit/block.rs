@@ -82,7 +82,8 @@ pub(crate) fn stored_of(encoded: &[u8]) -> impl Iterator<Item = StoredMessage<'_
     let mut start = 0;
     stored_messages(encoded).flatten().filter_map(move |(span, message)| {
         let end = (span.start + span.len) as usize;
-        let bytes = encoded.get(start..end).unwrap_or_default();
+        #[expect(clippy::indexing_slicing, reason = "the scan found the message in these bytes, after `start`")]
+        let bytes = &encoded[start..end];
         start = end;
         // The push validated every message, so the scan of a stored message does not fail.
         let fields = Fields::scan(message).ok()?;

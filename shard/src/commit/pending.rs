@@ -108,8 +108,8 @@ impl Pending {
     }
 
     fn status(&self, at: usize, progress: &impl Fn(VBucketId) -> Progress) -> Status {
-        let Some(sealed) = self.blocks.get(at) else { return Status::None };
-        let runs = &sealed.block.runs;
+        #[expect(clippy::indexing_slicing, reason = "the caller stays below the number of blocks")]
+        let runs = &self.blocks[at].block.runs;
         let follows = |run: &Run| run.first <= progress(run.vbucket).readable;
         let is_whole = |run: &Run| follows(run) && run.end() <= progress(run.vbucket).committed;
         let has_part = |run: &Run| follows(run) && run.first < progress(run.vbucket).committed;

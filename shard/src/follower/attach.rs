@@ -42,9 +42,7 @@ impl Follower<'_> {
     ) -> Result<(), InboundError> {
         attach.vbuckets.iter().try_for_each(|asked| vbucket_of(asked.vbucket, self.vbuckets).map(drop))?;
         if MapVersion(attach.map_version) > self.map_version {
-            if let Some(link) = self.from_leaders.links.get_mut(&id) {
-                link.waiting = Some(attach);
-            }
+            self.from_leaders.link_mut(id).waiting = Some(attach);
             return Ok(());
         }
         let mut summaries = Vec::with_capacity(attach.vbuckets.len());

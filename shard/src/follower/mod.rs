@@ -116,6 +116,11 @@ impl FromLeaders {
         self.links.get(&id).map(|link| link.leader).ok_or(InboundError::Closed)
     }
 
+    /// The link of the frame that the follower handles. Panics if [`FromLeaders::leader_of`] did not find this link.
+    fn link_mut(&mut self, id: InboundId) -> &mut Inbound {
+        self.links.get_mut(&id).unwrap_or_else(|| unreachable!("{id:?} is closed"))
+    }
+
     /// Whether a leader sent a frame since the last flush.
     pub(crate) fn is_turn_due(&self) -> bool {
         self.is_turn_due
@@ -164,9 +169,8 @@ impl Follower<'_> {
     /// Records that a frame was handled, so that the next flush acknowledges it. `seq` is `None` for a frame without a
     /// number.
     pub(crate) fn note_frame(&mut self, id: InboundId, seq: Option<u64>) {
-        if let Some(seq) = seq
-            && let Some(link) = self.from_leaders.links.get_mut(&id)
-        {
+        if let Some(seq) = seq {
+            let link = self.from_leaders.link_mut(id);
             link.taken = link.taken.max(seq);
         }
         self.from_leaders.is_turn_due = true;
@@ -239,8 +243,8 @@ impl Follower<'_> {
             for run in stored.runs.iter() {
                 self.commit_to(leader, run.vbucket, run.end());
             }
-        } else if let Some(link) = self.from_leaders.links.get_mut(&id) {
-            link.blocks.push_back((block.seq, stored.runs.clone()));
+        } else {
+            self.from_leaders.link_mut(id).blocks.push_back((block.seq, stored.runs.clone()));
         }
         for run in stored.runs.iter() {
             self.count_producers(run.vbucket);
@@ -355,9 +359,9 @@ impl Follower<'_> {
         news: &Committed,
     ) -> Result<(), InboundError> {
         for seq in &news.seqs {
-            let Some(link) = self.from_leaders.links.get_mut(&id) else { return Err(InboundError::Closed) };
-            let Some(at) = link.blocks.iter().position(|(known, _)| known == seq) else { continue };
-            let Some((_, runs)) = link.blocks.remove(at) else { continue };
+            let link = self.from_leaders.link_mut(id);
+            let at = link.blocks.iter().position(|(known, _)| known == seq);
+            let Some((_, runs)) = at.and_then(|at| link.blocks.remove(at)) else { continue };
             for run in runs.iter() {
                 self.commit_to(leader, run.vbucket, run.end());
             }
@@ -381,7 +385,7 @@ impl Follower<'_> {
     /// A leader reports a commit either by the block's frame number, or by high watermarks. In the first case,
     /// `handle_committed` removes the block itself. This function handles the second case.
     fn forget_committed(&mut self, id: InboundId) {
-        let Some(link) = self.from_leaders.links.get_mut(&id) else { return };
+        let link = self.from_leaders.link_mut(id);
         let replicas = &*self.replicas;
         let is_committed = |run: &Run| {
             let replica = replicas.get(run.vbucket).and_then(Option::as_ref);

@@ -27,7 +27,7 @@ use broky_replication::{Attachment, Replica};
 use prost::Message as _;
 
 use super::sessions::{Ends, Pass, Session, Stage, Turn};
-use super::{Leader, note_origins};
+use super::{Leader, held, note_origins};
 use crate::commit::block::{PartBuilder, StoredMessage, add_origin, origins_of, stored_of};
 use crate::outbox::{Frame, Outbox, SessionId};
 use crate::store::open_block::Origin;
@@ -108,7 +108,7 @@ impl Chunk {
 impl Leader<'_> {
     /// Does one step of a follower's catch-up: begins a pass, or sends a chunk.
     pub(crate) fn step_catch_up(&mut self, id: SessionId, out: &mut Outbox) -> CatchUp {
-        let Some(session) = self.leading.sessions.get(&id) else { return CatchUp::Stops };
+        let session = self.leading.session(id);
         if session.is_settled() || session.catch_up_bytes() >= IN_FLIGHT_BYTES_MAX {
             return CatchUp::Stops;
         }
@@ -128,7 +128,7 @@ impl Leader<'_> {
     /// Ends the pass, and the catch-up of its vbuckets. Does nothing if sealing the open blocks has committed more
     /// blocks, because the pass must send those first.
     pub(crate) fn end_pass(&mut self, id: SessionId, out: &mut Outbox) {
-        let Some(session) = self.leading.sessions.get_mut(&id) else { return };
+        let session = self.leading.session_mut(id);
         if session.pass.take_if(|pass| pass.at >= self.feeds.tail(self.feed)).is_some() {
             self.finish(id, Turn::InPass, out);
         }
@@ -136,7 +136,7 @@ impl Leader<'_> {
 
     /// Whether a vbucket waits for a pass, although the follower already holds all its committed messages.
     pub(crate) fn has_current(&self, id: SessionId) -> bool {
-        let Some(session) = self.leading.sessions.get(&id) else { return false };
+        let session = self.leading.session(id);
         !session.is_settled() && session.stages().any(|stage| is_current(self.feeds, stage))
     }
 
@@ -146,7 +146,7 @@ impl Leader<'_> {
     /// The caller must seal the open blocks first. That can commit messages that the follower lacks, so this method
     /// checks the vbuckets again.
     pub(crate) fn finish_current(&mut self, id: SessionId, out: &mut Outbox) {
-        let Some(session) = self.leading.sessions.get_mut(&id) else { return };
+        let session = self.leading.session_mut(id);
         let current: Vec<_> = session.stages().filter(|stage| is_current(self.feeds, *stage)).collect();
         for (vbucket, stage) in current {
             if let Stage::Behind { begun, next, .. } = stage {
@@ -159,7 +159,7 @@ impl Leader<'_> {
     /// Begins a *pass*: the leader reads the committed blocks once, for all vbuckets in which the follower is behind.
     /// Returns false when there is no such vbucket.
     fn start_pass(&mut self, id: SessionId, out: &mut Outbox) -> bool {
-        let Some(session) = self.leading.sessions.get(&id) else { return false };
+        let session = self.leading.session(id);
         let behind: Vec<(VBucketId, Offset)> = session
             .stages()
             .filter_map(|(vbucket, stage)| match stage {
@@ -173,7 +173,7 @@ impl Leader<'_> {
         let restarts: Vec<(VBucketId, Attachment)> = behind
             .iter()
             .filter_map(|(vbucket, next)| {
-                let start = self.replica(*vbucket)?.log().start();
+                let start = held(self.replicas, *vbucket).log().start();
                 (*next < start).then_some((*vbucket, Attachment::Restart { start }))
             })
             .collect();
@@ -182,7 +182,7 @@ impl Leader<'_> {
         let feeds = self.feeds;
         let first = behind.iter().filter_map(|(vbucket, next)| feeds.search_from(*vbucket, *next)).min();
         let at = first.unwrap_or_else(|| feeds.tail(feed));
-        let Some(session) = self.leading.sessions.get_mut(&id) else { return false };
+        let session = self.leading.session_mut(id);
         for (vbucket, _) in behind {
             if let Stage::Behind { begun, next, .. } = session.stage(vbucket) {
                 session.set_stage(vbucket, Stage::Behind { begun, next, turn: Turn::InPass });
@@ -199,13 +199,11 @@ impl Leader<'_> {
         if pass.at < oldest {
             // The shard has evicted the next block to send, so start the catch-up again. If the follower lacks evicted
             // messages, `start_pass` restarts the follower's log at the leader's log start.
-            if let Some(session) = self.leading.sessions.get_mut(&id) {
-                session.pass = None;
-            }
+            self.leading.session_mut(id).pass = None;
             return;
         }
         let tail = self.feeds.tail(feed);
-        let Some(session) = self.leading.sessions.get_mut(&id) else { return };
+        let session = self.leading.session_mut(id);
         let mut chunk = Chunk { meta: Replicated { is_committed: true, ..Replicated::default() }, ..Chunk::default() };
         let mut at = pass.at;
         let (mut looked, mut work) = (0, 0);
@@ -229,7 +227,7 @@ impl Leader<'_> {
     /// the leader has just sent. `Now` selects those that lacked no committed message.
     fn finish(&mut self, id: SessionId, turn: Turn, out: &mut Outbox) {
         let now = self.now;
-        let Some(session) = self.leading.sessions.get_mut(&id) else { return };
+        let session = self.leading.session_mut(id);
         for sealed in self.pending.iter() {
             let mut chunk = Chunk::default();
             collect(session, turn, self.replicas, &sealed.block, &sealed.origins, &mut chunk);
@@ -242,7 +240,7 @@ impl Leader<'_> {
             if of != turn {
                 continue;
             }
-            let Some(replica) = self.replicas.at(vbucket) else { continue };
+            let replica = held(self.replicas, vbucket);
             if next != replica.log().end() {
                 // The follower still lacks messages, because the shard evicted them before it could send them. The next
                 // pass restarts the follower's log at the leader's log start.
@@ -305,7 +303,7 @@ fn collect(
         if of != turn || stored.offset != next {
             continue;
         }
-        let Some(replica) = replicas.at(stored.vbucket) else { continue };
+        let replica = held(replicas, stored.vbucket);
         session.set_stage(stored.vbucket, Stage::Behind { begun, next: next.plus(1), turn });
         for origin in origins_of(origins, &[number]) {
             add_origin(&mut chunk.origins, Origin { first: chunk.part.messages(), ..origin });

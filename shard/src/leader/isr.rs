@@ -26,12 +26,13 @@ use std::time::Duration;
 
 use broky_proto::id::{Member, VBucketId};
 use broky_proto::time::Timestamp;
+use broky_replication::Replica;
 use broky_ring::command::{BATCH_MAX, IsrChange};
 use broky_ring::lineage::extension_due;
 
-use super::Leader;
 use super::followers::{LAG_MAX, PROPOSE_AGAIN, Round};
 use super::sessions::{Session, Stage};
+use super::{Leader, held};
 use crate::outbox::{Outbox, SessionId};
 
 /// When the leader has sent no frame for this long, it pings the follower.
@@ -88,7 +89,7 @@ impl Leader<'_> {
     /// Does the periodic work on one link: renews its rate limit for catch-up, pings, and asks for log ends again.
     pub(crate) fn tick_session(&mut self, id: SessionId, is_idle: bool, out: &mut Outbox) {
         let is_urgent = self.lacks_copies(id);
-        let Some(session) = self.leading.sessions.get_mut(&id) else { return };
+        let session = self.leading.session_mut(id);
         session.allowance = if is_urgent { CATCH_UP_PER_TICK } else { MOVE_PER_TICK };
         session.has_sent_messages = false;
         if self.now.since(session.last_sent) >= if is_idle { IDLE_AFTER } else { PING_PERIOD } {
@@ -120,9 +121,10 @@ impl Leader<'_> {
     /// Whether the follower on this link is catching up in an under-replicated vbucket: one with a replica outside its
     /// ISR.
     fn lacks_copies(&self, id: SessionId) -> bool {
-        let Some(session) = self.leading.sessions.get(&id).filter(|session| !session.is_settled()) else {
+        let session = self.leading.session(id);
+        if session.is_settled() {
             return false;
-        };
+        }
         let mut assignments = session.stages().zip(self.cluster.assignments());
         assignments.any(|((_, stage), assignment)| stage.is_behind() && !assignment.is_whole)
     }
@@ -176,9 +178,7 @@ impl Leader<'_> {
             }
         }
         for (id, _) in sessions {
-            if let Some(session) = self.leading.sessions.get_mut(&id) {
-                session.has_joiners = findings.joining.contains(&id);
-            }
+            self.leading.session_mut(id).has_joiners = findings.joining.contains(&id);
         }
     }
 
@@ -194,18 +194,18 @@ impl Leader<'_> {
             self.leading.followers.request_round();
             return;
         }
-        let live =
-            |id: &SessionId| self.leading.sessions.get(id).is_some_and(|session| session.stage(vbucket).is_live());
+        let live = |id: &SessionId| self.leading.session(*id).stage(vbucket).is_live();
         let Round { leaving, is_again, .. } = round;
         let may_enter = |member: &Member| !self.leading.followers.is_barred(member.node) && !leaving.contains(member);
         let candidates: Vec<(SessionId, Member)> =
             sessions.iter().copied().filter(|(id, member)| live(id) && may_enter(member)).collect();
         let is_alone = self.is_cut_off(vbucket, leaving);
-        let Some(replica) = self.replicas.at_mut(vbucket) else { return };
-        let high_watermark = replica.log().high_watermark();
-        let Some(leader) = replica.leader_mut() else { return };
+        let high_watermark = held(self.replicas, vbucket).log().high_watermark();
+        let Some(leader) = self.replicas.at_mut(vbucket).as_mut().and_then(Replica::leader_mut) else {
+            unreachable!("the map names this shard as the leader of vbucket {vbucket}, but its replica does not lead");
+        };
         let is_outside = |(_, member): &&(SessionId, Member)| !leader.isr().members.contains(member);
-        let is_synced = |id| self.leading.sessions.get(id).is_some_and(|session| session.is_synced(vbucket));
+        let is_synced = |id: &SessionId| self.leading.session(*id).is_synced(vbucket);
         findings.joining.extend(candidates.iter().filter(is_outside).map(|(id, _)| *id));
         let synced = candidates.iter().filter(is_outside).filter(|(id, _)| is_synced(id)).map(|(_, member)| *member);
         let (joins, awaited): (Vec<Member>, Vec<Member>) =
@@ -255,7 +255,7 @@ impl Leader<'_> {
         }
         self.leading.extended_at = self.now;
         for (vbucket, assignment) in self.cluster.led() {
-            let Some(replica) = self.replica(vbucket) else { continue };
+            let replica = held(self.replicas, vbucket);
             if let Some(end) = extension_due(assignment.lineage_end, replica.log().end()) {
                 out.proposals.extend.push((vbucket, assignment.epoch, end));
             }

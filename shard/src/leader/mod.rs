@@ -79,6 +79,20 @@ impl Leading {
         self.sessions.keys().copied().collect()
     }
 
+    /// Whether a link is open. Frames can still arrive on a link that the leader has closed.
+    pub(crate) fn is_open(&self, id: SessionId) -> bool {
+        self.sessions.contains_key(&id)
+    }
+
+    /// A link that the caller knows to be open. Panics if the link is closed.
+    fn session(&self, id: SessionId) -> &Session {
+        self.sessions.get(&id).unwrap_or_else(|| unreachable!("{id:?} is closed"))
+    }
+
+    fn session_mut(&mut self, id: SessionId) -> &mut Session {
+        self.sessions.get_mut(&id).unwrap_or_else(|| unreachable!("{id:?} is closed"))
+    }
+
     /// Requests a round of ISR proposals at the next tick.
     pub(crate) fn request_round(&mut self) {
         self.followers.request_round();
@@ -164,7 +178,10 @@ impl Leader<'_> {
 
     /// Asks a follower for its log end in each vbucket that is not yet replicated over this link.
     pub(crate) fn ask(&mut self, id: SessionId, out: &mut Outbox) {
-        let Some(session) = self.leading.sessions.get(&id).filter(|session| !session.is_settled()) else { return };
+        let session = self.leading.session(id);
+        if session.is_settled() {
+            return;
+        }
         let asked = session.stages().filter(|(_, stage)| *stage == Stage::Asked);
         let epoch = |vbucket: VBucketId| self.replica(vbucket).map(|replica| replica.epoch().0).unwrap_or_default();
         let vbuckets: Vec<_> =
@@ -259,18 +276,18 @@ impl Leader<'_> {
             return;
         }
         let entry = |(vbucket, attachment): &(VBucketId, Attachment)| {
-            let replica = self.replica(*vbucket)?;
-            Some(BeginVBucket {
+            let replica = held(self.replicas, *vbucket);
+            BeginVBucket {
                 vbucket: u32::from(vbucket.0),
                 epoch: replica.epoch().0,
                 lineage: replica.log().lineage().0,
                 next: attachment.next().0,
                 restart: matches!(attachment, Attachment::Restart { .. }),
-            })
+            }
         };
-        let vbuckets = begins.iter().filter_map(entry).collect();
+        let vbuckets = begins.iter().map(entry).collect();
         let now = self.now;
-        let Some(session) = self.leading.sessions.get_mut(&id) else { return };
+        let session = self.leading.session_mut(id);
         // `Begin` can truncate the follower's logs. The commit notices in the queue refer to the logs before that
         // truncation, so send the notices first.
         send_notice(id, session, out);
@@ -370,7 +387,7 @@ impl Leader<'_> {
     /// Sends a frame without content. The follower has to acknowledge it, so the leader detects a silent follower.
     fn ping(&mut self, id: SessionId, out: &mut Outbox) {
         let now = self.now;
-        let Some(session) = self.leading.sessions.get_mut(&id) else { return };
+        let session = self.leading.session_mut(id);
         let seq = session.send(now, FRAME_OVERHEAD, false, Ends::Nothing);
         out.to_followers
             .push((id, encode_to_follower(to_follower::Frame::Ping(Ping { seq, values: Vec::new() })).into()));
@@ -383,6 +400,15 @@ impl Leader<'_> {
     fn replica_mut(&mut self, vbucket: VBucketId) -> Option<&mut Replica> {
         self.replicas.at_mut(vbucket).as_mut()
     }
+}
+
+/// The replica of a vbucket that this shard stores or sends messages of.
+///
+/// # Panics
+/// When there is none. The shard drops a replica only for a new map. That seals the open blocks first, and stops the
+/// vbucket's replication on all links.
+fn held(replicas: &VBucketMap<Option<Replica>>, vbucket: VBucketId) -> &Replica {
+    replicas.at(vbucket).as_ref().unwrap_or_else(|| unreachable!("the leader has no replica of vbucket {vbucket}"))
 }
 
 fn send_notice(id: SessionId, session: &mut Session, out: &mut Outbox) {
@@ -403,7 +429,7 @@ fn meta_of(block: &Block, origins: &[Origin], replicas: &VBucketMap<Option<Repli
         ..Replicated::default()
     };
     for run in block.runs.iter() {
-        let epoch = replicas.at(run.vbucket).as_ref().map(|replica| replica.epoch()).unwrap_or_default();
+        let epoch = held(replicas, run.vbucket).epoch();
         let (vbucket, first, count) = (run.vbucket, run.first, run.count);
         meta.push_run(ReplicatedRun { vbucket, leader_epoch: epoch, epoch, first, count });
     }

@@ -7,10 +7,9 @@
 
 use broky_proto::data_v1::{Ping, Values, to_follower};
 use broky_proto::replicate::encode_to_follower;
-use broky_replication::Replica;
 
-use super::Leader;
 use super::sessions::{Ends, Lacking};
+use super::{Leader, held};
 use crate::outbox::{Outbox, SessionId};
 
 /// The leader sends retained values to a follower in frames of about this size: 256 KiB.
@@ -22,7 +21,7 @@ impl Leader<'_> {
     /// Sends a follower the next retained values that it lacks, in one frame.
     pub(crate) fn send_values(&mut self, id: SessionId, out: &mut Outbox) {
         let now = self.now;
-        let Some(session) = self.leading.sessions.get_mut(&id) else { return };
+        let session = self.leading.session_mut(id);
         if session.catch_up_bytes() >= IN_FLIGHT_BYTES_MAX {
             return;
         }
@@ -42,7 +41,7 @@ impl Leader<'_> {
                 messages.extend_from_slice(stored);
             };
             bytes += messages.len();
-            let epoch = self.replicas.at(vbucket).as_ref().map(Replica::epoch).unwrap_or_default();
+            let epoch = held(self.replicas, vbucket).epoch();
             frames.push(Values {
                 vbucket: u32::from(vbucket.0),
                 epoch: epoch.0,

@@ -26,10 +26,11 @@ impl<'a> Groups<'a> {
                 epochs.extend(epoch);
                 return;
             }
-            let first = entries.get(..*seen).unwrap_or_default().to_vec();
+            #[expect(clippy::indexing_slicing, reason = "the caller adds each of `entries` once")]
+            let first = entries[..*seen].to_vec();
             *self = Self::Many(vec![(*to, first, std::mem::take(epochs))]);
         }
-        let Self::Many(groups) = self else { return };
+        let Self::Many(groups) = self else { unreachable!("a second target makes the groups `Many`") };
         let at = groups.iter().position(|(known, ..)| *known == target).unwrap_or(groups.len());
         if at == groups.len() {
             groups.push((target, Vec::new(), Vec::new()));

@@ -189,7 +189,7 @@ impl OpenBlock {
             None => {
                 self.runs.push(Run { vbucket, count, first });
                 // The conversion cannot fail: a block has at most one run for each of at most 32,768 vbuckets.
-                *run_of = u32::try_from(self.runs.len()).unwrap_or_default();
+                *run_of = u32::try_from(self.runs.len()).unwrap_or_else(|_| unreachable!("{} runs", self.runs.len()));
             }
         }
     }

@@ -326,7 +326,7 @@ impl Storing<'_> {
         open: &mut OpenBlock,
         replies: &mut Replies,
     ) {
-        let Some(first) = run.first() else { return };
+        let Some(first) = run.first() else { unreachable!("an empty run in vbucket {vbucket}") };
         let Self { push, reply, now_unix_ns: ts_broker, .. } = *self;
         if push.want_positions {
             let count = u32::try_from(run.len()).unwrap_or(u32::MAX);
@@ -367,7 +367,9 @@ pub(crate) fn room_needed(bytes: usize, messages: usize) -> usize {
 /// Number of consecutive messages that have the same vbucket and leader epoch, starting at `push.entries[at]`.
 #[inline]
 fn run_len(push: &Push, at: usize, vbuckets: VBucketCount) -> usize {
-    let Some((first, rest)) = push.entries.get(at..).and_then(<[_]>::split_first) else { return 0 };
+    let Some((first, rest)) = push.entries.get(at..).and_then(<[_]>::split_first) else {
+        unreachable!("no message {at} among {}", push.entries.len())
+    };
     let vbucket = vbuckets.vbucket_of(first.token);
     let follows = |(index, next): &(u32, &wire::Entry)| {
         next.index == *index && (next.token == first.token || vbuckets.vbucket_of(next.token) == vbucket)

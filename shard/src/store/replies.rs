@@ -32,25 +32,22 @@ impl Replies {
 
     /// Makes a reply wait for one more block.
     pub(crate) fn wait(&mut self, key: ReplyKey) {
-        if let Some(held) = self.table.get_mut(key.0) {
-            held.waits += 1;
-        }
+        self.at_mut(key).waits += 1;
     }
 
     /// Adds the duplicates, rejections and positions in `outcome` to a reply. Call this once, after the shard has
     /// handled all messages of the request. From then on, the reply waits only for the commit of its blocks.
     pub(crate) fn settle(&mut self, key: ReplyKey, outcome: PartOutcome, replies: &mut Vec<Reply>) {
-        if let Some(held) = self.table.get_mut(key.0) {
-            held.reply.outcome.exceptions.extend(outcome.exceptions);
-            held.reply.outcome.positions = outcome.positions;
-            held.reply.outcome.messages = outcome.messages;
-        }
+        let held = self.at_mut(key);
+        held.reply.outcome.exceptions.extend(outcome.exceptions);
+        held.reply.outcome.positions = outcome.positions;
+        held.reply.outcome.messages = outcome.messages;
         self.done(key, replies);
     }
 
     /// Ends a reply's wait for one block. When the reply waits for no further block, moves it to `replies`.
     pub(crate) fn done(&mut self, key: ReplyKey, replies: &mut Vec<Reply>) {
-        let Some(held) = self.table.get_mut(key.0) else { return };
+        let held = self.at_mut(key);
         held.waits -= 1;
         if held.waits == 0 {
             let mut reply = self.table.remove(key.0).reply;
@@ -74,7 +71,7 @@ impl Replies {
     /// Reports messages as `unknown`, because their leader changed before the commit. The messages have the indexes
     /// `first..first + count` in the request.
     pub(crate) fn lose(&mut self, key: ReplyKey, first: u32, count: u32) {
-        let Some(held) = self.table.get_mut(key.0) else { return };
+        let held = self.at_mut(key);
         let reason = "the vbucket's leader changed before the message was committed";
         let kind = ExceptionKind::Unknown { code: ErrorCode::NotLeader, reason: reason.to_owned() };
         let lost = first..first.saturating_add(count);
@@ -87,5 +84,10 @@ impl Replies {
 
     pub(crate) fn len(&self) -> usize {
         self.table.len()
+    }
+
+    /// Panics when the reply is complete. Each holder of a key counts in `waits`, so such a key is a bug.
+    fn at_mut(&mut self, key: ReplyKey) -> &mut Held {
+        self.table.get_mut(key.0).unwrap_or_else(|| unreachable!("{key:?} is already complete"))
     }
 }

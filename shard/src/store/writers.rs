@@ -113,8 +113,9 @@ impl Writers {
     }
 
     /// The other nodes that hold the vbuckets of a replica set.
+    #[expect(clippy::indexing_slicing, reason = "a set is never taken away")]
     pub(crate) fn nodes(&self, set: SetId) -> &[NodeId] {
-        self.writers.get(usize::from(set.0)).map(|writer| writer.nodes.as_slice()).unwrap_or_default()
+        &self.writers[usize::from(set.0)].nodes
     }
 
     /// Reuses the entry list of a delivered block, so that the next block needs no allocation.
