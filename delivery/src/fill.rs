@@ -122,7 +122,7 @@ impl Filling {
     /// Queues an encoded `Delivery` from another node. It holds retained values, or messages from before the
     /// subscription opened.
     pub(crate) fn push(&mut self, delivery: Bytes) {
-        self.hear_begin(&delivery);
+        self.note_starts(&delivery);
         self.queue.push_back(Queued::Delivery(delivery));
     }
 
@@ -161,12 +161,12 @@ impl Filling {
     }
 
     /// Records the start offsets that a leader reports at the beginning of its history stream.
-    fn hear_begin(&mut self, delivery: &Bytes) {
+    fn note_starts(&mut self, delivery: &Bytes) {
         if self.is_unconfirmed()
             && !is_messages(delivery)
-            && let Ok(told) = v1::Delivery::decode(delivery.clone())
+            && let Ok(decoded) = v1::Delivery::decode(delivery.clone())
         {
-            for cursor in told.cursors {
+            for cursor in decoded.cursors {
                 let vbucket = u16::try_from(cursor.vbucket).map(VBucketId).unwrap_or_default();
                 if let Some(range) = self.lacking.get_mut(&vbucket) {
                     range.from.get_or_insert(Offset(cursor.offset));
@@ -246,23 +246,23 @@ struct Taken {
 fn take(filling: &mut Filling, delivery: Bytes, allowance: u64) -> Option<Taken> {
     let is_retained = delivery.first() == Some(&TAG_RETAINED);
     if !is_messages(&delivery) && !is_retained {
-        let mut told = v1::Delivery::decode(delivery).ok()?;
-        let gaps = told.gaps;
+        let mut decoded = v1::Delivery::decode(delivery).ok()?;
+        let gaps = decoded.gaps;
         for gap in &gaps {
             note(&mut filling.lacking, gap.vbucket, Offset(gap.to));
         }
-        for cursor in &mut told.cursors {
+        for cursor in &mut decoded.cursors {
             // Replace the leader's lineage with the one in which the subscription started, so that the client never
             // sees the lineage decrease. For example, the leader is in lineage 2 while this node is still in lineage 1.
             // Without this step, the client would see 2 here, and then 1 in this node's next cursor.
             cursor.lineage = start_of(&mut filling.starts, cursor.vbucket).map_or(cursor.lineage, |it| it.lineage);
             note(&mut filling.lacking, cursor.vbucket, Offset(cursor.offset));
         }
-        if gaps.is_empty() && told.cursors.is_empty() {
+        if gaps.is_empty() && decoded.cursors.is_empty() {
             return None;
         }
         let framed =
-            frame::encode(&v1::Delivery { gaps: gaps.clone(), cursors: told.cursors, ..v1::Delivery::default() });
+            frame::encode(&v1::Delivery { gaps: gaps.clone(), cursors: decoded.cursors, ..v1::Delivery::default() });
         return Some(Taken { framed: Some((framed, 0)), gaps, rest: None, is_retained });
     }
     let (mut taken, mut end) = (0_u32, 0);

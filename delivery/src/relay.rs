@@ -77,7 +77,7 @@ struct Watched {
     /// The first offset that the relay has not read.
     next: Offset,
     /// For each offset below this one, the relay got either the message or a notice that the offset was skipped.
-    told: Offset,
+    reported: Offset,
 }
 
 #[derive(Debug)]
@@ -115,7 +115,7 @@ impl Relays {
             if !block.runs.iter().any(|run| relay.watched.at(run.vbucket).is_some()) {
                 relay.step_over(feed, seq);
             } else if matches.is_some_and(|matches| !relay.asks_for(matches)) && relay.step_over(feed, seq) {
-                relay.come_to(block, false);
+                relay.advance_past(block, false);
             } else {
                 relay.is_waiting = false;
                 self.woken.push(RelayId(at));
@@ -220,7 +220,7 @@ impl RelayHandler<'_> {
         relay.control.push_back(match next {
             None => Relayed::Left(vbucket, watch),
             Some(next) => {
-                *relay.watched.at_mut(vbucket) = Some(Watched { watch, next, told: next });
+                *relay.watched.at_mut(vbucket) = Some(Watched { watch, next, reported: next });
                 if let Some(first) = self.feeds.search_from(vbucket, next) {
                     let at = relay.next.at_mut(self.feeds.feed_of(vbucket));
                     *at = (*at).min(first);
@@ -327,7 +327,7 @@ impl Relay {
                 && source.remembers_matches(seq)
                 && self.asked.iter().all(|asked| interests.at(*asked).is_since(feed, seq));
             let found = self.found_in(slot, is_matched, wanted, interests);
-            let spans = self.come_to(block, found.is_some());
+            let spans = self.advance_past(block, found.is_some());
             if let Some(found) = found {
                 let (framed, messages) = found.framed(block);
                 stats.relayed_messages += u64::from(messages);
@@ -352,12 +352,12 @@ impl Relay {
         *next = feeds.oldest(feed);
         for (vbucket, view) in feeds.views_of(feed) {
             let (log, next) = (view.log(), view.log().start());
-            let Some(Watched { watch, told, .. }) = self.watched.at(vbucket).filter(|it| it.next < next) else {
+            let Some(Watched { watch, reported, .. }) = self.watched.at(vbucket).filter(|it| it.next < next) else {
                 continue;
             };
-            let gaps = vec![gap(vbucket, log.lineage(), (told, next), GapReason::Slow)];
+            let gaps = vec![gap(vbucket, log.lineage(), (reported, next), GapReason::Slow)];
             stats.gaps += 1;
-            *self.watched.at_mut(vbucket) = Some(Watched { watch, next, told: next });
+            *self.watched.at_mut(vbucket) = Some(Watched { watch, next, reported: next });
             self.control.push_back(Relayed::Watching { vbucket, watch, history: view.history(), next, gaps });
         }
     }
@@ -409,12 +409,12 @@ impl Relay {
     /// vbucket, and the range contains its next offset. This excludes ranges that the relay has read, and leftovers
     /// from an earlier copy of the vbucket on this node.
     fn wanted_runs(&self, block: &Block) -> Option<Wanted> {
-        let goes_on = |vbucket, first: Offset, end: Offset| {
+        let needs = |vbucket, first: Offset, end: Offset| {
             self.watched.at(vbucket).map(|watched| (first <= watched.next && watched.next < end, first == watched.next))
         };
         let (mut some, mut all) = (false, true);
         for run in block.runs.iter() {
-            let (is_wanted, is_whole) = goes_on(run.vbucket, run.first, run.end()).unwrap_or_default();
+            let (is_wanted, is_whole) = needs(run.vbucket, run.first, run.end()).unwrap_or_default();
             some |= is_wanted;
             all &= is_wanted && is_whole;
         }
@@ -431,17 +431,17 @@ impl Relay {
 
     /// Moves the relay's positions past a block.
     ///
-    /// Set `is_told` when the relay gets a frame for this block. The result then lists the offsets that the frame must
-    /// report, including earlier offsets that were skipped without a report. Otherwise the result is empty.
-    fn come_to(&mut self, block: &Block, is_told: bool) -> Vec<Span> {
+    /// Set `is_reported` when the relay gets a frame for this block. The result then lists the offsets that the frame
+    /// must report, including earlier offsets that were skipped without a report. Otherwise the result is empty.
+    fn advance_past(&mut self, block: &Block, is_reported: bool) -> Vec<Span> {
         let mut spans = Vec::new();
         for run in block.runs.iter() {
             let watched = self.watched.at_mut(run.vbucket).as_mut();
             let Some(watched) = watched.filter(|it| run.first <= it.next && it.next < run.end()) else { continue };
             watched.next = run.end();
-            if is_told {
-                spans.push(Span { vbucket: run.vbucket, first: watched.told, end: watched.next });
-                watched.told = watched.next;
+            if is_reported {
+                spans.push(Span { vbucket: run.vbucket, first: watched.reported, end: watched.next });
+                watched.reported = watched.next;
             }
         }
         spans
@@ -452,9 +452,9 @@ impl Relay {
     fn pass(&mut self) -> Vec<Span> {
         let mut spans = Vec::new();
         for (vbucket, watched) in (0..).map(VBucketId).zip(self.watched.values_mut()) {
-            let Some(watched) = watched.as_mut().filter(|watched| watched.told < watched.next) else { continue };
-            spans.push(Span { vbucket, first: watched.told, end: watched.next });
-            watched.told = watched.next;
+            let Some(watched) = watched.as_mut().filter(|watched| watched.reported < watched.next) else { continue };
+            spans.push(Span { vbucket, first: watched.reported, end: watched.next });
+            watched.reported = watched.next;
         }
         spans
     }

@@ -6,8 +6,8 @@
 //! producer no longer retries.
 //!
 //! After a message is rejected, later messages of its producer are rejected too, until the producer retries it
-//! ([`Row`]). Rejections are not replicated. After a failover, the sender keeps the order: the client or forwarding
-//! node knows which messages to resend first.
+//! ([`ProducerOrder`]). Rejections are not replicated. After a failover, the sender keeps the order: the client or
+//! forwarding node knows which messages to resend first.
 //!
 //! Unlike in Kafka, a producer uses one sequence counter for all vbuckets. So a replica keeps the latest stored
 //! sequences of each producer as ranges, called *runs* ([`SequenceRun`]). For example, it keeps 1-3 and 6-9 if messages
@@ -33,8 +33,8 @@ use std::collections::VecDeque;
 
 use broky_proto::id::{Numbered, Offset, ProducerId, Sequence};
 
+use crate::order::ProducerOrder;
 use crate::producer_map::ProducerMap;
-use crate::row::Row;
 
 /// The greatest number of producers that are remembered per vbucket.
 pub(crate) const PRODUCERS_MAX: usize = 1024;
@@ -105,7 +105,7 @@ pub struct ProducerState {
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Producer {
     last: Sequence,
-    row: Row,
+    order: ProducerOrder,
     runs: VecDeque<SequenceRun>,
     /// Whether the replica has dropped the oldest entries of `runs` to save memory.
     has_dropped: bool,
@@ -132,7 +132,7 @@ impl Dedup {
         if message.sequence <= known.last {
             return known.find(message.sequence, self.has_forgotten);
         }
-        if known.row.admits(message.epoch, message.sequence) { Verdict::New } else { Verdict::OutOfSequence }
+        if known.order.admits(message.epoch, message.sequence) { Verdict::New } else { Verdict::OutOfSequence }
     }
 
     /// If the messages are certainly new, records them as [`Dedup::stored`] does. Otherwise changes nothing, and
@@ -143,7 +143,7 @@ impl Dedup {
     #[inline(always)]
     pub fn store_if_new(&mut self, message: Numbered, count: u64, offset: Offset, committed: Offset) -> bool {
         match self.producers.get_mut(message.producer) {
-            Some(known) if known.row.is_whole(message.epoch) && message.sequence > known.last => {
+            Some(known) if known.order.is_in_order(message.epoch) && message.sequence > known.last => {
                 known.note_run(SequenceRun { first: message.sequence, count, offset }, committed);
             }
             Some(_) => return false,
@@ -157,7 +157,7 @@ impl Dedup {
     pub fn stored(&mut self, message: Numbered, count: u64, offset: Offset, committed: Offset) {
         self.update(message.producer, offset, |known| {
             known.note_run(SequenceRun { first: message.sequence, count, offset }, committed);
-            known.row.pass(message.epoch, known.last);
+            known.order.pass(message.epoch, known.last);
         });
     }
 
@@ -166,7 +166,7 @@ impl Dedup {
         if run.count > 0 {
             self.update(producer, run.offset, |known| {
                 known.note_run(run, committed);
-                known.row.pass_unseen(known.last);
+                known.order.pass_unseen(known.last);
             });
         }
     }
@@ -177,7 +177,7 @@ impl Dedup {
     /// for this retry. This call ends the wait for `message`.
     pub fn came_again(&mut self, message: Numbered) {
         if let Some(known) = self.producers.get_mut(message.producer) {
-            known.row.pass(message.epoch, message.sequence);
+            known.order.pass(message.epoch, message.sequence);
         }
     }
 
@@ -187,7 +187,7 @@ impl Dedup {
     /// This applies even if the log already holds the message, from an attempt at the previous leader. `refused`
     /// ignores such a message.
     pub fn refused_before(&mut self, message: Numbered, log_end: Offset) {
-        self.update(message.producer, log_end, |known| known.row.refuse(message.epoch, message.sequence));
+        self.update(message.producer, log_end, |known| known.order.refuse(message.epoch, message.sequence));
     }
 
     /// Records that the leader has rejected a message, which the producer may retry. Later messages of the producer are
@@ -195,7 +195,7 @@ impl Dedup {
     pub fn refused(&mut self, message: Numbered, log_end: Offset) {
         self.update(message.producer, log_end, |known| {
             if message.sequence > known.last {
-                known.row.refuse(message.epoch, message.sequence);
+                known.order.refuse(message.epoch, message.sequence);
             }
         });
     }
@@ -237,7 +237,7 @@ impl Dedup {
         states.truncate(PRODUCERS_MAX);
         let producer = |known: ProducerState| {
             let ProducerState { id, last, runs, has_dropped, used } = known;
-            (id, Producer { last, row: Row::default(), runs: runs.into(), has_dropped, used })
+            (id, Producer { last, order: ProducerOrder::default(), runs: runs.into(), has_dropped, used })
         };
         self.producers = states.into_iter().map(producer).collect();
     }
@@ -278,8 +278,8 @@ impl Dedup {
         if self.producers.len() >= PRODUCERS_MAX {
             self.forget_oldest();
         }
-        let (row, runs) = (Row::default(), VecDeque::with_capacity(1));
-        self.producers.insert(producer, Producer { last: Sequence(0), row, runs, has_dropped: false, used })
+        let (order, runs) = (ProducerOrder::default(), VecDeque::with_capacity(1));
+        self.producers.insert(producer, Producer { last: Sequence(0), order, runs, has_dropped: false, used })
     }
 }
 

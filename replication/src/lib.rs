@@ -11,14 +11,16 @@ mod epoch;
 mod follower;
 mod leader;
 mod log;
+mod order;
 mod producer_map;
 mod replica;
-mod row;
 
 pub use dedup::{Dedup, ProducerState, SequenceRun, Verdict};
 pub use epoch::EpochHistory;
 pub use follower::{AcceptError, AttachError, Attachment, Following, LogSummary};
 pub use leader::{Isr, Leader, Proposal};
 pub use log::Log;
+pub use order::ProducerOrder;
+/// The former name of [`ProducerOrder`].
+pub use order::ProducerOrder as Row;
 pub use replica::{Append, Replica, Role};
-pub use row::Row;

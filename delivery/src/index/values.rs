@@ -88,7 +88,7 @@ impl<'a, V: Copy + Ord> Hits<'a, V> {
             return;
         }
         rest.sort_unstable();
-        let rest_len = keep_news(sorted, rest);
+        let rest_len = keep_new_values(sorted, rest);
         self.out.truncate(self.start + self.sorted + rest_len);
     }
 
@@ -101,7 +101,7 @@ impl<'a, V: Copy + Ord> Hits<'a, V> {
 /// Finds the distinct values of `rest` that are not in `sorted`, and moves them to the front of `rest`. Returns how
 /// many there are. Both slices must be in ascending order.
 #[expect(clippy::indexing_slicing, reason = "kept <= at < rest.len(), and kept - 1 is looked at only when kept > 0")]
-fn keep_news<V: Copy + Ord>(sorted: &[V], rest: &mut [V]) -> usize {
+fn keep_new_values<V: Copy + Ord>(sorted: &[V], rest: &mut [V]) -> usize {
     let mut kept = 0;
     for at in 0..rest.len() {
         let value = rest[at];

@@ -24,7 +24,7 @@ pub(crate) struct Feed {
 
 /// A message or a gap that a reader receives, by offset.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Told {
+pub(crate) enum Received {
     Message(u64),
     Gap(u64, u64),
 }
@@ -113,10 +113,10 @@ impl Feed {
         wake
     }
 
-    /// Receives all frames that `owner`, the node that holds the vbucket, has for this node.
-    pub(crate) fn take_relayed(&mut self, relay: RelayId, owner: &mut Self) -> Vec<SubscriptionId> {
+    /// Receives all frames that `leader`, the node that holds the vbucket, has for this node.
+    pub(crate) fn take_relayed(&mut self, relay: RelayId, leader: &mut Self) -> Vec<SubscriptionId> {
         let mut wake = Vec::new();
-        while let Some(next) = owner.delivery.relays().poll(relay) {
+        while let Some(next) = leader.delivery.relays().poll(relay) {
             match next {
                 Relayed::Block { framed, messages, has_system, has_ttl, spans } => {
                     let span = spans[0];
@@ -143,12 +143,12 @@ impl Feed {
         wake
     }
 
-    /// Sends the changed interests of this node to `owner`, the node that holds the vbucket.
-    pub(crate) fn ask(&mut self, relay: RelayId, owner: &mut Self) {
+    /// Sends the changed interests of this node to `leader`, the node that holds the vbucket.
+    pub(crate) fn ask(&mut self, relay: RelayId, leader: &mut Self) {
         for want in self.delivery.take_wants() {
             match want {
-                Want::Begun(WantId(name), key) => owner.delivery.relays().add_interest(relay, name, key),
-                Want::Ended(WantId(name)) => owner.delivery.relays().remove_interest(relay, name),
+                Want::Begun(WantId(name), key) => leader.delivery.relays().add_interest(relay, name, key),
+                Want::Ended(WantId(name)) => leader.delivery.relays().remove_interest(relay, name),
             }
         }
     }
@@ -175,12 +175,12 @@ impl Feed {
     }
 
     /// All messages and gaps that are ready to read, in order.
-    pub(crate) fn read_all_told(&mut self, id: SubscriptionId) -> Vec<Told> {
+    pub(crate) fn read_all_received(&mut self, id: SubscriptionId) -> Vec<Received> {
         let mut all = Vec::new();
         while let Poll::Frame(frame) = self.delivery.poll(id) {
-            let told = v1::Delivery::decode(&frame[PREFIX_LEN..]).unwrap();
-            all.extend(told.gaps.iter().map(|gap| Told::Gap(gap.from, gap.to)));
-            all.extend(told.messages.iter().map(|message| Told::Message(message.offset)));
+            let received = v1::Delivery::decode(&frame[PREFIX_LEN..]).unwrap();
+            all.extend(received.gaps.iter().map(|gap| Received::Gap(gap.from, gap.to)));
+            all.extend(received.messages.iter().map(|message| Received::Message(message.offset)));
         }
         all
     }

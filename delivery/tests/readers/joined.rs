@@ -74,12 +74,12 @@ fn no_more_is_joined_than_the_credit_allows() {
         feed.block(&["a", "b", "a"]);
     }
     let reader = feed.open(&["a*"], earliest(), 3);
-    let told = |feed: &mut Feed| frames(feed, reader).iter().flat_map(offsets).collect::<Vec<_>>();
-    assert_eq!(told(&mut feed), [0, 2, 3]);
+    let received = |feed: &mut Feed| frames(feed, reader).iter().flat_map(offsets).collect::<Vec<_>>();
+    assert_eq!(received(&mut feed), [0, 2, 3]);
     assert!(feed.delivery.add_credit(reader, 4));
-    assert_eq!(told(&mut feed), [5, 6, 8, 9]);
+    assert_eq!(received(&mut feed), [5, 6, 8, 9]);
     assert!(feed.delivery.add_credit(reader, 100));
-    assert_eq!(told(&mut feed), [11, 12, 14]);
+    assert_eq!(received(&mut feed), [11, 12, 14]);
 }
 
 #[test]
@@ -91,8 +91,8 @@ fn gap_is_told_between_the_messages_before_and_behind_it() {
     feed.lose_until(5);
     feed.block(&["c"]);
     feed.block(&["d"]);
-    let told = feed.read_all_told(reader);
-    assert_eq!(format!("{told:?}"), "[Message(0), Message(1), Gap(2, 5), Message(5), Message(6)]");
+    let received = feed.read_all_received(reader);
+    assert_eq!(format!("{received:?}"), "[Message(0), Message(1), Gap(2, 5), Message(5), Message(6)]");
 }
 
 #[test]

@@ -78,8 +78,8 @@ fn subscription_that_lacks_values_ends_when_they_leave_the_node() {
 
 #[test]
 fn node_without_a_copy_gets_the_values_from_the_leader() {
-    let (mut owner, mut other) = (Feed::new(0), Feed::new(0));
-    ["a", "b", "a"].into_iter().for_each(|key| owner.retain(key, "x"));
+    let (mut leader, mut other) = (Feed::new(0), Feed::new(0));
+    ["a", "b", "a"].into_iter().for_each(|key| leader.retain(key, "x"));
     other.fall_behind();
     other.begin_relayed(3);
     let open = v1::Open {
@@ -95,8 +95,8 @@ fn node_without_a_copy_gets_the_values_from_the_leader() {
     let (asked, ranges) = other.delivery.take_fills().pop().unwrap();
     let range = Range { lineage: Lineage(2), from: Some(Offset(3)), to: Offset(3), is_latest: true };
     assert_eq!((asked, &ranges[..]), (id, &[(VBUCKET, range)][..]));
-    let part = owner.delivery.open_part(InterestKey::parse(&open.patterns, &[]).unwrap(), &ranges).unwrap();
-    while let Poll::Frame(frame) = owner.delivery.poll(part) {
+    let part = leader.delivery.open_part(InterestKey::parse(&open.patterns, &[]).unwrap(), &ranges).unwrap();
+    while let Poll::Frame(frame) = leader.delivery.poll(part) {
         other.delivery.handle_fill(id, frame.slice(PREFIX_LEN..), &mut Vec::new());
     }
     other.delivery.handle_fill_end(id, vec![VBUCKET], true, &mut Vec::new());

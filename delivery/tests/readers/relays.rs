@@ -7,14 +7,14 @@ use broky_proto::v1::start::Start;
 use broky_proto::v1::{self, ErrorCode, GapReason};
 use bytes::Bytes;
 
-use crate::feed::{CLUSTER, Feed, Told, VBUCKET, earliest, live, resume};
+use crate::feed::{CLUSTER, Feed, Received, VBUCKET, earliest, live, resume};
 
-/// Two nodes: the *owner* holds the vbucket, and the *relay* reads it from the owner.
+/// Two nodes: the *leader* holds the vbucket, and the *relay* reads it from the leader.
 fn pair() -> (Feed, Feed, RelayId) {
-    let (mut owner, mut relay) = (Feed::new(0), Feed::new(0));
+    let (mut leader, mut relay) = (Feed::new(0), Feed::new(0));
     relay.fall_behind();
-    let id = owner.delivery.relays().open();
-    (owner, relay, id)
+    let id = leader.delivery.relays().open();
+    (leader, relay, id)
 }
 
 fn subscribe(relay: &mut Feed, pattern: &'static str) -> broky_delivery::SubscriptionId {
@@ -28,36 +28,36 @@ fn subscribe_from(relay: &mut Feed, pattern: &'static str, start: Start) -> brok
 }
 
 #[test]
-fn subscription_begins_when_its_owner_knows_of_it() {
-    let (mut owner, mut relay, id) = pair();
-    owner.block(&["a", "b"]);
+fn subscription_begins_when_its_leader_knows_of_it() {
+    let (mut leader, mut relay, id) = pair();
+    leader.block(&["a", "b"]);
     let reader = subscribe(&mut relay, "a*");
     assert!(matches!(relay.delivery.poll(reader), Poll::Pending));
-    relay.ask(id, &mut owner);
-    owner.delivery.relays().watch(id, VBUCKET, 1, None);
-    owner.block(&["a1", "b1", "a2"]);
-    relay.take_relayed(id, &mut owner);
+    relay.ask(id, &mut leader);
+    leader.delivery.relays().watch(id, VBUCKET, 1, None);
+    leader.block(&["a1", "b1", "a2"]);
+    relay.take_relayed(id, &mut leader);
     assert!(relay.read(reader).confirmed.is_some());
     assert_eq!(relay.read_all(reader), [2, 4]);
 }
 
 #[test]
 fn messages_that_several_interests_want_come_once() {
-    let (mut owner, mut relay, id) = pair();
+    let (mut leader, mut relay, id) = pair();
     let (first, second) = (subscribe(&mut relay, "a*"), subscribe(&mut relay, "*1"));
-    relay.ask(id, &mut owner);
-    owner.delivery.relays().watch(id, VBUCKET, 1, None);
-    relay.take_relayed(id, &mut owner);
-    owner.block(&["a1", "b1", "a2", "c"]);
-    let messages = std::iter::from_fn(|| owner.delivery.relays().poll(id)).find_map(|next| match next {
+    relay.ask(id, &mut leader);
+    leader.delivery.relays().watch(id, VBUCKET, 1, None);
+    relay.take_relayed(id, &mut leader);
+    leader.block(&["a1", "b1", "a2", "c"]);
+    let messages = std::iter::from_fn(|| leader.delivery.relays().poll(id)).find_map(|next| match next {
         Relayed::Block { messages, .. } => Some(messages),
         _ => None,
     });
     assert_eq!(messages, Some(3));
-    owner.block(&["a3", "a1"]);
+    leader.block(&["a3", "a1"]);
     // The relay did not receive the messages taken above, so the next watch requests them again.
-    owner.delivery.relays().watch(id, VBUCKET, 2, Some((Lineage(2), Offset(0))));
-    relay.take_relayed(id, &mut owner);
+    leader.delivery.relays().watch(id, VBUCKET, 2, Some((Lineage(2), Offset(0))));
+    relay.take_relayed(id, &mut leader);
     assert!(relay.read(first).confirmed.is_some() && relay.read(second).confirmed.is_some());
     assert_eq!(relay.read_all(first), [0, 2, 4, 5]);
     assert_eq!(relay.read_all(second), [0, 1, 5]);
@@ -65,48 +65,48 @@ fn messages_that_several_interests_want_come_once() {
 
 #[test]
 fn relay_that_is_overtaken_tells_its_readers() {
-    let (mut owner, mut relay, id) = pair();
+    let (mut leader, mut relay, id) = pair();
     let reader = subscribe(&mut relay, "*");
-    relay.ask(id, &mut owner);
-    owner.delivery.relays().watch(id, VBUCKET, 1, None);
-    relay.take_relayed(id, &mut owner);
+    relay.ask(id, &mut leader);
+    leader.delivery.relays().watch(id, VBUCKET, 1, None);
+    relay.take_relayed(id, &mut leader);
     assert!(relay.read(reader).confirmed.is_some());
-    (0..5).for_each(|_| drop(owner.block(&["a"])));
-    owner.evict(3);
-    relay.take_relayed(id, &mut owner);
-    let told = relay.read(reader).gaps;
-    assert_eq!((told[0].from, told[0].to, told[0].reason()), (0, 3, GapReason::Slow));
+    (0..5).for_each(|_| drop(leader.block(&["a"])));
+    leader.evict(3);
+    relay.take_relayed(id, &mut leader);
+    let received = relay.read(reader).gaps;
+    assert_eq!((received[0].from, received[0].to, received[0].reason()), (0, 3, GapReason::Slow));
     assert_eq!(relay.read_all(reader), [3, 4]);
 }
 
 #[test]
 fn waiting_relay_reports_no_gap_for_evicted_messages_that_do_not_match() {
-    let (mut owner, mut relay, id) = pair();
+    let (mut leader, mut relay, id) = pair();
     let reader = subscribe(&mut relay, "rare");
-    relay.ask(id, &mut owner);
-    owner.delivery.relays().watch(id, VBUCKET, 1, None);
-    relay.take_relayed(id, &mut owner);
+    relay.ask(id, &mut leader);
+    leader.delivery.relays().watch(id, VBUCKET, 1, None);
+    relay.take_relayed(id, &mut leader);
     assert!(relay.read(reader).confirmed.is_some());
-    (0..5).for_each(|_| drop(owner.block(&["other"])));
-    assert_eq!(owner.delivery.relays().take_woken(), []);
-    owner.evict(3);
-    owner.block(&["rare"]);
-    relay.take_relayed(id, &mut owner);
+    (0..5).for_each(|_| drop(leader.block(&["other"])));
+    assert_eq!(leader.delivery.relays().take_woken(), []);
+    leader.evict(3);
+    leader.block(&["rare"]);
+    relay.take_relayed(id, &mut leader);
     let delivery = relay.read(reader);
     assert_eq!((delivery.gaps, delivery.messages.len()), (vec![], 1));
 }
 
 #[test]
 fn waiting_relay_is_woken_for_a_block_that_local_readers_do_not_see() {
-    let (mut owner, mut relay, id) = pair();
+    let (mut leader, mut relay, id) = pair();
     subscribe(&mut relay, "a");
-    relay.ask(id, &mut owner);
-    owner.delivery.relays().watch(id, VBUCKET, 1, None);
-    relay.take_relayed(id, &mut owner);
-    owner.delivery.relays().take_woken();
-    owner.block_as(Kind::Hidden, &["a"]);
-    assert_eq!(owner.delivery.relays().take_woken(), [id]);
-    assert!(matches!(owner.delivery.relays().poll(id), Some(Relayed::Block { messages: 1, .. })));
+    relay.ask(id, &mut leader);
+    leader.delivery.relays().watch(id, VBUCKET, 1, None);
+    relay.take_relayed(id, &mut leader);
+    leader.delivery.relays().take_woken();
+    leader.block_as(Kind::Hidden, &["a"]);
+    assert_eq!(leader.delivery.relays().take_woken(), [id]);
+    assert!(matches!(leader.delivery.relays().poll(id), Some(Relayed::Block { messages: 1, .. })));
 }
 
 #[test]
@@ -177,14 +177,14 @@ fn cursors_of_older_messages_keep_the_lineage_in_which_the_reader_began() {
 }
 
 #[test]
-fn reader_of_the_earliest_is_confirmed_when_the_owner_says_where_that_is() {
-    let (mut owner, (mut relay, reader)) = (Feed::new(0), reader_of_the_earliest());
-    (0..4).for_each(|_| drop(owner.block(&["a"])));
-    owner.evict(2);
+fn reader_of_the_earliest_is_confirmed_when_the_leader_says_where_that_is() {
+    let (mut leader, (mut relay, reader)) = (Feed::new(0), reader_of_the_earliest());
+    (0..4).for_each(|_| drop(leader.block(&["a"])));
+    leader.evict(2);
     let mut ask = |relay: &mut Feed| {
         let (id, ranges) = relay.delivery.take_fills().pop().unwrap();
         assert_eq!(id, reader);
-        owner.delivery.open_part(InterestKey::parse(&[Bytes::from_static(b"*")], &[]).unwrap(), &ranges).unwrap()
+        leader.delivery.open_part(InterestKey::parse(&[Bytes::from_static(b"*")], &[]).unwrap(), &ranges).unwrap()
     };
     // If a stream breaks before its first delivery, the history is requested again.
     ask(&mut relay);
@@ -192,7 +192,7 @@ fn reader_of_the_earliest_is_confirmed_when_the_owner_says_where_that_is() {
     assert!(matches!(relay.delivery.poll(reader), Poll::Pending));
     assert!(!relay.delivery.has_begun(reader));
     let part = ask(&mut relay);
-    while let Poll::Frame(frame) = owner.delivery.poll(part) {
+    while let Poll::Frame(frame) = leader.delivery.poll(part) {
         relay.delivery.handle_fill(reader, frame.slice(PREFIX_LEN..), &mut Vec::new());
     }
     relay.delivery.handle_fill_end(reader, vec![VBUCKET], true, &mut Vec::new());
@@ -258,12 +258,12 @@ fn reader_that_is_overtaken_before_notes_of_gaps_is_told_of_each_offset_once() {
         feed.evict(evicted);
         let mut next = 0;
         while next < 11 {
-            let told = feed.read(reader);
-            for gap in &told.gaps {
-                assert_eq!(gap.from, next, "{evicted} evicted: {:?}", told.gaps);
+            let received = feed.read(reader);
+            for gap in &received.gaps {
+                assert_eq!(gap.from, next, "{evicted} evicted: {:?}", received.gaps);
                 next = gap.to;
             }
-            for message in &told.messages {
+            for message in &received.messages {
                 assert_eq!(message.offset, next);
                 next += 1;
             }
@@ -284,7 +284,7 @@ fn reader_of_history_that_is_overtaken_is_told_whatever_notes_stand_behind_of_wh
     feed.lose_until(1);
     feed.delivery.enter_sync(VBUCKET, &mut Vec::new());
     feed.block_as(Kind::Relayed, &["b", "c"]);
-    let gaps = |told: v1::Delivery| told.gaps.iter().map(|gap| (gap.from, gap.to)).collect::<Vec<_>>();
+    let gaps = |received: v1::Delivery| received.gaps.iter().map(|gap| (gap.from, gap.to)).collect::<Vec<_>>();
     let (first, second) = (resume(CLUSTER, 2, 1), resume(CLUSTER, 2, 1));
     // The second reader has credit for only one message, so it does not get both messages in one delivery.
     let (overtaken, ahead) = (feed.open(&["*"], first, 0), feed.open(&["*"], second, 1));
@@ -305,7 +305,7 @@ fn reader_of_history_is_not_told_of_what_only_those_missed_who_read_what_was_rel
     feed.block(&["a"]);
     feed.fall_behind();
     feed.begin_relayed(1);
-    // The owner evicted the message at offset 1 before it could relay it. This node received the message by
+    // The leader evicted the message at offset 1 before it could relay it. This node received the message by
     // replication.
     feed.lose_until(2);
     feed.go_on_at(1);
@@ -316,9 +316,15 @@ fn reader_of_history_is_not_told_of_what_only_those_missed_who_read_what_was_rel
     feed.delivery.enter_sync(VBUCKET, &mut Vec::new());
     feed.block(&["d"]);
     let (ahead, overtaken) = (feed.open(&["*"], earliest(), 0), feed.open(&["*"], earliest(), 0));
-    assert_eq!(feed.read_all_told(ahead), [Told::Message(0), Told::Message(1), Told::Message(2), Told::Message(3)]);
+    assert_eq!(
+        feed.read_all_received(ahead),
+        [Received::Message(0), Received::Message(1), Received::Message(2), Received::Message(3)]
+    );
     feed.evict(1);
-    assert_eq!(feed.read_all_told(overtaken), [Told::Gap(0, 1), Told::Message(1), Told::Message(2), Told::Message(3)]);
+    assert_eq!(
+        feed.read_all_received(overtaken),
+        [Received::Gap(0, 1), Received::Message(1), Received::Message(2), Received::Message(3)]
+    );
 }
 
 #[test]

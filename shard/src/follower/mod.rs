@@ -315,9 +315,9 @@ impl Follower<'_> {
             }
             return Ok(());
         }
-        let places = places_of(stored);
+        let offsets = offsets_of(stored);
         for origin in origins {
-            let messages = places.get(origin.first as usize..).and_then(|rest| rest.get(..origin.count as usize));
+            let messages = offsets.get(origin.first as usize..).and_then(|rest| rest.get(..origin.count as usize));
             let messages = messages.ok_or(InboundError::Content)?;
             for (sequence, (vbucket, offset)) in (origin.sequence.0..).map(Sequence).zip(messages) {
                 let noted = SequenceRun { first: sequence, count: 1, offset: *offset };
@@ -356,9 +356,9 @@ impl Follower<'_> {
         &mut self,
         id: InboundId,
         leader: Member,
-        news: &Committed,
+        notice: &Committed,
     ) -> Result<(), InboundError> {
-        for seq in &news.seqs {
+        for seq in &notice.seqs {
             let link = self.from_leaders.link_mut(id);
             let at = link.blocks.iter().position(|(known, _)| known == seq);
             let Some((_, runs)) = at.and_then(|at| link.blocks.remove(at)) else { continue };
@@ -366,15 +366,15 @@ impl Follower<'_> {
                 self.commit_to(leader, run.vbucket, run.end());
             }
         }
-        if news.vbuckets.len() != news.high_watermarks.len() {
+        if notice.vbuckets.len() != notice.high_watermarks.len() {
             return Err(PeerError::Lengths.into());
         }
-        for (number, high) in news.vbuckets.iter().zip(&news.high_watermarks) {
+        for (number, high) in notice.vbuckets.iter().zip(&notice.high_watermarks) {
             let vbucket = vbucket_of(*number, self.vbuckets)?;
             self.commit_to(leader, vbucket, Offset(*high));
             self.pending.note_uneven();
         }
-        if !news.vbuckets.is_empty() {
+        if !notice.vbuckets.is_empty() {
             self.forget_committed(id);
         }
         Ok(())
@@ -457,7 +457,7 @@ fn merged(runs: &[ReplicatedRun]) -> Arc<[Run]> {
 }
 
 /// Scans a block, and returns vbucket and offset of each message.
-fn places_of(block: &Block) -> Vec<(VBucketId, Offset)> {
+fn offsets_of(block: &Block) -> Vec<(VBucketId, Offset)> {
     let fields = stored_messages(block.encoded()).flatten().filter_map(|(_, message)| Fields::scan(message).ok());
     fields
         .filter_map(|fields| Some((u16::try_from(fields.vbucket).map(VBucketId).ok()?, Offset(fields.offset))))

@@ -68,12 +68,12 @@ impl Followers {
         // Also treat a long time since the previous tick as a stall. An idle shard plans its ticks far apart, so such a
         // tick is not late. But the leader has not checked its followers meanwhile, so that time must not count towards
         // their timeouts.
-        let stood_still = now.since(due) >= STALLED || now.since(self.ticked_at) >= PING_PERIOD + STALLED;
+        let was_stalled = now.since(due) >= STALLED || now.since(self.ticked_at) >= PING_PERIOD + STALLED;
         self.ticked_at = now;
-        if stood_still {
+        if was_stalled {
             self.absent.values_mut().for_each(|absent| absent.since = absent.since.max(now));
         }
-        stood_still
+        was_stalled
     }
 
     /// Applies a new cluster map. `members` has its processes, and `barred` the nodes that may not enter an ISR.
@@ -129,12 +129,12 @@ impl Followers {
             self.absent.iter().filter(|(_, absent)| out_of_sync(absent)).map(|(member, _)| *member).collect();
         let is_again = now.since(self.proposed_at) >= PROPOSE_AGAIN;
         let may_join = is_again || now.since(self.joined_at) >= JOIN_PACE;
-        let has_news = leaving != self.leaving;
-        if !(has_joiners && may_join || self.is_due || is_again || has_news) {
+        let has_changed = leaving != self.leaving;
+        if !(has_joiners && may_join || self.is_due || is_again || has_changed) {
             return None;
         }
         self.is_due = false;
-        if is_again || has_news {
+        if is_again || has_changed {
             self.proposed_at = now;
         }
         self.leaving.clone_from(&leaving);

@@ -3,7 +3,7 @@
 //! First the leader *attaches* each follower: it determines the offset at which the follower's log continues. Then the
 //! leader sends blocks and handles the acknowledgements. When blocks are committed, it notifies the followers.
 //!
-//! [`Leader`] neither seals nor delivers blocks. When a step needs that, a method returns, and [`crate::links`] does it.
+//! [`Leader`] neither seals nor delivers blocks. When a step needs that, the caller in [`crate::links`] does it.
 
 mod catch_up;
 mod followers;

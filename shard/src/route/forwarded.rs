@@ -39,7 +39,7 @@ impl PartOutcome {
 
     /// Decodes the leader's answer for messages that this node forwarded. An unrecognised outcome becomes `unknown`.
     #[must_use]
-    pub fn of_forwarded(told: Forwarded) -> (PartId, Self) {
+    pub fn of_forwarded(answer: Forwarded) -> (PartId, Self) {
         let exception = |it: ForwardException| {
             let code = ErrorCode::try_from(it.code).unwrap_or_default();
             let kind = match OutcomeKind::try_from(it.kind).unwrap_or_default() {
@@ -58,10 +58,10 @@ impl PartOutcome {
             offset: it.offset,
         };
         let outcome = Self {
-            messages: told.messages,
-            exceptions: told.exceptions.into_iter().map(exception).collect(),
-            positions: told.positions.into_iter().map(position).collect(),
+            messages: answer.messages,
+            exceptions: answer.exceptions.into_iter().map(exception).collect(),
+            positions: answer.positions.into_iter().map(position).collect(),
         };
-        (PartId(told.part), outcome)
+        (PartId(answer.part), outcome)
     }
 }

@@ -5,7 +5,7 @@
 //! The router resends these messages to the new leader until their deadline.
 //!
 //! **Invariant:** the messages of one vbucket reach its leaders in the order in which they arrived here. Leaders rely
-//! on this to keep each producer's order ([`Row`](broky_replication::Row)). Three rules ensure it:
+//! on this to keep each producer's order ([`broky_replication::ProducerOrder`]). Three rules ensure it:
 //!
 //! - While a leader has not answered all messages of a vbucket, the vbucket is *pinned* to this leader and its epoch.
 //!   New messages go there too, even if a newer map names another leader.
@@ -36,7 +36,7 @@ use broky_replication::Append;
 use broky_ring::map::ClusterMap;
 use bytes::Bytes;
 
-use super::order::Rows;
+use super::order::ProducerOrders;
 use super::targets::Groups;
 use crate::config::ShardId;
 use crate::store::outcome::{Exception, ExceptionKind, PartOutcome, exception};
@@ -145,7 +145,7 @@ pub struct Router {
     traffic: VBucketMap<Traffic>,
     unanswered: BTreeMap<PartId, (Target, Batch)>,
     waiting: VecDeque<Batch>,
-    rows: Rows,
+    orders: ProducerOrders,
     arrivals: u64,
     resend_at: Timestamp,
     next: u64,
@@ -164,7 +164,7 @@ impl Router {
             traffic: VBucketMap::new(vbuckets, |_| Traffic::default()),
             unanswered: BTreeMap::new(),
             waiting: VecDeque::new(),
-            rows: Rows::default(),
+            orders: ProducerOrders::default(),
             arrivals: 0,
             resend_at: Timestamp::default(),
             next: 0,
@@ -207,7 +207,7 @@ impl Router {
         let deadline = now().plus(if push.producer == ProducerId(0) { DEADLINE_ALONE } else { DEADLINE });
         let (arrival, push) = (self.arrivals, Arc::new(push));
         let batch = Batch { request, arrival, bytes, push, deadline, is_in_doubt: false };
-        let batch = self.refuse_behind_gaps(batch, out);
+        let batch = self.refuse_after_failures(batch, out);
         self.dispatch(batch, out, |router, vbucket| {
             let traffic = router.traffic.at(vbucket);
             match traffic.pinned {
@@ -228,7 +228,7 @@ impl Router {
         let (arrival, push) = (self.arrivals, Arc::new(push));
         let (deadline, is_in_doubt) = (Timestamp::default(), false);
         let batch = Batch { request, arrival, bytes: Bytes::new(), push, deadline, is_in_doubt };
-        self.note_gaps(&batch, &exceptions);
+        self.note_failures(&batch, &exceptions);
         let outcome = PartOutcome { messages: len(&batch), exceptions, positions: Vec::new() };
         out.outcomes.push(RequestOutcome { request, outcome });
     }
@@ -253,7 +253,7 @@ impl Router {
         let messages = len(&batch) - u32::try_from(entries.len()).unwrap_or_default();
         if messages > 0 {
             self.note_committed(&batch, &misdirected, &rest);
-            self.note_gaps(&batch, &rest);
+            self.note_failures(&batch, &rest);
             let outcome = PartOutcome { messages, exceptions: rest, positions: outcome.positions };
             out.outcomes.push(RequestOutcome { request: batch.request, outcome });
         }
@@ -297,15 +297,15 @@ impl Router {
         for batch in std::mem::take(&mut self.waiting) {
             self.update_traffic(&batch, |traffic| traffic.waiting -= 1);
             if now >= batch.deadline {
-                let told = end(&batch, batch.is_in_doubt, "no leader took the message in time");
-                self.note_gaps(&batch, &told.outcome.exceptions);
-                out.outcomes.push(told);
+                let timed_out = end(&batch, batch.is_in_doubt, "no leader took the message in time");
+                self.note_failures(&batch, &timed_out.outcome.exceptions);
+                out.outcomes.push(timed_out);
                 continue;
             }
             // Repeat the order check. While this batch waited, earlier messages of its producer may have been rejected.
             // Then this batch's messages for the same vbuckets must be rejected too, or they would overtake the
             // retries.
-            let batch = self.refuse_behind_gaps(batch, out);
+            let batch = self.refuse_after_failures(batch, out);
             self.dispatch(batch, out, |router, vbucket| {
                 // Wait until earlier messages of the vbucket are answered: the router may have to resend them first.
                 let is_free = router.traffic.at(vbucket).unanswered == 0 || *begun.at(vbucket);
@@ -337,18 +337,19 @@ impl Router {
     /// - Messages that the router still tracks, for example from before the cluster shrank to one node.
     /// - Rejected messages that the producer will retry.
     fn is_clear(&mut self, producer: ProducerId) -> bool {
-        self.waiting.is_empty() && self.unanswered.is_empty() && self.rows.of(producer).is_none()
+        self.waiting.is_empty() && self.unanswered.is_empty() && self.orders.of(producer).is_none()
     }
 
     /// Rejects a message of `batch` if the producer still has to retry an earlier message of the same vbucket. Returns
     /// the rest of the batch.
-    fn refuse_behind_gaps(&mut self, batch: Batch, out: &mut Routed) -> Batch {
+    fn refuse_after_failures(&mut self, batch: Batch, out: &mut Routed) -> Batch {
         let vbuckets = self.vbuckets;
-        let Some(rows) = self.rows.of(batch.push.producer) else { return batch };
+        let Some(producer) = self.orders.of(batch.push.producer) else { return batch };
         let mut exceptions = Vec::new();
         for entry in &batch.push.entries {
             let message = batch.push.message_of(entry.index);
-            if message.is_some_and(|message| !rows.admit(vbuckets.vbucket_of(entry.token), message, batch.arrival)) {
+            if message.is_some_and(|message| !producer.admit(vbuckets.vbucket_of(entry.token), message, batch.arrival))
+            {
                 exceptions.extend(exception(entry.index, Append::OutOfSequence));
             }
         }
@@ -362,7 +363,7 @@ impl Router {
             exceptions.iter_mut().for_each(doubt);
         }
         // Record the rejected messages: the producer has to retry them before the router admits its later messages.
-        self.note_gaps(&batch, &exceptions);
+        self.note_failures(&batch, &exceptions);
         let messages = u32::try_from(exceptions.len()).unwrap_or(u32::MAX);
         let outcome = PartOutcome { messages, exceptions, positions: Vec::new() };
         out.outcomes.push(RequestOutcome { request: batch.request, outcome });
@@ -371,16 +372,16 @@ impl Router {
 
     /// Records the messages of a batch that failed (rejected or `unknown`) with a retryable code. Until the producer
     /// retries them, the router rejects later messages of the producer.
-    fn note_gaps(&mut self, batch: &Batch, exceptions: &[Exception]) {
+    fn note_failures(&mut self, batch: &Batch, exceptions: &[Exception]) {
         let mut entries = batch.push.entries.iter();
         for Exception { index, kind } in exceptions {
-            let may_come_again = match kind {
+            let is_retryable = match kind {
                 ExceptionKind::Duplicate => false,
                 ExceptionKind::Rejected { code, .. } | ExceptionKind::Unknown { code, .. } => code.is_retryable(),
             };
-            let Some(entry) = entries.find(|entry| entry.index == *index).filter(|_| may_come_again) else { continue };
+            let Some(entry) = entries.find(|entry| entry.index == *index).filter(|_| is_retryable) else { continue };
             if let Some(message) = batch.push.message_of(*index) {
-                self.rows.break_at(self.vbuckets.vbucket_of(entry.token), message, batch.arrival);
+                self.orders.note_failure(self.vbuckets.vbucket_of(entry.token), message, batch.arrival);
             }
         }
     }
@@ -388,14 +389,14 @@ impl Router {
     /// Records the committed messages of a batch. When the retry of a failed message is committed, the router stops
     /// rejecting the producer's later messages.
     fn note_committed(&mut self, batch: &Batch, misdirected: &[Exception], rest: &[Exception]) {
-        let Some(rows) = self.rows.of(batch.push.producer) else { return };
-        let is_told = |exception: &&Exception| !matches!(exception.kind, ExceptionKind::Duplicate);
+        let Some(producer) = self.orders.of(batch.push.producer) else { return };
+        let has_failed = |exception: &&Exception| !matches!(exception.kind, ExceptionKind::Duplicate);
         let mut left_out: Vec<u32> =
-            misdirected.iter().chain(rest.iter().filter(is_told)).map(|one| one.index).collect();
+            misdirected.iter().chain(rest.iter().filter(has_failed)).map(|one| one.index).collect();
         left_out.sort_unstable();
         for entry in batch.push.entries.iter().filter(|entry| left_out.binary_search(&entry.index).is_err()) {
             if let Some(message) = batch.push.message_of(entry.index) {
-                rows.pass(self.vbuckets.vbucket_of(entry.token), message, batch.arrival);
+                producer.pass(self.vbuckets.vbucket_of(entry.token), message, batch.arrival);
             }
         }
     }

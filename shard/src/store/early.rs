@@ -8,7 +8,7 @@
 //! 3. The other node resends message 1, which is now too late.
 //!
 //! So the shard remembers the rejected messages. When it begins to lead, it rejects later messages of each producer
-//! until the first rejected one arrives again ([`Row`](broky_replication::Row)).
+//! until the first rejected one arrives again ([`broky_replication::ProducerOrder`]).
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,7 @@ use broky_proto::id::{Epoch, Numbered, ProducerId, VBucketId};
 ///
 /// When the table is full, the leader cannot remember a rejected message, so later messages could overtake its resend.
 /// The forwarding node then reports the rejection to the producer instead of resending.
-const ROWS_MAX: usize = 1 << 18;
+const ENTRIES_MAX: usize = 1 << 18;
 
 /// The first and last message of one producer that the shard rejected before it knew that it leads the vbucket. Only
 /// the producer's newest epoch counts.
@@ -41,9 +41,9 @@ pub(crate) struct EarlyRejections {
 
 impl EarlyRejections {
     /// Remembers a message that the shard rejected because it did not know the leader epoch `epoch` yet. Returns false
-    /// when the table is full ([`ROWS_MAX`]).
+    /// when the table is full ([`ENTRIES_MAX`]).
     pub(crate) fn note(&mut self, vbucket: VBucketId, epoch: Epoch, message: Numbered) -> bool {
-        let is_full = self.count >= ROWS_MAX;
+        let is_full = self.count >= ENTRIES_MAX;
         let producers = self.refused.entry((vbucket, epoch)).or_default();
         match producers.get_mut(&message.producer) {
             Some(refused) if refused.first.epoch > message.epoch => {}
@@ -117,11 +117,11 @@ mod tests {
     #[test]
     fn full_table_accepts_only_known_producers() {
         let mut early = EarlyRejections::default();
-        let max = ROWS_MAX as u64;
+        let max = ENTRIES_MAX as u64;
         (1..=max).for_each(|producer| assert!(early.note(VBUCKET, Epoch(5), message(producer, 1, 1))));
         assert!(early.note(VBUCKET, Epoch(5), message(7, 1, 2)));
         assert!(!early.note(VBUCKET, Epoch(5), message(max + 1, 1, 1)));
-        assert_eq!(early.take(VBUCKET, Epoch(5)).len(), 2 * ROWS_MAX);
+        assert_eq!(early.take(VBUCKET, Epoch(5)).len(), 2 * ENTRIES_MAX);
         assert!(early.note(VBUCKET, Epoch(6), message(max + 1, 1, 1)));
     }
 }

@@ -127,8 +127,11 @@ impl Reader {
         let partitions = self.open.key_partitions.iter();
         let narrowed: Vec<u16> = partitions.map(|kp| self.vbuckets.vbucket_of(Token::of(kp, kp)).0).collect();
         let wanted = self.vbuckets.iter().filter(|vbucket| narrowed.is_empty() || narrowed.contains(&vbucket.0));
-        let told = cursors.iter().map(|cursor| cursor.vbucket);
-        assert!(wanted.map(|vbucket| u32::from(vbucket.0)).eq(told), "a cursor for each vbucket that can be wanted");
+        let reported = cursors.iter().map(|cursor| cursor.vbucket);
+        assert!(
+            wanted.map(|vbucket| u32::from(vbucket.0)).eq(reported),
+            "a cursor for each vbucket that can be wanted"
+        );
         for cursor in cursors {
             let vbucket = cursor.vbucket as usize;
             let (start, end) = self.opened[vbucket];

@@ -339,11 +339,11 @@ impl World {
     fn answer(&mut self, ticket: u64) {
         let pushed = self.pushed.get_mut(&ticket).unwrap();
         let response = pushed.collector.take().unwrap().into_response();
-        let mut told = Vec::new();
+        let mut reported = Vec::new();
         for outcome in &response.outcomes {
-            assert_eq!(outcome.first as usize, told.len(), "outcomes are dense");
+            assert_eq!(outcome.first as usize, reported.len(), "outcomes are dense");
             assert!(outcome.count > 0);
-            told.extend((0..outcome.count).map(|_| (outcome.kind(), outcome.code(), outcome.duplicate)));
+            reported.extend((0..outcome.count).map(|_| (outcome.kind(), outcome.code(), outcome.duplicate)));
         }
         let expected = pushed.expected.iter().map(|expected| match expected {
             Expected::Waiting => panic!("answered before every part was handled"),
@@ -351,7 +351,7 @@ impl World {
             Expected::Stored(_) => (OutcomeKind::Committed, ErrorCode::Unspecified, false),
             Expected::Duplicate(_) => (OutcomeKind::Committed, ErrorCode::Unspecified, true),
         });
-        assert_eq!(told, expected.collect::<Vec<_>>());
+        assert_eq!(reported, expected.collect::<Vec<_>>());
         check_positions(pushed, &response);
         pushed.response = Some(response);
     }
@@ -400,27 +400,27 @@ impl World {
 
 /// Checks that the response has the position of every stored message. The position of an old duplicate may be missing.
 fn check_positions(pushed: &Pushed, response: &v1::PushResponse) {
-    let mut told: BTreeMap<u32, Place> = BTreeMap::new();
+    let mut reported: BTreeMap<u32, Place> = BTreeMap::new();
     for position in &response.positions {
         assert_eq!((position.lineage, position.epoch), (LINEAGE, EPOCH));
         for at in 0..position.count {
             let place = Place { vbucket: position.vbucket as usize, offset: position.offset + u64::from(at) };
-            assert_eq!(told.insert(position.first + at, place), None, "one position for each message");
+            assert_eq!(reported.insert(position.first + at, place), None, "one position for each message");
         }
     }
     for (index, expected) in (0..).zip(&pushed.expected) {
-        let told = told.remove(&index);
+        let reported = reported.remove(&index);
         match expected {
-            Expected::Stored(place) if pushed.request.want_positions => assert_eq!(told, Some(*place)),
+            Expected::Stored(place) if pushed.request.want_positions => assert_eq!(reported, Some(*place)),
             Expected::Duplicate(place) if pushed.request.want_positions => {
-                assert!(told.is_none_or(|told| told == *place))
+                assert!(reported.is_none_or(|reported| reported == *place))
             }
             Expected::Stored(_) | Expected::Duplicate(_) | Expected::Rejected(_) | Expected::Waiting => {
-                assert_eq!(told, None, "a position nobody asked for");
+                assert_eq!(reported, None, "a position nobody asked for");
             }
         }
     }
-    assert!(told.is_empty(), "positions of messages that are not in the request");
+    assert!(reported.is_empty(), "positions of messages that are not in the request");
 }
 
 /// Opens a subscription without waiting for the other shards, so that they can lag behind. A lone node relays nothing,

@@ -9,51 +9,51 @@ use super::*;
 
 const E: ProducerEpoch = ProducerEpoch(3);
 
-fn broken_at(sequences: &[u64]) -> Row {
-    let mut row = Row::default();
-    sequences.iter().for_each(|sequence| row.refuse(E, Sequence(*sequence)));
-    row
+fn with_rejected(sequences: &[u64]) -> ProducerOrder {
+    let mut order = ProducerOrder::default();
+    sequences.iter().for_each(|sequence| order.refuse(E, Sequence(*sequence)));
+    order
 }
 
 #[test]
 fn later_messages_wait_for_the_first_rejected_one() {
-    let mut row = broken_at(&[4, 9, 6]);
-    assert!(row.admits(E, Sequence(3)) && row.admits(E, Sequence(4)) && !row.admits(E, Sequence(6)));
-    row.pass(E, Sequence(4));
-    assert!(row.admits(E, Sequence(6)) && row.admits(E, Sequence(9)) && !row.admits(E, Sequence(10)));
-    row.pass(E, Sequence(9));
-    assert!(row.is_whole(E));
+    let mut order = with_rejected(&[4, 9, 6]);
+    assert!(order.admits(E, Sequence(3)) && order.admits(E, Sequence(4)) && !order.admits(E, Sequence(6)));
+    order.pass(E, Sequence(4));
+    assert!(order.admits(E, Sequence(6)) && order.admits(E, Sequence(9)) && !order.admits(E, Sequence(10)));
+    order.pass(E, Sequence(9));
+    assert!(order.is_in_order(E));
 }
 
 #[test]
 fn higher_epoch_waits_for_nothing_and_ends_the_lower_one() {
-    let (mut row, next) = (broken_at(&[4, 6]), ProducerEpoch(4));
-    assert!(row.admits(next, Sequence(9)) && !row.is_whole(next));
-    row.pass(next, Sequence(9));
-    assert!(row.is_whole(next) && !row.admits(E, Sequence(10)));
-    row.refuse(E, Sequence(10));
-    assert!(row.is_whole(next), "what is refused of a row that is over breaks no other");
-    row.refuse(next, Sequence(11));
-    assert!(!row.admits(next, Sequence(12)));
+    let (mut order, next) = (with_rejected(&[4, 6]), ProducerEpoch(4));
+    assert!(order.admits(next, Sequence(9)) && !order.is_in_order(next));
+    order.pass(next, Sequence(9));
+    assert!(order.is_in_order(next) && !order.admits(E, Sequence(10)));
+    order.refuse(E, Sequence(10));
+    assert!(order.is_in_order(next), "a rejection in an old epoch does not affect the new one");
+    order.refuse(next, Sequence(11));
+    assert!(!order.admits(next, Sequence(12)));
 }
 
 #[test]
 fn rejected_first_message_of_an_epoch_blocks_later_ones() {
-    let mut row = broken_at(&[4]);
-    row.refuse(ProducerEpoch(4), Sequence(2));
-    assert!(row.admits(ProducerEpoch(4), Sequence(2)) && !row.admits(ProducerEpoch(4), Sequence(4)));
-    assert!(!row.admits(E, Sequence(2)));
+    let mut order = with_rejected(&[4]);
+    order.refuse(ProducerEpoch(4), Sequence(2));
+    assert!(order.admits(ProducerEpoch(4), Sequence(2)) && !order.admits(ProducerEpoch(4), Sequence(4)));
+    assert!(!order.admits(E, Sequence(2)));
 }
 
 #[test]
 fn message_that_another_node_accepted_needs_no_retry() {
-    let mut row = broken_at(&[4, 6]);
-    row.pass_unseen(Sequence(3));
-    assert!(!row.admits(E, Sequence(5)));
-    row.pass_unseen(Sequence(4));
-    assert!(row.admits(E, Sequence(5)) && !row.admits(E, Sequence(7)));
-    row.pass_unseen(Sequence(8));
-    assert!(row.is_whole(E));
+    let mut order = with_rejected(&[4, 6]);
+    order.pass_unseen(Sequence(3));
+    assert!(!order.admits(E, Sequence(5)));
+    order.pass_unseen(Sequence(4));
+    assert!(order.admits(E, Sequence(5)) && !order.admits(E, Sequence(7)));
+    order.pass_unseen(Sequence(8));
+    assert!(order.is_in_order(E));
 }
 
 /// The requests of one stream. Each request is a producer epoch and the sequence numbers of its messages, all for the
@@ -64,7 +64,7 @@ type Stream = VecDeque<(ProducerEpoch, Vec<u64>)>;
 #[derive(Default)]
 struct World {
     stored: Vec<u64>,
-    row: Row,
+    order: ProducerOrder,
     epoch: u32,
     /// Messages without an outcome, ascending.
     unsettled: VecDeque<u64>,
@@ -82,19 +82,19 @@ impl World {
     /// The leader takes a request, and rejects those of its new messages that `is_refused` selects. Returns whether all
     /// messages of the request are stored.
     fn take(&mut self, epoch: ProducerEpoch, messages: &[u64], mut is_refused: impl FnMut() -> bool) -> bool {
-        let mut is_whole = true;
+        let mut is_in_order = true;
         for sequence in messages {
             if self.stored.last().is_some_and(|last| sequence <= last) {
-                is_whole &= self.stored.binary_search(sequence).is_ok();
-            } else if self.row.admits(epoch, Sequence(*sequence)) && !is_refused() {
+                is_in_order &= self.stored.binary_search(sequence).is_ok();
+            } else if self.order.admits(epoch, Sequence(*sequence)) && !is_refused() {
                 self.stored.push(*sequence);
-                self.row.pass(epoch, Sequence(*sequence));
+                self.order.pass(epoch, Sequence(*sequence));
             } else {
-                self.row.refuse(epoch, Sequence(*sequence));
-                is_whole = false;
+                self.order.refuse(epoch, Sequence(*sequence));
+                is_in_order = false;
             }
         }
-        is_whole
+        is_in_order
     }
 }
 
@@ -140,7 +140,7 @@ proptest! {
                 _ => {
                     // A stream without faults.
                     for (epoch, request) in world.go_back(1 + index.index(7)) {
-                        prop_assert!(world.take(epoch, &request, || false), "{:?}", world.row);
+                        prop_assert!(world.take(epoch, &request, || false), "{:?}", world.order);
                     }
                     world.unsettled.clear();
                 }
@@ -149,7 +149,7 @@ proptest! {
         // A final resend without faults must succeed. It fails if the leader has skipped an unsettled message and
         // stored a later one.
         for (epoch, request) in world.go_back(1) {
-            prop_assert!(world.take(epoch, &request, || false), "{:?}", world.row);
+            prop_assert!(world.take(epoch, &request, || false), "{:?}", world.order);
         }
     }
 
@@ -157,22 +157,22 @@ proptest! {
     /// arrive between the resends, as if the producer had sent them before it learned of the rejection.
     #[test]
     fn producer_without_epochs_loses_no_order_on_one_stream(refuse in prop::collection::vec(any::<bool>(), 1..200)) {
-        let (mut row, mut stored): (Row, Vec<u64>) = (Row::default(), Vec::new());
+        let (mut order, mut stored): (ProducerOrder, Vec<u64>) = (ProducerOrder::default(), Vec::new());
         let (mut again, mut next, mut refuse) = (std::collections::BTreeSet::new(), 0_u64, refuse.into_iter());
         let epoch = ProducerEpoch::default();
         while next < 400 || !again.is_empty() {
             let is_new = next < 300 && next % 3 == 0 || again.is_empty();
             let first = if is_new { None } else { again.pop_first() };
             let sequence = first.unwrap_or_else(|| { next += 1; next });
-            if !row.admits(epoch, Sequence(sequence)) || refuse.next() == Some(true) {
-                row.refuse(epoch, Sequence(sequence));
+            if !order.admits(epoch, Sequence(sequence)) || refuse.next() == Some(true) {
+                order.refuse(epoch, Sequence(sequence));
                 again.insert(sequence);
             } else {
-                row.pass(epoch, Sequence(sequence));
+                order.pass(epoch, Sequence(sequence));
                 stored.push(sequence);
             }
         }
         prop_assert!(stored.is_sorted() && stored.len() >= 400);
-        prop_assert!(row.is_whole(epoch));
+        prop_assert!(order.is_in_order(epoch));
     }
 }

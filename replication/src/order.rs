@@ -1,8 +1,7 @@
 //! Keeps a producer's messages for a vbucket in order, despite rejections and resends.
 //!
 //! When a producer resends, it raises its producer epoch, and starts with its oldest unanswered message. So within one
-//! epoch, it sends its messages in order and omits none. The messages of one epoch are called a *row*. Two rules keep
-//! the stored messages in order:
+//! epoch, it sends its messages in order and omits none. Two rules keep the stored messages in order:
 //! - After a message is rejected, no later message of the same epoch is stored until the rejected one is retried.
 //! - Once a message of a newer epoch has arrived, no message of an older epoch is stored.
 //!
@@ -26,9 +25,9 @@ use std::cmp::Ordering;
 
 use broky_proto::id::{ProducerEpoch, Sequence};
 
-/// Decides whether a producer's next message may be stored in a vbucket. A `Row` holds the producer's latest epoch, and
-/// the range of rejected sequences that await a retry. Sequences ascend, but can skip numbers, because the producer
-/// also writes to other vbuckets.
+/// Decides whether a producer's next message may be stored in a vbucket. It holds the producer's latest epoch, and the
+/// range of rejected sequences that await a retry. Sequences ascend, but can skip numbers, because the producer also
+/// writes to other vbuckets.
 ///
 /// **The ordering rule:** after a rejected message, all later messages of its producer in the vbucket are rejected too.
 /// This ends when the producer retries the message or raises its epoch. Without this rule, a later message could be
@@ -39,10 +38,10 @@ use broky_proto::id::{ProducerEpoch, Sequence};
 ///   new leader does not know of these failures.
 /// - A new leader applies it to the messages that it rejected before it learned of its election.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub struct Row {
+pub struct ProducerOrder {
     /// The highest producer epoch of all messages that arrived.
     epoch: ProducerEpoch,
-    broken: Option<Break>,
+    rejected: Option<RejectedRange>,
 }
 
 /// The rejected sequences of a producer that await a retry, from `first` to `last` inclusive.
@@ -51,19 +50,19 @@ pub struct Row {
 /// sequences are rejected. Afterwards all sequences up to `last` are allowed. If one of them is rejected again, it
 /// becomes `first`, and `has_begun` is false again.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Break {
+struct RejectedRange {
     /// The lowest sequence that may still await a retry. For example, an accepted retry of sequence 5 sets it to 6.
     first: Sequence,
     has_begun: bool,
     last: Sequence,
 }
 
-impl Row {
+impl ProducerOrder {
     /// Whether `epoch` is the producer's latest epoch, and the producer has no rejected message left to retry.
     #[inline]
     #[must_use]
-    pub fn is_whole(&self, epoch: ProducerEpoch) -> bool {
-        self.epoch == epoch && self.broken.is_none()
+    pub fn is_in_order(&self, epoch: ProducerEpoch) -> bool {
+        self.epoch == epoch && self.rejected.is_none()
     }
 
     /// Whether storing this message now keeps the producer's order. False if its producer epoch is outdated, or if an
@@ -75,7 +74,7 @@ impl Row {
     pub fn admits(&self, epoch: ProducerEpoch, sequence: Sequence) -> bool {
         match epoch.cmp(&self.epoch) {
             Ordering::Less => false,
-            Ordering::Equal => self.broken.is_none_or(|broken| broken.admits(sequence)),
+            Ordering::Equal => self.rejected.is_none_or(|rejected| rejected.admits(sequence)),
             Ordering::Greater => true,
         }
     }
@@ -85,9 +84,10 @@ impl Row {
         match epoch.cmp(&self.epoch) {
             Ordering::Less => {}
             Ordering::Equal => {
-                self.broken = Some(self.broken.map_or(Break::at(sequence), |broken| broken.and(sequence)));
+                self.rejected =
+                    Some(self.rejected.map_or(RejectedRange::at(sequence), |rejected| rejected.and(sequence)));
             }
-            Ordering::Greater => *self = Self { epoch, broken: Some(Break::at(sequence)) },
+            Ordering::Greater => *self = Self { epoch, rejected: Some(RejectedRange::at(sequence)) },
         }
     }
 
@@ -98,21 +98,21 @@ impl Row {
         match epoch.cmp(&self.epoch) {
             Ordering::Less => {}
             Ordering::Equal => self.pass_unseen(sequence),
-            Ordering::Greater => *self = Self { epoch, broken: None },
+            Ordering::Greater => *self = Self { epoch, rejected: None },
         }
     }
 
-    /// Records that the message `sequence` was accepted, like [`Row::pass`], but without checking the producer epoch.
+    /// Records that the message `sequence` was accepted, like [`Self::pass`], but without checking the producer epoch.
     /// Followers call this, because replicated blocks do not carry producer epochs.
     #[inline]
     pub fn pass_unseen(&mut self, sequence: Sequence) {
-        if let Some(broken) = self.broken {
-            self.broken = broken.behind(sequence);
+        if let Some(rejected) = self.rejected {
+            self.rejected = rejected.after_accepting(sequence);
         }
     }
 }
 
-impl Break {
+impl RejectedRange {
     fn at(sequence: Sequence) -> Self {
         Self { first: sequence, has_begun: false, last: sequence }
     }
@@ -131,7 +131,7 @@ impl Break {
         sequence <= self.first || self.has_begun && sequence <= self.last
     }
 
-    fn behind(self, sequence: Sequence) -> Option<Self> {
+    fn after_accepting(self, sequence: Sequence) -> Option<Self> {
         match sequence {
             _ if sequence >= self.last => None,
             _ if sequence >= self.first => Some(Self { first: sequence.plus(1), has_begun: true, ..self }),
@@ -141,5 +141,5 @@ impl Break {
 }
 
 #[cfg(test)]
-#[path = "row_tests.rs"]
+#[path = "order_tests.rs"]
 mod tests;
