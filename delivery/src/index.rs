@@ -14,7 +14,8 @@
 //! skips the shorter prefixes, and with them patterns such as `*` and `!sys*`.
 //!
 //! **Invariant:** the index keeps no empty entries. A prefix, suffix or glob is removed together with its last value.
-//! The tables are hashed and never iterated, so no answer depends on hash order.
+//! Clients choose the patterns, so the hash of the tables has a seed that differs in each process. The tables are never
+//! iterated, so no answer depends on that seed.
 //!
 //! A hash table for prefixes, with one lookup per prefix length in use, was slower than the tree. With 8,000 prefixes,
 //! matching keys took 81 to 105 ns (tree: 31 to 58 ns). Other keys took 74 ns (tree: 5 ns). With prefixes of a thousand

@@ -17,7 +17,7 @@
 //! **Invariant:** each glob is stored once, either in `few` or under one of its grams. The choice depends on the globs
 //! that were present when it was added. So insert and remove check all these places.
 
-use rustc_hash::FxHashMap;
+use foldhash::HashMap;
 use smallvec::SmallVec;
 
 use super::text_map::Slot;
@@ -45,7 +45,7 @@ pub(super) struct Bucket<V> {
     few: Globs<V>,
     /// All globs that are not in `few`. The map key is a [`Gram`]: four consecutive literal bytes of the glob. No
     /// result depends on the map's iteration order.
-    by_gram: FxHashMap<Gram, Globs<V>>,
+    by_gram: HashMap<Gram, Globs<V>>,
 }
 
 /// Globs that a lookup tries one after the other, sorted by `middle`. The middle of a glob is the part from its first
@@ -135,7 +135,7 @@ impl<V: Copy + Ord> Bucket<V> {
 
 impl<V> Default for Bucket<V> {
     fn default() -> Self {
-        Self { few: Globs::default(), by_gram: FxHashMap::default() }
+        Self { few: Globs::default(), by_gram: HashMap::default() }
     }
 }
 

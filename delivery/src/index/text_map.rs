@@ -6,7 +6,7 @@
 //!
 //! **Invariant:** `lengths` holds the number of entries of each length, ascending. No entry has an empty slot.
 
-use rustc_hash::FxHashMap;
+use foldhash::HashMap;
 
 /// A collection of values that a [`TextMap`] or [`PrefixTree`](super::prefix_tree::PrefixTree) stores under one key.
 /// Both containers remove a slot when it becomes empty.
@@ -20,7 +20,7 @@ pub(super) trait Slot: Default {
 pub(super) struct TextMap<T> {
     /// The values of each stored text. Only `check_invariants` iterates over this table, so its arbitrary order affects
     /// no result.
-    slots: FxHashMap<Box<[u8]>, T>,
+    slots: HashMap<Box<[u8]>, T>,
     lengths: Vec<LengthCount>,
 }
 
@@ -126,6 +126,6 @@ impl<T: Slot> TextMap<T> {
 
 impl<T> Default for TextMap<T> {
     fn default() -> Self {
-        Self { slots: FxHashMap::default(), lengths: Vec::new() }
+        Self { slots: HashMap::default(), lengths: Vec::new() }
     }
 }
