@@ -3,7 +3,7 @@
 #   imports = [ ./broky.nix ];
 #   services.broky = { enable = true; package = broky; topics = [ "news" "weather" ]; };
 #
-# For each topic, the named pipe /run/baf/TOPIC takes lines from any program. docs/pubmsg.md describes the tools.
+# For each topic, the named pipe /run/baf/TOPIC takes lines from any program. docs/tools/pubmsg.md describes the tools.
 { config, lib, pkgs, ... }:
 
 let

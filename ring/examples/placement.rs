@@ -1,4 +1,5 @@
-//! Prints the tables of `docs/placement.md`: how evenly placement spreads copies, and how many move on a join or leave.
+//! Prints the tables of `docs/internals/placement.md`: how evenly placement spreads copies, and how many move on a
+//! join or leave.
 //!
 //! `cargo run --profile dist -p broky-ring --example placement`
 

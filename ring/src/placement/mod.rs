@@ -6,7 +6,8 @@
 //! 3. Copies stay where they are. A copy that must move goes to the nearest suitable node clockwise on the token ring.
 //!
 //! Because of rule 3, placement takes the previous placement as an input. When a node joins, hardly more copies move
-//! than it gets. When a node leaves, hardly more copies move than it held. `docs/placement.md` has the measurements.
+//! than it gets. When a node leaves, hardly more copies move than it held. `docs/internals/placement.md` has the
+//! measurements.
 //!
 //! Every node computes the same result: the previous placement is part of the replicated state, all arithmetic uses
 //! integers, and iteration is by id. When the nodes have not changed, the result is the previous placement, so a

@@ -433,10 +433,10 @@ fn tools_run_through_their_links() {
     node.stop();
 }
 
-/// Runs the first shell example of a section of docs/pubmsg.md.
+/// Runs the first shell example of a section of docs/tools/pubmsg.md.
 fn run_example(node: &ServedNode, section: &str) -> Ended {
     let folder = folder(&format!("baf-example-{section}"));
-    let page = include_str!("../../../../docs/pubmsg.md");
+    let page = include_str!("../../../../docs/tools/pubmsg.md");
     let section = page.split(&format!("\n## {section}\n")).nth(1).unwrap();
     let example = section.split("```sh\n").nth(1).unwrap().split("```").next().unwrap();
     let path = format!("{}:/usr/bin:/bin", Path::new(BROKY).parent().unwrap().display());

@@ -67,7 +67,7 @@ fn missing_arguments_give_the_usage() {
 
 #[test]
 fn example_of_the_manual_works() {
-    let page = include_str!("../../../../../docs/filebus.md");
+    let page = include_str!("../../../../../docs/tools/filebus.md");
     let example = page.split("```sh\n").nth(1).unwrap().split("```").next().unwrap();
     let bus = Bus::new("manual");
     let path = format!("{}:/usr/bin:/bin", Path::new(BROKY).parent().unwrap().display());
