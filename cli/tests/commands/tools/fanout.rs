@@ -1,4 +1,4 @@
-//! Tests of `broky fanout`. Ids such as CF-01 name the requirements for replacing the original fanout.
+//! Tests of `broky fanout`.
 
 mod failures;
 mod service;
@@ -21,8 +21,7 @@ fn numbers(count: usize) -> Vec<String> {
     (1..=count).map(|number| number.to_string()).collect()
 }
 
-/// Requirements CF-01, CF-03, CF-13, CF-23 of fanout: one instance gets every record, with the partition and the offset
-/// of broky.
+/// One instance gets every record, with the partition and the offset of broky.
 #[test]
 fn one_instance_gets_every_record() {
     let node = ServedNode::start();
@@ -40,7 +39,7 @@ fn one_instance_gets_every_record() {
     node.stop();
 }
 
-/// Requirement CF-13 of fanout: an instance sees the partition and the offset of a record that came from Kafka.
+/// An instance sees the partition and the offset of a record that came from Kafka.
 #[test]
 fn record_from_kafka_keeps_its_partition_and_offset() {
     let node = ServedNode::start();
@@ -55,7 +54,7 @@ fn record_from_kafka_keeps_its_partition_and_offset() {
     assert_eq!((record.partition, record.offset, &record.value[..]), (7, 123_456_789_012, &b"\0\xff"[..]));
 }
 
-/// Requirement CF-02 of fanout.
+/// The daemon answers `-PING` with `+PONG`, and then closes the connection.
 #[test]
 fn ping_gets_a_pong_and_the_end() {
     let node = ServedNode::start();
@@ -68,7 +67,6 @@ fn ping_gets_a_pong_and_the_end() {
     assert_eq!(answer, "+PONG\n");
 }
 
-/// Requirements CF-04, CF-23 of fanout.
 #[test]
 fn instances_take_turns() {
     let node = ServedNode::start();
@@ -82,7 +80,7 @@ fn instances_take_turns() {
     assert_eq!(counts, [100, 100, 101]);
 }
 
-/// Requirement CF-19 of fanout.
+/// An instance's weight sets its share of the records.
 #[test]
 fn canary_gets_its_share() {
     let node = ServedNode::start();
@@ -94,8 +92,8 @@ fn canary_gets_its_share() {
     assert!((95..=105).contains(&values[1].len()), "{}", values[1].len());
 }
 
-/// Requirements CF-07, CF-14 of fanout: the daemon keeps the records that arrive before the first instance, in order.
-/// It skips records from before its own start.
+/// The daemon keeps the records that arrive before the first instance, in order. It skips records from before its own
+/// start.
 #[test]
 fn records_wait_for_the_first_instance() {
     let node = ServedNode::start();
@@ -106,8 +104,7 @@ fn records_wait_for_the_first_instance() {
     assert_eq!((0..500).map(|_| service.next().text()).collect::<Vec<_>>(), numbers(500));
 }
 
-/// Requirements CF-05, CF-06, CF-23 of fanout: the records of an instance that acknowledges nothing reach another one
-/// soon after the timeout.
+/// The records of an instance that acknowledges nothing reach another one soon after the timeout.
 #[test]
 fn instance_without_acks_loses_its_records_and_its_turn() {
     let node = ServedNode::start();
@@ -122,7 +119,7 @@ fn instance_without_acks_loses_its_records_and_its_turn() {
     assert!(sent.elapsed() >= Duration::from_secs(2), "{:?}", sent.elapsed());
     assert_soon(sent);
     daemon.until_said("INSTANCE_0: suspended: no acknowledgement within 2s");
-    // Requirement CF-10 of fanout: the late acknowledgement changes nothing.
+    // The late acknowledgement changes nothing.
     dead.ack(&record);
     node.push_lines("t", &lines(20));
     assert_eq!((0..20).map(|_| service.next().text()).collect::<Vec<_>>(), numbers(20));
@@ -134,7 +131,7 @@ fn instance_without_acks_loses_its_records_and_its_turn() {
     assert!(!collect(&[&service, &back], 20)[1].is_empty());
 }
 
-/// Requirement CF-10 of fanout: an acknowledgement does not settle the record of another instance.
+/// An acknowledgement does not settle the record of another instance.
 #[test]
 fn foreign_ack_changes_nothing() {
     let node = ServedNode::start();
@@ -148,8 +145,7 @@ fn foreign_ack_changes_nothing() {
     assert_eq!(b.next_record(), Some(of_a), "the instance a did not acknowledge it");
 }
 
-/// Requirement CF-16 of fanout: an instance at its limit gets no further record, and the remaining records stay in
-/// broky.
+/// An instance at its limit gets no further record, and the remaining records stay in broky.
 #[test]
 fn instance_holds_no_more_than_its_limit() {
     let node = ServedNode::start();
@@ -165,8 +161,8 @@ fn instance_holds_no_more_than_its_limit() {
     assert_eq!(instance.next_record().unwrap().text(), "3");
 }
 
-/// Requirement CF-08 of fanout: probes (ack requests) have the same bytes as in the original fanout, and an instance
-/// that does not answer leaves the rotation.
+/// Probes (ack requests) have the same bytes as in the original fanout, and an instance that does not answer leaves the
+/// rotation.
 #[test]
 fn idle_instance_is_asked_for_an_ack() {
     let node = ServedNode::start();
@@ -182,7 +178,7 @@ fn idle_instance_is_asked_for_an_ack() {
     node.until_members(0);
 }
 
-/// Requirement CF-11 of fanout.
+/// An instance id has one slot, and a new connection replaces the older one.
 #[test]
 fn newest_connection_of_an_id_wins() {
     let node = ServedNode::start();
@@ -198,7 +194,7 @@ fn newest_connection_of_an_id_wins() {
     node.until_members(1);
 }
 
-/// Requirement CF-21 of fanout: a new user needs only one command to start the daemon and a node.
+/// A new user needs only one command to start the daemon and a node.
 #[test]
 fn daemon_without_a_server_starts_a_node() {
     let missing = run(&["fanout", "--topic", "t"]).with_code(2);
@@ -223,7 +219,7 @@ fn daemon_without_a_server_starts_a_node() {
     daemon.process.wait().with_code(130);
 }
 
-/// Requirement CF-21 of fanout. A script takes the place of `perf`, which needs special permissions.
+/// A script takes the place of `perf`, which needs special permissions.
 #[test]
 fn profile_switch_runs_perf_on_the_daemon() {
     let node = ServedNode::start();
@@ -239,8 +235,8 @@ fn profile_switch_runs_perf_on_the_daemon() {
     daemon.until_said(&format!("--pid {} --output cpu.data", daemon.process.id()));
 }
 
-/// Requirement CF-22 of fanout: a service with the client library acknowledges before or after its work, or never. The
-/// client skips addresses that refuse connections.
+/// A service with the client library acknowledges before or after its work, or never. The client skips addresses that
+/// refuse connections.
 #[test]
 fn client_library_has_the_modes_of_the_original() {
     use broky_client::{Client, Event, GroupEvent, SubscribeOptions};

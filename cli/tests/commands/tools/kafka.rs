@@ -13,8 +13,7 @@ fn start(node: &ServedNode, address: &str) -> Process {
     node.run(&["kafka", "--topic", "t", "--from", "earliest", "--kafka", address])
 }
 
-/// Requirements CF-14, CF-15 of fanout: each record is copied once, across holes in the offsets and a restart after
-/// `kill -9`.
+/// Each record is copied once, across holes in the offsets and a restart after `kill -9`.
 #[test]
 fn offsets_without_records_are_no_obstacle() {
     let node = ServedNode::start();

@@ -115,7 +115,7 @@ fn message(topic: &str, value: &[u8]) -> Vec<u8> {
     [b"\x92", &text(topic)[..], value].concat()
 }
 
-/// Requirements LB-01, LB-03, LB-06, LB-10 and LB-11 of lbroker: the bytes of the specification, cut at every byte.
+/// The client sends the exact bytes of the lbroker protocol, cut at every byte.
 #[test]
 fn publisher_with_a_subscription_gets_its_own_first_message_once() {
     let gateway = Gateway::start(&[]);
@@ -132,7 +132,6 @@ fn publisher_with_a_subscription_gets_its_own_first_message_once() {
     client.expect(&message("v", b"\x01"));
 }
 
-/// Requirements LB-08, LB-09 and LB-14 of lbroker.
 #[test]
 fn overlapping_patterns_give_one_copy_and_are_counted() {
     let gateway = Gateway::start(&[]);
@@ -146,7 +145,6 @@ fn overlapping_patterns_give_one_copy_and_are_counted() {
     client.expect(&message("!system/x", b"\x06"));
 }
 
-/// Requirements LB-05 and LB-23 of lbroker.
 #[test]
 fn malformed_input_ends_only_its_connection_and_is_logged() {
     let gateway = Gateway::start(&[]);
@@ -176,7 +174,6 @@ fn malformed_input_ends_only_its_connection_and_is_logged() {
     good.expect(&message("a", &long));
 }
 
-/// Requirement LB-18 of lbroker.
 #[test]
 fn used_port_and_dead_cluster_are_reported() {
     let gateway = Gateway::start(&[]);
@@ -187,7 +184,6 @@ fn used_port_and_dead_cluster_are_reported() {
     assert!(cut_off.stderr.contains("127.0.0.1:1"), "{}", cut_off.stderr);
 }
 
-/// Requirements LB-15, LB-16 and LB-17 of lbroker, under the load with which LB-29 measures the rate.
 #[test]
 fn metrics_count_the_commands_and_deliveries_of_the_test_client() {
     let gateway = Gateway::start(&["--metrics-interval", "0.5"]);
@@ -224,7 +220,6 @@ fn metrics_count_the_commands_and_deliveries_of_the_test_client() {
     until("its clients are gone", || (read("connections") == 1.0).then_some(()));
 }
 
-/// Requirement LB-19 of lbroker.
 #[test]
 fn client_that_never_reads_misses_counted_messages_and_slows_nobody() {
     const MESSAGES: u32 = 600;
@@ -256,7 +251,6 @@ fn client_that_never_reads_misses_counted_messages_and_slows_nobody() {
     until("every message is received or counted", || (missed() + received == MESSAGES).then_some(()));
 }
 
-/// Requirements LB-20 and LB-21 of lbroker.
 #[test]
 fn disconnected_clients_leave_neither_messages_nor_load() {
     let gateway = Gateway::start(&["--metrics-interval", "0.1"]);
@@ -285,7 +279,6 @@ fn disconnected_clients_leave_neither_messages_nor_load() {
     });
 }
 
-/// Requirements LB-12, LB-13 and LB-26 of lbroker.
 #[test]
 fn gateways_of_one_cluster_share_all_messages_in_one_order() {
     const MESSAGES: u32 = 5_000;
@@ -324,7 +317,6 @@ fn gateways_of_one_cluster_share_all_messages_in_one_order() {
     }
 }
 
-/// Requirement LB-12 of lbroker.
 #[test]
 fn failure_of_the_leader_repeats_and_loses_no_message() {
     const MESSAGES: u32 = 20_000;

@@ -1,4 +1,4 @@
-//! Tests of `pubmsg` and `submsg`. Ids such as BAF-01 name the requirements for replacing the `/dev/baf` devices.
+//! Tests of `pubmsg` and `submsg`.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::Write as _;
@@ -57,7 +57,6 @@ fn end(process: Process) -> Ended {
     process.wait().with_code(0)
 }
 
-/// Requirements BAF-01, BAF-05, BAF-13 of pubmsg/submsg.
 #[test]
 fn lines_of_stdin_reach_attached_readers_only() {
     let node = ServedNode::start();
@@ -69,7 +68,6 @@ fn lines_of_stdin_reach_attached_readers_only() {
     node.stop();
 }
 
-/// Requirements BAF-04, BAF-22 of pubmsg/submsg.
 #[test]
 fn each_of_three_readers_gets_every_line_in_order() {
     let node = ServedNode::start();
@@ -88,7 +86,6 @@ fn each_of_three_readers_gets_every_line_in_order() {
     node.stop();
 }
 
-/// Requirement BAF-03 of pubmsg/submsg.
 #[test]
 fn topic_has_one_publisher_until_it_is_killed() {
     let node = ServedNode::start();
@@ -105,7 +102,6 @@ fn topic_has_one_publisher_until_it_is_killed() {
     node.stop();
 }
 
-/// Requirement BAF-03 of pubmsg/submsg.
 #[test]
 fn lock_holds_on_every_node_and_ends_with_its_holder_and_node() {
     let names = ["a", "b", "c"];
@@ -132,7 +128,6 @@ fn lock_holds_on_every_node_and_ends_with_its_holder_and_node() {
     drop(next);
 }
 
-/// Requirements BAF-02, BAF-11, BAF-14 of pubmsg/submsg.
 #[test]
 fn static_list_decides_which_topics_exist() {
     let node = ServedNode::start();
@@ -162,7 +157,6 @@ fn static_list_decides_which_topics_exist() {
     node.stop();
 }
 
-/// Requirements BAF-10, BAF-12, BAF-21 of pubmsg/submsg.
 #[test]
 fn reader_selects_topics_with_a_list_or_exceptions() {
     let node = ServedNode::start();
@@ -181,7 +175,6 @@ fn reader_selects_topics_with_a_list_or_exceptions() {
     node.stop();
 }
 
-/// Requirement BAF-13 of pubmsg/submsg.
 #[test]
 fn lines_of_several_topics_stay_whole_and_in_order() {
     let node = ServedNode::start();
@@ -208,7 +201,6 @@ fn lines_of_several_topics_stay_whole_and_in_order() {
     node.stop();
 }
 
-/// Requirements BAF-06, BAF-07, BAF-08, BAF-09, BAF-20 of pubmsg/submsg.
 #[test]
 fn frozen_reader_affects_no_other_and_continues_after_a_notice() {
     let node = ServedNode::start_with(&["--memory", "16MiB", "--workers", "1"]);
@@ -251,7 +243,7 @@ fn lost_lines(stderr: &str) -> u64 {
     notices.map(|line| line.split(' ').find_map(|word| word.parse::<u64>().ok()).unwrap()).sum()
 }
 
-/// Requirements BAF-07, BAF-08, BAF-09 of pubmsg/submsg.
+/// A reader that is further behind than the buffer size gets a notice, and continues with new lines.
 #[test]
 fn buffer_size_limits_how_far_a_reader_is_behind() {
     let node = ServedNode::start();
@@ -290,7 +282,6 @@ fn buffer_size_limits_how_far_a_reader_is_behind() {
     node.stop();
 }
 
-/// Requirements BAF-15, BAF-16 of pubmsg/submsg.
 #[test]
 fn raw_publishers_share_a_topic_and_their_writes_stay_whole() {
     let node = ServedNode::start();
@@ -318,7 +309,6 @@ fn raw_publishers_share_a_topic_and_their_writes_stay_whole() {
     node.stop();
 }
 
-/// Requirements BAF-17, BAF-23 of pubmsg/submsg.
 #[test]
 fn named_pipe_takes_lines_from_plain_shells() {
     let node = ServedNode::start();
@@ -453,7 +443,6 @@ fn first_example_of_the_manual_prints_three_lines() {
     node.stop();
 }
 
-/// Requirements BAF-17, BAF-23 of pubmsg/submsg.
 #[test]
 fn named_pipe_of_the_manual_takes_the_output_of_echo() {
     let node = ServedNode::start();
@@ -462,7 +451,6 @@ fn named_pipe_of_the_manual_takes_the_output_of_echo() {
     node.stop();
 }
 
-/// Requirement BAF-18 of pubmsg/submsg.
 #[test]
 fn permissions_limit_who_publishes_and_reads_a_topic() {
     let folder = folder("permissions");

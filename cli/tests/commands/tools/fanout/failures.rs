@@ -9,7 +9,7 @@ use super::{lines, numbers};
 use crate::node::ServedNode;
 use crate::process::{DEADLINE, Signal, until};
 
-/// Requirement CF-18 of fanout: an instance that never reads holds no record for longer than the timeout.
+/// An instance that never reads holds no record for longer than the timeout.
 #[test]
 fn full_socket_delays_no_other_instance() {
     let node = ServedNode::start();
@@ -28,7 +28,7 @@ fn full_socket_delays_no_other_instance() {
     daemon.until_said("stuck: suspended");
 }
 
-/// Requirements CF-09, CF-12 of fanout: instances come and go, and each record is acknowledged by one of them.
+/// Instances come and go, and each record is acknowledged by one of them.
 #[test]
 fn killed_instances_lose_nothing() {
     const COUNT: usize = 3000;
@@ -62,8 +62,7 @@ fn killed_instances_lose_nothing() {
     });
 }
 
-/// Requirements CF-15, CF-17 of fanout: two daemons with one id share the records. One of them is killed, and nothing
-/// is lost.
+/// Two daemons with one id share the records. One of them is killed, and nothing is lost.
 #[test]
 fn killed_daemon_loses_nothing() {
     let node = ServedNode::start();

@@ -5,7 +5,6 @@ use std::fs;
 use super::{Bus, RESIDUE, read_line, records, sorted_lines, wait_for_all};
 use crate::process::{Signal, until};
 
-/// Requirement FB-05 of filebus.
 #[test]
 fn all_consumers_end_with_the_stream() {
     let bus = Bus::new("all-end");
@@ -20,7 +19,6 @@ fn all_consumers_end_with_the_stream() {
     assert_eq!(bus.names(), RESIDUE);
 }
 
-/// Requirement FB-07 of filebus.
 #[test]
 fn stream_ends_with_its_last_producer() {
     let bus = Bus::new("last-producer");
@@ -37,7 +35,7 @@ fn stream_ends_with_its_last_producer() {
     assert_eq!(bus.names(), RESIDUE);
 }
 
-/// Requirement FB-07 of filebus. With `--end-at-first`, one producer ends the stream, as in the original filebus.
+/// With `--end-at-first`, one producer ends the stream, as in the original filebus.
 #[test]
 fn producer_can_end_the_stream_of_the_others() {
     let bus = Bus::new("end-at-first");

@@ -12,7 +12,6 @@ use crate::process::{Process, Signal, command, until};
 /// Size of a chunk that does not fit in a pipe. So its consumer blocks before the acknowledgement.
 const LARGE: usize = 1 << 20;
 
-/// Requirements FB-17, FB-18 of filebus.
 #[test]
 fn chunk_of_a_failed_consumer_goes_to_the_next_one() {
     let bus = Bus::new("failed-consumer");
@@ -29,7 +28,7 @@ fn chunk_of_a_failed_consumer_goes_to_the_next_one() {
     producer.wait().with_code(0);
 }
 
-/// Requirement FB-17 of filebus. `consumer | head -1` ends with `head`, even if there is no next chunk.
+/// `consumer | head -1` ends with `head`, even if there is no next chunk.
 #[test]
 fn consumer_ends_when_its_reader_ends() {
     let bus = Bus::new("reader-ends");
@@ -41,7 +40,7 @@ fn consumer_ends_when_its_reader_ends() {
     }
 }
 
-/// Requirement FB-18 of filebus. Each consumer is killed at a different moment.
+/// Each consumer is killed at a different moment.
 #[test]
 fn no_chunk_is_lost_when_consumers_are_killed() {
     let bus = Bus::new("killed-consumers");
@@ -62,7 +61,6 @@ fn no_chunk_is_lost_when_consumers_are_killed() {
     assert!(different.into_iter().flatten().copied().eq(input), "a chunk is missing");
 }
 
-/// Requirement FB-19 of filebus.
 #[test]
 fn chunk_of_a_killed_producer_stays() {
     let bus = Bus::new("killed-producer");
@@ -86,7 +84,6 @@ fn is_ignored(signal: Signal) -> bool {
     u64::from_str_radix(mask.trim(), 16).unwrap() >> (signal.as_raw() - 1) & 1 == 1
 }
 
-/// Requirement FB-25 of filebus.
 #[test]
 fn signals_end_every_process_and_the_stream_remains() {
     let bus = Bus::new("signals");

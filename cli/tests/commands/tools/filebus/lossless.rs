@@ -9,7 +9,6 @@ use std::time::Duration;
 use super::{Bus, RESIDUE, noise, read_line, records, sorted_lines, wait_for_all};
 use crate::process::{Process, until};
 
-/// Requirements FB-01, FB-04 of filebus.
 #[test]
 fn every_byte_arrives_and_only_the_lock_file_remains() {
     let bus = Bus::new("bytes");
@@ -34,7 +33,6 @@ fn twelve_bytes_arrive_with_both_kinds_of_reading() {
     }
 }
 
-/// Requirements FB-02, FB-13 of filebus.
 #[test]
 fn producer_waits_until_its_chunk_is_taken() {
     let bus = Bus::new("waits");
@@ -52,7 +50,6 @@ fn producer_waits_until_its_chunk_is_taken() {
     bus.until_holds(b"");
 }
 
-/// Requirement FB-03 of filebus.
 #[test]
 fn each_chunk_goes_to_one_of_the_consumers() {
     let bus = Bus::new("share");
@@ -63,7 +60,7 @@ fn each_chunk_goes_to_one_of_the_consumers() {
     assert_eq!(sorted_lines(&outputs).concat(), input);
 }
 
-/// Requirement FB-06 of filebus. A chunk has two lines, so the lines of a whole chunk are neighbours in the output.
+/// A chunk has two lines, so the lines of a whole chunk are neighbours in the output.
 #[test]
 fn chunks_of_several_producers_stay_whole() {
     let bus = Bus::new("producers");
@@ -85,7 +82,7 @@ fn chunks_of_several_producers_stay_whole() {
     }
 }
 
-/// Requirement FB-14 of filebus. The input does not end, and is shorter than a block.
+/// The input does not end, and is shorter than a block.
 #[test]
 fn small_chunk_is_published_when_the_input_pauses() {
     let bus = Bus::new("pause");
@@ -99,7 +96,7 @@ fn small_chunk_is_published_when_the_input_pauses() {
     consumer.wait().with_code(0);
 }
 
-/// Requirement FB-15 of filebus. Without inotify, each step would take the `--sleep-interval` of 1000 seconds.
+/// Without inotify, each step would take the `--sleep-interval` of 1000 seconds.
 #[test]
 fn processes_notice_changes_without_polling() {
     let bus = Bus::new("events");
@@ -112,7 +109,6 @@ fn processes_notice_changes_without_polling() {
     assert_eq!(outputs.iter().map(|ended| ended.stdout.len()).sum::<usize>(), input.len());
 }
 
-/// Requirement FB-15 of filebus.
 #[test]
 fn polling_works_without_events() {
     let bus = Bus::new("polling");
@@ -129,7 +125,6 @@ fn polling_works_without_events() {
     assert!(consumer.wait().with_code(0).stdout == input, "the copy differs");
 }
 
-/// Requirement FB-16 of filebus.
 #[test]
 fn chunks_of_the_bash_mode_are_whole_lines() {
     let bus = Bus::new("lines");
@@ -142,7 +137,7 @@ fn chunks_of_the_bash_mode_are_whole_lines() {
     producer.wait().with_code(0);
 }
 
-/// Requirement FB-20 of filebus. Other tests read stdin from files and pipes.
+/// Other tests read stdin from files and pipes.
 #[test]
 fn stdin_can_be_a_socket_or_a_terminal() {
     let bus = Bus::new("stdin");

@@ -7,8 +7,8 @@ use std::time::Duration;
 use super::{Bus, noise, read, read_line};
 use crate::process::{Process, Signal, command_after, until};
 
-/// Requirements FB-08, FB-11, FB-06 of filebus. Each chunk repeats one letter 1000 times. So after a partial chunk, the
-/// letter in the output changes at a position that is no multiple of 1000.
+/// Each chunk repeats one letter 1000 times. So after a partial chunk, the letter in the output changes at a position
+/// that is no multiple of 1000.
 #[test]
 fn consumer_gets_only_whole_chunks_and_the_newest_one() {
     let bus = Bus::new("flood");
@@ -31,7 +31,6 @@ fn consumer_gets_only_whole_chunks_and_the_newest_one() {
     assert!(consumer.is_running());
 }
 
-/// Requirement FB-09 of filebus.
 #[test]
 fn every_consumer_gets_every_chunk_of_a_slow_stream() {
     let bus = Bus::new("slow");
@@ -45,7 +44,6 @@ fn every_consumer_gets_every_chunk_of_a_slow_stream() {
     }
 }
 
-/// Requirements FB-10, FB-11 of filebus.
 #[test]
 fn late_consumer_gets_the_current_chunk_and_stays() {
     let bus = Bus::new("late");
@@ -58,7 +56,7 @@ fn late_consumer_gets_the_current_chunk_and_stays() {
     assert!(consumer.is_running());
 }
 
-/// Requirement FB-08 of filebus. The newest FILE often gets the inode number of the one that the consumer has read.
+/// The newest FILE often gets the inode number of the one that the consumer has read.
 #[test]
 fn suspended_consumer_gets_the_newest_chunk() {
     let bus = Bus::new("suspended");
@@ -75,7 +73,6 @@ fn suspended_consumer_gets_the_newest_chunk() {
     }
 }
 
-/// Requirement FB-12 of filebus.
 #[test]
 fn lossy_consumer_takes_nothing_from_a_lossless_stream() {
     let bus = Bus::new("eavesdropper");
@@ -94,7 +91,6 @@ fn lossy_consumer_takes_nothing_from_a_lossless_stream() {
     assert!(eavesdroppers.iter_mut().all(|eavesdropper| eavesdropper.is_running()));
 }
 
-/// Requirement FB-15 of filebus.
 #[test]
 fn lossy_consumer_notices_changes_without_polling() {
     let bus = Bus::new("lossy-events");
@@ -105,7 +101,7 @@ fn lossy_consumer_notices_changes_without_polling() {
     }
 }
 
-/// Requirement FB-23 of filebus. A lossy consumer must work without write permission.
+/// A lossy consumer must work without write permission.
 #[test]
 fn lossy_consumer_changes_no_files() {
     let bus = Bus::new("read-only");

@@ -1,4 +1,4 @@
-//! Requirement FB-22 of filebus. `broky filebus` shares FILE with shell scripts that imitate the original filebus.
+//! `broky filebus` shares FILE with shell scripts that imitate the original filebus.
 
 use std::process::Command;
 
@@ -75,7 +75,6 @@ fn original_consumer_reads_our_lossless_stream() {
     assert_eq!(bus.names(), RESIDUE);
 }
 
-/// Requirement FB-05 of filebus.
 #[test]
 fn our_consumers_read_a_lossless_stream_of_the_original() {
     let bus = Bus::new("peer-producer");
@@ -91,7 +90,7 @@ fn our_consumers_read_a_lossless_stream_of_the_original() {
     assert_eq!(bus.names(), RESIDUE);
 }
 
-/// Requirement FB-05 of filebus. The end marker goes to the consumer of the original filebus.
+/// The end marker goes to the consumer of the original filebus.
 #[test]
 fn our_consumers_end_when_the_original_takes_the_marker() {
     let bus = Bus::new("peer-marker");
@@ -106,7 +105,7 @@ fn our_consumers_end_when_the_original_takes_the_marker() {
     }
 }
 
-/// Requirement FB-07 of filebus. The original filebus writes its end marker while our producer still writes.
+/// The original filebus writes its end marker while our producer still writes.
 #[test]
 fn producer_of_the_original_does_not_end_the_stream_of_ours() {
     let bus = Bus::new("peer-ends");

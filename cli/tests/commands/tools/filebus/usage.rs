@@ -10,8 +10,7 @@ use crate::process::{Process, run};
 
 const BROKY: &str = env!("CARGO_BIN_EXE_broky");
 
-/// Requirement FB-21 of filebus. The flags of the original filebus work before the subcommand, and when the program is
-/// started as `pipebus`.
+/// The flags of the original filebus work before the subcommand, and when the program is started as `pipebus`.
 #[test]
 fn flags_of_the_original_are_accepted() {
     let bus = Bus::new("flags");
@@ -41,7 +40,6 @@ fn flags_of_the_original_are_accepted() {
     assert_eq!(said.matches("published 5 bytes").count(), 2, "{said}");
 }
 
-/// Requirement FB-21 of filebus.
 #[test]
 fn help_exists_at_both_levels() {
     for args in [&["filebus", "-h"][..], &["filebus", "producer", "-h"], &["filebus", "consumer", "--help"]] {
@@ -50,7 +48,6 @@ fn help_exists_at_both_levels() {
     }
 }
 
-/// Requirement FB-24 of filebus.
 #[test]
 fn missing_arguments_give_the_usage() {
     for args in [&["filebus"][..], &["filebus", "--filename", "x"], &["filebus", "producer"], &["filebus", "consumer"]]
