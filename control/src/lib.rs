@@ -58,7 +58,7 @@ use tokio::sync::{mpsc, watch};
 
 use ids::random;
 use peer::{Link, accept_peers};
-use raft::group::{Group, GroupError};
+use raft::group::{GroupError, RaftGroup};
 use raft::store::{DataDirectory, StoreError};
 use shared::Shared;
 
@@ -261,11 +261,12 @@ impl tower_service::Service<http::Request<hyper::body::Incoming>> for Served {
 
 /// Opens the raft group that is stored in the data directory, so that this process takes part in it again. If the
 /// directory holds several groups, this keeps the newest group and deletes the others.
-async fn reopen(shared: &Arc<Shared>, directory: &Path) -> Result<Option<Arc<Group>>, GroupError> {
-    let mut newest: Option<Arc<Group>> = None;
+async fn reopen(shared: &Arc<Shared>, directory: &Path) -> Result<Option<Arc<RaftGroup>>, GroupError> {
+    let mut newest: Option<Arc<RaftGroup>> = None;
     for path in store::files(directory)? {
-        let group = Group::reopen(shared, &path).await?;
-        let rank = |group: &Group| group.replicated.with(|machine| (machine.is_seeded(), machine.state().applied()));
+        let group = RaftGroup::reopen(shared, &path).await?;
+        let rank =
+            |group: &RaftGroup| group.replicated.with(|machine| (machine.is_seeded(), machine.state().applied()));
         let (keep, obsolete) = match newest.take() {
             Some(other) if rank(&other) >= rank(&group) => (other, Some(group)),
             other => (group, other),

@@ -18,7 +18,7 @@ use tokio::sync::mpsc;
 use super::local_node::{LocalNode, standing};
 use super::timing;
 use crate::forming::contact::Losses;
-use crate::forming::known_peers::Acquaintances;
+use crate::forming::known_peers::KnownPeers;
 use crate::forming::settings;
 use crate::liveness::evidence::{Evidence, Suspicion};
 use crate::liveness::pulse;
@@ -69,7 +69,7 @@ pub(crate) struct Shared {
     pub(super) config: ControlConfig,
     pub(super) node: LocalNode,
     pub(super) groups: Groups,
-    pub(super) acquaintances: Acquaintances,
+    pub(super) known_peers: KnownPeers,
     pub(super) links: Links,
     pub(super) evidence: Evidence,
     pub(super) losses: Losses,
@@ -97,7 +97,7 @@ impl Shared {
             node: LocalNode::new(config.name.clone(), boot, directory, config.audit.clone()),
             config,
             groups: Groups::default(),
-            acquaintances: Acquaintances::new(boot),
+            known_peers: KnownPeers::new(boot),
             links: Links::default(),
             evidence: Evidence::new(suspicions),
             losses: Losses::default(),

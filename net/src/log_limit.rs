@@ -3,16 +3,16 @@
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// The shortest time between two log lines that one [`Seldom`] allows.
+/// The shortest time between two log lines that one [`LogLimit`] allows.
 const PERIOD: Duration = Duration::from_secs(60);
-/// How many different log lines a [`SeldomPerCause`] allows per [`PERIOD`].
+/// How many different log lines a [`LogLimitPerCause`] allows per [`PERIOD`].
 const CAUSES_MAX: usize = 16;
 
 /// A rate limit that allows one log line per minute.
 #[derive(Debug, Default)]
-pub struct Seldom(Mutex<Option<Instant>>);
+pub struct LogLimit(Mutex<Option<Instant>>);
 
-impl Seldom {
+impl LogLimit {
     /// Whether the caller may write its log line now. Returns true at most once a minute.
     pub fn is_due(&self) -> bool {
         let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -26,9 +26,9 @@ impl Seldom {
 
 /// A rate limit that allows one log line per minute for each cause. It tracks at most [`CAUSES_MAX`] causes.
 #[derive(Debug, Default)]
-pub(crate) struct SeldomPerCause(Mutex<Vec<(String, Instant)>>);
+pub(crate) struct LogLimitPerCause(Mutex<Vec<(String, Instant)>>);
 
-impl SeldomPerCause {
+impl LogLimitPerCause {
     /// Whether the caller may log `cause` now. Texts that differ only in digits, such as times, are the same cause.
     pub(crate) fn is_due(&self, now: Instant, cause: &str) -> bool {
         let cause = cause.replace(|c: char| c.is_ascii_digit(), "");
@@ -48,10 +48,10 @@ mod tests {
 
     #[test]
     fn bounded_number_of_causes_is_logged_once_a_period() {
-        let (seldom, now) = (SeldomPerCause::default(), Instant::now());
-        assert!(seldom.is_due(now, "expired 9 s ago"));
-        assert!(!seldom.is_due(now, "expired 10 s ago"));
-        assert_eq!((0..100).filter(|length| seldom.is_due(now, &"x".repeat(*length))).count(), CAUSES_MAX - 1);
-        assert!(seldom.is_due(now + PERIOD, "expired 69 s ago"));
+        let (limit, now) = (LogLimitPerCause::default(), Instant::now());
+        assert!(limit.is_due(now, "expired 9 s ago"));
+        assert!(!limit.is_due(now, "expired 10 s ago"));
+        assert_eq!((0..100).filter(|length| limit.is_due(now, &"x".repeat(*length))).count(), CAUSES_MAX - 1);
+        assert!(limit.is_due(now + PERIOD, "expired 69 s ago"));
     }
 }

@@ -18,7 +18,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, oneshot};
 
-use crate::log_limit::SeldomPerCause;
+use crate::log_limit::LogLimitPerCause;
 
 /// The node reserves a quarter of its file descriptors for uses other than client connections. These two constants
 /// bound the size of this reserve.
@@ -105,7 +105,7 @@ pub struct Port {
     timed_out: AtomicU64,
     failed_handshakes: AtomicU64,
     /// Limits the log lines about failed handshakes.
-    complaints: SeldomPerCause,
+    complaints: LogLimitPerCause,
 }
 
 #[derive(Debug, Default)]
@@ -147,7 +147,7 @@ impl Port {
             refused: AtomicU64::new(0),
             timed_out: AtomicU64::new(0),
             failed_handshakes: AtomicU64::new(0),
-            complaints: SeldomPerCause::default(),
+            complaints: LogLimitPerCause::default(),
         })
     }
 

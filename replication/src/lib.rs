@@ -21,6 +21,4 @@ pub use follower::{AcceptError, AttachError, Attachment, Following, LogSummary};
 pub use leader::{Isr, Leader, Proposal};
 pub use log::Log;
 pub use order::ProducerOrder;
-/// The former name of [`ProducerOrder`].
-pub use order::ProducerOrder as Row;
 pub use replica::{Append, Replica, Role};

@@ -38,7 +38,7 @@ use broky_node::json::Status;
 use tokio::task::JoinHandle;
 
 use self::input::Input;
-use self::narrator::{Teller, show_time};
+use self::narrator::{Narrator, show_time};
 use self::nodes::{MEMORY_MIB, Nodes};
 use self::pusher::Pusher;
 use self::readers::Readers;
@@ -73,34 +73,34 @@ pub(crate) fn run(args: &DemoArgs) -> anyhow::Result<()> {
         // Install the signal handlers before the first node starts, so that an interrupted demo stops all its nodes
         // before it exits.
         let mut signals = Signals::of_command()?;
-        let teller = Teller::new();
+        let narrator = Narrator::new();
         tokio::select! {
-            outcome = demo(&input, args.workers.unwrap_or_else(nodes::default_workers), teller) => outcome,
-            _ = signals.next() => Err(interrupted(teller)),
+            outcome = demo(&input, args.workers.unwrap_or_else(nodes::default_workers), narrator) => outcome,
+            _ = signals.next() => Err(interrupted(narrator)),
         }
     })
 }
 
-fn interrupted(teller: Teller) -> anyhow::Error {
-    teller.say("interrupted: the nodes are stopped");
+fn interrupted(narrator: Narrator) -> anyhow::Error {
+    narrator.say("interrupted: the nodes are stopped");
     fail(INTERRUPTED, "interrupted")
 }
 
-async fn demo(input: &Arc<Input>, workers: u16, teller: Teller) -> anyhow::Result<()> {
-    teller.say(format_args!(
+async fn demo(input: &Arc<Input>, workers: u16, narrator: Narrator) -> anyhow::Result<()> {
+    narrator.say(format_args!(
         "starting three nodes on this machine, with {MEMORY_MIB} MiB for messages and {workers} worker(s) each"
     ));
     let mut nodes = Nodes::start(&NAMES, workers).await?;
-    let outcome = async { Demo::start(input, teller, &nodes).await?.run(&mut nodes).await }.await;
+    let outcome = async { Demo::start(input, narrator, &nodes).await?.run(&mut nodes).await }.await;
     if outcome.is_err() {
-        teller.say(format_args!("what the nodes said is in {}", nodes.keep_logs().display()));
+        narrator.say(format_args!("what the nodes said is in {}", nodes.keep_logs().display()));
     }
     outcome
 }
 
 struct Demo {
     input: Arc<Input>,
-    teller: Teller,
+    narrator: Narrator,
     client: Client,
     pusher: Pusher,
     readers: Readers,
@@ -118,11 +118,11 @@ struct Victim {
 }
 
 impl Demo {
-    async fn start(input: &Arc<Input>, teller: Teller, nodes: &Nodes) -> anyhow::Result<Self> {
+    async fn start(input: &Arc<Input>, narrator: Narrator, nodes: &Nodes) -> anyhow::Result<Self> {
         let addresses: Vec<_> = nodes.iter().map(|node| node.client.to_string()).collect();
         for node in nodes.iter().take(1) {
             let cluster = watch::fetch(&node.admin).await?.cluster;
-            teller.say(format_args!(
+            narrator.say(format_args!(
                 "they are a cluster: {} vbuckets, {} copies of each, {} of which must hold a message",
                 cluster.vbuckets, cluster.replicas, cluster.min_isr
             ));
@@ -130,13 +130,13 @@ impl Demo {
         let readers = Readers::start(&addresses, input).await?;
         let client = Client::connect(addresses).await?;
         let pusher = Pusher::start(&client, input)?;
-        Ok(Self { input: input.clone(), teller, client, pusher, readers })
+        Ok(Self { input: input.clone(), narrator, client, pusher, readers })
     }
 
     async fn run(mut self, nodes: &mut Nodes) -> anyhow::Result<()> {
-        let (total, teller) = (self.input.total, self.teller);
+        let (total, narrator) = (self.input.total, self.narrator);
         let at = |percent: u64| total / 100 * percent + total % 100 * percent / 100;
-        teller.say(format_args!(
+        narrator.say(format_args!(
             "{} subscribers listen; pushing {} lines from {}",
             SUBSCRIBERS.len(),
             show_count(total),
@@ -159,16 +159,16 @@ impl Demo {
         // ack ends it. With a short input, all these pushes can be sent before a new leader acks the first one.
         self.pusher.settle(..at(RETURN_PERCENT)).await;
         let interruption = self.pusher.watch(victim.leads.clone());
-        teller.say(format_args!(
+        narrator.say(format_args!(
             "others lead in its place: no push to what it led was acked for {}",
             show_time(interruption.all)
         ));
         nodes.start_one(victim.at)?;
-        teller.say(format_args!("{} is started again, with nothing", victim.name));
+        narrator.say(format_args!("{} is started again, with nothing", victim.name));
         let returning = self.wait_for(&victim);
         self.pusher.push(at(RETURN_PERCENT)..total, &mut self.readers).await?;
         let pushed = self.pusher.finish().await?;
-        teller.say(format_args!("everything is pushed: {} of {} lines acked", pushed.acked, pushed.pushed));
+        narrator.say(format_args!("everything is pushed: {} of {} lines acked", pushed.acked, pushed.pushed));
         let returned = returning.await??;
         self.readers.until_done().await?;
         let tallies = self.readers.stop().await?;
@@ -184,14 +184,14 @@ impl Demo {
         let pid = nodes.pid(victim.at);
         let partitions = victim.leads.iter().filter(|is_led| **is_led).count();
         let leads_raft = status.cluster.raft.leader.as_ref() == Some(name);
-        self.teller.say(format_args!(
+        self.narrator.say(format_args!(
             "{name} is the busiest: it leads {partitions} of {} key_partitions{}, and serves {} of {} subscribers",
             victim.leads.len(),
             if leads_raft { " and the control plane" } else { "" },
             status.subscriptions,
             SUBSCRIBERS.len()
         ));
-        self.teller.say(format_args!("kill -9 {pid}, which is {name}; pushing goes on"));
+        self.narrator.say(format_args!("kill -9 {pid}, which is {name}; pushing goes on"));
         self.pusher.watch(victim.leads.clone());
         nodes.kill(victim.at);
     }
@@ -200,10 +200,10 @@ impl Demo {
     fn wait_for(&self, victim: &Victim) -> JoinHandle<anyhow::Result<Duration>> {
         let before = victim.status.cluster.nodes.iter().find(|node| node.name == victim.name);
         let before = before.map_or(0, |node| node.incarnation);
-        let (name, survivor, teller) = (victim.name.clone(), victim.survivor.clone(), self.teller);
+        let (name, survivor, narrator) = (victim.name.clone(), victim.survivor.clone(), self.narrator);
         tokio::spawn(async move {
             let time = watch::until_full_isr(&survivor, &name, before, FULL_WITHIN).await?;
-            teller.say(format_args!(
+            narrator.say(format_args!(
                 "{name} has caught up after {}: every vbucket has all its copies in sync",
                 show_time(time)
             ));

@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 use crate::shell::say::say;
 
 #[derive(Clone, Copy)]
-pub(super) struct Teller {
+pub(super) struct Narrator {
     started: Instant,
 }
 
-impl Teller {
+impl Narrator {
     pub(super) fn new() -> Self {
         Self { started: Instant::now() }
     }

@@ -141,7 +141,7 @@ impl<'a> Outcomes<'a> {
         loop {
             tokio::time::sleep(LOOK_EVERY).await;
             self.settle();
-            self.tell_wait();
+            self.report_wait();
             if let Some(error) = self.unreachable() {
                 return error;
             }
@@ -149,7 +149,7 @@ impl<'a> Outcomes<'a> {
     }
 
     /// When messages wait and no node has answered for [`NOTICE_AFTER`], prints the reason once.
-    fn tell_wait(&self) {
+    fn report_wait(&self) {
         let mut inner = self.inner.borrow_mut();
         let is_due = !inner.waiting.is_empty() && inner.answered.elapsed() >= NOTICE_AFTER;
         if is_due && !inner.is_wait_told && !self.is_quiet {

@@ -33,7 +33,7 @@ impl Gaps {
     }
 
     /// Returns the report of the collected gaps, and forgets them.
-    pub(crate) fn tell(&mut self) -> String {
+    pub(crate) fn report(&mut self) -> String {
         let mut text = String::new();
         let Self { by_reason, is_cluster_lost } = std::mem::take(self);
         if is_cluster_lost {
@@ -77,18 +77,18 @@ mod tests {
     #[test]
     fn few_gaps_are_listed_and_many_are_summed() {
         let mut gaps = Gaps::default();
-        assert_eq!(gaps.tell(), "");
+        assert_eq!(gaps.report(), "");
         gaps.add(gap(3, 5, 7, GapReason::Slow));
         gaps.add(gap(4, 5, 1 << 40, GapReason::Lost));
         let told = "broky: gap: an unknown number of messages of vbucket 4 missed (offsets 5 to 1099511627775, lost)\n\
                     broky: gap: up to 2 messages of vbucket 3 missed (offsets 5 to 6, slow)\n";
-        assert_eq!(gaps.tell(), told);
-        assert_eq!(gaps.tell(), "", "told once");
+        assert_eq!(gaps.report(), told);
+        assert_eq!(gaps.report(), "", "told once");
         (0..5).for_each(|vbucket| gaps.add(gap(vbucket, 5, 7, GapReason::Slow)));
         (0..9).for_each(|vbucket| gaps.add(gap(vbucket, 0, u64::MAX - 1, GapReason::Lost)));
         let told = "broky: gap: an unknown number of messages of 9 vbuckets missed (lost)\n\
                     broky: gap: up to 10 messages of 5 vbuckets missed (slow)\n";
-        assert_eq!(gaps.tell(), told);
+        assert_eq!(gaps.report(), told);
     }
 
     #[test]
@@ -96,7 +96,7 @@ mod tests {
         let mut gaps = Gaps::default();
         (0..9).for_each(|vbucket| gaps.add(gap(vbucket, 5, u64::MAX, GapReason::Lost)));
         assert!(gaps.is_cluster_lost());
-        let told = gaps.tell();
+        let told = gaps.report();
         assert!(told.contains("started anew") && told.lines().count() == 1, "{told}");
         assert!(!gaps.is_cluster_lost());
     }

@@ -255,7 +255,7 @@ impl Session<'_> {
             }
             next = self.member.next().now_or_never();
         }
-        for line in self.gaps.tell().lines() {
+        for line in self.gaps.report().lines() {
             say!("{line}");
         }
     }

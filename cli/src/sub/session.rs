@@ -210,7 +210,7 @@ impl<'a> Session<'a> {
         if self.gaps.is_cluster_lost() {
             notices.handle_new_cluster(&self.subscription);
         }
-        for line in self.gaps.tell().lines() {
+        for line in self.gaps.report().lines() {
             say!("{line}");
         }
     }

@@ -110,14 +110,14 @@ fn main() -> ExitCode {
                 );
             }
             if report.failure.is_some() || args.trace.is_some() {
-                tell(&report, &args);
+                print_report(&report, &args);
             }
         }
         if total.failed > 0 && !args.keep_going {
             break;
         }
     }
-    total.tell(begun.elapsed());
+    total.report(begun.elapsed());
     if total.failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
@@ -173,7 +173,7 @@ fn run(options: &Options, args: &Args) -> Report {
     report
 }
 
-fn tell(report: &Report, args: &Args) {
+fn print_report(report: &Report, args: &Args) {
     report.last.iter().for_each(|line| println!("  {line}"));
     println!("{}", report.options);
     if let Some(failure) = &report.failure {
@@ -208,7 +208,7 @@ impl Total {
         self.coverage.add(&report.coverage);
     }
 
-    fn tell(&self, took: Duration) {
+    fn report(&self, took: Duration) {
         let per_second = u128::from(self.events) * 1000 / took.as_millis().max(1);
         let hours = self.passed.as_secs() / 3600;
         let minutes = self.passed.as_secs() / 60 % 60;

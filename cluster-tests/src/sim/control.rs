@@ -105,13 +105,13 @@ impl World {
         let now = self.nodes[at].clock.shows(self.now());
         match (timer, &mut self.nodes[at].process) {
             (NodeTimer::Register, None) => {
-                self.tell(at, Message::Register(self.nodes[at].boot));
+                self.send_control(at, Message::Register(self.nodes[at].boot));
                 self.node_timer(at, REGISTER, timer);
             }
             (NodeTimer::Beat, Some(process)) => {
                 // If the node's cluster map is old, the raft leader answers with the changes.
                 let beat = Message::Beat(process.member, process.map.version());
-                self.tell(at, beat);
+                self.send_control(at, beat);
                 self.node_timer(at, BEAT, timer);
             }
             (NodeTimer::Gossip, Some(process)) => {
@@ -126,7 +126,7 @@ impl World {
     }
 
     /// Sends a message from a node to the control plane. The network can lose or duplicate the message.
-    pub(super) fn tell(&mut self, at: usize, message: Message) {
+    pub(super) fn send_control(&mut self, at: usize, message: Message) {
         let life = self.nodes[at].life;
         for _ in 0..self.copies() {
             let wait = self.network.delay(Place::Node(at), Place::Control);
@@ -175,7 +175,7 @@ impl World {
     /// fences the process.
     pub(super) fn report(&mut self, at: usize, member: Member, is_refused: bool) {
         if is_refused {
-            self.tell(at, Message::Unreachable(member));
+            self.send_control(at, Message::Unreachable(member));
         }
     }
 

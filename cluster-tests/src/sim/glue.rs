@@ -125,7 +125,7 @@ impl World {
             out.wake_relays.drain(..).filter_map(|id| connections.relays.get(&id).copied()).collect::<Vec<_>>();
         let down = out.to_followers.drain(..).filter_map(|(id, frame)| Some((*connections.sessions.get(&id)?, frame)));
         let up = out.to_leaders.drain(..).filter_map(|(id, frame)| Some((*connections.inbound.get(&id)?, frame)));
-        let asks = out.to_owners.drain(..).filter_map(|(id, frame)| Some((*connections.upstreams.get(&id)?, frame)));
+        let asks = out.to_leaders.drain(..).filter_map(|(id, frame)| Some((*connections.upstreams.get(&id)?, frame)));
         let down: Vec<_> = down.map(|it| (Side::Listener, it)).collect();
         let up: Vec<_> = up.map(|it| (Side::Dialler, it)).collect();
         let asks: Vec<_> = asks.map(|it| (Side::Listener, it)).collect();
@@ -150,13 +150,13 @@ impl World {
     fn propose(&mut self, at: WorkerId, Proposals { isr_changes, resign, extend }: Proposals) {
         let leader = self.worker(at).shard.config().me;
         if !isr_changes.is_empty() {
-            self.tell(at.node, Message::Propose(Command::AlterIsr { leader, changes: isr_changes }));
+            self.send_control(at.node, Message::Propose(Command::AlterIsr { leader, changes: isr_changes }));
         }
         if !resign.is_empty() {
-            self.tell(at.node, Message::Propose(Command::Resign { leader, vbuckets: resign }));
+            self.send_control(at.node, Message::Propose(Command::Resign { leader, vbuckets: resign }));
         }
         for (vbucket, epoch, end) in extend {
-            self.tell(at.node, Message::Propose(Command::ExtendLineage { leader, vbucket, epoch, end }));
+            self.send_control(at.node, Message::Propose(Command::ExtendLineage { leader, vbucket, epoch, end }));
         }
     }
 
@@ -177,7 +177,7 @@ impl World {
         let mut routed = Routed::default();
         decide(&mut self.worker_mut(at).router, now, &mut routed);
         for done in routed.outcomes {
-            self.tell_client(at, done.request, done.outcome);
+            self.answer_client(at, done.request, done.outcome);
         }
         if let Some(Whole { request, bytes, push }) = routed.whole {
             self.hand_out(at, &bytes, push, Waits::Request(request));
@@ -248,7 +248,7 @@ impl World {
     fn reply(&mut self, at: WorkerId, waits: Waits, outcome: PartOutcome) {
         match waits {
             Waits::Part(id) => self.route(at, |router, now, out| router.handle_outcome(now, id, outcome, out)),
-            Waits::Request(number) => self.tell_client(at, number, outcome),
+            Waits::Request(number) => self.answer_client(at, number, outcome),
             Waits::Forwarded(key) => {
                 let worker = self.worker_mut(at);
                 let Some(waiting) = worker.forwarding.waiting.get_mut(&key) else { return };
@@ -263,7 +263,7 @@ impl World {
 
     /// Adds an outcome to the response for a client's request. Then sends every complete response. Each connection gets
     /// its responses in the order of its requests.
-    fn tell_client(&mut self, at: WorkerId, number: usize, outcome: PartOutcome) {
+    fn answer_client(&mut self, at: WorkerId, number: usize, outcome: PartOutcome) {
         let worker = self.worker_mut(at);
         if worker.coordinators.has_pushed(number) {
             return self.take_group_outcome(at, number, outcome);

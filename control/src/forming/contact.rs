@@ -33,7 +33,7 @@ use broky_ring::map::ClusterMap;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::raft::group::Group;
+use crate::raft::group::RaftGroup;
 use crate::raft::types::{Membership, RaftId, Vote};
 use crate::shared::{Shared, lock};
 use crate::timing;
@@ -44,7 +44,7 @@ use crate::timing;
 /// contact only once this process has that version. Until then, an older answer gives the time of the latest contact.
 const ANSWERS_MAX: usize = 16;
 
-/// [`Shared::look_around`] probes the other voters once after each of these pauses.
+/// [`Shared::probe_voters`] probes the other voters once after each of these pauses.
 const PAUSES: [Duration; 4] =
     [Duration::ZERO, Duration::from_millis(50), Duration::from_millis(100), Duration::from_millis(200)];
 
@@ -145,7 +145,7 @@ impl Losses {
 impl Shared {
     /// Probes the other voters, because one of them may be dead. Repeats the probes a few times, because more voters
     /// may die shortly after. Returns at once when such probes are already running.
-    pub(crate) async fn look_around(self: Arc<Self>, group: Arc<Group>) {
+    pub(crate) async fn probe_voters(self: Arc<Self>, group: Arc<RaftGroup>) {
         if self.losses.is_looking_around.swap(true, Ordering::AcqRel) {
             return;
         }
@@ -158,7 +158,7 @@ impl Shared {
 
     /// Probes each of the other voters once, and records the dead ones. A voter is dead when its port refuses
     /// connections or another process answers there.
-    async fn note_dead_voters(self: &Arc<Self>, group: &Group) {
+    async fn note_dead_voters(self: &Arc<Self>, group: &RaftGroup) {
         let membership = group.metrics().membership_config.membership().clone();
         let mut probes = JoinSet::new();
         for peer in membership.voter_ids().filter(|id| *id != group.raft_id).filter_map(|id| membership.get_node(&id)) {
@@ -174,7 +174,7 @@ impl Shared {
     }
 
     /// Whether this process knew every decision of its raft group when that group lost its majority.
-    pub(crate) fn knew_every_decision(&self, group: &Group) -> bool {
+    pub(crate) fn knew_every_decision(&self, group: &RaftGroup) -> bool {
         let metrics = group.metrics();
         let membership = metrics.membership_config.membership();
         let losses = lock(&self.losses.seen);
@@ -185,7 +185,7 @@ impl Shared {
 
     /// The times that [`knew_every_decision`](Self::knew_every_decision) compares, as text for the log: the latest
     /// contact, and the death of each lost voter.
-    pub(crate) fn describe_contact(&self, group: &Group) -> String {
+    pub(crate) fn describe_contact(&self, group: &RaftGroup) -> String {
         let contact = group.last_contact().map(|at| at.elapsed());
         let losses: Vec<_> = lock(&self.losses.seen).iter().map(|(member, at)| (*member, at.elapsed())).collect();
         format!("in contact {contact:?} ago, losses {losses:?} ago")

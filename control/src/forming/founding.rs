@@ -32,7 +32,7 @@ use tokio::time::Instant;
 
 use crate::ids::{group_id, log_id, pb_log_id, random, random_raft_id};
 use crate::peer::links::CallError;
-use crate::raft::group::{Group, GroupError};
+use crate::raft::group::{GroupError, RaftGroup};
 use crate::raft::groups::Promised;
 use crate::raft::types::{GroupId, LogId, Machine, Peer, RaftId};
 use crate::shared::Shared;
@@ -188,7 +188,7 @@ impl Shared {
             }
         }
         let raft_id = random_raft_id().map_err(GroupError::System)?;
-        let group = match Group::create(self, cluster, id, raft_id, Some(seed)).await {
+        let group = match RaftGroup::create(self, cluster, id, raft_id, Some(seed)).await {
             Ok(group) => group,
             Err(error) => {
                 // This process cannot store raft's state, so it cannot join any new raft group. Exit if it is in no
@@ -242,13 +242,13 @@ impl Shared {
     /// - Raft has not applied the initial cluster state.
     /// - Every other participant answers that it is no longer in `group`. Silence is not enough, because a paused
     ///   participant may continue later.
-    async fn is_abandoned(self: &Arc<Self>, group: &Arc<Group>) -> bool {
+    async fn is_abandoned(self: &Arc<Self>, group: &Arc<RaftGroup>) -> bool {
         if group.is_seeded() {
             return false;
         }
         let metrics = group.metrics();
         for (id, peer) in metrics.membership_config.membership().nodes().filter(|(id, _)| **id != group.raft_id) {
-            let address = self.acquaintances.latest(&peer.name).map_or(peer.address.clone(), |process| process.address);
+            let address = self.known_peers.latest(&peer.name).map_or(peer.address.clone(), |process| process.address);
             match self.introduce(&address).await {
                 Some(answer) if *answer.group != group.id.0 || answer.raft != id.0 => {}
                 Some(_) | None => return false,
@@ -265,13 +265,13 @@ impl Shared {
 
     /// Like [`introduce`](Self::introduce), but returns the error when the process does not answer.
     pub(crate) async fn try_introduce(self: &Arc<Self>, address: &str) -> Result<pb::MeetResponse, CallError> {
-        let request = pb::MeetRequest { me: Some(self.process()), known: self.acquaintances.recent() };
+        let request = pb::MeetRequest { me: Some(self.process()), known: self.known_peers.recent() };
         let call = |mut client: crate::Client| async move { client.meet(request).await };
         let answer = self.ask(address, timing::CALL, call).await?;
         if let Some(process) = &answer.me {
-            self.acquaintances.meet(process.clone());
+            self.known_peers.meet(process.clone());
         }
-        self.acquaintances.note_reported(answer.known.clone());
+        self.known_peers.note_reported(answer.known.clone());
         Ok(answer)
     }
 }

@@ -16,7 +16,7 @@ use crate::timing;
 const PROCESSES_MAX: usize = 1024;
 
 /// The other processes that this process has heard of recently.
-pub(crate) struct Acquaintances {
+pub(crate) struct KnownPeers {
     /// The boot id of this process: a random id that each process draws at its start.
     me: BootId,
     /// Processes with which this process has exchanged messages, by boot id.
@@ -37,7 +37,7 @@ impl Acquaintance {
     }
 }
 
-impl Acquaintances {
+impl KnownPeers {
     pub(crate) fn new(me: BootId) -> Self {
         Self { me, met: Mutex::default(), reported: Mutex::default() }
     }
@@ -48,7 +48,7 @@ impl Acquaintances {
             return;
         }
         let mut met = lock(&self.met);
-        met.retain(|_, acquaintance| acquaintance.is_recent());
+        met.retain(|_, peer| peer.is_recent());
         if met.len() < PROCESSES_MAX {
             met.insert(process.boot.to_vec(), Acquaintance { process, heard: Instant::now() });
         }
@@ -91,7 +91,7 @@ mod tests {
 
     #[test]
     fn latest_process_of_a_name_counts() {
-        let acquaintances = Acquaintances::new(BootId([9; 16]));
+        let known_peers = KnownPeers::new(BootId([9; 16]));
         let process = |boot: u8, address: &str| pb::Process {
             boot: vec![boot; 16].into(),
             name: "n1".to_owned(),
@@ -101,9 +101,9 @@ mod tests {
         // The processes "old" and "new" both belong to the node n1. "new" has the smaller boot id, so this test fails
         // if `latest` chooses the highest boot id.
         for (boot, address) in [(2, "old"), (1, "new"), (9, "self")] {
-            acquaintances.meet(process(boot, address));
+            known_peers.meet(process(boot, address));
         }
-        assert_eq!(acquaintances.latest("n1").map(|process| process.address), Some("new".to_owned()));
-        assert_eq!((acquaintances.recent().len(), acquaintances.latest("n2")), (2, None));
+        assert_eq!(known_peers.latest("n1").map(|process| process.address), Some("new".to_owned()));
+        assert_eq!((known_peers.recent().len(), known_peers.latest("n2")), (2, None));
     }
 }

@@ -28,7 +28,7 @@ use tokio::time::Instant;
 
 use super::founding::Plan;
 use crate::ids::log_id;
-use crate::raft::group::Group;
+use crate::raft::group::RaftGroup;
 use crate::raft::types::{LogId, Peer, RaftId};
 use crate::shared::Shared;
 use crate::timing;
@@ -81,7 +81,7 @@ struct Answer {
 
 /// The plan for a new raft group. `None` unless the old group has lost its majority for good and this process has the
 /// newest log.
-fn plan(shared: &Arc<Shared>, group: &Group, answers: &[Answer]) -> Option<Plan> {
+fn plan(shared: &Arc<Shared>, group: &RaftGroup, answers: &[Answer]) -> Option<Plan> {
     let metrics = group.metrics();
     let membership = metrics.membership_config.membership();
     if answers.iter().any(|answer| answer.has_leader) {
@@ -150,12 +150,12 @@ fn unaccounted<'a>(missing: &[&'a Peer], me: &str, answers: &[Answer]) -> Vec<&'
 
 /// Sends a `Meet` request to every raft group member, every node of the cluster map, and every process that was
 /// recently in contact. Returns their answers.
-async fn meet_all(shared: &Arc<Shared>, group: &Arc<Group>) -> Vec<Answer> {
+async fn meet_all(shared: &Arc<Shared>, group: &Arc<RaftGroup>) -> Vec<Answer> {
     let metrics = group.metrics();
     let members = metrics.membership_config.membership().nodes().map(|(_, peer)| peer.address.clone());
     let map = shared.node.map();
     let nodes = map.nodes().map(|(_, node)| node.addresses.peer.clone());
-    let met = shared.acquaintances.recent().into_iter().map(|process| process.address);
+    let met = shared.known_peers.recent().into_iter().map(|process| process.address);
     let addresses: BTreeSet<String> = members.chain(nodes).chain(met).collect();
     let mut meeting = JoinSet::new();
     for address in addresses.into_iter().filter(|address| *address != shared.config.addresses.peer) {

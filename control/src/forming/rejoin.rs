@@ -14,7 +14,7 @@ use std::sync::atomic::Ordering;
 use tokio::task::JoinSet;
 
 use crate::End;
-use crate::raft::group::Group;
+use crate::raft::group::RaftGroup;
 use crate::shared::Shared;
 
 impl Shared {
@@ -24,7 +24,7 @@ impl Shared {
     ///
     /// - Another process runs under the same node name. This call then shuts down the restarted process.
     /// - No member in contact with a raft leader answers. The caller must retry later.
-    pub(crate) async fn may_come_back(self: &Arc<Self>, group: &Group) -> bool {
+    pub(crate) async fn may_rejoin(self: &Arc<Self>, group: &RaftGroup) -> bool {
         if !group.is_reopened.load(Ordering::Relaxed) {
             return true;
         }
@@ -46,7 +46,7 @@ impl Shared {
 
     /// Pulls the cluster map from a member that is in contact with a raft leader. Returns false when no such member
     /// answers.
-    pub(crate) async fn pull_led_map(self: &Arc<Self>, group: &Group) -> bool {
+    pub(crate) async fn pull_led_map(self: &Arc<Self>, group: &RaftGroup) -> bool {
         let mut asking = JoinSet::new();
         for address in self.places() {
             let (shared, cluster) = (self.clone(), group.cluster);

@@ -20,7 +20,7 @@ use super::founding::Plan;
 use super::settings;
 use crate::End;
 use crate::ids::{group_id, member, random, random_raft_id};
-use crate::raft::group::Group;
+use crate::raft::group::RaftGroup;
 use crate::raft::types::{Answer, Machine, RaftId, Request};
 use crate::shared::Shared;
 use crate::timing;
@@ -66,21 +66,21 @@ pub(crate) async fn keep_seeking(shared: Arc<Shared>) {
 impl Shared {
     /// Whether this process has a node id, and the cluster state lists its current raft id for that node. A process
     /// that has just joined may have no cluster state yet. Then the node id alone is enough.
-    fn is_registered(&self, group: &Group) -> bool {
+    fn is_registered(&self, group: &RaftGroup) -> bool {
         let known =
             |me| group.replicated.with(|machine| !machine.is_seeded() || machine.raft_id(me) == Some(group.raft_id));
         self.node.me().is_some_and(|me| known(me.node))
     }
 
     /// Wakes the search for a cluster when this process is not registered.
-    pub(crate) fn check_registration(&self, group: &Group) {
+    pub(crate) fn check_registration(&self, group: &RaftGroup) {
         if !self.is_registered(group) {
             self.groups.search.notify_one();
         }
     }
 
     /// Registers this process in the cluster of its raft group.
-    async fn register(self: &Arc<Self>, group: &Arc<Group>) {
+    async fn register(self: &Arc<Self>, group: &Arc<RaftGroup>) {
         // Publish the newest map first: `publish` ends this process if an operator has removed its node from the
         // cluster. Without this step, a removed node would register again, as a new node.
         let newest = group.replicated.map().borrow().clone();
@@ -92,7 +92,7 @@ impl Shared {
             if group.living_leader().is_none() {
                 self.node.waiting.set("a majority of the raft voters");
             }
-            if !self.may_come_back(group).await {
+            if !self.may_rejoin(group).await {
                 return;
             }
             let (_, leader) = group.leader().unzip();
@@ -104,7 +104,7 @@ impl Shared {
             }
             return;
         }
-        if !group.is_seeded() || !self.may_come_back(group).await {
+        if !group.is_seeded() || !self.may_rejoin(group).await {
             return;
         }
         let command = Command::Register {
@@ -187,7 +187,7 @@ impl Shared {
         let met: BTreeSet<_> =
             answers.iter().filter_map(|(answer, _)| answer.me.as_ref()).map(|process| process.boot.clone()).collect();
         let others: Vec<pb::Process> =
-            self.acquaintances.recent().into_iter().filter(|process| met.contains(&process.boot)).collect();
+            self.known_peers.recent().into_iter().filter(|process| met.contains(&process.boot)).collect();
         let names: BTreeSet<&str> =
             others.iter().map(|process| process.name.as_str()).chain([self.config.name.as_str()]).collect();
         let mine = settings::of(&self.config);
@@ -232,8 +232,8 @@ impl Shared {
     fn known_addresses(&self) -> BTreeSet<String> {
         let map = self.node.map();
         let known = map.nodes().map(|(_, node)| node.addresses.peer.clone());
-        let met = self.acquaintances.recent().into_iter().map(|process| process.address);
-        self.config.join.iter().cloned().chain(known).chain(met).chain(self.acquaintances.reported()).collect()
+        let met = self.known_peers.recent().into_iter().map(|process| process.address);
+        self.config.join.iter().cloned().chain(known).chain(met).chain(self.known_peers.reported()).collect()
     }
 
     /// Addresses of processes that may know a cluster.
@@ -315,7 +315,7 @@ impl Shared {
                 if let Some(other) = other {
                     other.retire().await;
                 }
-                Group::create(self, cluster, id, raft, None).await
+                RaftGroup::create(self, cluster, id, raft, None).await
             }
         };
         match group {

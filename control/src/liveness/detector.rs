@@ -27,7 +27,7 @@ use tokio::time::Instant;
 use super::evidence::{NoAnswer, Suspicion};
 use crate::ids::pb_member;
 use crate::peer::DialError;
-use crate::raft::group::Group;
+use crate::raft::group::RaftGroup;
 use crate::raft::types::Request;
 use crate::shared::Shared;
 use crate::timing;
@@ -37,7 +37,7 @@ use crate::timing;
 const INQUIRIES_MAX: usize = 64;
 
 /// Looks for dead nodes while this process is the raft leader and there are other nodes. Never returns.
-pub(crate) async fn keep_watch(shared: Arc<Shared>, group: Arc<Group>) {
+pub(crate) async fn keep_watch(shared: Arc<Shared>, group: Arc<RaftGroup>) {
     let (mut metrics, mut maps) = (group.raft.server_metrics(), group.replicated.map());
     let (mut last, mut was_leader) = (Instant::now(), false);
     loop {
@@ -84,7 +84,7 @@ pub(crate) async fn keep_watch(shared: Arc<Shared>, group: Arc<Group>) {
     }
 }
 
-async fn watch_once(shared: &Arc<Shared>, group: &Arc<Group>, map: &ClusterMap, me: Member, now: Instant) {
+async fn watch_once(shared: &Arc<Shared>, group: &Arc<RaftGroup>, map: &ClusterMap, me: Member, now: Instant) {
     let silent = shared.evidence.heard().silent(map, me, now);
     if !silent.is_empty() && still_leads(group).await {
         // Look for silent members again: during the quorum check, a heartbeat may have arrived.
@@ -112,11 +112,11 @@ async fn watch_once(shared: &Arc<Shared>, group: &Arc<Group>, map: &ClusterMap, 
 }
 
 /// Whether a quorum confirms that this process is still the raft leader.
-async fn still_leads(group: &Group) -> bool {
+async fn still_leads(group: &RaftGroup) -> bool {
     matches!(tokio::time::timeout(timing::CALL, group.raft.ensure_linearizable()).await, Ok(Ok(_)))
 }
 
-async fn decide(group: &Group, command: Command) {
+async fn decide(group: &RaftGroup, command: Command) {
     if let Err(error) = group.write(Request::Command(command)).await {
         tracing::debug!(%error, "a decision about a member could not be recorded; it will be looked at again");
     }

@@ -22,7 +22,7 @@ use super::detector::second_opinions;
 use super::evidence::NoAnswer;
 use crate::ids::pb_member;
 use crate::peer::links::{CallError, Use};
-use crate::raft::group::Group;
+use crate::raft::group::RaftGroup;
 use crate::raft::types::{Peer, RaftId};
 use crate::shared::Shared;
 use crate::timing;
@@ -73,7 +73,7 @@ pub(crate) async fn keep_beating(shared: Arc<Shared>) {
             leader.answered = last;
         }
         if is_broken {
-            tokio::spawn(shared.clone().look_around(group.clone()));
+            tokio::spawn(shared.clone().probe_voters(group.clone()));
         }
         match beat(&shared, &group, me, &peer).await {
             Ok(()) => {
@@ -83,7 +83,7 @@ pub(crate) async fn keep_beating(shared: Arc<Shared>) {
             Err(CallError::Dial(error)) if error.is_gone() => {
                 // The raft leader is dead, so check whether other voters have died too. The `is_broken` case above
                 // starts the same check, but misses a connection that breaks during a heartbeat.
-                tokio::spawn(shared.clone().look_around(group.clone()));
+                tokio::spawn(shared.clone().probe_voters(group.clone()));
                 if !std::mem::replace(&mut leader.is_known_gone, true) {
                     tracing::warn!(node = peer.name, "the raft leader refuses connections");
                 }
@@ -107,7 +107,7 @@ pub(crate) async fn keep_beating(shared: Arc<Shared>) {
 ///
 /// If the leader's port refuses connections, or a newer process answers there, the leader is dead. `DialError::is_gone`
 /// is then true for the returned error.
-pub(crate) async fn beat(shared: &Arc<Shared>, group: &Group, me: Member, leader: &Peer) -> Result<(), CallError> {
+pub(crate) async fn beat(shared: &Arc<Shared>, group: &RaftGroup, me: Member, leader: &Peer) -> Result<(), CallError> {
     let sent = Instant::now();
     let MapVersion(map_version) = shared.node.map().version();
     let request = pb::HeartbeatRequest {
@@ -149,7 +149,7 @@ pub(crate) async fn beat(shared: &Arc<Shared>, group: &Group, me: Member, leader
 /// silent. `since` is the time at which `old` fell silent.
 async fn replace_leader(
     shared: &Arc<Shared>,
-    group: &Arc<Group>,
+    group: &Arc<RaftGroup>,
     old: RaftId,
     peer: &Peer,
     how: NoAnswer,
@@ -187,7 +187,7 @@ async fn replace_leader(
 /// network heals, that higher term would force a healthy leader to step down.
 async fn is_agreed(
     shared: &Arc<Shared>,
-    group: &Arc<Group>,
+    group: &Arc<RaftGroup>,
     voters: &BTreeSet<RaftId>,
     old: RaftId,
     member: Member,

@@ -136,7 +136,7 @@ impl Shared {
         if let Some((id, node)) = node {
             let member = Member { node: id, incarnation: node.incarnation };
             if let Some(group) = self.groups.joined() {
-                tokio::spawn(self.clone().look_around(group));
+                tokio::spawn(self.clone().probe_voters(group));
             }
             self.evidence.suspect(Suspicion { member, how: NoAnswer::Refused, by: self.node.me() });
         }

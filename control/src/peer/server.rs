@@ -18,7 +18,7 @@ use crate::ids::{member, pb_log_id, pb_member};
 use crate::liveness::evidence::{NoAnswer, Suspicion};
 use crate::local_node::standing;
 use crate::peer::DialError;
-use crate::raft::group::Group;
+use crate::raft::group::RaftGroup;
 use crate::raft::propose::ProposeError;
 use crate::raft::types::{Answer, RaftId, Request as Entry};
 use crate::shared::Shared;
@@ -102,9 +102,9 @@ impl Control for Server {
     async fn meet(&self, request: Request<pb::MeetRequest>) -> Answered<pb::MeetResponse> {
         let request = request.into_inner();
         if let Some(process) = request.me {
-            self.shared.acquaintances.meet(process);
+            self.shared.known_peers.meet(process);
         }
-        self.shared.acquaintances.note_reported(request.known);
+        self.shared.known_peers.note_reported(request.known);
         Ok(Response::new(self.shared.introduction()))
     }
 
@@ -193,7 +193,7 @@ const REPORTS_MAX: usize = 64;
 
 /// Whether the raft id `from` belongs to a member of the group. A process that does not know the members yet accepts
 /// every sender.
-fn is_member(group: &Group, from: RaftId) -> bool {
+fn is_member(group: &RaftGroup, from: RaftId) -> bool {
     let metrics = group.metrics();
     let membership = metrics.membership_config.membership();
     membership.nodes().next().is_none() || membership.get_node(&from).is_some()
@@ -213,7 +213,7 @@ impl Shared {
         let bound = group.clone().or(promised.filter(|group| group.log.has_entries()));
         pb::MeetResponse {
             me: Some(self.process()),
-            known: self.acquaintances.recent(),
+            known: self.known_peers.recent(),
             cluster: cluster.into(),
             raft: bound.as_ref().map_or(0, |group| group.raft_id.0),
             group: bound.map(|group| group.id.0.to_vec()).unwrap_or_default().into(),
@@ -227,7 +227,7 @@ impl Shared {
 impl Server {
     async fn join(&self, request: pb::JoinRequest) -> pb::JoinResponse {
         if let Some(process) = &request.me {
-            self.shared.acquaintances.meet(process.clone());
+            self.shared.known_peers.meet(process.clone());
         }
         let answer = |joining: pb::Joining| pb::JoinResponse { joining: joining.into(), ..Default::default() };
         let Some(group) = self.shared.groups.joined().filter(|group| group.is_seeded()) else {

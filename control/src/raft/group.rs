@@ -44,7 +44,7 @@ pub(crate) enum GroupError {
     System(#[from] std::io::Error),
 }
 
-pub(crate) struct Group {
+pub(crate) struct RaftGroup {
     pub(crate) id: GroupId,
     pub(crate) cluster: ClusterId,
     pub(crate) raft_id: RaftId,
@@ -67,7 +67,7 @@ pub(crate) struct Group {
     pub(crate) is_reopened: AtomicBool,
 }
 
-impl Group {
+impl RaftGroup {
     /// Creates an empty raft database, and starts raft on it as the member `raft_id` of the group `id`.
     pub(crate) async fn create(
         shared: &Arc<Shared>,
@@ -303,7 +303,7 @@ fn raft_config() -> Config {
 const HEALTH: Duration = Duration::from_millis(512);
 
 /// Whenever raft commits a new cluster map, publishes the map to the rest of the node.
-async fn follow(shared: Arc<Shared>, group: Arc<Group>) {
+async fn follow(shared: Arc<Shared>, group: Arc<RaftGroup>) {
     let mut map = group.replicated.map();
     loop {
         let newest = map.borrow_and_update().clone();

@@ -6,7 +6,7 @@ use broky_proto::id::ClusterId;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::group::Group;
+use super::group::RaftGroup;
 use super::types::GroupId;
 use crate::shared::lock;
 use crate::timing;
@@ -15,7 +15,7 @@ use crate::timing;
 /// other group.
 #[derive(Clone)]
 pub(crate) struct Promised {
-    pub(crate) group: Arc<Group>,
+    pub(crate) group: Arc<RaftGroup>,
     /// The time at which the promise expires. Once the new group's raft log has an entry, the promise no longer
     /// expires.
     pub(crate) expires: Instant,
@@ -23,7 +23,7 @@ pub(crate) struct Promised {
 
 #[derive(Default)]
 struct Current {
-    joined: Option<Arc<Group>>,
+    joined: Option<Arc<RaftGroup>>,
     promised: Option<Promised>,
 }
 
@@ -39,7 +39,7 @@ pub(crate) struct Groups {
 
 impl Groups {
     /// The raft group of this process's cluster. `None` while the process is in no cluster.
-    pub(crate) fn joined(&self) -> Option<Arc<Group>> {
+    pub(crate) fn joined(&self) -> Option<Arc<RaftGroup>> {
         lock(&self.current).joined.clone()
     }
 
@@ -49,7 +49,7 @@ impl Groups {
     }
 
     /// The group with this id. `None` unless this process takes part in the group.
-    pub(crate) fn by_id(&self, id: &[u8]) -> Option<Arc<Group>> {
+    pub(crate) fn by_id(&self, id: &[u8]) -> Option<Arc<RaftGroup>> {
         let current = lock(&self.current);
         let promised = current.promised.as_ref().map(|promised| &promised.group);
         current.joined.iter().chain(promised).find(|group| group.id.0 == *id).cloned()
@@ -61,25 +61,25 @@ impl Groups {
     }
 
     /// Records that this process has promised to help create the raft group `group` (see [`crate::forming::founding`]).
-    pub(crate) fn promise(&self, group: Arc<Group>) {
+    pub(crate) fn promise(&self, group: Arc<RaftGroup>) {
         lock(&self.current).promised = Some(Promised { group, expires: Instant::now() + timing::PROMISE });
     }
 
     /// Ends this process's promise to help create a raft group, and returns that group. Does nothing if `is_expected`
     /// returns false for the group.
-    pub(crate) fn take_promised(&self, is_expected: impl Fn(&Group) -> bool) -> Option<Arc<Group>> {
+    pub(crate) fn take_promised(&self, is_expected: impl Fn(&RaftGroup) -> bool) -> Option<Arc<RaftGroup>> {
         let promised = lock(&self.current).promised.take_if(|promised| is_expected(&promised.group));
         promised.map(|promised| promised.group)
     }
 
     /// Makes `group` the raft group of this process's cluster.
-    pub(crate) fn join(&self, group: Arc<Group>) {
+    pub(crate) fn join(&self, group: Arc<RaftGroup>) {
         lock(&self.current).joined = Some(group);
     }
 
     /// Switches this process to the newly created raft group `group`, and deletes the previous group. Does nothing if
     /// the process no longer has a [promise](Promised) to help create `group`.
-    pub(crate) async fn adopt(&self, group: &Arc<Group>) {
+    pub(crate) async fn adopt(&self, group: &Arc<RaftGroup>) {
         let old = {
             let mut current = lock(&self.current);
             if current.promised.take_if(|promised| promised.group.id == group.id).is_none() {

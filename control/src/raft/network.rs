@@ -106,7 +106,7 @@ impl Route {
     /// The member's current address, which can differ from `self.peer` after a restart. Prefers the address that the
     /// member last reported, then the one in the cluster map.
     fn address(&self) -> String {
-        if let Some(process) = self.shared.acquaintances.latest(&self.peer.name) {
+        if let Some(process) = self.shared.known_peers.latest(&self.peer.name) {
             return process.address;
         }
         self.shared.node.node_called(&self.peer.name).map_or_else(|| self.peer.address.clone(), |(_, address)| address)

@@ -15,7 +15,7 @@ use broky_proto::peer_v1 as pb;
 use openraft::LogIdOptionExt as _;
 use tokio::task::JoinSet;
 
-use crate::raft::group::Group;
+use crate::raft::group::RaftGroup;
 use crate::raft::types::{Metrics, RaftId};
 use crate::shared::Shared;
 use crate::timing;
@@ -28,7 +28,7 @@ const ELECTIONS_MAX: u32 = 10;
 impl Shared {
     /// Hands over the lead of the raft group: asks the other voters to elect a member for which `candidates` is true.
     /// Waits until another process leads, but not much longer than a second.
-    pub(crate) async fn resign(self: &Arc<Self>, group: &Group, candidates: impl Fn(&RaftId) -> bool) {
+    pub(crate) async fn resign(self: &Arc<Self>, group: &RaftGroup, candidates: impl Fn(&RaftId) -> bool) {
         let metrics = group.metrics();
         // Choose a successor that has the whole log, because a voter rejects a candidate whose log is behind its own.
         let Some(successor) = with_whole_log(&metrics).find(|id| candidates(id)) else {

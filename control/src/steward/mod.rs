@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use self::voters::{Change, View};
 use super::shared::Shared;
 use super::timing;
-use crate::raft::group::Group;
+use crate::raft::group::RaftGroup;
 use crate::raft::propose::ProposeError;
 use crate::raft::types::{Machine, Metrics, RaftId, Request};
 
@@ -28,7 +28,7 @@ use crate::raft::types::{Machine, Metrics, RaftId, Request};
 const LAG_MAX: u64 = 50;
 
 /// Runs the steward whenever this process is the raft leader. Never returns.
-pub(super) async fn keep_in_order(shared: Arc<Shared>, group: Arc<Group>) {
+pub(super) async fn keep_in_order(shared: Arc<Shared>, group: Arc<RaftGroup>) {
     let mut map = group.replicated.map();
     let mut metrics = group.raft.server_metrics();
     let mut steward = Steward::new(shared, group.clone());
@@ -53,7 +53,7 @@ pub(super) async fn keep_in_order(shared: Arc<Shared>, group: Arc<Group>) {
 
 struct Steward {
     shared: Arc<Shared>,
-    group: Arc<Group>,
+    group: Arc<RaftGroup>,
     /// Raft members that belong to no registered process, each with the time when the steward first found it
     /// unregistered.
     unregistered: BTreeMap<RaftId, Instant>,
@@ -80,7 +80,7 @@ enum Next {
 }
 
 impl Steward {
-    fn new(shared: Arc<Shared>, group: Arc<Group>) -> Self {
+    fn new(shared: Arc<Shared>, group: Arc<RaftGroup>) -> Self {
         Self {
             shared,
             group,

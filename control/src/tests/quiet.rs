@@ -4,7 +4,7 @@
 use super::quorum::lineages;
 use super::*;
 
-fn group(instance: &Instance) -> Arc<Group> {
+fn group(instance: &Instance) -> Arc<RaftGroup> {
     instance.control().0.groups.joined().unwrap()
 }
 

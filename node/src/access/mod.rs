@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
-use broky_net::log_limit::Seldom;
+use broky_net::log_limit::LogLimit;
 use broky_proto::error::Refusal;
 use broky_proto::v1::{ErrorCode, Join};
 use bytes::Bytes;
@@ -60,7 +60,7 @@ pub struct Access {
     /// The number of messages and calls that the permissions or limits of a user did not allow.
     denied: AtomicU64,
     /// Limits how often the node logs a rejected call.
-    complaints: Seldom,
+    complaints: LogLimit,
 }
 
 impl Access {
@@ -88,7 +88,7 @@ impl Access {
             rules: RwLock::new((0, Arc::new(rules))),
             refused,
             denied,
-            complaints: Seldom::default(),
+            complaints: LogLimit::default(),
         }
     }
 

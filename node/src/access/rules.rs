@@ -6,7 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use broky_net::log_limit::Seldom;
+use broky_net::log_limit::LogLimit;
 use broky_net::tls::sha256;
 use broky_proto::v1::ErrorCode;
 use broky_proto::wire::{Push, Rejected};
@@ -85,7 +85,7 @@ pub struct User {
     /// Counts the user's connections and pushed bytes. `None` when the user has no limit.
     pub meter: Option<Arc<Meter>>,
     /// Allows one log line per minute about this user's forbidden requests or excess connections.
-    pub(crate) complaints: Seldom,
+    pub(crate) complaints: LogLimit,
 }
 
 impl PartialEq for User {

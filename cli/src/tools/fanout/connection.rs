@@ -75,7 +75,7 @@ pub(crate) async fn serve(fanout: &Fanout, mut stream: TcpStream) {
         },
         Ok(Greeting::Instance(id)) => {
             let id = String::from_utf8_lossy(&id).trim_end_matches('\r').to_owned();
-            fanout.tell(1, || format!("{id}: connected from {name}"));
+            fanout.report(1, || format!("{id}: connected from {name}"));
             let slot = fanout.slots.take(&id);
             name.clone_from(&id);
             let mut connection = Connection::new(fanout, id, received);
@@ -86,7 +86,7 @@ pub(crate) async fn serve(fanout: &Fanout, mut stream: TcpStream) {
         Err(end) => end,
     };
     if end.is_normal() {
-        fanout.tell(1, || format!("{name}: disconnected: {end}"));
+        fanout.report(1, || format!("{name}: disconnected: {end}"));
     } else {
         say!("fanout: {name}: disconnected: {end}");
     }
@@ -204,7 +204,7 @@ impl<'a> Connection<'a> {
         // `append` cannot fail, because a broky message is far smaller than the largest frame (2 GiB).
         record.append(&mut self.unsent);
         let level = if attempt > 1 { 2 } else { 3 };
-        self.fanout.tell(level, || {
+        self.fanout.report(level, || {
             format!("{}: gets partition {}, offset {} (delivery {attempt})", self.id, id.partition, id.offset)
         });
     }
@@ -216,7 +216,7 @@ impl<'a> Connection<'a> {
                 Acked::Record(message) => message.ack(),
                 Acked::Nothing => {}
                 Acked::Resumed => {
-                    self.fanout.tell(1, || format!("{}: answers again", self.id));
+                    self.fanout.report(1, || format!("{}: answers again", self.id));
                     self.membership = Membership::join(&self.fanout.group, &self.id, self.weight);
                 }
             }
@@ -235,7 +235,7 @@ impl<'a> Connection<'a> {
             Some(Action::Ask) => drop(Record::ack_request().append(&mut self.unsent)),
             Some(Action::Suspend) => {
                 let wait = self.fanout.limits.ack;
-                self.fanout.tell(1, || format!("{}: suspended: no acknowledgement within {wait:?}", self.id));
+                self.fanout.report(1, || format!("{}: suspended: no acknowledgement within {wait:?}", self.id));
                 self.suspend();
             }
         }

@@ -67,7 +67,7 @@ pub(crate) struct Fanout {
 
 impl Fanout {
     /// Writes a line to stderr, if the user gave `-v` at least `level` times.
-    fn tell(&self, level: u8, words: impl FnOnce() -> String) {
+    fn report(&self, level: u8, words: impl FnOnce() -> String) {
         if self.verbosity >= level {
             say!("fanout: {}", words());
         }

@@ -41,7 +41,7 @@ impl Notices {
     }
 
     /// Reports all losses since the last call, and changes of the connection. Call this method regularly.
-    pub(crate) fn tell(&mut self, subscription: &Subscription) {
+    pub(crate) fn report(&mut self, subscription: &Subscription) {
         for line in self.losses() {
             say!("broky: {line}");
         }

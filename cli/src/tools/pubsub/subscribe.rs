@@ -57,7 +57,7 @@ pub(crate) async fn subscribe(args: &SubmsgArgs) -> anyhow::Result<()> {
         // If stdout does not accept the remaining lines in time, drop them.
         tokio::time::timeout(DRAIN_WAIT, session.drain()).await.unwrap_or(Ok(()))?;
     }
-    session.tell();
+    session.report();
     if code == 0 { Ok(()) } else { Err(fail(code, "interrupted")) }
 }
 
@@ -116,7 +116,7 @@ impl Session {
                     Some(batch) => self.take(&batch.or_exit(FAILED)?).await?,
                     None => return Ok(()),
                 },
-                _ = self.look.tick() => self.tell(),
+                _ = self.look.tick() => self.report(),
             }
             self.send();
         }
@@ -162,9 +162,9 @@ impl Session {
     }
 
     /// Reports on stderr when lines were lost, or when the state of the connection has changed.
-    fn tell(&mut self) {
+    fn report(&mut self) {
         self.notices.add_dropped(self.backlog.take_lost_lines());
-        self.notices.tell(&self.subscription);
+        self.notices.report(&self.subscription);
     }
 
     /// Passes the waiting lines to stdout, unless the previous write is still in progress.

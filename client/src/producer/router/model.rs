@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use broky_proto::id::{Numbered, Offset, ProducerEpoch, ProducerId, Sequence, Token, VBucketCount};
 use broky_proto::v1::{self, ErrorCode, Outcome, OutcomeKind, PushRequest, PushResponse};
-use broky_replication::{Dedup, Row, SequenceRun, Verdict};
+use broky_replication::{Dedup, ProducerOrder, SequenceRun, Verdict};
 
 pub(super) const VBUCKETS: u8 = 4;
 
@@ -78,13 +78,13 @@ pub(super) struct Stream {
     pub(super) answers: VecDeque<PushResponse>,
     /// The rejected messages, by producer id and vbucket. Messages with an unknown outcome count as rejected. The node
     /// rejects later messages of the vbucket until the producer resends the rejected ones or raises its epoch.
-    rows: HashMap<(u64, u8), Row>,
+    orders: HashMap<(u64, u8), ProducerOrder>,
     pub(super) wants_retry: bool,
 }
 
 impl Stream {
     pub(super) fn new(node: usize) -> Self {
-        Self { node, requests: VecDeque::new(), answers: VecDeque::new(), rows: HashMap::new(), wants_retry: false }
+        Self { node, requests: VecDeque::new(), answers: VecDeque::new(), orders: HashMap::new(), wants_retry: false }
     }
 
     /// Lets the node handle a request, and returns the answer.
@@ -152,7 +152,7 @@ fn store_one(
 ) -> Outcome {
     let at = vbucket_of(message);
     let vbucket = &mut vbuckets[usize::from(at)];
-    let row = stream.rows.entry((name.producer.0, at)).or_default();
+    let row = stream.orders.entry((name.producer.0, at)).or_default();
     if !row.admits(name.epoch, name.sequence) {
         row.refuse(name.epoch, name.sequence);
         return rejected(ErrorCode::OutOfSequence, true);

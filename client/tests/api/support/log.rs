@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use broky_proto::id::{Epoch, Offset, ProducerEpoch, Sequence, Token, VBucketCount, VBucketId};
 use broky_proto::wire::{self, Entry, Push};
-use broky_replication::Row;
+use broky_replication::ProducerOrder;
 use bytes::BytesMut;
 
 /// Number of vbuckets of the fake broker.
@@ -28,7 +28,7 @@ pub(crate) struct Log {
     known: HashMap<(u64, u64), usize>,
     next: HashMap<u16, u64>,
     /// Rejected messages that must be resent first, by producer and vbucket.
-    rows: HashMap<(u64, u16), Row>,
+    orders: HashMap<(u64, u16), ProducerOrder>,
 }
 
 impl Log {
@@ -45,12 +45,12 @@ impl Log {
     }
 
     pub(crate) fn refuse(&mut self, producer: u64, vbucket: u16, (epoch, sequence): (ProducerEpoch, Sequence)) {
-        self.rows.entry((producer, vbucket)).or_default().refuse(epoch, sequence);
+        self.orders.entry((producer, vbucket)).or_default().refuse(epoch, sequence);
     }
 
     /// Whether a message may be stored: no earlier message of the vbucket was rejected and still has to be resent.
     pub(crate) fn admits(&self, producer: u64, vbucket: u16, (epoch, sequence): (ProducerEpoch, Sequence)) -> bool {
-        self.rows.get(&(producer, vbucket)).is_none_or(|row| row.admits(epoch, sequence))
+        self.orders.get(&(producer, vbucket)).is_none_or(|row| row.admits(epoch, sequence))
     }
 
     pub(crate) fn store(&mut self, entry: &Entry, request: &[u8], push: &Push) -> Stored {
@@ -68,7 +68,7 @@ impl Log {
             crc32: entry.crc32,
         };
         *next += 1;
-        self.rows.entry((producer, vbucket)).or_default().pass(push.producer_epoch, Sequence(sequence));
+        self.orders.entry((producer, vbucket)).or_default().pass(push.producer_epoch, Sequence(sequence));
         self.known.insert((producer, sequence), self.all.len());
         self.all.push(stored.clone());
         stored

@@ -140,7 +140,7 @@ impl<S: FnMut(Process, &Record<'_>) -> Result<(), HistoryError>> World<'_, S> {
 
     /// Delivers all remaining messages of a vbucket to a reader.
     fn catch_up(&mut self, reader: &mut Reader, at: usize) -> Result<(), HistoryError> {
-        self.tell_loss(reader, at)?;
+        self.report_loss(reader, at)?;
         let (Some(log), Some(next)) = (self.logs.get(at), reader.next.get(at).copied()) else { return Ok(()) };
         let (end, lineage, epoch) = (log.end(), log.lineage, log.epoch);
         let vbucket = VBucketId(u16::try_from(at).unwrap_or_default());
@@ -178,14 +178,14 @@ impl<S: FnMut(Process, &Record<'_>) -> Result<(), HistoryError>> World<'_, S> {
 
     /// Sends a gap notice for all remaining messages of a vbucket to a reader that is too slow.
     fn skip(&mut self, reader: &mut Reader, at: usize) -> Result<(), HistoryError> {
-        self.tell_loss(reader, at)?;
+        self.report_loss(reader, at)?;
         let Some(to) = self.logs.get(at).map(super::Log::end) else { return Ok(()) };
         self.gap(reader, at, to, GapReason::Slow)
     }
 
     /// Sends a gap notice if the reader is still in a log that was lost when all nodes died. The gap ends where the new
     /// log of vbucket number `at` starts.
-    fn tell_loss(&mut self, reader: &mut Reader, at: usize) -> Result<(), HistoryError> {
+    fn report_loss(&mut self, reader: &mut Reader, at: usize) -> Result<(), HistoryError> {
         let Some(lineage) = self.logs.get(at).map(|log| log.lineage) else { return Ok(()) };
         self.gap(reader, at, lineage_base(lineage), GapReason::Lost)
     }

@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::{Offer, receive, send};
 use crate::peer::links::Use;
-use crate::raft::group::Group;
+use crate::raft::group::RaftGroup;
 use crate::shared::Shared;
 use crate::timing;
 
@@ -49,7 +49,7 @@ pub(crate) async fn answer_pulses(shared: Arc<Shared>, mut stream: Stream) {
 
 /// Confirms to the leader that this process has the raft state in `offer`. Then waits for the next pulse, and returns
 /// the time at which the pulse arrived.
-async fn exchange(shared: &Arc<Shared>, group: &Group, offer: &Offer, stream: &mut Stream) -> io::Result<Instant> {
+async fn exchange(shared: &Arc<Shared>, group: &RaftGroup, offer: &Offer, stream: &mut Stream) -> io::Result<Instant> {
     if shared.node.has_ended() || !offer.matches(&group.raft.metrics().borrow()) {
         return Err(io::Error::other("this process does not have the leader's state"));
     }

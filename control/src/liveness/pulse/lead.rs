@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::{Offer, receive, send};
 use crate::peer::greet;
 use crate::peer::links::Use;
-use crate::raft::group::Group;
+use crate::raft::group::RaftGroup;
 use crate::shared::Shared;
 use crate::timing;
 
@@ -32,7 +32,7 @@ struct Follower {
 }
 
 /// Sends pulses whenever this process is the raft leader and the raft log is idle. Never returns.
-pub(crate) async fn keep_pulsing(shared: Arc<Shared>, group: Arc<Group>) {
+pub(crate) async fn keep_pulsing(shared: Arc<Shared>, group: Arc<RaftGroup>) {
     let mut pause = STABLE;
     loop {
         let before = offer(&shared, &group);
@@ -59,7 +59,7 @@ pub(crate) async fn keep_pulsing(shared: Arc<Shared>, group: Arc<Group>) {
 
 /// The state that the raft leader announces before it sends pulses. `None` unless this process is the raft leader, all
 /// nodes are alive, and all have the whole raft log.
-fn offer(shared: &Shared, group: &Group) -> Option<Offer> {
+fn offer(shared: &Shared, group: &RaftGroup) -> Option<Offer> {
     let (metrics, map) = (group.metrics(), shared.node.map());
     let offer = Offer { group: group.id, vote: metrics.vote, last: metrics.last_applied?, map: map.version() };
     // Only a raft leader has replication metrics. They show the log end of every raft member.
@@ -77,7 +77,7 @@ fn offer(shared: &Shared, group: &Group) -> Option<Offer> {
 }
 
 /// Connects to all other nodes, and keeps this process in quiet mode until one of them fails to answer a pulse.
-async fn pulse(shared: &Arc<Shared>, group: &Group, offer: Offer) -> io::Result<Infallible> {
+async fn pulse(shared: &Arc<Shared>, group: &RaftGroup, offer: Offer) -> io::Result<Infallible> {
     let mut followers = connect(shared).await?;
     let mut sent = Instant::now();
     exchange(shared, &mut followers, &offer.encode()?, sent).await?;

@@ -102,7 +102,7 @@ impl Worker {
 
     /// Carries out the actions of the shard that concern relayed deliveries.
     pub(crate) fn dispatch_relays(self: &Rc<Self>, outbox: &mut Outbox) {
-        for (id, frame) in outbox.to_owners.drain(..) {
+        for (id, frame) in outbox.to_leaders.drain(..) {
             if let Some(queue) = self.relays.queues.borrow().get(&id) {
                 queue.push(frame);
             }
@@ -179,7 +179,7 @@ impl Worker {
     /// must send to it: by vbucket, pattern and key_partition.
     pub(crate) fn take_from_relay(self: &Rc<Self>, id: RelayId, message: Bytes) -> Result<(), String> {
         let frame = decode_to_owner(message).map_err(|error| error.to_string())?;
-        self.act(|shard, out| shard.handle_to_owner(id, frame, out)).map_err(|error| error.to_string())
+        self.act(|shard, out| shard.handle_to_leader(id, frame, out)).map_err(|error| error.to_string())
     }
 
     /// The next delivery for another node that reads from this worker.
