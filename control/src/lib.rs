@@ -3,13 +3,15 @@
 //! Raft orders the commands, and [`ClusterState`](broky_ring::state::ClusterState) defines their effects. These modules
 //! do the rest:
 //!
-//! - [`seek`], [`founding`]: processes find one another and found exactly one cluster.
-//! - [`refound`]: a new raft group replaces one that has lost its majority for good.
-//! - [`detector`], [`heartbeat`]: the raft leader detects dead members, and the voters detect a dead leader.
-//! - [`pulse`], [`quiet`]: while there is nothing to decide, heartbeats of one byte replace all periodic work.
+//! - [`raft`]: the raft group, its store and its network. Any node can append an entry to the log.
+//! - [`forming`]: processes find one another and found exactly one cluster. A new raft group replaces one that has lost
+//!   its majority for good.
+//! - [`liveness`]: the raft leader detects dead members, and the voters detect a dead leader. While there is nothing to
+//!   decide, heartbeats of one byte replace all periodic work.
+//! - [`steward`]: the raft leader moves replicas and leaders, and lets the voters follow the registered nodes.
 //! - [`gossip`]: maps spread without the raft leader.
-//! - [`voters`], [`steward`]: the members and voters of the raft group follow the registered nodes.
-//! - [`propose`]: any node can append an entry to the log.
+//! - [`peer`]: the peer port, and the connections to other nodes.
+//! - [`report`]: the status, the audit log and the reports that nodes exchange.
 //! - [`shared`]: the state of all these tasks, in components.
 //!
 //! The whole control plane runs on a thread of its own, so a busy shard delays no heartbeat.

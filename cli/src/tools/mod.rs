@@ -2,7 +2,7 @@
 //! changes the program's path and nothing else.
 //!
 //! The command runs as `broky filebus ..`, or as `filebus ..` through a link with this name ([`links`]). Each tool has
-//! a folder here and a page in `docs/`. The tools use the client library, and know nothing of nodes. A tool that needs
+//! a folder here and a page in `docs/tools/`. The tools use the client library, and know nothing of nodes. A tool that needs
 //! a broker and gets no `--server` starts a node as a process of its own ([`node`]).
 
 pub(crate) mod args;

@@ -66,13 +66,11 @@ impl Drop for Container {
 }
 
 #[test]
+#[ignore = "needs a Docker engine"]
 fn container_of_300_mib_with_default_settings_survives_a_gibibyte() {
     const PUBLISHERS: usize = 4;
     const MESSAGE_BYTES: usize = 64 << 10;
-    let Some(container) = Container::new() else {
-        println!("skipped: no Docker engine here");
-        return;
-    };
+    let container = Container::new().expect("no Docker engine here");
     let [client, admin] = &free(2)[..] else { unreachable!() };
     let addresses = ["serve", "--listen", client, "--peer-listen", "127.0.0.1:0", "--admin-listen", admin];
     let mut node = container.run("300m", &addresses);

@@ -14,20 +14,16 @@ use crate::process::{Process, Signal, command, run, until};
 struct Disk(PathBuf);
 
 impl Disk {
-    /// Mounts the file system. Where this process may not do that, prints a line and returns `None`.
-    fn mount() -> Option<Self> {
+    fn mount() -> Self {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
         let path = std::env::temp_dir().join(format!("broky-disk-{}-{number}", std::process::id()));
         fs::create_dir_all(&path).unwrap();
         let mut mount = Command::new("mount");
         mount.args(["-t", "tmpfs", "-o", "size=8m", "tmpfs"]).arg(&path);
-        if !mount.output().is_ok_and(|done| done.status.success()) {
-            eprintln!("skipped: this process may not mount a file system");
-            fs::remove_dir(&path).unwrap();
-            return None;
-        }
-        Some(Self(path))
+        let mounted = mount.output().unwrap();
+        assert!(mounted.status.success(), "mount: {}", String::from_utf8_lossy(&mounted.stderr));
+        Self(path)
     }
 
     fn filler(&self) -> PathBuf {
@@ -88,8 +84,9 @@ fn serve(name: &str, peer: &str, admin: &str, join: &str, flags: &[&str]) -> Pro
 }
 
 #[test]
+#[ignore = "needs root, to mount a small file system"]
 fn first_start_without_room_ends_with_74_and_leaves_no_database() {
-    let Some(disk) = Disk::mount() else { return };
+    let disk = Disk::mount();
     let data = disk.data();
     let flags = ["--name", "a", "--data-dir", &data];
     disk.fill();
@@ -104,8 +101,9 @@ fn first_start_without_room_ends_with_74_and_leaves_no_database() {
 }
 
 #[test]
+#[ignore = "needs root, to mount a small file system"]
 fn node_whose_disk_is_full_for_a_moment_ends_with_74_and_rejoins() {
-    let Some(disk) = Disk::mount() else { return };
+    let disk = Disk::mount();
     let (peers, admins, data) = (free(3), free(3), disk.data());
     let start = |at: usize, flags: &[&str]| {
         let all = [&["--expect", "3"], flags].concat();

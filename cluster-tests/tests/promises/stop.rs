@@ -5,7 +5,7 @@ use std::time::Duration;
 use broky_client::{ConnectError, Message, SubscribeError, SubscribeOptions};
 use broky_cluster_tests::grpc::Connection;
 use broky_cluster_tests::node::TestNode;
-use broky_cluster_tests::wait::{in_time, until};
+use broky_cluster_tests::wait::in_time;
 use broky_cluster_tests::with_one_and_three_workers;
 use broky_proto::v1::subscribe_request::Request;
 use broky_proto::v1::{
@@ -20,7 +20,18 @@ with_one_and_three_workers!(
 );
 
 async fn every_open_call_is_told(workers: u16) {
-    until("it is quick", async || stop_with_open_calls(workers).await, |took| *took < Duration::from_secs(2)).await;
+    let took = median(async || stop_with_open_calls(workers).await).await;
+    assert!(took < Duration::from_secs(2), "the stop waited for a timeout: {took:?}");
+}
+
+/// The median duration of five attempts. A single attempt can be too slow on a busy machine.
+async fn median(attempt: impl AsyncFn() -> Duration) -> Duration {
+    let mut durations = Vec::new();
+    for _ in 0..5 {
+        durations.push(attempt().await);
+    }
+    durations.sort();
+    durations[2]
 }
 
 /// Stops a node with open calls of all kinds, and checks that each one is notified. Returns the duration of the stop.
@@ -77,6 +88,6 @@ async fn stopped_node_takes_no_connections(workers: u16) {
 }
 
 async fn node_without_clients_stops_at_once(workers: u16) {
-    let stop = async || TestNode::start(workers).stop().await;
-    until("it is quick", stop, |took| *took < Duration::from_secs(1)).await;
+    let took = median(async || TestNode::start(workers).stop().await).await;
+    assert!(took < Duration::from_secs(1), "the stop waited for a timeout: {took:?}");
 }

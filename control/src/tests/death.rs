@@ -8,7 +8,7 @@ use super::*;
 
 #[test]
 fn killed_follower_is_fenced_at_once() {
-    until_in_time("it is fenced before its silence tells", timing::SILENCE, || {
+    assert_median_below("it is fenced before its silence tells", timing::SILENCE, || {
         let (_, mut instances, leader) = three();
         let victim = (leader + 1) % 3;
         let node = instances[victim].me().node;
@@ -27,7 +27,7 @@ fn killed_raft_leader_is_replaced_and_fenced_before_raft_itself_would_notice() {
     // elect sooner, because they see that the leader's port refuses connections.
     let raft = timing::RAFT_ELECTION_MAX + timing::RAFT_ELECTION_MIN;
     for count in [3, 5] {
-        until_in_time("it is replaced and fenced", raft, || {
+        assert_median_below("it is replaced and fenced", raft, || {
             let mut instances = start_all(&Spec::many(count));
             until_formed(&instances);
             let first = until_settled(&instances);
@@ -75,7 +75,7 @@ fn paused_follower_is_fenced_and_returns_with_the_same_incarnation() {
 
 #[test]
 fn paused_raft_leader_is_replaced_and_returns_as_a_follower() {
-    until_in_time("its silence is not counted anew", timing::SILENCE, || {
+    assert_median_below("its silence is not counted anew", timing::SILENCE, || {
         let (_, mut instances, first) = three();
         let paused = instances.remove(first);
         let me = paused.me();
@@ -94,7 +94,7 @@ fn paused_raft_leader_is_replaced_and_returns_as_a_follower() {
         println!("elected after {elected:?}, fenced after {fenced:?}");
         until("it is back", || paused.map().is_alive(me).then_some(()));
         assert_eq!(paused.ended(), None);
-        // Check two limits with one return value, which `until_in_time` requires to be below `timing::SILENCE`.
+        // Check two limits with one return value, which `assert_median_below` requires to be below `timing::SILENCE`.
         // Normally, return the time from the election to the fencing. If the total time is 3 s or more, return that
         // total instead, so that the attempt fails.
         if fenced < Duration::from_secs(3) { fenced - elected } else { fenced }
@@ -198,7 +198,7 @@ fn forgotten_node_ends() {
 #[test]
 fn drained_raft_leader_hands_over_the_lead_and_its_vote() {
     for count in [2, 3, 5] {
-        until_in_time("it is succeeded before raft's lease ends", timing::RAFT_ELECTION_MAX, || {
+        assert_median_below("it is succeeded before raft's lease ends", timing::RAFT_ELECTION_MAX, || {
             let instances = start_all(&Spec::many(count));
             until_formed(&instances);
             let first = until_settled(&instances);

@@ -4,7 +4,7 @@ use super::*;
 
 #[test]
 fn lone_node_is_a_cluster_at_once() {
-    until_in_time("it is a cluster at once", Duration::from_millis(500), || {
+    assert_median_below("it is a cluster at once", Duration::from_millis(500), || {
         let started = Instant::now();
         let node = Spec::lone("a").start();
         until_formed(std::slice::from_ref(&node));

@@ -44,15 +44,18 @@ fn until<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
     }
 }
 
-/// Repeats `attempt` until the duration that it returns is within `limit`. A single attempt can be too slow on a busy
-/// machine.
+/// Asserts that the median duration of five attempts is below `limit`, which is the timeout of a slower mechanism. A
+/// single attempt can be too slow on a busy machine. Stops as soon as three attempts agree.
 #[track_caller]
-fn until_in_time(what: &str, limit: Duration, attempt: impl Fn() -> Duration) {
-    until(what, || {
-        let took = attempt();
-        println!("{what}, in {took:?}");
-        (took < limit).then_some(())
-    });
+fn assert_median_below(what: &str, limit: Duration, attempt: impl Fn() -> Duration) {
+    let (mut in_time, mut late) = (0, Vec::new());
+    while in_time < 3 {
+        match attempt() {
+            took if took < limit => in_time += 1,
+            took => late.push(took),
+        }
+        assert!(late.len() < 3, "not within {limit:?}: {what}: {late:?}");
+    }
 }
 
 /// The configuration of a node that founds a cluster of its own. It has no addresses yet.

@@ -135,7 +135,7 @@ mod tests {
         out.to_vec()
     }
 
-    /// Requirement CF-01 of fanout: records are encoded exactly as by the original tool.
+    /// Records are encoded exactly as by the original tool.
     #[test]
     fn records_have_the_bytes_of_the_original() {
         let abc = Bytes::from_static(b"abc");
@@ -147,7 +147,7 @@ mod tests {
         assert_eq!(frame(&Record::ack_request()), request);
     }
 
-    /// Requirement CF-01 of fanout: acks in the original tool's encoding are decoded, even when they arrive in pieces.
+    /// Acks in the original tool's encoding are decoded, even when they arrive in pieces.
     #[test]
     fn acks_of_the_original_are_understood_however_they_are_cut() {
         let minus_one = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1];

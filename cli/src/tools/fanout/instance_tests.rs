@@ -12,7 +12,7 @@ fn start() -> (Instance<&'static str>, Instant) {
     (Instance::new(now, Limits { ack: ACK, in_flight: 2 }), now)
 }
 
-/// Requirements CF-05, CF-06 of fanout: an instance that does not acknowledge a record in time is suspended, and
+/// An instance that does not acknowledge a record in time is suspended, and
 /// returns all its records.
 #[test]
 fn record_without_ack_leaves_the_instance_at_its_deadline() {
@@ -27,7 +27,7 @@ fn record_without_ack_leaves_the_instance_at_its_deadline() {
     assert!(!instance.has_room(), "it left the rotation");
 }
 
-/// Requirement CF-08 of fanout: an idle instance gets a liveness probe, and is suspended if it does not answer.
+/// An idle instance gets a liveness probe, and is suspended if it does not answer.
 #[test]
 fn idle_instance_is_asked_after_75_ms_and_suspended_after_125() {
     let (mut instance, now) = start();
@@ -37,7 +37,7 @@ fn idle_instance_is_asked_after_75_ms_and_suspended_after_125() {
     assert_eq!(instance.handle_timeout(now + 125 * MS), Some(Action::Suspend));
 }
 
-/// Requirement CF-08 of fanout: an instance that answers a liveness probe stays active, and gets another probe later.
+/// An instance that answers a liveness probe stays active, and gets another probe later.
 #[test]
 fn instance_that_answers_stays_and_is_asked_again() {
     let (mut instance, now) = start();
@@ -47,7 +47,7 @@ fn instance_that_answers_stays_and_is_asked_again() {
     assert_eq!(instance.next_timeout(), now + 155 * MS);
 }
 
-/// Requirement CF-10 of fanout: an acknowledgement settles a record only while the instance holds that record.
+/// An acknowledgement settles a record only while the instance holds that record.
 #[test]
 fn late_repeated_and_unknown_acks_change_nothing() {
     let (mut instance, now) = start();
@@ -62,7 +62,7 @@ fn late_repeated_and_unknown_acks_change_nothing() {
     assert_eq!(instance.handle_ack(now + ACK, id(2)), Acked::Nothing);
 }
 
-/// Requirement CF-06 of fanout: a suspended instance gets records again after it answers a liveness probe. The pause
+/// A suspended instance gets records again after it answers a liveness probe. The pause
 /// before the probe doubles with each suspension.
 #[test]
 fn suspended_instance_returns_when_it_answers_and_pauses_grow() {
@@ -90,7 +90,7 @@ fn suspended_instance_returns_when_it_answers_and_pauses_grow() {
     assert_eq!(instance.next_timeout(), now + 3 * ACK, "an acknowledged record resets the pause");
 }
 
-/// Requirement CF-08 of fanout: the daemon closes the connection of an instance that stays silent for `SILENCE_MAX`.
+/// The daemon closes the connection of an instance that stays silent for `SILENCE_MAX`.
 #[test]
 fn vanished_instance_is_closed_in_the_end() {
     let (mut instance, start) = start();

@@ -23,7 +23,7 @@ pub(crate) fn brokers(variables: impl Iterator<Item = (OsString, OsString)>) -> 
 mod tests {
     use super::*;
 
-    /// Requirement CF-20 of fanout: the daemon finds Kafka brokers in the environment variables of Docker links.
+    /// The daemon finds Kafka brokers in the environment variables of Docker links.
     #[test]
     fn linked_containers_name_the_brokers() {
         let variables = [

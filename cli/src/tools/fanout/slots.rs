@@ -60,7 +60,7 @@ mod tests {
 
     use super::*;
 
-    /// Requirement CF-11 of fanout: each instance id has at most one connection.
+    /// Each instance id has at most one connection.
     #[test]
     fn newest_connection_of_an_id_ends_the_older_one() {
         let slots = Slots::default();

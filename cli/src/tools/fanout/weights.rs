@@ -21,7 +21,7 @@ impl Weights {
 mod tests {
     use super::*;
 
-    /// Requirement CF-19 of fanout: `--weight` sets each instance's share of the records.
+    /// `--weight` sets each instance's share of the records.
     #[test]
     fn first_matching_pattern_sets_the_weight() {
         let weights = Weights("one=7,canary-*=5,*=95".split(',').map(|text| text.parse().unwrap()).collect());

@@ -107,7 +107,7 @@ mod tests {
         chunks
     }
 
-    /// Requirement FB-13 of filebus: `--block-size` is a hard limit for the size of a chunk.
+    /// `--block-size` is a hard limit for the size of a chunk.
     #[test]
     fn chunk_is_never_larger_than_the_block_size() {
         let input: Vec<u8> = (0..1000_u32).map(|n| n.to_le_bytes()[0]).collect();
@@ -119,7 +119,7 @@ mod tests {
         }
     }
 
-    /// Requirement FB-16 of filebus: in line mode, chunks end at line ends, and a last line without a newline is kept.
+    /// In line mode, chunks end at line ends, and a last line without a newline is kept.
     #[test]
     fn lines_stay_whole() {
         let chunks = |block_size, piece| chunks(Unit::Line, block_size, piece, b"one\ntwo\n\nthirteen\nend");

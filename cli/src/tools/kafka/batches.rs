@@ -69,8 +69,8 @@ pub(crate) fn records(data: PartitionData, next: u64) -> Result<(Vec<Record>, u6
     Ok((records, end))
 }
 
-/// Decompresses the records of a batch. The LZ4 and zstd features of the crate kafka-protocol are off, because their C
-/// code takes long to compile. So this function decodes these two formats with other crates.
+/// Decompresses the records of a batch. LZ4 and zstd are decoded with the crates that the other tools use, so that the
+/// program has one decoder for each format.
 fn decompress(bytes: &mut Bytes, compression: Compression) -> anyhow::Result<Bytes> {
     match compression {
         Compression::None => Ok(bytes.clone()),

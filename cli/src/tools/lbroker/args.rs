@@ -146,8 +146,7 @@ mod tests {
         Program::try_parse_from(words).map(|program| program.args).map_err(|error| error.to_string())
     }
 
-    /// Checks two requirements of lbroker. LB-18: the command line `server -p PORT` is accepted. LB-28: the newer
-    /// version's flags for write buffering and JSON logs are accepted.
+    /// The command line `server -p PORT` is accepted. So are the newer version's flags for write buffering and JSON logs.
     #[test]
     fn command_lines_of_both_versions_are_accepted() {
         for line in [

@@ -171,7 +171,7 @@ mod tests {
 
     use super::*;
 
-    /// Requirement LB-24 of lbroker: the client library can publish, subscribe, unsubscribe, receive and reconnect.
+    /// The client library can publish, subscribe, unsubscribe, receive and reconnect.
     /// `recv` reports the end of the connection.
     #[tokio::test]
     async fn client_sends_receives_and_reconnects() {

@@ -202,7 +202,7 @@ mod tests {
         Command::Publish { topic: "t", value: Cow::Borrowed(b"\xc3") }
     }
 
-    /// Requirement LB-01 of lbroker: the decoder accepts the exact bytes that clients of the original lbroker send.
+    /// The decoder accepts the exact bytes that clients of the original lbroker send.
     #[test]
     fn commands_have_the_bytes_of_the_original() {
         let cases: [(&[u8], Command<'_>); 3] = [
@@ -215,7 +215,7 @@ mod tests {
         }
     }
 
-    /// Requirement LB-02 of lbroker: the decoder accepts every form that the original accepts. These are arguments as a
+    /// The decoder accepts every form that the original accepts. These are arguments as a
     /// map, a number as the command's name, a binary topic, and non-minimal encodings.
     #[test]
     fn other_forms_of_a_command_are_accepted() {
@@ -247,7 +247,7 @@ mod tests {
         assert_eq!(read(long_lengths), Ok(Some((publish_true(), long_lengths.len()))));
     }
 
-    /// Requirement LB-05 of lbroker: malformed input closes the connection. This test checks the fault that the decoder
+    /// Malformed input closes the connection. This test checks the fault that the decoder
     /// reports.
     #[test]
     fn malformed_input_has_a_named_fault() {
@@ -279,7 +279,7 @@ mod tests {
         assert_eq!(read(b"GET / HTTP/1.1\r\n"), Err(Fault::NotCommand));
     }
 
-    /// Requirement LB-03 of lbroker: a command may be split at any byte, and one read may hold several commands.
+    /// A command may be split at any byte, and one read may hold several commands.
     #[test]
     fn commands_may_be_cut_at_every_byte() {
         let publish = map("Publish", Value::Array(vec![Value::Array(vec!["t".into(), map("k", Value::Nil)])]));
@@ -295,7 +295,7 @@ mod tests {
         }
     }
 
-    /// Requirement LB-23 of lbroker: decoding a large command must not take quadratic time. If the decoder rescanned
+    /// Decoding a large command must not take quadratic time. If the decoder rescanned
     /// the command after each segment, this test would take minutes.
     #[test]
     fn long_command_in_small_segments_is_read_once() {
@@ -308,7 +308,7 @@ mod tests {
         assert!(decoder.next(&bytes).unwrap().is_some());
     }
 
-    /// Requirement LB-23 of lbroker: a command above the size limit is rejected. The declared length is enough for
+    /// A command above the size limit is rejected. The declared length is enough for
     /// that, so the data need not arrive.
     #[test]
     fn command_beyond_the_limit_fails_at_its_length() {

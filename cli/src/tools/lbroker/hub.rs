@@ -301,7 +301,7 @@ mod tests {
         }
     }
 
-    /// Requirement LB-01 of lbroker: a subscriber receives exactly the bytes that the original lbroker sends.
+    /// A subscriber receives exactly the bytes that the original lbroker sends.
     #[test]
     fn subscriber_gets_the_bytes_of_the_original() {
         let mut hub = Hub::new(BUFFER, None);
@@ -311,7 +311,7 @@ mod tests {
         assert_eq!(received(&mut hub, connection), (b"\x92\xa1t\xc3".to_vec(), 1));
     }
 
-    /// Requirement LB-10 of lbroker: a client that subscribes before a topic exists gets the topic's first message
+    /// A client that subscribes before a topic exists gets the topic's first message
     /// exactly once. Later changes of subscriptions must also take effect, although the hub has cached the topic.
     #[test]
     fn subscription_takes_effect_for_a_known_topic() {
@@ -329,7 +329,7 @@ mod tests {
         assert_eq!(received(&mut hub, late).0, b"\x92\xa1a\x02\x92\xa1a\x03");
     }
 
-    /// Requirement LB-22 of lbroker: with `--retain`, a new subscriber first gets the last message of each matching
+    /// With `--retain`, a new subscriber first gets the last message of each matching
     /// topic. No live message is lost or repeated.
     #[test]
     fn new_subscriber_gets_retained_messages_once_and_then_live_ones() {
@@ -344,7 +344,7 @@ mod tests {
         assert_eq!(received(&mut hub, connection), (b"\x92\xa1a\x03\x92\xa1b\x02\x92\xa1a\x04".to_vec(), 3));
     }
 
-    /// Requirement LB-19 of lbroker: a slow subscriber does not affect others. It misses its oldest messages, and the
+    /// A slow subscriber does not affect others. It misses its oldest messages, and the
     /// metrics count them.
     #[test]
     fn slow_connection_misses_the_oldest_messages_and_others_none() {
@@ -372,7 +372,7 @@ mod tests {
         assert_eq!(report.slowest.map(|(_, missed)| missed), Some(report.counters.missed));
     }
 
-    /// Requirement LB-19 of lbroker: the memory for queued messages is bounded. Connections with the same patterns
+    /// The memory for queued messages is bounded. Connections with the same patterns
     /// share their messages, so this burst counts once towards the limit, not 200 times.
     #[test]
     fn burst_for_many_connections_costs_no_message() {
@@ -399,7 +399,7 @@ mod tests {
         assert_eq!(received(&mut hub, connection).0, b"\x92\xa1a\x01");
     }
 
-    /// Requirement LB-15 of lbroker: the gateway publishes its metrics under `!system/metrics/`, and resets the
+    /// The gateway publishes its metrics under `!system/metrics/`, and resets the
     /// counters after each interval.
     #[test]
     fn metrics_reach_their_subscribers_and_start_again() {

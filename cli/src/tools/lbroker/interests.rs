@@ -203,7 +203,7 @@ mod tests {
         patterns.is_empty() && interests.is_empty() && by_patterns.is_empty() && subscribers.is_empty()
     }
 
-    /// Requirement LB-08 of lbroker: a connection gets one copy of a message, however many of its patterns match.
+    /// A connection gets one copy of a message, however many of its patterns match.
     #[test]
     fn message_reaches_each_connection_once() {
         let mut interests = Interests::default();
@@ -216,7 +216,7 @@ mod tests {
         assert_eq!(receivers(&interests, "!system/x"), [1]);
     }
 
-    /// Requirement LB-09 of lbroker: subscribing twice needs unsubscribing twice. Unsubscribing an unknown pattern has
+    /// Subscribing twice needs unsubscribing twice. Unsubscribing an unknown pattern has
     /// no effect, and patterns with a common prefix are independent.
     #[test]
     fn two_subscriptions_need_two_unsubscriptions() {
@@ -239,7 +239,7 @@ mod tests {
         assert!(is_empty(&interests));
     }
 
-    /// Requirement LB-21 of lbroker: disconnected clients leave no state behind.
+    /// Disconnected clients leave no state behind.
     #[test]
     fn connections_leave_nothing_behind() {
         let mut interests = Interests::default();

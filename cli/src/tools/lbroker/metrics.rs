@@ -94,7 +94,7 @@ mod tests {
         elapsed: Duration::from_secs(10),
     };
 
-    /// Requirement LB-15 of lbroker: the five metrics of the original lbroker keep their topics and value types. broky
+    /// The five metrics of the original lbroker keep their topics and value types. broky
     /// adds `messages-missed`.
     #[test]
     fn metrics_have_the_topics_and_types_of_the_original() {
@@ -113,7 +113,7 @@ mod tests {
         );
     }
 
-    /// Requirement LB-28 of lbroker: the gateway can log its metrics as JSON.
+    /// The gateway can log its metrics as JSON.
     #[test]
     fn log_lines_are_text_or_json() {
         assert!(REPORT.line(false).starts_with("broky: commands=50 commands-per-second=5.00 connections=3 "));

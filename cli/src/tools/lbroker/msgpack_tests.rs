@@ -35,7 +35,7 @@ fn values() -> impl Strategy<Value = Value> {
 }
 
 proptest! {
-    /// Requirement LB-04 of lbroker: values of every msgpack type reach subscribers unchanged. `rmpv` already writes
+    /// Values of every msgpack type reach subscribers unchanged. `rmpv` already writes
     /// the shortest encoding, so even the bytes must stay the same.
     #[test]
     fn values_of_every_type_keep_their_bytes(value in values()) {
@@ -70,7 +70,7 @@ proptest! {
     }
 }
 
-/// Requirement LB-04 of lbroker: re-encoding preserves values. As in the original lbroker, integers and lengths get
+/// Re-encoding preserves values. As in the original lbroker, integers and lengths get
 /// their shortest form, and a float32 stays a float32.
 #[test]
 fn encodings_become_the_shortest_and_floats_keep_their_size() {
@@ -95,7 +95,7 @@ fn encodings_become_the_shortest_and_floats_keep_their_size() {
     }
 }
 
-/// Requirement LB-05 of lbroker: malformed input must not affect other clients. So deep nesting must not overflow the
+/// Malformed input must not affect other clients. So deep nesting must not overflow the
 /// stack, and a huge length field must not allocate memory.
 #[test]
 fn depth_is_limited_and_huge_lengths_are_incomplete() {

@@ -152,10 +152,10 @@ mod tests {
         is_found
     }
 
-    /// Requirement LB-07 of lbroker: a pattern must match the whole topic, case-sensitively. `?` matches one Unicode
+    /// A pattern must match the whole topic, case-sensitively. `?` matches one Unicode
     /// character, and `*` one or more.
     ///
-    /// Requirement LB-30: only the empty pattern matches the empty topic.
+    /// Only the empty pattern matches the empty topic.
     #[test]
     fn patterns_match_as_in_the_original() {
         let cases = [
@@ -199,7 +199,7 @@ mod tests {
         }
     }
 
-    /// Requirement LB-14 of lbroker: a topic that starts with `!system` matches only patterns that start with
+    /// A topic that starts with `!system` matches only patterns that start with
     /// `!system`.
     #[test]
     fn system_topics_match_only_system_patterns() {
@@ -214,7 +214,7 @@ mod tests {
         assert!(is_match("!*", "!syste") && is_match("*", "system"));
     }
 
-    /// Requirement LB-09 of lbroker: removing a pattern does not affect other patterns with the same prefix.
+    /// Removing a pattern does not affect other patterns with the same prefix.
     #[test]
     fn patterns_with_a_common_prefix_are_independent() {
         let mut set = PatternSet::default();

@@ -114,7 +114,7 @@ mod tests {
         out.iter().map(|chunk| chunk.bytes[0]).collect()
     }
 
-    /// Requirement LB-19 of lbroker: a slow subscriber misses its oldest messages, and gets the rest in order. The loss
+    /// A slow subscriber misses its oldest messages, and gets the rest in order. The loss
     /// is counted.
     #[test]
     fn trimmed_queue_drops_and_counts_the_oldest_messages() {

@@ -66,7 +66,7 @@ mod tests {
         retained.matching(pattern).flat_map(|(_, frame)| frame.to_vec()).collect()
     }
 
-    /// Requirement LB-22 of lbroker: the gateway can keep the last message of each topic for new subscribers.
+    /// The gateway can keep the last message of each topic for new subscribers.
     #[test]
     fn last_message_of_each_topic_is_found() {
         let mut retained = Retained::new(1_000);

@@ -108,10 +108,10 @@ mod tests {
         backlog.add(line, b"\n");
     }
 
-    /// Requirement BAF-07 of pubmsg/submsg: a reader that is exactly `--buffer-size` bytes behind loses nothing. One
+    /// A reader that is exactly `--buffer-size` bytes behind loses nothing. One
     /// byte more causes a reported loss.
     ///
-    /// Requirement BAF-08: the loss lasts until the reader reads again. It then continues with new lines.
+    /// The loss lasts until the reader reads again. It then continues with new lines.
     #[test]
     fn reader_exactly_the_buffer_size_behind_loses_nothing_and_one_byte_more_is_an_overrun() {
         let mut backlog = Backlog::new(Some(12));

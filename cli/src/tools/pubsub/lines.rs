@@ -71,7 +71,7 @@ impl Lines {
 mod tests {
     use super::*;
 
-    /// Requirement BAF-13 of pubmsg/submsg: lines stay whole and in order, and a last line without a newline is also
+    /// Lines stay whole and in order, and a last line without a newline is also
     /// delivered.
     #[test]
     fn any_split_of_the_input_gives_the_same_lines() {

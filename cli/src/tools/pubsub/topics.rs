@@ -104,9 +104,9 @@ mod tests {
         texts.iter().map(|text| (*text).to_owned()).collect()
     }
 
-    /// Requirement BAF-10 of pubmsg/submsg: `submsg` reads all topics, or only those listed as `a,b` or `a b`.
+    /// `submsg` reads all topics, or only those listed as `a,b` or `a b`.
     ///
-    /// Requirement BAF-12: with `--exclude`, it reads all topics except the listed ones.
+    /// With `--exclude`, it reads all topics except the listed ones.
     #[test]
     fn lists_have_commas_or_blanks_and_empty_names_are_skipped() {
         let topics = Topics::new("baf.", None);
@@ -119,11 +119,11 @@ mod tests {
         assert_eq!(select(&topics, &["a*"], false), Some((owned(&["baf.a\\*"]), Vec::new())));
     }
 
-    /// Requirements of pubmsg/submsg:
+    /// The rules for topic names:
     ///
-    /// - BAF-11: `submsg` ignores unknown topic names, and fails if no name is valid.
-    /// - BAF-12: `--exclude` selects all topics except the listed ones.
-    /// - BAF-14: a static list can declare the topics. The topic `baf-test` always exists.
+    /// - `submsg` ignores unknown topic names, and fails if no name is valid.
+    /// - `--exclude` selects all topics except the listed ones.
+    /// - A static list can declare the topics. The topic `baf-test` always exists.
     #[test]
     fn static_list_limits_the_topics_and_has_a_test_topic() {
         let topics = Topics::new("baf.", Some("# ours\n\n news \nweather\n"));
