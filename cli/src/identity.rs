@@ -2,11 +2,12 @@
 
 use std::path::Path;
 
+use anyhow::Context as _;
+use broky_net::tls::{ClientTls, read_text};
+
 use crate::args::{Args, Command, TlsArgs};
 use crate::shell::connect::{use_tls, use_token};
 use crate::shell::exit::{CONFIG, NO_INPUT, OrExit as _, USAGE, fail};
-use anyhow::Context as _;
-use broky_net::tls::{ClientTls, read_text};
 
 /// Loads the certificates and the token for subcommands that act as a client. `serve` loads the node's certificates
 /// separately.

@@ -37,14 +37,6 @@ mod steward;
 mod tests;
 mod timing;
 
-use crate::forming::refound;
-use crate::forming::seek;
-use crate::liveness::detector;
-use crate::liveness::heartbeat;
-use crate::peer::links;
-use crate::peer::server;
-use crate::raft::store;
-use crate::raft::types;
 use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
@@ -54,16 +46,6 @@ use broky_proto::peer_v1::control_client::ControlClient;
 use broky_proto::peer_v1::control_server::ControlServer;
 use broky_ring::map::ClusterMap;
 use broky_ring::member::BootId;
-use thiserror::Error;
-use tokio::net::TcpListener;
-use tokio::sync::{mpsc, watch};
-
-use ids::random;
-use peer::{Link, accept_peers};
-use raft::group::{GroupError, RaftGroup};
-use raft::store::{DataDirectory, StoreError};
-use shared::Shared;
-
 pub use liveness::evidence::NoAnswer;
 pub use local_node::End;
 pub use peer::{DataConnection, DialError, PeerStats, greet};
@@ -73,7 +55,20 @@ pub use report::exchange::Reporter;
 pub use report::status::{ClusterStatus, NodeStatus, RaftStatus};
 pub use shared::ControlConfig;
 pub use steward::stopping::{NoVerdict, Obstacle, Verdict};
+use thiserror::Error;
 pub use timing::{DEAD_AFTER, FIRST_BEAT, rest};
+use tokio::net::TcpListener;
+use tokio::sync::{mpsc, watch};
+
+use self::ids::random;
+use self::peer::{Link, accept_peers};
+use self::raft::group::{GroupError, RaftGroup};
+use self::raft::store::{DataDirectory, StoreError};
+use self::shared::Shared;
+use crate::forming::{refound, seek};
+use crate::liveness::{detector, heartbeat};
+use crate::peer::{links, server};
+use crate::raft::{store, types};
 
 type Client = ControlClient<Link>;
 

@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
-use crate::worker::{Inbox, ToWorker};
 use broky_net::port::Port;
 use tokio::net::TcpListener;
+
+use crate::worker::{Inbox, ToWorker};
 
 /// Accepts client connections for ever, and passes them to the workers in turn.
 pub(crate) async fn keep_accepting(listener: TcpListener, inboxes: Vec<Inbox>, port: Arc<Port>) {

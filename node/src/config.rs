@@ -7,7 +7,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::access::Access;
 use broky_control::{ControlError, DEAD_AFTER, End};
 use broky_net::tls::NodeTls;
 use broky_proto::id::VBucketCount;
@@ -16,6 +15,7 @@ use broky_ring::member::Copies;
 use broky_shard::{ConfigError, ShardConfig};
 use thiserror::Error;
 
+use crate::access::Access;
 use crate::limits::cores;
 
 /// The upper limit for a node's default number of shards.

@@ -9,10 +9,6 @@ use std::sync::{Arc, LazyLock, OnceLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use crate::access;
-use crate::gateway::{ClientPort, StandardServices};
-use crate::task::AbortOnDrop;
-use crate::worker::{FromWorker, Inbox, ToWorker, WorkerConfig};
 use broky_control::{Audit, Control, ControlConfig, DataConnection, End, FIRST_BEAT};
 use broky_net::port::{Port, bind};
 use broky_proto::id::{Incarnation, Member, NodeId};
@@ -24,12 +20,16 @@ use tokio::runtime::Runtime;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::accept::keep_accepting;
+use crate::access;
 use crate::admin::report::Journal;
 use crate::admin::{self, Admin};
 use crate::advertise::advertised;
 use crate::certificate::keep_fresh;
 use crate::config::{NodeConfig, StartError};
+use crate::gateway::{ClientPort, StandardServices};
+use crate::task::AbortOnDrop;
 use crate::topology::topology;
+use crate::worker::{FromWorker, Inbox, ToWorker, WorkerConfig};
 
 /// How long a starting node waits for every vbucket to get a leader. After that time, the node serves clients anyway,
 /// because some vbuckets may stay leaderless until more nodes have started.

@@ -52,7 +52,7 @@ in
 
     package = mkOption {
       type = types.package;
-      description = "The package with bin/broky, built with the Cargo feature `tools`.";
+      description = "The package with bin/broky.";
     };
 
     topics = mkOption {

@@ -1,7 +1,8 @@
 //! Tests of one replica in each role.
 
-use super::*;
 use broky_proto::id::{Incarnation, IsrVersion, NodeId, ProducerEpoch, ProducerId, Sequence};
+
+use super::*;
 
 fn member(node: u32) -> Member {
     Member { node: NodeId(node), incarnation: Incarnation(1) }

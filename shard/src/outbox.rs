@@ -102,7 +102,7 @@ pub struct Outbox {
     /// Proposals for the control plane.
     pub proposals: Proposals,
     /// Frames for the leaders that relay messages to this shard.
-    pub to_leaders: Vec<(UpstreamId, Frame)>,
+    pub to_upstreams: Vec<(UpstreamId, Frame)>,
     /// Relays that may have new messages to send to other nodes. The caller has to poll them.
     pub wake_relays: Vec<RelayId>,
     /// Requests to other nodes for history (messages from before a subscription opened). Each has the id, the process
@@ -127,7 +127,7 @@ impl Outbox {
             close_sessions,
             close_inbound,
             proposals,
-            to_leaders,
+            to_upstreams,
             wake_relays,
             histories,
         } = self;
@@ -135,7 +135,7 @@ impl Outbox {
         let are_shards_quiet = posts.is_empty() && !has_new_wants;
         let are_followers_quiet = to_followers.is_empty() && !has_late_notices && close_sessions.is_empty();
         let are_leaders_quiet = to_leaders.is_empty() && close_inbound.is_empty();
-        let are_relays_quiet = to_leaders.is_empty() && wake_relays.is_empty() && histories.is_empty();
+        let are_relays_quiet = to_upstreams.is_empty() && wake_relays.is_empty() && histories.is_empty();
         let are_links_quiet = are_followers_quiet && are_leaders_quiet && are_relays_quiet;
         are_clients_quiet && are_shards_quiet && are_links_quiet && proposals.is_empty()
     }

@@ -5,13 +5,13 @@
 
 mod members;
 
-use super::args::{ReadFrom, name_of};
 use anyhow::{Context as _, Result, bail, ensure};
 use broky_client::{
     Client, MessageRef, Producer, ProducerOptions, SubscribeOptions, Subscription, Topology, TopologyNode,
 };
 
 use self::members::Members;
+use super::args::{ReadFrom, name_of};
 use super::check::STAMP_BYTES;
 use super::plan::{Group, Plan};
 use super::run::{Outgoing, Sink};

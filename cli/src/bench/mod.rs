@@ -37,9 +37,9 @@ mod units;
 mod window;
 mod worker;
 
-use self::args::BenchArgs;
 use anyhow::{Result, bail};
 
+use self::args::BenchArgs;
 use self::drive::Outcome;
 use self::plan::{Broker, Plan};
 

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use super::args::{BenchArgs, Consumer, Mode, Pacing, ReadFrom};
 use anyhow::{Result, ensure};
 use serde::Serialize;
 
+use super::args::{BenchArgs, Consumer, Mode, Pacing, ReadFrom};
 use super::check::STAMP_BYTES;
 use super::units::{narrow, wide};
 

@@ -1,10 +1,10 @@
 //! Prints the result of a benchmark: a table for people, or JSON for scripts.
 
-use super::args::{Mode, name_of};
 use anyhow::Result;
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
+use super::args::{Mode, name_of};
 use super::check::Losses;
 use super::drive::Outcome;
 use super::machine::Machine;

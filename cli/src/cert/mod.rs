@@ -3,10 +3,11 @@
 
 pub(crate) mod args;
 
+use broky_net::tls::{Subject, TlsError, issue, new_token, sha256};
+
 use self::args::CertArgs;
 use crate::shell::exit::{IO_ERROR, USAGE, fail};
 use crate::shell::stdio::print;
-use broky_net::tls::{Subject, TlsError, issue, new_token, sha256};
 
 /// Makes the certificates, and prints the names of their files.
 pub(crate) fn run(args: &CertArgs) -> anyhow::Result<()> {

@@ -1,10 +1,11 @@
 //! The messages of the demo: the lines of a file, repeated as often as needed.
 
-use super::args::DemoArgs;
-use crate::shell::exit::{NO_INPUT, OrExit as _, fail};
 use anyhow::Context as _;
 use bytes::Bytes;
 use svix_ksuid::{Ksuid, KsuidLike as _};
+
+use super::args::DemoArgs;
+use crate::shell::exit::{NO_INPUT, OrExit as _, fail};
 
 /// The lines to push when the user names no file: broky's own `Cargo.lock`, as a text that is always available.
 const OWN: &str = include_str!("../../../Cargo.lock");

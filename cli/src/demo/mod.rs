@@ -28,15 +28,11 @@ mod watch;
 use std::sync::Arc;
 use std::time::Duration;
 
-use self::args::DemoArgs;
-use crate::shell::exit::{FAILED, INTERRUPTED, fail};
-use crate::shell::runtime::block_on;
-use crate::shell::signals::Signals;
-use crate::shell::units::show_count;
 use broky_client::Client;
 use broky_node::json::Status;
 use tokio::task::JoinHandle;
 
+use self::args::DemoArgs;
 use self::input::Input;
 use self::narrator::{Narrator, show_time};
 use self::nodes::{MEMORY_MIB, Nodes};
@@ -44,6 +40,10 @@ use self::pusher::Pusher;
 use self::readers::Readers;
 use self::report::Report;
 use self::tally::Verdict;
+use crate::shell::exit::{FAILED, INTERRUPTED, fail};
+use crate::shell::runtime::block_on;
+use crate::shell::signals::Signals;
+use crate::shell::units::show_count;
 
 /// A subscription pattern, and a predicate that is true for the keys that the subscriber must receive.
 type Subscriber = (&'static str, fn(&[u8]) -> bool);

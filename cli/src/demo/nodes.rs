@@ -11,11 +11,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::shell::exit::{CONFIG, FAILED, OrExit as _, fail};
 use anyhow::Context as _;
 use broky_node::Ports;
 
 use super::watch::is_ready;
+use crate::shell::exit::{CONFIG, FAILED, OrExit as _, fail};
 
 /// Memory of each node for messages.
 pub(super) const MEMORY_MIB: usize = 96;

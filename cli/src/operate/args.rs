@@ -4,8 +4,9 @@
 use std::ffi::OsString;
 use std::time::Duration;
 
-use crate::shell::units::{parse_host_port, parse_seconds};
 use clap::Subcommand;
+
+use crate::shell::units::{parse_host_port, parse_seconds};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct ListArgs {

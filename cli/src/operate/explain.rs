@@ -3,14 +3,14 @@
 use std::fmt::Write as _;
 use std::os::unix::ffi::OsStrExt as _;
 
-use super::args::ExplainArgs;
-use crate::shell::exit::{IO_ERROR, OrExit as _, UNAVAILABLE};
-use crate::shell::stdio::print;
 use anyhow::Context as _;
 use broky_node::json::{Explained, Log};
 
 use super::admin::{encode, get};
+use super::args::ExplainArgs;
 use super::subscribers::{show_name, warn_of_silent};
+use crate::shell::exit::{IO_ERROR, OrExit as _, UNAVAILABLE};
+use crate::shell::stdio::print;
 
 /// Shows the vbucket of a key, its replicas, and the subscribers that match.
 pub(crate) fn run(args: &ExplainArgs) -> anyhow::Result<()> {

@@ -1,14 +1,14 @@
 //! `broky groups`: lists the consumer groups of all nodes, shows one with its members, or deletes one.
 
-use super::args::{GroupsAction, GroupsArgs, ListArgs};
-use crate::shell::exit::{FAILED, IO_ERROR, OrExit as _, UNAVAILABLE, fail};
-use crate::shell::say::say;
-use crate::shell::stdio::print;
 use anyhow::Context as _;
 use broky_node::json::{GroupReport, Groups, MemberReport, OnNode};
 
 use super::admin::{encode, get, post};
+use super::args::{GroupsAction, GroupsArgs, ListArgs};
 use super::table::{Align, Column, printable, table};
+use crate::shell::exit::{FAILED, IO_ERROR, OrExit as _, UNAVAILABLE, fail};
+use crate::shell::say::say;
+use crate::shell::stdio::print;
 
 type Group = OnNode<GroupReport>;
 

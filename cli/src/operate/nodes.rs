@@ -2,16 +2,16 @@
 
 use std::time::{Duration, Instant};
 
-use super::args::{DrainArgs, ForgetArgs};
-use crate::shell::exit::{FAILED, INTERRUPTED, NO_NODE, NOT_IN_TIME, OrExit as _, UNAVAILABLE, fail};
-use crate::shell::runtime::block_on;
-use crate::shell::say::say;
-use crate::shell::signals::Signals;
 use anyhow::Context as _;
 use broky_node::json::{NodeStatus, RaftStatus};
 
 use super::admin::{encode, post};
+use super::args::{DrainArgs, ForgetArgs};
 use super::status::fetch;
+use crate::shell::exit::{FAILED, INTERRUPTED, NO_NODE, NOT_IN_TIME, OrExit as _, UNAVAILABLE, fail};
+use crate::shell::runtime::block_on;
+use crate::shell::say::say;
+use crate::shell::signals::Signals;
 
 /// How often to check the progress of a drain.
 const PERIOD: Duration = Duration::from_millis(100);

@@ -1,14 +1,14 @@
 //! `broky subscribers`: the subscribers of all nodes, and the lag of each.
 
-use super::args::ListArgs;
-use crate::shell::exit::{IO_ERROR, OrExit as _, UNAVAILABLE};
-use crate::shell::say::say;
-use crate::shell::stdio::print;
 use anyhow::Context as _;
 use broky_node::json::{OnNode, ReaderReport, Subscribers};
 
 use super::admin::get;
+use super::args::ListArgs;
 use super::table::{Align, Column, printable, table};
+use crate::shell::exit::{IO_ERROR, OrExit as _, UNAVAILABLE};
+use crate::shell::say::say;
+use crate::shell::stdio::print;
 
 type Subscriber = OnNode<ReaderReport>;
 

@@ -4,19 +4,19 @@ use std::fmt::Write as _;
 use std::io::{self, IsTerminal as _};
 use std::time::Duration;
 
-use super::args::TopArgs;
-use crate::shell::exit::{IO_ERROR, OrExit as _, UNAVAILABLE};
-use crate::shell::signals::{Ending, Signals};
-use crate::shell::stdio::print;
-use crate::shell::units::{show_bytes, show_count};
 use anyhow::Context as _;
 use broky_node::json::{ClusterStatus, NodeOverview, NodeStatus, Overview};
 use rustix::termios::tcgetwinsize;
 
 use super::admin::get_within;
+use super::args::TopArgs;
 use super::status::state;
 use super::subscribers::SHORT_COLUMNS;
 use super::table::{Align, Column, or_unknown, table};
+use crate::shell::exit::{IO_ERROR, OrExit as _, UNAVAILABLE};
+use crate::shell::signals::{Ending, Signals};
+use crate::shell::stdio::print;
+use crate::shell::units::{show_bytes, show_count};
 
 /// Timeout of a request. It must exceed the two seconds that the node at `--admin` waits for the other nodes' reports.
 const TIMEOUT: Duration = Duration::from_secs(4);

@@ -6,10 +6,10 @@ use std::os::fd::AsFd as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use super::args::Chunk;
 use anyhow::Context as _;
 use bytes::Bytes;
 
+use super::args::Chunk;
 use crate::shell::exit::{IO_ERROR, OrExit as _};
 use crate::shell::say::say;
 

@@ -11,7 +11,6 @@ use std::io::IsTerminal as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::time::Duration;
 
-use self::args::{Chunk, PushArgs};
 use anyhow::Context as _;
 use broky_client::{Client, ErrorCode, FlushSummary, MessageRef, Producer, ProducerOptions, PushError};
 use broky_proto::limits::MESSAGE_BYTES_HARD_MAX;
@@ -19,15 +18,16 @@ use bytes::Bytes;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use tokio::time::Instant;
 
+use self::args::{Chunk, PushArgs};
+use self::failed::FailedFile;
+use self::outcomes::Outcomes;
+use self::pace::Pace;
+use self::source::{Content, Input, Lines};
 use crate::shell::connect::Reach;
 use crate::shell::exit::{FAILED, INTERRUPTED, IO_ERROR, NO_INPUT, OrExit as _, UNAVAILABLE, USAGE, fail};
 use crate::shell::runtime::block_on;
 use crate::shell::say::say;
 use crate::shell::signals::{Ending, Signals};
-use failed::FailedFile;
-use outcomes::Outcomes;
-use pace::Pace;
-use source::{Content, Input, Lines};
 
 /// When an interrupted push waits longer than this for the outcomes of its messages, the command tells the user.
 const NOTICE_AFTER: Duration = Duration::from_millis(500);

@@ -8,10 +8,10 @@ use std::io::{self, PipeWriter};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::args::Chunk;
 use bytes::{Buf as _, Bytes, BytesMut};
 use tokio::sync::mpsc;
 
+use super::args::Chunk;
 use crate::shell::stdin::{Stdin, read_on_thread};
 
 /// Maximum number of bytes in one read.

@@ -11,7 +11,6 @@ mod command;
 use std::pin::pin;
 use std::time::Duration;
 
-use self::args::ReplyArgs;
 use broky_client::{
     Client, Event, Gap, GroupError, GroupEvent, GroupMember, GroupMessage, MessageView, Outage, Received, ReplyError,
     SubscribeError, SubscribeOptions, Subscription,
@@ -22,14 +21,15 @@ use futures_util::future::LocalBoxFuture;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::MissedTickBehavior;
 
+use self::args::ReplyArgs;
+use self::backlog::Backlog;
+use self::command::Job;
 use crate::shell::connect::Reach;
 use crate::shell::exit::{FAILED, fail};
 use crate::shell::runtime::block_on;
 use crate::shell::say::say;
 use crate::shell::signals::{Ending, Signals};
 use crate::sub::{Connected, Gaps, LOOK_EVERY, Notices, bytes};
-use backlog::Backlog;
-use command::Job;
 
 /// With `--group`: how often to extend the ack deadline of a request while its command runs. The ack deadline is 30 s.
 const EXTEND_EVERY: Duration = Duration::from_secs(10);
@@ -140,7 +140,7 @@ async fn serve<'a>(
                 Item::Gap(gap) => {
                     let mut gaps = Gaps::default();
                     gaps.add(gap);
-                    gaps.tell().lines().for_each(|line| say!("{line}"));
+                    gaps.report().lines().for_each(|line| say!("{line}"));
                 }
                 Item::Lost(cause) => {
                     say!("broky: {cause}: requests may be lost");

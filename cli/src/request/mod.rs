@@ -5,13 +5,13 @@ pub(crate) mod args;
 use std::io::{self, IsTerminal as _, Read as _, Write as _};
 use std::os::unix::ffi::OsStrExt as _;
 
-use self::args::RequestArgs;
 use anyhow::Context as _;
 use broky_client::{Message, PushError, Received, RequestError};
 use broky_proto::limits::MESSAGE_BYTES_HARD_MAX;
 use rustix::event::PollFlags;
 use tokio::time::Instant;
 
+use self::args::RequestArgs;
 use crate::shell::connect::Reach;
 use crate::shell::exit::{FAILED, IO_ERROR, NO_INPUT, NOT_IN_TIME, OrExit as _, UNAVAILABLE, fail};
 use crate::shell::runtime::block_on;

@@ -11,13 +11,14 @@ use std::io::IsTerminal as _;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::shell::say::{LogWriter, say};
 use tracing::level_filters::LevelFilter;
 use tracing::{Event, Level, Metadata, Subscriber, callsite};
 use tracing_subscriber::filter::FilterExt as _;
 use tracing_subscriber::layer::{Context, Filter, Layer as _, SubscriberExt as _};
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, fmt, registry};
+
+use crate::shell::say::{LogWriter, say};
 
 /// The filter of a node without `--log`. It hides `openraft::replication`, which logs an error for every attempt to
 /// reach a dead node.

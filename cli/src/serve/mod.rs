@@ -10,11 +10,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use self::args::ServeArgs;
-use crate::args::TlsArgs;
-use crate::shell::exit::{CONFIG, FAILED, Failure, IO_ERROR, NOT_PERMITTED, OrExit as _, fail};
-use crate::shell::signals::{NodeSignal, Signals};
-use crate::shell::units::{parse_advertised, show_bytes};
 use anyhow::Context as _;
 use broky_net::tls::NodeTls;
 use broky_node::{Access, End, LimitSource, MemoryLimit, Node, NodeConfig, StartError, host_name};
@@ -24,6 +19,12 @@ use broky_ring::member::{Copies, REPLICAS_MAX};
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::Notify;
 use tokio::time::Interval;
+
+use self::args::ServeArgs;
+use crate::args::TlsArgs;
+use crate::shell::exit::{CONFIG, FAILED, Failure, IO_ERROR, NOT_PERMITTED, OrExit as _, fail};
+use crate::shell::signals::{NodeSignal, Signals};
+use crate::shell::units::{parse_advertised, show_bytes};
 
 /// The target of this module's log lines. Users see it in the log and select it with `--log`, so it names the command
 /// instead of this crate.

@@ -4,11 +4,11 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::shell::units::{parse_seconds, parse_time};
 use clap::ValueEnum;
 
 use super::placeholders::Template;
 use super::time::parse_moment;
+use crate::shell::units::{parse_seconds, parse_time};
 
 /// Words that people try as a start position. They are rejected with a hint, because `--from` would take them for file
 /// names.

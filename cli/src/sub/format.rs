@@ -4,13 +4,13 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 
-use super::args::Format;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use broky_client::MessageView;
 use serde::Serialize;
 use svix_ksuid::{Ksuid, KsuidLike as _};
 
+use super::args::Format;
 use super::template::write_template;
 
 pub(super) fn write_message(out: &mut impl Write, format: &Format, message: &MessageView<'_>) -> io::Result<()> {

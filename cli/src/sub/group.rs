@@ -7,11 +7,11 @@
 use std::process::Stdio;
 use std::time::Duration;
 
-use super::args::{Ack, Begin, Format, SubArgs};
 use broky_client::{Client, GroupBuilder, GroupError, GroupEvent, GroupMember, GroupMessage, GroupMode, GroupStart};
 use futures_util::FutureExt as _;
 use tokio::time::MissedTickBehavior;
 
+use super::args::{Ack, Begin, Format, SubArgs};
 use super::bytes;
 use super::format::write_message;
 use super::gaps::Gaps;

@@ -21,21 +21,20 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
-use self::args::{Begin, SubArgs};
 use broky_client::{Client, OnSlow, Opener, ResumeToken, Start, SubscribeError, SubscribeOptions};
 use bytes::Bytes;
-
-use crate::shell::connect::{Reach, Refusal};
-use crate::shell::exit::{FAILED, fail};
-use crate::shell::say::say;
 pub(crate) use gaps::Gaps;
 pub(crate) use notices::{Connected, Notices};
-use position::PositionFile;
-use recent::Recent;
 pub(crate) use session::LOOK_EVERY;
-use session::Session;
 
+use self::args::{Begin, SubArgs};
+use self::position::PositionFile;
+use self::recent::Recent;
+use self::session::Session;
+use crate::shell::connect::{Reach, Refusal};
+use crate::shell::exit::{FAILED, fail};
 use crate::shell::runtime::block_on_with;
+use crate::shell::say::say;
 
 /// Writes messages to stdout until `--count` is reached, the subscription ends, or the user interrupts the command.
 pub(crate) fn run(args: &SubArgs) -> anyhow::Result<()> {

@@ -5,9 +5,9 @@
 
 use std::collections::VecDeque;
 
-use super::args::Format;
 use broky_client::{Opener, ResumeToken, Start, SubscribeError};
 
+use super::args::Format;
 use super::format::write_message;
 
 /// The last messages, each in its output format, and the position after them.

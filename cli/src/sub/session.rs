@@ -7,11 +7,11 @@
 use std::process::Stdio;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use super::args::{Begin, SubArgs};
 use broky_client::{Client, Event, Received, ResumeToken, SubscribeError, Subscription};
 use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::time::MissedTickBehavior;
 
+use super::args::{Begin, SubArgs};
 use super::failure;
 use super::format::write_message;
 use super::gaps::Gaps;

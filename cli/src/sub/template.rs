@@ -2,9 +2,10 @@
 
 use std::io::{self, Write};
 
-use super::placeholders::{Part, Template};
 use broky_client::MessageView;
 use chrono::{DateTime, SecondsFormat};
+
+use super::placeholders::{Part, Template};
 
 pub(super) fn write_template(out: &mut impl Write, template: &Template, message: &MessageView<'_>) -> io::Result<()> {
     for part in &template.0 {

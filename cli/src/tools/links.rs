@@ -6,10 +6,11 @@ use std::io::ErrorKind;
 use std::os::unix::fs::symlink;
 use std::path::Path;
 
+use anyhow::Context as _;
+
 use super::args::{NAMES, ToolsAction, ToolsArgs};
 use crate::shell::exit::{IO_ERROR, OrExit as _};
 use crate::shell::stdio::print;
-use anyhow::Context as _;
 
 pub(crate) fn run(args: &ToolsArgs) -> anyhow::Result<()> {
     let ToolsAction::Link { folder } = &args.action;

@@ -14,9 +14,10 @@ mod links;
 mod node;
 mod pubsub;
 
+use tokio::runtime::Builder;
+
 use self::args::Tool;
 use crate::shell::runtime::{block_on, block_on_with};
-use tokio::runtime::Builder;
 
 /// Runs the tool until it ends.
 ///

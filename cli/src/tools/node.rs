@@ -6,9 +6,10 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::os::unix::process::CommandExt as _;
 use std::process::{Child, Command, Stdio};
 
+use anyhow::Context as _;
+
 use crate::shell::connect::tls;
 use crate::shell::exit::{CONFIG, OrExit as _, USAGE, fail};
-use anyhow::Context as _;
 
 /// A running node. Dropping it ends the node.
 #[derive(Debug)]

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use broky_net::tls::{ClientTls, Stream};
+use broky_net::tls::{Alert, ClientTls, Stream};
 use http::HeaderValue;
 use http::header::AUTHORIZATION;
 use hyper::client::conn::http2::{self, SendRequest};
@@ -16,7 +16,6 @@ use tokio::net::TcpStream;
 use super::body::RequestBody;
 use super::call::{Method, Responses};
 use super::status::{CallError, with_causes};
-use broky_net::tls::Alert;
 
 /// Largest DATA frame that the client accepts. A whole delivery fits into one frame, so the client need not copy its
 /// parts together.

@@ -63,7 +63,7 @@ impl World {
                 // Schedule a poll of the relay, in case it is new. The shard wakes a relay for new messages only after
                 // a poll of that relay has returned nothing. Without a first poll, a new relay would never be woken.
                 self.schedule.after(Duration::ZERO, Event::Pump(id));
-                self.act(at, |shard, out, _| shard.handle_to_leader(relay, frame, out)).is_ok()
+                self.act(at, |shard, out, _| shard.handle_to_upstream(relay, frame, out)).is_ok()
             }
             (Kind::Relay { upstream, .. }, Side::Dialler) => {
                 let frame = decode_to_relay(message).unwrap();

@@ -125,7 +125,7 @@ impl World {
             out.wake_relays.drain(..).filter_map(|id| connections.relays.get(&id).copied()).collect::<Vec<_>>();
         let down = out.to_followers.drain(..).filter_map(|(id, frame)| Some((*connections.sessions.get(&id)?, frame)));
         let up = out.to_leaders.drain(..).filter_map(|(id, frame)| Some((*connections.inbound.get(&id)?, frame)));
-        let asks = out.to_leaders.drain(..).filter_map(|(id, frame)| Some((*connections.upstreams.get(&id)?, frame)));
+        let asks = out.to_upstreams.drain(..).filter_map(|(id, frame)| Some((*connections.upstreams.get(&id)?, frame)));
         let down: Vec<_> = down.map(|it| (Side::Listener, it)).collect();
         let up: Vec<_> = up.map(|it| (Side::Dialler, it)).collect();
         let asks: Vec<_> = asks.map(|it| (Side::Listener, it)).collect();

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use broky_net::port::{Permit, Port};
 use broky_net::tls::{Detached, NodeTls, Stream, begins_with_tls};
 use broky_proto::id::Member;
 use broky_proto::peer::{HELLO_BYTES, Hello, Purpose, Reply};
@@ -22,7 +23,6 @@ use tonic::body::Body;
 use tower_service::Service;
 
 use super::carry::{CARRIED_MAX, carry};
-use broky_net::port::{Permit, Port};
 
 /// A peer must send its first message, the hello, within this time.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);

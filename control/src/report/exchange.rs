@@ -1,9 +1,9 @@
 //! Lets nodes ask one another for reports, for example about their subscribers. This module only carries the bytes. The
 //! crate `node` defines the questions and the reports.
 
-use broky_proto::peer_v1 as pb;
 use std::pin::Pin;
 
+use broky_proto::peer_v1 as pb;
 use bytes::Bytes;
 
 use crate::{Client, Control, timing};

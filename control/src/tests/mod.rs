@@ -18,6 +18,7 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
+use broky_net::port::bind;
 use broky_proto::id::{ClusterId, Incarnation, NodeId, VBucketCount};
 use broky_ring::command::{Command, Outcome};
 use broky_ring::map::Liveness;
@@ -26,7 +27,6 @@ use tokio::runtime::Runtime;
 use tracing_subscriber::EnvFilter;
 
 use super::*;
-use broky_net::port::bind;
 
 const DEADLINE: Duration = Duration::from_secs(30);
 

@@ -13,9 +13,9 @@ use broky_ring::map::ClusterMap;
 use broky_shard::{Post, ShardStats};
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
+use tokio::task::spawn_local;
 
 use super::{Deletion, Gateway, GroupReport, Lag, Latencies, MemberCall, ReaderReport, Worker, now_unix_ns};
-use tokio::task::spawn_local;
 
 /// A worker's inbox. It is unbounded, but its senders limit their requests in flight: a worker stops reading push
 /// streams when too many bytes wait for outcomes.

@@ -9,7 +9,6 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
-use crate::access::User;
 use broky_proto::error::Refusal;
 use broky_proto::id::Epoch;
 use broky_proto::limits::MESSAGE_BYTES_HARD_MAX;
@@ -26,6 +25,7 @@ use tokio::sync::Notify;
 use super::latency::Timer;
 use super::request_bytes::RequestBytes;
 use super::{Worker, WorkerConfig, now_unix_ns};
+use crate::access::User;
 
 /// A request with messages that have no outcome yet.
 struct Request {

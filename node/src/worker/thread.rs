@@ -5,17 +5,16 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::access::Access;
 use broky_net::tls::NodeTls;
 use broky_proto::v1::TopologyResponse;
 use broky_ring::map::ClusterMap;
 use broky_shard::{Shard, ShardConfig};
 use tokio::sync::{mpsc, watch};
-use tokio::task::{JoinHandle, LocalSet};
+use tokio::task::{JoinHandle, LocalSet, spawn_local};
 
 use super::inbox::{Inbox, ToWorker};
 use super::{FromWorker, Gateway, Worker};
-use tokio::task::spawn_local;
+use crate::access::Access;
 
 /// When the node stops, the worker waits at most this long for open calls to end.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);

@@ -35,7 +35,12 @@ impl Shard {
     ///
     /// # Errors
     /// The other node has broken the protocol. The caller must close the link.
-    pub fn handle_to_leader(&mut self, id: RelayId, frame: to_owner::Frame, out: &mut Outbox) -> Result<(), PeerError> {
+    pub fn handle_to_upstream(
+        &mut self,
+        id: RelayId,
+        frame: to_owner::Frame,
+        out: &mut Outbox,
+    ) -> Result<(), PeerError> {
         match frame {
             to_owner::Frame::Want(want) => {
                 let key = InterestKey::parse(&want.patterns, &want.key_partitions)

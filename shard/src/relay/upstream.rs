@@ -193,7 +193,7 @@ impl Shard {
                 let name = upstreams.next_name;
                 upstreams.count(&key, vbuckets, true);
                 for link in upstreams.links.keys() {
-                    out.to_leaders.push((*link, encode_to_owner(want(name, &key)).into()));
+                    out.to_upstreams.push((*link, encode_to_owner(want(name, &key)).into()));
                 }
                 let pending = upstreams.links.keys().copied().collect();
                 upstreams.names.insert(key.clone(), name);
@@ -224,7 +224,7 @@ impl Shard {
         }
         for link in upstreams.links.keys() {
             let frame = to_owner::Frame::Unwant(Unwant { interest: name });
-            out.to_leaders.push((*link, encode_to_owner(frame).into()));
+            out.to_upstreams.push((*link, encode_to_owner(frame).into()));
         }
     }
 
@@ -243,7 +243,7 @@ impl Shard {
     pub fn handle_upstream_open(&mut self, id: UpstreamId, member: Member, out: &mut Outbox) {
         self.upstreams.links.insert(id, member);
         for (name, asked) in &self.upstreams.asked {
-            out.to_leaders.push((id, encode_to_owner(want(*name, &asked.key)).into()));
+            out.to_upstreams.push((id, encode_to_owner(want(*name, &asked.key)).into()));
         }
         self.rewatch(out);
     }
@@ -321,10 +321,10 @@ impl Shard {
             self.note_missing(vbucket, out);
         }
         for (link, frame) in unwatch {
-            out.to_leaders.push((link, encode_to_owner(to_owner::Frame::Unwatch(frame)).into()));
+            out.to_upstreams.push((link, encode_to_owner(to_owner::Frame::Unwatch(frame)).into()));
         }
         for (link, frame) in watch {
-            out.to_leaders.push((link, encode_to_owner(to_owner::Frame::Watch(frame)).into()));
+            out.to_upstreams.push((link, encode_to_owner(to_owner::Frame::Watch(frame)).into()));
         }
     }
 

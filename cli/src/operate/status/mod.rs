@@ -9,9 +9,6 @@ mod state;
 
 use std::io::Write as _;
 
-use super::args::StatusArgs;
-use crate::shell::exit::{FAILED, IO_ERROR, NO_NODE, OrExit as _, UNAVAILABLE, fail};
-use crate::shell::stdio::{Stdout, print};
 use anyhow::Context as _;
 use broky_node::json::Status;
 use serde_json::{Value, to_value};
@@ -20,6 +17,9 @@ use self::gather::gather;
 use self::show::show;
 pub(super) use self::state::state;
 use super::admin::{encode, get, probe, show_status};
+use super::args::StatusArgs;
+use crate::shell::exit::{FAILED, IO_ERROR, NO_NODE, OrExit as _, UNAVAILABLE, fail};
+use crate::shell::stdio::{Stdout, print};
 
 const NO_STATUS: &str = "the node's answer is not a status";
 

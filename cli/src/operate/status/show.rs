@@ -2,13 +2,13 @@
 
 use std::io::{Result, Write};
 
-use crate::shell::units::{show_bytes, show_count};
 use broky_node::json::{ClusterStatus, NodeStatus, Status};
 use chrono::{DateTime, Utc};
 
 use super::gather::Facts;
 use super::state::{may_answer, state};
 use crate::operate::table::{Align, Column, or_unknown, table};
+use crate::shell::units::{show_bytes, show_count};
 
 /// The `access_hash` that a node reports when it has no file of users and permissions (`--access`).
 const NO_ACCESS: &str = "none";

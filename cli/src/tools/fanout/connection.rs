@@ -4,7 +4,6 @@ use std::io;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
-use crate::shell::say::say;
 use broky_client::{GroupError, GroupEvent, GroupMessage};
 use bytes::BytesMut;
 use futures_util::FutureExt as _;
@@ -18,6 +17,7 @@ use super::frames::{FrameError, Greeting, Record, take_ack, take_greeting};
 use super::group::{EXTEND_EVERY, Membership, id_of, report};
 use super::instance::{Acked, Action, Instance};
 use super::slots::Slot;
+use crate::shell::say::say;
 
 /// Time limit for a new connection to send its first line: the id of a service instance, or a health check.
 const GREETING_WITHIN: Duration = Duration::from_secs(10);

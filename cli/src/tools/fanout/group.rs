@@ -11,11 +11,11 @@ use std::future::{IntoFuture as _, pending};
 use std::pin::Pin;
 use std::time::Duration;
 
-use crate::shell::say::say;
 use broky_client::{Client, Gap, GroupBuilder, GroupError, GroupEvent, GroupMember, GroupMessage};
 
 use super::frames::RecordId;
 use super::instance::Limits;
+use crate::shell::say::say;
 use crate::tools::kafka::{OFFSET_HEADER, PARTITION_HEADER};
 
 /// When a daemon hangs for this time, the group redelivers the daemon's records to other members.

@@ -26,24 +26,24 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use self::args::FanoutArgs;
-use super::kafka::args::Begin;
-use crate::shell::connect::{Reach, connect};
-use crate::shell::exit::{CONFIG, OrExit as _};
-use crate::shell::runtime::block_on_with;
-use crate::shell::say::say;
-use crate::shell::signals::Signals;
 use anyhow::Context as _;
 use broky_client::{Client, GroupMember};
 use tokio::net::TcpListener;
 
+use self::args::FanoutArgs;
 use self::group::Group;
 use self::instance::Limits;
 use self::profile::Profile;
 use self::slots::Slots;
 use self::weights::Weights;
 use super::kafka::Source;
+use super::kafka::args::Begin;
 use super::node::LocalNode;
+use crate::shell::connect::{Reach, connect};
+use crate::shell::exit::{CONFIG, OrExit as _};
+use crate::shell::runtime::block_on_with;
+use crate::shell::say::say;
+use crate::shell::signals::Signals;
 
 /// How long the daemon tries to reach a broky node at startup.
 const REACH_WITHIN: Duration = Duration::from_secs(30);

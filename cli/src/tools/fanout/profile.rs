@@ -3,9 +3,10 @@
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use crate::shell::exit::{CONFIG, OrExit as _};
 use anyhow::Context as _;
 use rustix::process::{Pid, Signal, kill_process};
+
+use crate::shell::exit::{CONFIG, OrExit as _};
 
 /// A running `perf`. Dropping it writes the profile.
 pub(crate) struct Profile(Child);

@@ -3,8 +3,9 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::shell::units::parse_bytes;
 use clap::{ArgAction, Subcommand, ValueEnum};
+
+use crate::shell::units::parse_bytes;
 
 /// The largest accepted `--block-size`. The limit exists because a producer holds a whole chunk in memory.
 const BLOCK_BYTES_MAX: usize = 1 << 30;

@@ -3,16 +3,16 @@
 use std::fs::File;
 use std::io::{ErrorKind, Read as _, Write as _};
 
-use super::args::FilebusArgs;
-use crate::shell::exit::{IO_ERROR, OrExit as _};
-use crate::shell::stdio::Stdout;
 use anyhow::Context as _;
 
+use super::args::FilebusArgs;
 use super::files::{Files, OrFail as _, is_at};
 use super::lock::Lock;
 use super::stream::Stream;
 use super::watch::{Change, Watch};
 use super::{report, report_chunk};
+use crate::shell::exit::{IO_ERROR, OrExit as _};
+use crate::shell::stdio::Stdout;
 
 /// Size of the buffer for a chunk. A larger chunk is copied in parts.
 const COPY_BYTES: usize = 64 << 10;

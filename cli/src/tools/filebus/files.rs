@@ -7,11 +7,11 @@ use std::io::{self, ErrorKind, Write as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use crate::shell::exit::{IO_ERROR, OrExit as _, USAGE, fail};
 use anyhow::Context as _;
 use rustix::fs::{Mode, OFlags};
 
 use super::lock::Guard;
+use crate::shell::exit::{IO_ERROR, OrExit as _, USAGE, fail};
 
 /// The paths of a bus. All files are in one folder, because a rename cannot cross file systems.
 #[derive(Debug)]

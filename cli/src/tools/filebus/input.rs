@@ -4,13 +4,13 @@ use std::io;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::time::Duration;
 
-use crate::shell::exit::{IO_ERROR, OrExit as _};
-use crate::shell::stdio::when_ready;
 use anyhow::Context as _;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::retry_on_intr;
 
 use super::chunker::{Chunker, Unit};
+use crate::shell::exit::{IO_ERROR, OrExit as _};
+use crate::shell::stdio::when_ready;
 
 /// Maximum number of bytes in one read. A pipe holds no more by default.
 const READ_BYTES_MAX: usize = 64 << 10;

@@ -12,16 +12,16 @@ use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt as _;
 use std::time::{Duration, Instant};
 
-use super::args::FilebusArgs;
-use crate::shell::exit::{IO_ERROR, OrExit as _};
-use crate::shell::stdout::CLOSED_EVENTS;
 use anyhow::Context as _;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::inotify::{self, CreateFlags, Reader, WatchFlags};
 use rustix::io::Errno;
 
+use super::args::FilebusArgs;
 use super::files::Files;
 use super::report;
+use crate::shell::exit::{IO_ERROR, OrExit as _};
+use crate::shell::stdout::CLOSED_EVENTS;
 
 /// Size of the buffer for events. One event takes at most 272 bytes.
 const EVENT_BYTES: usize = 4096;

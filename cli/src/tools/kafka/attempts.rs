@@ -3,8 +3,9 @@
 use std::fmt::Display;
 use std::time::Duration;
 
-use crate::shell::say::say;
 use tokio::time::Instant;
+
+use crate::shell::say::say;
 
 /// The first pause between two attempts. Each further one is twice as long.
 const PAUSE: Duration = Duration::from_millis(50);

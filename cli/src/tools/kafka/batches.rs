@@ -69,8 +69,8 @@ pub(crate) fn records(data: PartitionData, next: u64) -> Result<(Vec<Record>, u6
     Ok((records, end))
 }
 
-/// Decompresses the records of a batch. LZ4 and zstd are decoded with the crates that the other tools use, so that the
-/// program has one decoder for each format.
+/// Decompresses the records of a batch. This function decodes LZ4 and zstd itself: the features of kafka-protocol would
+/// add a C library for LZ4.
 fn decompress(bytes: &mut Bytes, compression: Compression) -> anyhow::Result<Bytes> {
     match compression {
         Compression::None => Ok(bytes.clone()),

@@ -6,7 +6,6 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use crate::shell::say::say;
 use broky_client::{Client, ErrorCode, PushError, PushNumbers};
 use kafka_protocol::ResponseError;
 use tokio::sync::watch;
@@ -17,6 +16,7 @@ use super::batches::records;
 use super::position::{Position, Topic};
 use super::protocol::{End, KafkaError, Reader};
 use super::runs::{Run, runs};
+use crate::shell::say::say;
 
 /// The minimum interval at which a partition saves its Kafka position in broky.
 const SAVE_EVERY: Duration = Duration::from_millis(300);

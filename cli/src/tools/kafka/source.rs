@@ -11,17 +11,17 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
 
-use super::args::Begin;
-use crate::shell::exit::{FAILED, fail};
-use crate::shell::say::say;
 use broky_client::{Client, GroupError, GroupMember, GroupMode};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use super::args::Begin;
 use super::attempts::Attempts;
 use super::partition::Partition;
 use super::position::{Position, Stored, Topic};
 use super::protocol::{End, Kafka, KafkaError, Reader};
+use crate::shell::exit::{FAILED, fail};
+use crate::shell::say::say;
 
 /// How often to look for new partitions.
 const LOOK_EVERY: Duration = Duration::from_secs(5);

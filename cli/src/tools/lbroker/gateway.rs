@@ -15,16 +15,16 @@ use std::convert::Infallible;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use super::args::ServerArgs;
-use crate::shell::connect::{Reach, connect};
-use crate::shell::exit::{UNAVAILABLE, fail};
-use crate::shell::say::say;
 use broky_client::{
     Batch, MessageRef, Producer, ProducerOptions, PushError, Start, SubscribeError, SubscribeOptions, Subscription,
 };
 
+use super::args::ServerArgs;
 use super::backlog::{Backlog, Published};
 use super::hub::Hub;
+use crate::shell::connect::{Reach, connect};
+use crate::shell::exit::{UNAVAILABLE, fail};
+use crate::shell::say::say;
 
 /// The gateway pushes all messages with this `key_partition`. So they share one vbucket, and keep their order across
 /// topics.

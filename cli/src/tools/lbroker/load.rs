@@ -5,20 +5,20 @@ use std::convert::Infallible;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use super::args::TestClientArgs;
-use crate::shell::exit::{UNAVAILABLE, fail};
-use crate::shell::signals::Signals;
-use crate::shell::stdio::print;
-use crate::shell::units::show_count;
 use bytes::{Buf as _, BytesMut};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::task::JoinSet;
 
+use super::args::TestClientArgs;
 use super::client::Client;
 use super::metrics::METRICS_PREFIX;
 use super::msgpack::{Cursor, Stop};
+use crate::shell::exit::{UNAVAILABLE, fail};
+use crate::shell::signals::Signals;
+use crate::shell::stdio::print;
+use crate::shell::units::show_count;
 
 const TOPICS: [u8; 7] = *b"abcdefg";
 /// Without `--interval`, one write contains this many messages for each topic.

@@ -6,17 +6,17 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
-use super::args::ServerArgs;
-use crate::shell::exit::{CONFIG, OrExit as _, UNAVAILABLE, fail};
-use crate::shell::say::say;
-use crate::shell::signals::{Ending, Signals};
 use anyhow::Context as _;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
 
+use super::args::ServerArgs;
 use super::connection::Connection;
 use super::gateway::{Gateway, LogFormat};
+use crate::shell::exit::{CONFIG, OrExit as _, UNAVAILABLE, fail};
+use crate::shell::say::say;
+use crate::shell::signals::{Ending, Signals};
 use crate::tools::node::LocalNode;
 
 /// At shutdown, the server waits at most this long for the cluster to store the published messages.

@@ -10,11 +10,12 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
+use broky_client::{Client, GroupError, GroupEvent, GroupMember, GroupMode};
+use tokio::time::Instant;
+
 use crate::shell::connect::{Reach, Refusal};
 use crate::shell::exit::{FAILED, USAGE, fail};
 use crate::shell::say::say;
-use broky_client::{Client, GroupError, GroupEvent, GroupMember, GroupMode};
-use tokio::time::Instant;
 
 /// The subscription pattern of the consumer group that serves as a topic's lock. No program pushes to this key, so the
 /// group receives nothing. The key is under `!system/inbox/`, because every user may subscribe there.

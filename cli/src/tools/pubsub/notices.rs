@@ -2,8 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use crate::shell::say::say;
 use broky_client::{Gap, GapReason, Subscription};
+
+use crate::shell::say::say;
 
 /// Outages shorter than this are not reported, because the subscription continues at its position and loses nothing.
 const OUTAGE_MIN: Duration = Duration::from_secs(1);

@@ -6,20 +6,20 @@
 use std::io;
 use std::time::{Duration, Instant};
 
+use anyhow::Context as _;
+use broky_client::{Client, MessageRef, Producer, ProducerOptions};
+use tokio::sync::mpsc;
+
 use super::args::PubmsgArgs;
+use super::lines::{Line, Lines};
+use super::lock::Lock;
+use super::topics::Topics;
 use crate::shell::connect::Reach;
 use crate::shell::exit::{FAILED, INTERRUPTED, IO_ERROR, NO_INPUT, OrExit as _, UNAVAILABLE, fail};
 use crate::shell::say::say;
 use crate::shell::signals::Signals;
 use crate::shell::stdin::{Stdin, read_on_thread};
 use crate::shell::stdio::print;
-use anyhow::Context as _;
-use broky_client::{Client, MessageRef, Producer, ProducerOptions};
-use tokio::sync::mpsc;
-
-use super::lines::{Line, Lines};
-use super::lock::Lock;
-use super::topics::Topics;
 
 /// Maximum number of bytes in one read.
 const READ_BYTES: usize = 256 << 10;

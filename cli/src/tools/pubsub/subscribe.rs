@@ -5,20 +5,20 @@
 use std::io;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use anyhow::Context as _;
+use broky_client::{Batch, MessageView, SubscribeOptions, Subscription};
+use tokio::time::{Instant, Interval, MissedTickBehavior};
+
 use super::args::SubmsgArgs;
+use super::backlog::Backlog;
+use super::notices::Notices;
+use super::topics::{Selection, Topics};
 use crate::shell::connect::{Reach, connect};
 use crate::shell::exit::{FAILED, INTERRUPTED, IO_ERROR, OrExit as _, PIPE_CLOSED, USAGE, fail};
 use crate::shell::say::say;
 use crate::shell::signals::{Ending, Signals};
 use crate::shell::stdout;
 use crate::shell::stdout::Writer;
-use anyhow::Context as _;
-use broky_client::{Batch, MessageView, SubscribeOptions, Subscription};
-use tokio::time::{Instant, Interval, MissedTickBehavior};
-
-use super::backlog::Backlog;
-use super::notices::Notices;
-use super::topics::{Selection, Topics};
 
 /// How often to report lost lines and check the connection.
 const LOOK_EVERY: Duration = Duration::from_millis(250);

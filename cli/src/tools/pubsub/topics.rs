@@ -7,10 +7,11 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::PathBuf;
 
-use super::args::TopicArgs;
-use crate::shell::exit::{NO_INPUT, OrExit as _};
 use anyhow::Context as _;
 use bytes::Bytes;
+
+use super::args::TopicArgs;
+use crate::shell::exit::{NO_INPUT, OrExit as _};
 
 /// A topic for tests. It is allowed even if the `--static` file does not list it.
 const TEST_TOPIC: &str = "baf-test";

@@ -11,7 +11,6 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
-use crate::worker::ToWorker;
 use broky_proto::id::{Epoch, Member, Token};
 use broky_proto::v1::{Message, PushRequest};
 use broky_ring::map::{ClusterMap, Liveness};
@@ -20,6 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use super::unix_seconds;
 use crate::admin::Admin;
+use crate::worker::ToWorker;
 
 /// The key of an event's message is this prefix and the event's kind, for example `!system/events/node-died`.
 const KEY_PREFIX: &str = "!system/events/";

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use crate::worker::{Deletion, GroupReport, ToWorker, vbucket_of_group};
 use broky_group::GroupName;
 
 use super::{Question, gather};
 use crate::admin::json::Groups;
 use crate::admin::{Admin, ask};
+use crate::worker::{Deletion, GroupReport, ToWorker, vbucket_of_group};
 
 impl Admin {
     /// The consumer groups that this node coordinates, sorted by name. If `is_running` is true, lists only running

@@ -5,12 +5,12 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::worker::ToWorker;
 use broky_control::rest;
 use broky_delivery::SubscriptionId;
 
 use super::events::{self, Event, Kind};
 use crate::admin::{Admin, ask};
+use crate::worker::ToWorker;
 
 /// How often the node samples its message counters for the charts of the status page.
 const EVERY: Duration = Duration::from_secs(2);

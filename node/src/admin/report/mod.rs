@@ -12,20 +12,20 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use crate::worker::{HeldLog, Lag, ReaderReport, ToWorker, WorkerStats};
 use broky_group::GroupName;
 use broky_proto::id::{Token, VBucketId};
 use bytes::Bytes;
+pub(crate) use history::{History, keep_history};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::task::JoinSet;
 
+use self::events::Event;
 use super::Admin;
 use super::json::{Explained, Log, NodeAnswer, NodeOverview, OnNode, Overview, Replica, Subscribers};
 use crate::topology::leaders;
-use events::Event;
-pub(crate) use history::{History, keep_history};
+use crate::worker::{HeldLog, Lag, ReaderReport, ToWorker, WorkerStats};
 
 /// A request to one node. Each variant asks for a report about that node, except `DeleteGroup`.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]

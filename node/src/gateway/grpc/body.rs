@@ -4,13 +4,13 @@ use std::error::Error;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use super::standard::StandardBody;
 use bytes::Bytes;
 use http::HeaderMap;
 use http_body::{Body, Frame};
 
 use super::consume::Consume;
 use super::push::PushStream;
+use super::standard::StandardBody;
 use super::status::{ok_trailers, refusal_trailers};
 use super::subscribe::Subscribe;
 use super::topology::Topology;

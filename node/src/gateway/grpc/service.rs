@@ -3,7 +3,6 @@
 use std::convert::Infallible;
 use std::pin::Pin;
 
-use super::standard::StandardServices;
 use broky_net::port::Permit;
 use http::{Method, Request, Response, StatusCode, header};
 use hyper::body::Incoming;
@@ -13,6 +12,7 @@ use super::body::ServerBody;
 use super::consume::Consume;
 use super::push::{PushStream, push};
 use super::small::SmallFrames;
+use super::standard::StandardServices;
 use super::status::{not_grpc, refuse, respond};
 use super::subscribe::Subscribe;
 use super::topology::Topology;

@@ -33,21 +33,19 @@ use broky_proto::id::{Epoch, Member, VBucketId};
 use broky_proto::v1::ErrorCode;
 use broky_shard::ShardId;
 use bytes::Bytes;
-use tokio::sync::{OnceCell, mpsc};
-
-pub(crate) use call::MemberCall;
-pub(crate) use call::ResponseReceiver;
+pub(crate) use call::{MemberCall, ResponseReceiver};
 pub(crate) use end::Deletion;
 pub(crate) use join::group_name;
 pub(crate) use records::vbucket_of as vbucket_of_group;
 pub use report::{GroupReport, MemberReport};
+use tokio::sync::{OnceCell, mpsc};
+use tokio::task::spawn_local;
 
+use self::join::Joining;
+use self::running::Running;
 use super::Worker;
 use super::inbox::ToWorker;
 use crate::worker::shutting_down;
-use join::Joining;
-use running::Running;
-use tokio::task::spawn_local;
 
 /// The most groups that run at one worker.
 const GROUPS_MAX: usize = 1_024;

@@ -14,13 +14,13 @@ use broky_proto::time::Timestamp;
 use broky_proto::v1::{ConsumeResponse, ErrorCode, Heartbeat, Joined};
 use bytes::Bytes;
 use tokio::sync::Notify;
+use tokio::task::spawn_local;
 
 use super::call::ResponseSender;
 use super::deliveries::{Response, Source, is_expired, take_delivery};
 use super::join::{Joining, of_join, refusal};
 use super::records::Positions;
 use crate::worker::{Worker, now_unix_ns};
-use tokio::task::spawn_local;
 
 /// The interval between heartbeats to the members. A member with unread responses gets no heartbeat.
 const HEARTBEAT_PERIOD: Duration = Duration::from_millis(900);

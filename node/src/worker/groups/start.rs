@@ -9,13 +9,13 @@ use broky_proto::error::Refusal;
 use broky_proto::id::VBucketId;
 use broky_proto::v1::{Earliest, ErrorCode, Live, start};
 use broky_shard::ValueLimit;
+use tokio::task::spawn_local;
 
 use super::deliveries::{Source, take_delivery};
 use super::join::{Joining, refusal};
 use super::records::Positions;
 use super::running::Running;
 use crate::worker::Worker;
-use tokio::task::spawn_local;
 
 /// How often [`Worker::until_readable`] checks its condition.
 const PERIOD: Duration = Duration::from_millis(2);

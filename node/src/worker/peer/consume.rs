@@ -16,10 +16,10 @@ use broky_proto::v1::ErrorCode;
 use broky_shard::Frame;
 use bytes::Bytes;
 use hyper::body::Incoming;
+use tokio::task::spawn_local;
 
 use super::outbound::poll_message;
 use crate::worker::{ResponseReceiver, Worker};
-use tokio::task::spawn_local;
 
 const RESPONSE: u8 = 0;
 const REFUSAL: u8 = 1;

@@ -12,11 +12,10 @@ use broky_proto::wire::Push;
 use broky_shard::{Collector, PartId, PartOutcome, Waits};
 use bytes::Bytes;
 use slab::Slab;
-use tokio::task::AbortHandle;
+use tokio::task::{AbortHandle, spawn_local};
 
 use super::{FrameQueue, Method};
 use crate::worker::Worker;
-use tokio::task::spawn_local;
 
 /// The link on which this worker forwards pushes to another process.
 struct Link {

@@ -15,6 +15,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::http2;
 use hyper::service::Service;
 use hyper_util::rt::TokioIo;
+use tokio::task::spawn_local;
 
 use super::consume::MemberBody;
 use super::forward::ForwardLink;
@@ -24,7 +25,6 @@ use super::relay_bodies::{HistoryBody, RelayBody};
 use super::{FRAME_BYTES_MAX, FrameQueue, Frames, Method, SERIAL, STREAM_WINDOW_BYTES};
 use crate::task::LocalExecutor;
 use crate::worker::Worker;
-use tokio::task::spawn_local;
 
 /// Serves the streams of one connection.
 struct DataService {

@@ -7,11 +7,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use broky_proto::id::Member;
-use tokio::task::AbortHandle;
+use tokio::task::{AbortHandle, spawn_local};
 
 use super::{FrameQueue, Method, Outbound};
 use crate::worker::Worker;
-use tokio::task::spawn_local;
 
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);

@@ -16,12 +16,11 @@ use http_body::Body as _;
 use hyper::body::Incoming;
 use hyper::client::conn::http2;
 use hyper_util::rt::TokioIo;
+use tokio::task::spawn_local;
 
 use super::keep_alive::{KEEP_ALIVE, KEEP_ALIVE_TIMEOUT, PingTimer};
 use super::{FRAME_BYTES_MAX, FrameQueue, Method, SERIAL};
-use crate::task::AbortOnDrop;
-use crate::task::LocalExecutor;
-use tokio::task::spawn_local;
+use crate::task::{AbortOnDrop, LocalExecutor};
 
 /// A stream that this worker opened to another process. This value reads the responses; a [`FrameQueue`] supplies the
 /// outgoing frames.

@@ -15,12 +15,12 @@ use broky_proto::v1::ErrorCode;
 use broky_shard::{Frame, HistoryId, Outbox, UpstreamId};
 use bytes::Bytes;
 use tokio::sync::{Notify, Semaphore};
+use tokio::task::spawn_local;
 use tokio::time::Instant;
 
 use super::links::Links;
 use super::{FrameQueue, Method, Outbound};
 use crate::worker::{OnDrop, Worker};
-use tokio::task::spawn_local;
 
 /// A subscription that starts at older messages may have to fetch them from another node. These messages are its
 /// *history*. The fetch pauses while this many fetched deliveries wait for the subscriber.
@@ -102,7 +102,7 @@ impl Worker {
 
     /// Carries out the actions of the shard that concern relayed deliveries.
     pub(crate) fn dispatch_relays(self: &Rc<Self>, outbox: &mut Outbox) {
-        for (id, frame) in outbox.to_leaders.drain(..) {
+        for (id, frame) in outbox.to_upstreams.drain(..) {
             if let Some(queue) = self.relays.queues.borrow().get(&id) {
                 queue.push(frame);
             }
@@ -179,7 +179,7 @@ impl Worker {
     /// must send to it: by vbucket, pattern and key_partition.
     pub(crate) fn take_from_relay(self: &Rc<Self>, id: RelayId, message: Bytes) -> Result<(), String> {
         let frame = decode_to_owner(message).map_err(|error| error.to_string())?;
-        self.act(|shard, out| shard.handle_to_leader(id, frame, out)).map_err(|error| error.to_string())
+        self.act(|shard, out| shard.handle_to_upstream(id, frame, out)).map_err(|error| error.to_string())
     }
 
     /// The next delivery for another node that reads from this worker.

@@ -18,12 +18,11 @@ use broky_ring::map::ClusterMap;
 use broky_shard::{IDLE_PERIOD, InboundId, NOTICE_DELAY, Outbox, SessionId, ShardId, TICK};
 use bytes::Bytes;
 use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::task::spawn_local;
 
 use super::links::Links;
 use super::{FrameQueue, Method, Outbound};
-use crate::worker::peer;
-use crate::worker::{OnDrop, Worker, WorkerConfig};
-use tokio::task::spawn_local;
+use crate::worker::{OnDrop, Worker, WorkerConfig, peer};
 
 /// A request of a worker to the control thread.
 #[derive(Debug)]

@@ -9,13 +9,13 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Instant;
 
-use crate::access::{Meter, User};
 use broky_proto::error::Refusal;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use tokio::time::Sleep;
 
 use super::Requests;
+use crate::access::{Meter, User};
 
 /// The requests of a push call, delayed when the user exceeds its rate limit.
 pub(super) struct Paced<R> {

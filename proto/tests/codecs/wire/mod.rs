@@ -7,11 +7,12 @@ use broky_proto::resume::{decode_token, encode_token};
 use broky_proto::v1;
 use broky_proto::wire::{Fields, Stored, append_stored, scan_push};
 use bytes::{Bytes, BytesMut};
-use differential::{check_delivery, check_message, check_request};
 use proptest::collection::{hash_map, vec};
 use proptest::option;
 use proptest::prelude::*;
 use prost::Message as _;
+
+use self::differential::{check_delivery, check_message, check_request};
 
 const MESSAGE_BYTES_MAX: usize = 1 << 20;
 

@@ -15,12 +15,12 @@
 
 use std::time::{Duration, Instant};
 
-use crate::bench::args::{ReadFrom, name_of};
 use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::{Value, json};
 
 use super::super::super::units::nanos;
 use super::super::connection::{connect, request};
+use crate::bench::args::{ReadFrom, name_of};
 
 /// Name of the JetStream stream. Every run uses the same name, so that repeated runs leave only one stream in a
 /// cluster.

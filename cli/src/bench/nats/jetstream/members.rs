@@ -11,7 +11,6 @@
 use std::future::poll_fn;
 use std::task::{Context, Poll};
 
-use crate::bench::args::{Consumer, ReadFrom};
 use anyhow::{Context as _, Result};
 use broky_net::tls::Stream;
 
@@ -22,6 +21,7 @@ use super::super::connection::{connect, send};
 use super::super::parse::{Event, Message};
 use super::super::reader::Reader;
 use super::cluster::{Cluster, QUEUE, group_config, next_subject};
+use crate::bench::args::{Consumer, ReadFrom};
 
 /// The connections that share one JetStream consumer, like the members of a consumer group.
 pub(crate) struct Members(Vec<Member>);
