@@ -80,8 +80,8 @@ impl Visit {
 
     /// Finds the process that opened the connection.
     ///
-    /// One read of /proc/net/tcp can miss an open socket, because the file changes while it is read. So the search is
-    /// repeated when it finds no process. Otherwise a node's connection could count as a client's, and network
+    /// A node can connect before the proxy knows its process id. So the search is repeated when it finds no
+    /// process. Otherwise a node's connection could count as a client's, and network
     /// partitions between nodes would not affect it.
     async fn source(&self, ends: Ends) -> Source {
         for _ in 1..LOOKS {

@@ -11,7 +11,7 @@ use std::time::Duration;
 use socket2::SockRef;
 use tokio::net::{TcpListener, TcpSocket};
 
-use super::source::is_listening;
+use super::sockets::is_listening;
 
 /// Maximum number of connections that wait for `accept`.
 const BACKLOG: u32 = 1_024;

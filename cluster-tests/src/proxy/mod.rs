@@ -31,6 +31,7 @@ mod held;
 mod link;
 mod pump;
 mod shared;
+mod sockets;
 mod source;
 #[cfg(test)]
 mod tests;

@@ -1,15 +1,17 @@
 //! Finds the process that opened a connection on this machine.
 //!
-//! All nodes connect from 127.0.0.1, so the address does not identify the node. /proc/net/tcp lists the inode of each
+//! All nodes connect from 127.0.0.1, so the address does not identify the node. The kernel knows the inode of each
 //! socket. The process that has this inode among its file descriptors opened the connection.
 //!
-//! Lookups are batched: one read of /proc answers all waiting lookups, so a thousand new clients do not cost a thousand
-//! reads.
+//! Lookups are batched: one pass over the file descriptors answers all waiting lookups, so a thousand new clients do not cost a thousand
+//! passes.
 
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
 
 use tokio::sync::{mpsc, oneshot};
+
+use super::sockets;
 
 /// Maximum number of queued requests to find the process that opened a connection. When the queue is full,
 /// `Sources::find` waits for room.
@@ -79,58 +81,23 @@ async fn answer(mut asks: mpsc::Receiver<Ask>, pids: impl Fn() -> Vec<u32>) {
 }
 
 fn look_up(ends: &[Ends], pids: &[u32]) -> Vec<Source> {
-    let inodes = inodes(&std::fs::read_to_string("/proc/net/tcp").unwrap_or_default());
+    let inodes: Vec<Option<u64>> = ends.iter().map(|ends| sockets::inode(ends.dialler, ends.listener)).collect();
+    if inodes.iter().all(Option::is_none) {
+        return vec![Source::Unknown; ends.len()];
+    }
     let mut owners = HashMap::new();
     for (pid, source) in pids.iter().map(|pid| (*pid, Source::Process(*pid))) {
         owners.extend(sockets_of(pid).map(|inode| (inode, source)));
     }
-    let mut found: Vec<_> = ends.iter().map(|ends| owners.get(inodes.get(&key(ends))?).copied()).collect();
+    let mut found: Vec<_> = inodes.iter().map(|inode| owners.get(inode.as_ref()?).copied()).collect();
     if found.contains(&None) {
         let ours: HashSet<_> = sockets_of(std::process::id()).collect();
-        for (ends, found) in ends.iter().zip(&mut found) {
-            let is_ours = || inodes.get(&key(ends)).is_some_and(|inode| ours.contains(inode));
+        for (inode, found) in inodes.iter().zip(&mut found) {
+            let is_ours = || inode.is_some_and(|inode| ours.contains(&inode));
             *found = found.or_else(|| is_ours().then_some(Source::Ourselves));
         }
     }
     found.into_iter().map(|found| found.unwrap_or(Source::Unknown)).collect()
-}
-
-/// Whether a process listens at this address. Reads /proc/net/tcp instead of connecting, so that the process under test
-/// gets no extra connection.
-pub(super) fn is_listening(address: SocketAddr) -> bool {
-    const LISTEN: &str = "0A";
-    let local = written(address);
-    let table = std::fs::read_to_string("/proc/net/tcp").unwrap_or_default();
-    table.lines().skip(1).any(|line| {
-        let mut fields = line.split_whitespace().skip(1);
-        fields.next() == Some(&local) && fields.nth(1) == Some(LISTEN)
-    })
-}
-
-/// The inode of each socket, keyed by its local and remote address in the notation of /proc/net/tcp.
-fn inodes(table: &str) -> HashMap<(String, String), u64> {
-    let row = |line: &str| {
-        let mut fields = line.split_whitespace().skip(1);
-        let (local, remote) = (fields.next()?, fields.next()?);
-        // A socket that no process holds has inode 0.
-        let inode = fields.nth(6)?.parse().ok().filter(|inode| *inode != 0)?;
-        Some(((local.to_owned(), remote.to_owned()), inode))
-    };
-    table.lines().skip(1).filter_map(row).collect()
-}
-
-fn key(ends: &Ends) -> (String, String) {
-    (written(ends.dialler), written(ends.listener))
-}
-
-/// An address in the notation of /proc/net/tcp.
-fn written(address: SocketAddr) -> String {
-    let octets = match address {
-        SocketAddr::V4(address) => address.ip().octets(),
-        // A placeholder: the proxy never uses IPv6 addresses.
-        SocketAddr::V6(_) => [0; 4],
-    };
-    format!("{:08X}:{:04X}", u32::from_ne_bytes(octets), address.port())
 }
 
 /// The inodes of a process's sockets. Empty when the process has ended.
@@ -158,14 +125,5 @@ mod tests {
         assert_eq!(look_up(&[ends], &[]), [Source::Ourselves]);
         let nobody = Ends { dialler: listener.local_addr().unwrap(), ..ends };
         assert_eq!(look_up(&[nobody], &[us]), [Source::Unknown]);
-    }
-
-    #[test]
-    fn listening_socket_is_detected() {
-        let listener = TcpListener::bind("127.1.0.9:0").unwrap();
-        let address = listener.local_addr().unwrap();
-        assert!(is_listening(address));
-        drop(listener);
-        assert!(!is_listening(address));
     }
 }
