@@ -27,7 +27,7 @@ pub struct Message {
 ///
 /// ```no_run
 /// # async fn example() -> std::io::Result<()> {
-/// use super::Client;
+/// use broky_cli::lbroker::Client;
 ///
 /// let mut client = Client::connect("127.0.0.1:36912").await?;
 /// client.sender().subscribe("weather/*").await?;
