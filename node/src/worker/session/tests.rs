@@ -11,7 +11,7 @@ use broky_ring::state::ClusterState;
 use futures_util::{StreamExt as _, stream};
 use http::HeaderMap;
 use prost::Message as _;
-use tokio::task::{LocalSet, spawn_local};
+use tokio::task::spawn_local;
 
 use super::push::{IN_FLIGHT_BYTES_MAX, IN_FLIGHT_MAX};
 use super::*;
@@ -63,12 +63,12 @@ fn taken_at_once(session: &Session, request: Bytes) -> usize {
     taken.get()
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "local")]
 async fn unknown_user_gets_no_session() {
     assert_eq!(connect(&worker(), "stranger").err().map(|refusal| refusal.code), Some(ErrorCode::Unauthenticated));
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "local")]
 async fn push_is_bound_by_permissions() {
     let test = async {
         let worker = worker();
@@ -82,10 +82,10 @@ async fn push_is_bound_by_permissions() {
             [(OutcomeKind::Committed, ErrorCode::Unspecified), (OutcomeKind::Rejected, ErrorCode::Denied)]
         );
     };
-    LocalSet::new().run_until(tokio::time::timeout(Duration::from_secs(30), test)).await.unwrap();
+    tokio::time::timeout(Duration::from_secs(30), test).await.unwrap();
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "local")]
 async fn subscribe_is_bound_by_permissions() {
     let session = connect(&worker(), "shop").unwrap();
     let refusal = |pattern: &'static str| {
@@ -94,7 +94,7 @@ async fn subscribe_is_bound_by_permissions() {
     assert_eq!([refusal("orders.*"), refusal("*")], [None, Some(ErrorCode::Denied)]);
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "local")]
 async fn join_is_bound_by_permissions() {
     let test = async {
         let session = connect(&worker(), "shop").unwrap();
@@ -116,29 +116,29 @@ async fn join_is_bound_by_permissions() {
             assert_eq!(refusal.map(|it| it.code), Some(ErrorCode::Denied), "{group} {pattern} {dead_letter_key}");
         }
     };
-    LocalSet::new().run_until(tokio::time::timeout(Duration::from_secs(30), test)).await.unwrap();
+    tokio::time::timeout(Duration::from_secs(30), test).await.unwrap();
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "local")]
 async fn push_is_bound_by_the_rate_limit() {
     let session = connect(&worker(), "slow").unwrap();
     assert_eq!(taken_at_once(&session, request("a", 100 << 10)), 1);
     assert_eq!(taken_at_once(&session, request("a", 100 << 10)), 0, "a new call does not evade the limit");
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "local")]
 async fn user_is_bound_by_its_limit_of_connections() {
     let worker = worker();
     assert!(connect(&worker, "slow").is_ok());
     assert_eq!(connect(&worker, "slow").err().map(|refusal| refusal.code), Some(ErrorCode::Overloaded));
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "local")]
 async fn push_is_bound_by_the_requests_in_flight() {
     assert_eq!(taken_at_once(&connect(&worker(), "shop").unwrap(), request("orders.eu", 1)), IN_FLIGHT_MAX);
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "local")]
 async fn push_is_bound_by_the_bytes_in_flight() {
     let (first, large) = (request("orders.eu", 1), request("salaries", 512 << 10));
     let taken = Rc::new(Cell::new(0));
@@ -152,7 +152,7 @@ async fn push_is_bound_by_the_bytes_in_flight() {
     assert_eq!(taken.get(), IN_FLIGHT_BYTES_MAX.div_ceil(large.len()));
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "local")]
 async fn partly_received_requests_share_one_bound() {
     let session = connect(&worker(), "shop").unwrap();
     let (mut one, mut other) = (session.arrival(), session.arrival());
