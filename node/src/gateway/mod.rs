@@ -1,6 +1,9 @@
 //! The protocols of clients. Each protocol has a folder here, and [`ClientPort`] chooses it by a connection's first
 //! bytes.
 //!
+//! A session speaks the messages of `broky.v1`: it takes encoded requests, and a token as the header `authorization`.
+//! Its deliveries have a gRPC prefix of five bytes. Another protocol converts to and from these.
+//!
 //! **Invariant:** a gateway translates bytes, and holds no rule. Permissions, rate limits and bounds are behind
 //! [`Session`](crate::worker::Session).
 

@@ -1,5 +1,8 @@
 //! Decides when a leader proposes that a follower leaves or joins an ISR.
 //!
+//! [`followers`](super::followers) finds the followers that must leave. [`broky_replication::Leader::may_join`] checks
+//! the offsets of one that wants to join.
+//!
 //! **Leaving.** A follower is out of sync, for all vbuckets on its link, in each of these cases:
 //! - It has not acknowledged a frame for a second. A link without messages carries pings instead.
 //! - Nothing listens at its address any more. This case has no grace period.
