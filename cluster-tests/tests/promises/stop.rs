@@ -15,6 +15,7 @@ use broky_proto::v1::{
 
 with_one_and_three_workers!(
     every_open_call_is_told,
+    single_push_that_has_begun_is_served,
     stopped_node_takes_no_connections,
     node_without_clients_stops_at_once
 );
@@ -68,6 +69,21 @@ async fn stop_with_open_calls(workers: u16) -> Duration {
         connection.closed().await.unwrap();
     }
     in_time("the node stops", stopping).await.unwrap()
+}
+
+async fn single_push_that_has_begun_is_served(workers: u16) {
+    let node = TestNode::start(workers);
+    let mut connection = Connection::open(node.address()).await;
+    let mut push = connection.call("Push").await;
+    // The answer on a later call shows that the node has seen the first one. Its end shows that the stop has begun.
+    let mut topology = connection.call("Topology").await;
+    topology.send_message(&TopologyRequest {});
+    topology.next::<TopologyResponse>().await.unwrap();
+    let stopping = tokio::spawn(node.stop());
+    while topology.next_bytes().await.is_ok() {}
+    push.send_message(&PushRequest::default());
+    push.next::<PushResponse>().await.unwrap();
+    in_time("the node stops", stopping).await.unwrap();
 }
 
 async fn stopped_node_takes_no_connections(workers: u16) {

@@ -39,7 +39,7 @@ pub(crate) use inbox::{HeldLog, Inbox, ToWorker, WorkerStats};
 pub(crate) use latency::Latencies;
 pub(crate) use readers::Lag;
 pub use readers::ReaderReport;
-pub(crate) use session::{Arrival, Membership, PushCall, Session, Subscription};
+pub(crate) use session::{Arrival, Membership, PushCall, Session, SubscribeCall};
 pub(crate) use stop::{StopWatch, shutting_down};
 pub(crate) use thread::{WorkerConfig, spawn};
 

@@ -7,7 +7,6 @@ use broky_proto::frame;
 use broky_proto::limits::BATCH_BYTES_MAX;
 use broky_proto::v1::ErrorCode;
 use bytes::{Bytes, BytesMut};
-use futures_util::StreamExt as _;
 use http::Request;
 use hyper::body::Incoming;
 
@@ -23,16 +22,9 @@ fn messages(session: &Session, request: Request<Incoming>) -> Messages {
 
 /// Serves a `Push` call, which has one request and one response.
 pub(super) async fn push(session: Session, request: Request<Incoming>) -> Result<ServerBody, Refusal> {
-    let mut call = session.push(messages(&session, request).take(1));
-    let response = std::future::poll_fn(|cx| {
-        let mut response = None;
-        let end = call.poll(cx, |answer| response = Some(answer));
-        match response {
-            Some(response) => Poll::Ready(Ok(response)),
-            None => end.map(|end| end.and_then(|()| Err(violation("the call holds no request")))),
-        }
-    });
-    Ok(ServerBody::Unary(Some(frame::encode(&response.await?)), Some(ok_trailers())))
+    let response = session.push_one(messages(&session, request)).await?;
+    let response = response.ok_or_else(|| violation("the call holds no request"))?;
+    Ok(ServerBody::Unary(Some(frame::encode(&response)), Some(ok_trailers())))
 }
 
 /// The response body of a `PushStream` call. Polling this body also reads the client's requests.

@@ -52,7 +52,7 @@ impl Service<Request<Incoming>> for ClientService {
             "/broky.v1.Broker/PushStream" => {
                 ServerBody::PushStream(Box::new(PushStream::new(&session, request, small)))
             }
-            "/broky.v1.Broker/Subscribe" => ServerBody::Subscribe(Box::new(Subscribe::new(session, request, small))),
+            "/broky.v1.Broker/Subscribe" => ServerBody::Subscribe(Box::new(Subscribe::new(&session, request, small))),
             "/broky.v1.Broker/Consume" => ServerBody::Consume(Box::new(Consume::new(&session, request, small))),
             "/broky.v1.Broker/Topology" => ServerBody::Topology(Box::new(Topology::new(&session, request))),
             _ => return self.call_standard(request),

@@ -5,10 +5,10 @@
 //!
 //! | call | guards |
 //! |---|---|
-//! | [`Session::push`] | push permissions, the user's rate limit, the bounds of requests in flight |
-//! | [`Session::subscribe`] | subscribe permissions, the time limit for the start |
+//! | [`Session::push`], [`Session::push_one`] | push permissions, the user's rate limit, the bounds of requests in flight |
+//! | [`Session::subscribe`] | subscribe permissions, the size of requests, the time limits for the start |
 //! | [`Session::join`] | permissions for the patterns, the group and its dead letters, the bounds of the call's queues |
-//! | [`Session::arrival`] | the bounds of partly received requests, in bytes and time |
+//! | [`Session::arrival`] | the bounds of partly received requests; a gateway must report what it buffers |
 //!
 //! A session *pulls* requests from its gateway. While a guard says to wait, the session does not pull, and the
 //! transport's flow control stops the client.
@@ -35,7 +35,7 @@ use tokio::sync::watch;
 pub(crate) use self::arrival::Arrival;
 pub(crate) use self::join::Membership;
 pub(crate) use self::push::PushCall;
-pub(crate) use self::subscribe::Subscription;
+pub(crate) use self::subscribe::SubscribeCall;
 use super::connection::ConnectionId;
 use super::{StopWatch, Worker};
 use crate::access::User;

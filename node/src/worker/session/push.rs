@@ -1,6 +1,7 @@
 //! The pushes of one call.
 
 use std::collections::VecDeque;
+use std::future::poll_fn;
 use std::task::{Context, Poll, ready};
 
 use broky_proto::error::Refusal;
@@ -42,6 +43,15 @@ impl Session {
             in_flight_bytes: 0,
             end: None,
         }
+    }
+
+    /// Pushes only the first request. Unlike a stream, this call ends by itself, so a node that stops still serves it.
+    /// Returns `None` when there is no request.
+    pub(crate) async fn push_one(&self, requests: impl Requests) -> Result<Option<PushResponse>, Refusal> {
+        let mut requests = Paced::new(requests, &self.user);
+        let Some(request) = poll_fn(|cx| requests.poll_request(cx)).await.transpose()? else { return Ok(None) };
+        let mut ticket = self.worker.push_as(&self.user, request)?;
+        Ok(Some(poll_fn(|cx| ticket.poll(cx)).await))
     }
 }
 

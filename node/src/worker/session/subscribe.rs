@@ -3,35 +3,62 @@
 use std::future::Future as _;
 use std::pin::Pin;
 use std::rc::Rc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use broky_delivery::SubscriptionId;
 use broky_proto::error::Refusal;
-use broky_proto::v1::{ErrorCode, Open, Progress};
+use broky_proto::limits::SUBSCRIBE_REQUEST_BYTES_MAX;
+use broky_proto::v1::subscribe_request::Request;
+use broky_proto::v1::{ErrorCode, Open, SubscribeRequest};
 use bytes::Bytes;
+use futures_util::StreamExt as _;
+use prost::Message as _;
 use tokio::time::Sleep;
 
-use super::Session;
+use super::{Requests, Session};
 use crate::worker::Worker;
 
+/// Time that a client has to send its first request.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
+/// After reading this many requests in one poll, a stream yields to the worker's other tasks.
+const TURN_REQUESTS_MAX: usize = 64;
 /// Time that a subscription may wait until this node can serve it.
 const READY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An open subscription. Dropping it closes the subscription.
-pub(crate) struct Subscription {
+struct Subscription {
     worker: Rc<Worker>,
     id: SubscriptionId,
     /// Expires when the subscription has waited too long for its start. `None` once it has begun.
     deadline: Option<Pin<Box<Sleep>>>,
 }
 
+/// A call that subscribes. It reads the client's requests whenever it is polled for a delivery.
+pub(crate) struct SubscribeCall<R> {
+    session: Session,
+    requests: R,
+    agent: String,
+    /// Whether the client has closed its side of the stream. The deliveries continue after that.
+    is_half_closed: bool,
+    state: State,
+}
+
+enum State {
+    /// Waits for the first request.
+    Opening(Pin<Box<Sleep>>),
+    Open(Subscription),
+}
+
 impl Session {
-    /// Opens a subscription. `agent` names the client's program. It becomes the subscriber's name if `open` has none.
-    ///
-    /// # Errors
-    /// The user may not subscribe to a pattern, the request is invalid, or the node stops.
-    pub(crate) fn subscribe(&self, open: &Open, agent: &str) -> Result<Subscription, Refusal> {
+    /// Serves a subscriber. `requests` are encoded `SubscribeRequest`s, and the first one must open the subscription.
+    /// `agent` names the client's program. It becomes the subscriber's name if that request has none.
+    pub(crate) fn subscribe<R: Requests>(&self, requests: R, agent: String) -> SubscribeCall<R> {
+        let state = State::Opening(Box::pin(tokio::time::sleep(OPEN_TIMEOUT)));
+        SubscribeCall { session: self.clone(), requests, agent, is_half_closed: false, state }
+    }
+
+    fn open(&self, open: &Open, agent: &str) -> Result<Subscription, Refusal> {
         self.worker.clients.access.check_patterns(&self.user, &open.patterns)?;
         let id = self.worker.open_subscription(Some(self.connection), open, agent)?;
         Ok(Subscription {
@@ -42,10 +69,76 @@ impl Session {
     }
 }
 
-impl Subscription {
-    /// The next `Delivery`, encoded and with a gRPC prefix, or the error that ends the subscription. Poll only when the
+impl<R: Requests> SubscribeCall<R> {
+    /// The next `Delivery`, encoded and with a gRPC prefix, or the error that ends the call. Poll only when the
     /// transport has room: unread messages stay in the shard's feed, and cost no memory of their own.
     pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Refusal>>> {
+        self.read(cx)?;
+        match &mut self.state {
+            State::Open(subscription) => subscription.poll_next(cx),
+            State::Opening(deadline) => {
+                ready!(deadline.as_mut().poll(cx));
+                let reason = format!("no subscription was opened within {} s", OPEN_TIMEOUT.as_secs());
+                Poll::Ready(Some(Err(Refusal::new(ErrorCode::TimedOut, reason))))
+            }
+        }
+    }
+
+    /// Reads and handles the requests of the client.
+    fn read(&mut self, cx: &mut Context<'_>) -> Result<(), Refusal> {
+        for _ in 0..TURN_REQUESTS_MAX {
+            if self.is_half_closed {
+                return Ok(());
+            }
+            let Poll::Ready(message) = self.requests.poll_next_unpin(cx) else { return Ok(()) };
+            let Some(message) = message.transpose()? else {
+                self.is_half_closed = true;
+                return match self.state {
+                    State::Opening(_) => Err(violation("the stream ended without opening a subscription")),
+                    State::Open(_) => Ok(()),
+                };
+            };
+            if message.len() > SUBSCRIBE_REQUEST_BYTES_MAX {
+                let reason = format!("a request has more than {SUBSCRIBE_REQUEST_BYTES_MAX} bytes");
+                return Err(Refusal::new(ErrorCode::LimitExceeded, reason));
+            }
+            let request = SubscribeRequest::decode(message)
+                .map_err(|error| Refusal::new(ErrorCode::Malformed, error.to_string()))?;
+            self.handle(request)?;
+        }
+        cx.waker().wake_by_ref();
+        Ok(())
+    }
+
+    fn handle(&mut self, request: SubscribeRequest) -> Result<(), Refusal> {
+        match (&mut self.state, request.request) {
+            (State::Opening(_), Some(Request::Open(open))) => {
+                self.state = State::Open(self.session.open(&open, &self.agent)?);
+                Ok(())
+            }
+            (State::Open(subscription), Some(Request::Credit(credit))) => {
+                subscription.worker.add_credit(subscription.id, credit);
+                Ok(())
+            }
+            (State::Open(subscription), Some(Request::Progress(progress))) => {
+                subscription.worker.note_progress(subscription.id, &progress);
+                Ok(())
+            }
+            (State::Opening(_), Some(Request::Credit(_) | Request::Progress(_)) | None) => {
+                Err(violation("the first request must be `open`"))
+            }
+            (State::Open(_), Some(Request::Open(_))) => Err(violation("the subscription is open already")),
+            (State::Open(_), None) => Err(violation("a request holds nothing")),
+        }
+    }
+}
+
+fn violation(reason: &'static str) -> Refusal {
+    Refusal::new(ErrorCode::ProtocolViolation, reason)
+}
+
+impl Subscription {
+    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Refusal>>> {
         if let Some(deadline) = &mut self.deadline {
             if self.worker.has_begun(self.id) {
                 self.deadline = None;
@@ -55,16 +148,6 @@ impl Subscription {
             }
         }
         self.worker.poll_subscription(self.id, cx)
-    }
-
-    /// Allows the subscription to get this many more messages. The caller must poll the subscription after that.
-    pub(crate) fn add_credit(&self, credit: u64) {
-        self.worker.add_credit(self.id, credit);
-    }
-
-    /// Records how many messages the application has consumed, as the client reports it.
-    pub(crate) fn note_progress(&self, progress: &Progress) {
-        self.worker.note_progress(self.id, progress);
     }
 }
 

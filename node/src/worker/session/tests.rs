@@ -5,8 +5,11 @@ use std::future::poll_fn;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use broky_proto::limits::SUBSCRIBE_REQUEST_BYTES_MAX;
 use broky_proto::v1::consume_request::Request;
-use broky_proto::v1::{ConsumeRequest, ErrorCode, Join, Message, Open, OutcomeKind, PushRequest};
+use broky_proto::v1::{
+    ConsumeRequest, ErrorCode, Join, Message, Open, OutcomeKind, PushRequest, SubscribeRequest, subscribe_request,
+};
 use broky_ring::state::ClusterState;
 use futures_util::{StreamExt as _, stream};
 use http::HeaderMap;
@@ -86,12 +89,19 @@ async fn push_is_bound_by_permissions() {
 }
 
 #[tokio::test(flavor = "local")]
-async fn subscribe_is_bound_by_permissions() {
+async fn subscribe_is_bound_by_permissions_and_size() {
     let session = connect(&worker(), "shop").unwrap();
-    let refusal = |pattern: &'static str| {
-        session.subscribe(&Open { patterns: vec![pattern.into()], ..Open::default() }, "").err().map(|it| it.code)
+    let refusal = |pattern: &[u8]| {
+        let open = Open { patterns: vec![pattern.to_vec().into()], ..Open::default() };
+        let request = SubscribeRequest { request: Some(subscribe_request::Request::Open(open)) };
+        let mut call = session.subscribe(stream::iter([Ok(request.encode_to_vec().into())]), String::new());
+        match call.poll_next(&mut Context::from_waker(Waker::noop())) {
+            Poll::Ready(Some(Err(refusal))) => Some(refusal.code),
+            Poll::Ready(_) | Poll::Pending => None,
+        }
     };
-    assert_eq!([refusal("orders.*"), refusal("*")], [None, Some(ErrorCode::Denied)]);
+    assert_eq!([refusal(b"orders.*"), refusal(b"*")], [None, Some(ErrorCode::Denied)]);
+    assert_eq!(refusal(&vec![b'a'; SUBSCRIBE_REQUEST_BYTES_MAX]), Some(ErrorCode::LimitExceeded));
 }
 
 #[tokio::test(flavor = "local")]
