@@ -153,6 +153,10 @@ fn two_nodes_form_a_cluster_and_one_is_replaced_drained_and_forgotten() {
     assert!(form.contains(" 403 "), "{form}");
     let read = http(&admins[0], "GET /nodes/b/drain HTTP/1.0\r\nhost: localhost\r\n\r\n");
     assert!(read.contains(" 405 "), "{read}");
+    for (request, status) in [("POST /groups//delete", " 404 "), ("GET /nodes/%ff/can-stop", " 400 ")] {
+        let answer = http(&admins[0], &format!("{request} HTTP/1.0\r\nhost: localhost\r\n\r\n"));
+        assert!(answer.contains(status), "{request}: {answer}");
+    }
     until("it is drained", || (run(&["drain", "b", "--force", "--admin", &admins[0]]).code == Some(0)).then_some(()));
     for process in [a, usurper] {
         process.signal(Signal::TERM);

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::{Path, RawQuery, Request, State};
-use axum::middleware::{Next, from_fn_with_state};
+use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use broky_control::{NoVerdict, ProposeError};
@@ -83,7 +83,13 @@ pub(super) fn router(admin: Arc<Admin>) -> Router {
         .route("/groups/{name}/delete", post(delete_group).route_layer(from_own_page.clone()))
         .route("/nodes/{name}/drain", post(drain).route_layer(from_own_page.clone()))
         .route("/nodes/{name}/forget", post(forget).route_layer(from_own_page))
+        .layer(from_fn(reject_empty_names))
         .with_state(admin)
+}
+
+/// A route's `{name}` would also match an empty name.
+async fn reject_empty_names(request: Request, next: Next) -> Response {
+    if request.uri().path().contains("//") { StatusCode::NOT_FOUND.into_response() } else { next.run(request).await }
 }
 
 /// Rejects a request that a foreign web page may have sent. Every route that changes something needs this check.

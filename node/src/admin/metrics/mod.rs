@@ -37,7 +37,11 @@ pub(super) fn render(admin: &Admin, workers: &[WorkerStats], groups: Vec<GroupRe
 fn scrape(record: impl FnOnce()) -> String {
     let recorder = PrometheusBuilder::new().build_recorder();
     metrics::with_local_recorder(&recorder, record);
-    recorder.handle().render()
+    // The exporter lists the metrics in the order of a hash table, with an empty line after each.
+    let text = recorder.handle().render();
+    let mut metrics: Vec<&str> = text.split_inclusive("\n\n").collect();
+    metrics.sort_unstable();
+    metrics.concat()
 }
 
 /// Renders a histogram that the workers have counted. The `metrics` crate takes only single samples, which would cost
