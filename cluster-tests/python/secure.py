@@ -18,7 +18,7 @@ import grpc
 from broky.v1 import broky_pb2 as pb
 from broky.v1 import broky_pb2_grpc as stubs
 
-sys.path.append(str(Path(__file__).parents[2] / "scripts"))
+sys.path.append(str(Path(__file__).parents[2] / "scripts" / "check"))
 from nodes import Cluster, get, wait_for
 
 TIMEOUT = 20
