@@ -11,8 +11,8 @@
 
 use broky_proto::id::Offset;
 
+use crate::blocks::{BlockSeq, Run};
 use crate::chunked::Chunked;
-use crate::feed::{BlockSeq, Run};
 
 /// One entry covers at most this many consecutive blocks of the feed.
 const BLOCKS_MAX: u64 = 16;

@@ -1,7 +1,7 @@
 //! [`Delivery`] combines the components of this crate. It matches each committed block with the patterns of all
-//! subscriptions. Then it appends the block to a feed (a list of blocks), and wakes the readers.
+//! subscriptions. Then it appends the block to the feed (a list of blocks), and wakes the readers.
 //!
-//! - [`Feeds`]: the blocks, and the part of each vbucket that readers can see.
+//! - [`Feed`]: the blocks, and the part of each vbucket that readers can see.
 //! - `Interests`: the patterns and key_partitions of subscriptions.
 //! - `Readers`: the subscriptions and their positions.
 //! - `Relays`: other nodes that read messages here for their own clients.
@@ -23,14 +23,14 @@ use bytes::Bytes;
 pub(crate) use self::expiry::expires_at;
 pub use self::expiry::is_expired;
 pub use self::progress::ReaderProgress;
+use crate::blocks::{Block, BlockSeq, Entry};
 use crate::evict::{holders_of_evicted, overtake};
-use crate::feed::{Block, BlockSeq, Entry, FeedId};
-use crate::feeds::Feeds;
+use crate::feed::Feed;
 use crate::fill::{Filling, Range};
-use crate::interest::{Coverage, Interests, Want, WantId};
+use crate::interest::{Interests, Want, WantId};
 use crate::matching::{Matcher, Matches};
 use crate::node_info::{DeliveryConfig, NodeInfo};
-use crate::poll::{Poll, Reader};
+use crate::poll::{Framed, Poll, Reader};
 use crate::readers::Readers;
 use crate::relay::{RelayHandler, Relays};
 use crate::retained::Retained;
@@ -38,11 +38,11 @@ use crate::stats::DeliveryStats;
 use crate::subscription::{Position, SubscriptionId};
 use crate::view::{Kind, View};
 
-/// The subscriptions of one core, and the feeds that they read.
+/// The subscriptions to one shard, and the feed that they read.
 #[derive(Debug)]
 pub struct Delivery {
     info: NodeInfo,
-    feeds: Feeds,
+    feed: Feed,
     interests: Interests,
     matcher: Matcher,
     readers: Readers,
@@ -59,7 +59,7 @@ impl Delivery {
     #[must_use]
     pub fn new(config: DeliveryConfig) -> Self {
         Self {
-            feeds: Feeds::new(config.feeds, config.vbuckets),
+            feed: Feed::new(&config),
             interests: Interests::new(config.vbuckets),
             matcher: Matcher::default(),
             readers: Readers::default(),
@@ -78,25 +78,25 @@ impl Delivery {
     /// logs.
     pub fn handle_map(&mut self, version: MapVersion, has_others: bool) {
         self.info.set_map_version(version);
-        self.feeds.set_has_others(has_others);
+        self.feed.set_has_others(has_others);
     }
 
     /// The blocks, and the part of each vbucket that readers can see.
     #[must_use]
-    pub fn feeds(&self) -> &Feeds {
-        &self.feeds
+    pub fn feed(&self) -> &Feed {
+        &self.feed
     }
 
     /// Gives mutable access to a vbucket's [`View`], which describes the offsets that readers can see. Readers are not
     /// notified, so use this only for changes that need no notice.
     pub fn view_mut(&mut self, vbucket: VBucketId) -> &mut View {
-        self.feeds.view_mut(vbucket)
+        self.feed.view_mut(vbucket)
     }
 
     /// The handler that relays messages from this shard to other nodes, for their subscribers.
     pub fn relays(&mut self) -> RelayHandler<'_> {
-        let Self { relays, feeds, interests, stats, .. } = self;
-        RelayHandler { relays, feeds, interests, stats }
+        let Self { relays, feed, interests, stats, .. } = self;
+        RelayHandler { relays, feed, interests, stats }
     }
 
     /// Whether this shard relays messages to another node.
@@ -124,20 +124,13 @@ impl Delivery {
         self.interests.needs_entries(block)
     }
 
-    /// Appends a committed block to `feed`, and finds the subscriptions that want messages of the block. Adds the
+    /// Appends a committed block to the feed, and finds the subscriptions that want messages of the block. Adds the
     /// readers that waited for such a message to `wake`.
     ///
     /// `entries` has one entry for each message of the block, in order. It may be empty when
     /// [`Delivery::needs_entries`] returns false. It may also be empty for [`Kind::Hidden`] blocks, because no reader
     /// sees them.
-    pub fn handle_block(
-        &mut self,
-        feed: FeedId,
-        kind: Kind,
-        block: Block,
-        entries: &[Entry],
-        wake: &mut Vec<SubscriptionId>,
-    ) {
+    pub fn handle_block(&mut self, kind: Kind, block: Block, entries: &[Entry], wake: &mut Vec<SubscriptionId>) {
         debug_assert!(
             block.messages as usize == entries.len() || !self.needs_entries(&block) || kind == Kind::Hidden,
             "every message has an entry"
@@ -146,41 +139,41 @@ impl Delivery {
             Kind::Log | Kind::Relayed => self.matcher.match_block(&self.interests, &block, entries),
             Kind::Hidden => Matches::default(),
         };
-        let seq = self.feeds.tail(feed);
+        let seq = self.feed.tail();
         for (interest, messages) in matches.counts() {
             let interest = self.interests.at_mut(interest);
             interest.matched_messages += u64::from(messages);
-            self.readers.leave_live(interest.take_live(feed), feed, seq, wake);
+            self.readers.leave_live(interest.take_live(), seq, wake);
         }
         match kind {
-            Kind::Log => self.relays.note_block(feed, seq, &block, Some(&matches)),
-            Kind::Hidden => self.relays.note_block(feed, seq, &block, None),
+            Kind::Log => self.relays.note_block(seq, &block, Some(&matches)),
+            Kind::Hidden => self.relays.note_block(seq, &block, None),
             Kind::Relayed => {}
         }
-        self.feeds.push(feed, kind, block, matches);
+        self.feed.push(kind, block, matches);
         if kind == Kind::Hidden {
             self.begin_waiting(wake);
         }
     }
 
-    /// Removes the oldest entry of a feed: a block or a gap note. Passes the block to `on_evicted`, so that the caller
+    /// Removes the oldest entry of the feed: a block or a gap note. Passes the block to `on_evicted`, so that the caller
     /// can account for the freed memory. For a gap note, passes an empty block and [`Kind::Relayed`].
     ///
     /// Returns false if the feed is empty.
-    pub fn evict_oldest(&mut self, feed: FeedId, on_evicted: impl FnOnce(Kind, &Block)) -> bool {
-        let source = self.feeds.at(feed);
-        if source.blocks() > 0 && source.behind_floor <= source.oldest() {
-            overtake(feed, &mut self.feeds, &mut self.readers, &self.interests);
+    pub fn evict_oldest(&mut self, on_evicted: impl FnOnce(Kind, &Block)) -> bool {
+        let source = &self.feed.blocks;
+        if source.len() > 0 && source.behind_floor <= source.oldest() {
+            overtake(&mut self.feed, &mut self.readers, &self.interests);
         }
-        let evicted = self.feeds.pop(feed);
+        let evicted = self.feed.pop();
         evicted.map(|(kind, block)| on_evicted(kind, &block)).is_some()
     }
 
-    /// Frees memory: ends subscriptions whose outgoing streams still refer to evicted blocks of `feed`, and so keep
+    /// Frees memory: ends subscriptions whose outgoing streams still refer to evicted blocks, and so keep
     /// these blocks in memory. The aim is to release the blocks up to and including `through`. Returns the ended
     /// subscriptions, starting with the holder of the oldest block.
-    pub fn end_holders_of_evicted(&mut self, feed: FeedId, through: BlockSeq) -> Vec<SubscriptionId> {
-        let holders = holders_of_evicted(feed, through, &self.feeds, &self.readers);
+    pub fn end_holders_of_evicted(&mut self, through: BlockSeq) -> Vec<SubscriptionId> {
+        let holders = holders_of_evicted(through, &self.feed, &self.readers);
         for id in &holders {
             if let Some(subscription) = self.readers.get_mut(*id) {
                 let reason = "the stalled subscriber held memory the node needs";
@@ -193,47 +186,43 @@ impl Delivery {
     }
 
     /// Returns the next frame for a subscription, or the reason why there is none.
-    pub fn poll(&mut self, id: SubscriptionId) -> Poll {
-        let Self { info, feeds, interests, readers, fills, retained, stats, .. } = self;
+    pub fn poll(&mut self, id: SubscriptionId) -> Poll<Framed> {
+        let Self { info, feed, interests, readers, fills, retained, stats, .. } = self;
         let Some(subscription) = readers.get_mut(id) else {
             return Poll::Ended(Refusal::new(ErrorCode::Unspecified, "the subscription is closed"));
         };
         let interest = interests.at_mut(subscription.interest);
-        Reader { id, subscription, interest, feeds, retained, info, fills, stats }.poll()
+        Reader { id, subscription, interest, feed, retained, info, fills, stats }.poll()
     }
 
-    /// Allows a reader to receive `messages` more messages. Returns whether the caller should poll the reader.
-    ///
-    /// If the subscription was opened without credit (a limit on messages), it ends with `ProtocolViolation`.
-    pub fn add_credit(&mut self, id: SubscriptionId, messages: u64) -> bool {
-        let Some(subscription) = self.readers.get_mut(id) else { return false };
-        match &mut subscription.credit {
-            Some(credit) => *credit = credit.saturating_add(messages),
-            None => {
-                let reason = "credit was given to a subscription opened without";
-                subscription.ended = Some(Refusal::new(ErrorCode::ProtocolViolation, reason));
-            }
+    /// Sets how many more messages a reader may receive. The caller must poll the reader after it has raised the credit.
+    pub fn set_credit(&mut self, id: SubscriptionId, messages: u64) {
+        if let Some(subscription) = self.readers.get_mut(id) {
+            subscription.credit = Some(messages);
         }
-        true
     }
 
-    /// Marks one share of the subscriptions as due for a heartbeat, and adds their readers to `wake`. It takes
-    /// [`crate::HEARTBEAT_SLOTS`] calls to reach all subscriptions, so the node does not send all heartbeats at once.
+    /// Counts a heartbeat period for one share of the subscriptions, and adds the readers whose cursors are due to
+    /// `wake`. It takes [`crate::HEARTBEAT_SLOTS`] calls to reach all subscriptions.
     pub fn handle_heartbeat(&mut self, wake: &mut Vec<SubscriptionId>) {
-        self.readers.handle_heartbeat(wake);
+        self.readers.handle_heartbeat(self.feed.blocks.bytes_total, self.info.config.cursor_interval_bytes, wake);
+    }
+
+    /// A framed heartbeat without cursors.
+    #[must_use]
+    pub fn heartbeat(&self) -> Bytes {
+        self.info.heartbeat.clone()
     }
 
     /// Removes a subscription. Call it when the client unsubscribes, and after [`Poll::Done`] or [`Poll::Ended`].
     pub fn close(&mut self, id: SubscriptionId) {
         let Some(subscription) = self.readers.remove(id) else { return };
         let interest = self.interests.at_mut(subscription.interest);
-        for (feed, position) in subscription.positions.iter() {
-            if let Position::Live { at } = *position
-                && let Some(moved) = interest.leave_live(feed, at).and_then(|moved| self.readers.get_mut(moved))
-            {
-                // Another waiting reader has taken the closed reader's place in the interest's list. Update its index.
-                *moved.positions.at_mut(feed) = Position::Live { at };
-            }
+        if let Position::Live { at } = subscription.position
+            && let Some(moved) = interest.leave_live(at).and_then(|moved| self.readers.get_mut(moved))
+        {
+            // Another waiting reader has taken the closed reader's place in the interest's list. Update its index.
+            moved.position = Position::Live { at };
         }
         if subscription.is_local {
             self.interests.remove_reader(subscription.interest);
@@ -249,22 +238,17 @@ impl Delivery {
         }
     }
 
-    /// Ends every subscription with the same refusal, and adds all readers to `wake`.
-    pub fn end_all(&mut self, refusal: &Refusal, wake: &mut Vec<SubscriptionId>) {
-        self.readers.end_where(refusal, wake, |_| true);
-    }
-
-    /// Returns the changes to this core's interests since the previous call, in order. An interest is the patterns and
+    /// Returns the changes to this shard's interests since the previous call, in order. An interest is the patterns and
     /// key_partitions of a subscription. The caller reports the changes to other nodes, which relay the matching
     /// messages.
     pub fn take_wants(&mut self) -> Vec<Want> {
         std::mem::take(&mut self.interests.wants)
     }
 
-    /// Records the answer of the shard that owns `feed` to the interest `want`. Starts the subscriptions that waited
-    /// for this answer.
-    pub fn set_coverage(&mut self, want: WantId, feed: FeedId, coverage: Coverage, wake: &mut Vec<SubscriptionId>) {
-        if let Some(interest) = self.interests.cover(want, feed, coverage) {
+    /// Records that all leaders that relay vbuckets to this shard have confirmed the interest `want`. Starts the
+    /// subscriptions that waited for this.
+    pub fn confirm_want(&mut self, want: WantId, wake: &mut Vec<SubscriptionId>) {
+        if let Some(interest) = self.interests.confirm(want) {
             self.begin_waiting_for(interest, wake);
         }
     }
@@ -275,7 +259,7 @@ impl Delivery {
         std::mem::take(&mut self.fills)
     }
 
-    /// The older messages and the retained values that a subscription must still receive before it reads the feeds.
+    /// The older messages and the retained values that a subscription must still receive before it reads the feed.
     /// `None` if the subscription needs neither.
     #[must_use]
     pub fn filling(&self, id: SubscriptionId) -> Option<&Filling> {
@@ -323,10 +307,10 @@ impl Delivery {
         self.interests.len()
     }
 
-    /// Number of blocks and gap notes in all feeds. Blocks that are hidden from readers count too.
+    /// Number of blocks and gap notes in the feed. Blocks that are hidden from readers count too.
     #[must_use]
     pub fn blocks(&self) -> usize {
-        self.feeds.blocks()
+        self.feed.blocks.len()
     }
 
     /// Counters since the start of the node, such as delivered messages and reported gaps.

@@ -15,31 +15,31 @@ use broky_proto::id::{Offset, VBucketId};
 use broky_proto::vbucket_map::VBucketMap;
 use broky_proto::wire::{Fields, stored_messages};
 
-use crate::feed::{BlockSeq, FeedId};
-use crate::feeds::{Feeds, vbucket_of};
+use crate::blocks::BlockSeq;
+use crate::feed::{Feed, vbucket_of};
 use crate::interest::Interests;
 use crate::poll::wanted_pieces;
 use crate::readers::Readers;
 use crate::subscription::{Position, Subscription, SubscriptionId};
 
-/// Prepares the eviction of a feed's oldest block. Marks each reader that would read this block next as overtaken. Then
+/// Prepares the eviction of the feed's oldest block. Marks each reader that would read this block next as overtaken. Then
 /// stores the position of the slowest remaining reader in `behind_floor`, so that evictions before that block can skip
 /// this function.
-pub(crate) fn overtake(feed: FeedId, feeds: &mut Feeds, readers: &mut Readers, interests: &Interests) {
-    let oldest = feeds.oldest(feed);
-    let mut floor = feeds.tail(feed);
+pub(crate) fn overtake(feed: &mut Feed, readers: &mut Readers, interests: &Interests) {
+    let oldest = feed.oldest();
+    let mut floor = feed.tail();
     let mut shared: Option<Arc<VBucketMap<Offset>>> = None;
     for (_, subscription) in readers.iter_mut() {
-        let skip = match subscription.positions.get(feed) {
-            Some(Position::Behind { next, skip }) if *next <= oldest => *skip,
-            Some(Position::Behind { next, .. }) => {
-                floor = floor.min(*next);
+        let skip = match subscription.position {
+            Position::Behind { next, skip } if next <= oldest => skip,
+            Position::Behind { next, .. } => {
+                floor = floor.min(next);
                 continue;
             }
-            Some(Position::Live { .. } | Position::Overtaken { .. }) | None => continue,
+            Position::Unset | Position::Live { .. } | Position::Overtaken { .. } => continue,
         };
         let resuming = subscription.resuming.as_deref();
-        let history = resuming.and_then(|resuming| Some((resuming, resuming.history_at(feed, oldest)?)));
+        let history = resuming.and_then(|resuming| Some((resuming, resuming.history_at(oldest)?)));
         let mut from = match history {
             // This reader is still replaying messages from before it subscribed, so it cannot use the shared record.
             // Record the start offset of each local log for it.
@@ -47,16 +47,16 @@ pub(crate) fn overtake(feed: FeedId, feeds: &mut Feeds, readers: &mut Readers, i
             // For a vbucket that it does not replay from the current local log, the usual rule of the module header
             // applies. But ignore gap notes that lie entirely before the reader's start offset.
             Some((resuming, since)) => {
-                feeds.starts(Some(since), |gap| Offset(gap.to) > resuming.start_of(vbucket_of(gap)))
+                feed.starts(Some(since), |gap| Offset(gap.to) > resuming.start_of(vbucket_of(gap)))
             }
-            None => shared.get_or_insert_with(|| feeds.starts(None, |_| true)).clone(),
+            None => shared.get_or_insert_with(|| feed.starts(None, |_| true)).clone(),
         };
         if skip > 0 {
-            skip_part(Arc::make_mut(&mut from), skip, subscription, feed, feeds, interests);
+            skip_part(Arc::make_mut(&mut from), skip, subscription, feed, interests);
         }
-        *subscription.positions.at_mut(feed) = Position::Overtaken { from };
+        subscription.position = Position::Overtaken { from };
     }
-    feeds.at_mut(feed).behind_floor = floor;
+    feed.blocks.behind_floor = floor;
 }
 
 /// The reader has already received `skip` messages of the feed's oldest block. Advances `from` past these messages, so
@@ -65,14 +65,13 @@ fn skip_part(
     from: &mut VBucketMap<Offset>,
     skip: u32,
     subscription: &Subscription,
-    feed: FeedId,
-    feeds: &Feeds,
+    feed: &Feed,
     interests: &Interests,
 ) {
-    let oldest = feeds.oldest(feed);
-    let Some(slot) = feeds.at(feed).slot(oldest) else { unreachable!("{feed:?} evicts {oldest:?}, but is empty") };
-    let resuming = subscription.resuming.as_deref().filter(|resuming| resuming.applies(feed));
-    let wants = resuming.map(|resuming| resuming.wants_at(feed, oldest));
+    let oldest = feed.oldest();
+    let Some(slot) = feed.blocks.slot(oldest) else { unreachable!("the feed evicts {oldest:?}, but is empty") };
+    let resuming = subscription.resuming.as_deref();
+    let wants = resuming.map(|resuming| resuming.wants_at(oldest));
     let pieces = wanted_pieces(interests.at(subscription.interest), &slot.block, wants);
     for piece in pieces.iter().take(skip as usize) {
         for (_, message) in stored_messages(piece.of(&slot.block)).flatten() {
@@ -87,31 +86,21 @@ fn skip_part(
     }
 }
 
-/// Chooses subscriptions to end, in order to free a feed's evicted blocks up to and including `through`. A
+/// Chooses subscriptions to end, in order to free the feed's evicted blocks up to and including `through`. A
 /// subscription's transport keeps a block in memory until it has sent the block. The subscription with the oldest block
 /// comes first.
 ///
 /// Stalled transports are chosen first. A *waiting* transport is ready for more messages, and releases its blocks by
-/// itself. Waiting transports are chosen only if both of these hold:
-///
-/// - No stalled transport holds evicted blocks.
-/// - The node has a single shard. Otherwise a stalled transport of another shard may hold the same blocks, and ending
-///   this subscription would free nothing.
+/// itself. Waiting transports are chosen only if no stalled transport holds evicted blocks.
 ///
 /// Chooses nothing while a subscription that an earlier call chose still holds evicted blocks. Closing that
 /// subscription may free enough memory.
-pub(crate) fn holders_of_evicted(
-    feed: FeedId,
-    through: BlockSeq,
-    feeds: &Feeds,
-    readers: &Readers,
-) -> Vec<SubscriptionId> {
-    let oldest = feeds.oldest(feed);
+pub(crate) fn holders_of_evicted(through: BlockSeq, feed: &Feed, readers: &Readers) -> Vec<SubscriptionId> {
+    let oldest = feed.oldest();
     let mut holders: Vec<(bool, BlockSeq, SubscriptionId)> = Vec::new();
     for (id, subscription) in readers.iter() {
         let transport = &subscription.transport;
-        if let Some((held_feed, seq)) = transport.holds
-            && held_feed == feed
+        if let Some(seq) = transport.holds
             && seq < oldest
         {
             if transport.is_cut {
@@ -124,9 +113,6 @@ pub(crate) fn holders_of_evicted(
     // Choose the first holder even if its recorded block is after `through`. The node records only the newest block of
     // each transport, so the transport may hold older blocks too.
     let Some((is_waiting, first, _)) = holders.first().copied() else { return Vec::new() };
-    if is_waiting && feeds.count() > 1 {
-        return Vec::new();
-    }
     let through = through.max(first);
     let oldest = holders.into_iter().take_while(|holder| holder.0 == is_waiting && holder.1 <= through);
     oldest.map(|(_, _, id)| id).collect()

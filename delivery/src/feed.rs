@@ -1,277 +1,276 @@
-//! A feed: the blocks with the committed messages of one shard's vbuckets, in commit order. The oldest blocks are
-//! evicted first.
-//!
-//! All readers on a node follow the same feeds, each at its own position. So a slow reader costs no memory: the feed
-//! evicts blocks that the reader has not read, and the reader receives a gap. Readers share the blocks' bytes.
+//! The feed of a shard: its blocks, and the part of each of its vbuckets that readers can see.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 
-use broky_proto::frame::PREFIX_LEN;
-use broky_proto::id::{Offset, Token, VBucketId};
-use broky_proto::v1;
-use bytes::Bytes;
+use broky_proto::error::Refusal;
+use broky_proto::id::{Lineage, Offset, VBucketCount, VBucketId};
+use broky_proto::v1::{self, ErrorCode, GapReason};
+use broky_proto::vbucket_map::VBucketMap;
 
-use crate::chunked::Chunked;
-use crate::matching::{Matches, scan_stored};
-use crate::view::Kind;
+use crate::blocks::{Block, BlockSeq, Blocks};
+use crate::interest::Interest;
+use crate::matching::Matches;
+use crate::node_info::DeliveryConfig;
+use crate::subscription::Resuming;
+use crate::view::{Kind, View};
 
-/// Number of a feed. A node has one feed per shard.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct FeedId(pub u16);
-
-/// The sequence number of a block in its feed. Each new block gets the next number.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
-pub struct BlockSeq(pub u64);
-
-impl BlockSeq {
-    pub(crate) fn next(self) -> Self {
-        Self(self.0 + 1)
-    }
-}
-
-/// A range of consecutive offsets of one vbucket in a block. If another node relayed the block, the range also covers
-/// messages that the sender left out, because no reader here wants them.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Run {
-    /// The vbucket.
-    pub vbucket: VBucketId,
-    /// Number of offsets.
-    pub count: u32,
-    /// The first offset.
-    pub first: Offset,
-}
-
-impl Run {
-    /// The offset after the last one of this range.
-    #[inline]
-    #[must_use]
-    pub fn end(&self) -> Offset {
-        self.first.plus(u64::from(self.count))
-    }
-}
-
-/// The position of one message in its block. All positions are distances in bytes from the block's first byte, gRPC
-/// prefix included.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Entry {
-    /// Start of the message's protobuf field: the tag, the length prefix, and then the message.
-    pub start: u32,
-    /// Length of the whole protobuf field, with the tag and the length prefix.
-    pub len: u32,
-    /// Start of the key.
-    pub key_start: u32,
-    /// Length of the key.
-    pub key_len: u32,
-    /// The message's position on the token ring.
-    pub token: Token,
-}
-
-/// A block: committed messages, in the encoding in which subscribers receive them.
-#[derive(Clone, Debug)]
-pub struct Block {
-    /// A gRPC prefix, and an encoded `Delivery` that contains only messages.
-    pub framed: Bytes,
-    /// The ranges of offsets that the block covers. A vbucket usually has one range, and in rare cases several.
-    pub runs: Arc<[Run]>,
-    /// Number of messages.
-    pub messages: u32,
-    /// Whether any key in the block begins with `!system`.
-    pub has_system: bool,
-    /// Whether a message in the block may set or remove a retained value (the field `retain`).
-    pub has_retained: bool,
-    /// Whether a message in the block has a time to live.
-    pub has_ttl: bool,
-    /// The buffer that holds the block.
-    pub arena: ArenaId,
-}
-
-/// Identifies a buffer that holds blocks. This crate only stores the id. The shard uses it to account for memory.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
-pub struct ArenaId(pub u64);
-
-impl Block {
-    /// A block without messages, for a feed entry that reports a gap.
-    pub(crate) fn empty() -> Self {
-        Self {
-            framed: Bytes::new(),
-            runs: Arc::default(),
-            messages: 0,
-            has_system: false,
-            has_retained: false,
-            has_ttl: false,
-            arena: ArenaId::default(),
-        }
-    }
-
-    /// The encoded messages.
-    #[must_use]
-    pub fn encoded(&self) -> &[u8] {
-        self.framed.get(PREFIX_LEN..).unwrap_or_default()
-    }
-
-    /// Approximate memory that this block needs in addition to its messages, in bytes.
-    #[must_use]
-    pub fn overhead_bytes(&self) -> usize {
-        const PER_BLOCK: usize = std::mem::size_of::<Slot>() + 64;
-        // An offset range takes one `Run` in the block, and up to 24 bytes in its vbucket's `BlockIndex`.
-        const PER_RUN: usize = std::mem::size_of::<Run>() + 24;
-        PER_BLOCK + self.runs.len() * PER_RUN
-    }
-}
-
+/// The feed of one shard. It carries the vbuckets whose number, modulo the number of shards, is the shard's number.
 #[derive(Debug)]
-pub(crate) struct Slot {
-    pub(crate) kind: Kind,
-    pub(crate) block: Block,
-    /// For each interest (patterns and key_partitions of subscriptions), the messages of the block that match it.
-    /// `None` for a gap note, and after the feed has dropped the list to save memory.
-    pub(crate) matches: Option<Matches>,
-    /// Set if this entry is a *gap note* instead of a block. A reader that reaches the note receives these gaps.
-    pub(crate) gaps: Option<Box<[v1::Gap]>>,
-    /// Number of messages in all earlier blocks of the feed, also in evicted ones. Blocks that readers do not see
-    /// ([`Kind::Hidden`]) do not count.
-    messages_before: u64,
+pub struct Feed {
+    pub(crate) blocks: Blocks,
+    shard: u16,
+    shards: u16,
+    vbuckets: VBucketCount,
+    /// The views of other shards' vbuckets stay empty.
+    views: VBucketMap<View>,
+    has_others: bool,
 }
 
-/// The committed blocks of one shard's vbuckets, oldest first. All readers of the node share them.
-#[derive(Debug, Default)]
-pub(crate) struct Feed {
-    oldest: BlockSeq,
-    slots: Chunked<Slot>,
-    /// The sequence numbers of the feed's gap notes, ascending. A gap note is an entry that reports a gap to readers.
-    notes: VecDeque<BlockSeq>,
-    /// Below this block, the feed has dropped the cached results of pattern matching (`Slot::matches`).
-    matches_floor: BlockSeq,
-    /// Total size of the cached deliveries. Each is a copy of a block's messages that match one interest. The readers
-    /// of that interest share the copy.
-    gathered_bytes: usize,
-    /// The exclusive end of the feed's *stale* part. From here on, every entry is a visible block of this node's
-    /// current logs. Earlier entries may be of other kinds, for example blocks that another node relayed, or blocks of
-    /// a discarded log. A subscription that starts in the past must filter the stale part message by message.
-    stale_until: BlockSeq,
-    /// No reader still has to read a block before this one. So the feed can evict earlier blocks without checking each
-    /// reader. This bound never exceeds [`Feed::tail`].
-    pub(crate) behind_floor: BlockSeq,
-    /// Bytes of all blocks ever added.
-    pub(crate) bytes_total: u64,
-    /// Number of messages ever added, without those in blocks that readers do not see ([`Kind::Hidden`]).
-    messages_total: u64,
-}
-
-/// For its newest blocks, a feed caches a copy of the messages that match each interest. When the copies exceed 4 MiB,
-/// the feed drops the match results of the oldest blocks. Readers then match those blocks themselves.
-const GATHERED_BYTES_MAX: usize = 4 << 20;
-/// The feed caches the results of pattern matching for at most this many of its newest blocks.
-const MATCHED_BLOCKS_MAX: u64 = 256;
+/// How many offsets a client's resume position may be ahead of this shard. The client may have read at a node that got
+/// the newest messages a moment earlier. The limit is generous: even a delay of 100 ms amounts to far fewer messages.
+const LAG_MAX: u64 = 1 << 24;
 
 impl Feed {
-    /// Whether the feed may hold entries other than visible blocks of this node's current logs. Examples are blocks
-    /// that another node relayed, and blocks of a discarded log. A subscription that starts in the past must then
-    /// filter the blocks message by message.
-    pub(crate) fn is_stale(&self) -> bool {
-        self.oldest < self.stale_until
+    pub(crate) fn new(&DeliveryConfig { shard, shards, vbuckets, .. }: &DeliveryConfig) -> Self {
+        let views = VBucketMap::new(vbuckets, |_| View::default());
+        Self { blocks: Blocks::default(), shard, shards, vbuckets, views, has_others: false }
     }
 
-    /// Marks all blocks so far as stale ([`Feed::is_stale`]).
-    pub(crate) fn note_stale(&mut self) {
-        self.stale_until = self.tail();
+    /// The part of a vbucket that readers can see.
+    ///
+    /// # Panics
+    /// When there is no such vbucket.
+    #[inline]
+    #[must_use]
+    pub fn view(&self, vbucket: VBucketId) -> &View {
+        self.views.at(vbucket)
     }
 
-    /// Records that a reader continues at block `next`. Evicting this block or a later one then requires a check for
-    /// readers that have not read it.
-    pub(crate) fn note_behind(&mut self, next: BlockSeq) {
-        self.behind_floor = self.behind_floor.min(next);
+    /// The part of a vbucket that readers can see, if there is such a vbucket. Use it for ids that were not checked.
+    #[inline]
+    #[must_use]
+    pub fn find(&self, vbucket: VBucketId) -> Option<&View> {
+        self.views.get(vbucket)
     }
 
-    pub(crate) fn oldest(&self) -> BlockSeq {
-        self.oldest
+    /// A block of this node's logs. `None` if the block was evicted, or if it belongs to no log ([`Kind::Relayed`]).
+    #[must_use]
+    pub fn block(&self, seq: BlockSeq) -> Option<&Block> {
+        let slot = self.blocks.slot(seq)?;
+        (slot.kind != Kind::Relayed).then_some(&slot.block)
     }
 
-    /// The sequence number that the next block will get.
-    pub(crate) fn tail(&self) -> BlockSeq {
-        BlockSeq(self.oldest.0 + self.slots.len() as u64)
+    /// The block at which to start searching for `offset` in a vbucket's log. The offset is in this block, or a few
+    /// blocks later. For an evicted offset, the search starts at the log's oldest message. `None` if no block is at or
+    /// after the offset.
+    #[must_use]
+    pub fn search_from(&self, vbucket: VBucketId, offset: Offset) -> Option<BlockSeq> {
+        // The index may return a block slightly before the one with `offset`. That earlier block may be evicted
+        // already, so never return less than the feed's oldest block.
+        Some(self.view(vbucket).log().search_from(offset)?.max(self.oldest()))
     }
 
-    pub(crate) fn slot(&self, seq: BlockSeq) -> Option<&Slot> {
-        self.slots.get(usize::try_from(seq.0.checked_sub(self.oldest.0)?).ok()?)
+    /// The sequence number that the feed's next block will get.
+    #[must_use]
+    pub fn tail(&self) -> BlockSeq {
+        self.blocks.tail()
     }
 
-    pub(crate) fn slot_mut(&mut self, seq: BlockSeq) -> Option<&mut Slot> {
-        self.slots.get_mut(usize::try_from(seq.0.checked_sub(self.oldest.0)?).ok()?)
+    /// The sequence number of the feed's oldest block. If the feed is empty, the number that the next block will get.
+    #[must_use]
+    pub fn oldest(&self) -> BlockSeq {
+        self.blocks.oldest()
     }
 
+    pub(crate) fn view_mut(&mut self, vbucket: VBucketId) -> &mut View {
+        self.views.at_mut(vbucket)
+    }
+
+    /// Whether this feed carries a vbucket.
+    pub(crate) fn carries(&self, vbucket: VBucketId) -> bool {
+        vbucket.0 % self.shards == self.shard
+    }
+
+    pub(crate) fn per_vbucket<T>(&self, mut value: impl FnMut(&View) -> T) -> VBucketMap<T> {
+        VBucketMap::new(self.vbuckets, |vbucket| value(self.view(vbucket)))
+    }
+
+    /// The vbuckets that this feed carries, ascending.
+    pub(crate) fn views(&self) -> impl Iterator<Item = (VBucketId, &View)> {
+        let count = if self.shard < self.shards { usize::MAX } else { 0 };
+        self.views.iter().skip(self.shard.into()).step_by(self.shards.into()).take(count)
+    }
+
+    /// Whether readers can see all vbuckets of the feed up to these offsets.
+    pub(crate) fn has_reached(&self, offsets: &VBucketMap<Offset>) -> bool {
+        self.views().all(|(vbucket, view)| view.seen().end() >= *offsets.at(vbucket))
+    }
+
+    /// Sets whether the cluster has other nodes. If so, a client may resume slightly ahead of this node's logs.
+    pub(crate) fn set_has_others(&mut self, has_others: bool) {
+        self.has_others = has_others;
+    }
+
+    /// Appends a block to the feed, and records which offsets the block holds.
     pub(crate) fn push(&mut self, kind: Kind, block: Block, matches: Matches) {
-        let seq = self.tail();
-        self.bytes_total += block.framed.len() as u64;
-        let messages_before = self.messages_total;
-        if kind != Kind::Hidden {
-            self.messages_total += u64::from(block.messages);
+        let target = &mut self.blocks;
+        for run in block.runs.iter() {
+            self.views.at_mut(run.vbucket).append(kind, run, target.tail());
         }
-        self.slots.push_back(Slot { kind, block, matches: Some(matches), gaps: None, messages_before });
-        if kind != Kind::Log {
-            self.note_stale();
-        }
-        self.forget_matches(seq);
+        target.push(kind, block, matches);
     }
 
-    /// Adds a gap note. Readers that reach the note receive these gaps.
-    pub(crate) fn push_gaps(&mut self, gaps: Box<[v1::Gap]>) {
-        let seq = self.tail();
-        self.notes.push_back(seq);
-        let (block, messages_before) = (Block::empty(), self.messages_total);
-        self.slots.push_back(Slot { kind: Kind::Relayed, block, matches: None, gaps: Some(gaps), messages_before });
-        self.note_stale();
-        self.forget_matches(seq);
-    }
-
-    /// The gaps of all gap notes in this feed. Readers that are behind have not received all of them yet.
-    pub(crate) fn gaps(&self) -> impl Iterator<Item = &v1::Gap> {
-        self.notes.iter().filter_map(|seq| self.slot(*seq)?.gaps.as_deref()).flatten()
-    }
-
-    /// Number of messages in block `seq` and all later blocks, without blocks that readers do not see.
-    pub(crate) fn messages_from(&self, seq: BlockSeq) -> u64 {
-        self.slot(seq).map_or(0, |slot| self.messages_total - slot.messages_before)
-    }
-
-    /// Time when the first message of a block was stored, in Unix nanoseconds.
-    pub(crate) fn stored_at(&self, seq: BlockSeq) -> Option<i64> {
-        scan_stored(self.slot(seq)?.block.encoded()).map(|(_, fields)| fields.ts_broker)
-    }
-
-    /// Records that a reader added a delivery of this size to the feed's cache.
-    pub(crate) fn note_gathered(&mut self, bytes: usize) {
-        self.gathered_bytes += bytes;
-    }
-
-    pub(crate) fn remembers_matches(&self, seq: BlockSeq) -> bool {
-        seq >= self.matches_floor
-    }
-
-    /// Drops cached match results, oldest block first, until the cache is within [`MATCHED_BLOCKS_MAX`] and
-    /// [`GATHERED_BYTES_MAX`]. Always keeps the results of the block `newest`.
-    fn forget_matches(&mut self, newest: BlockSeq) {
-        self.matches_floor = self.matches_floor.max(self.oldest);
-        while self.matches_floor < newest
-            && (self.gathered_bytes > GATHERED_BYTES_MAX || newest.0 - self.matches_floor.0 >= MATCHED_BLOCKS_MAX)
-        {
-            let floor = self.matches_floor;
-            let forgotten = self.slot_mut(floor).and_then(|slot| slot.matches.take());
-            self.gathered_bytes -= forgotten.map_or(0, |matches| matches.gathered_bytes());
-            self.matches_floor = floor.next();
-        }
-    }
-
+    /// Removes the oldest block of the feed, and forgets the offsets that the block holds.
     pub(crate) fn pop(&mut self) -> Option<(Kind, Block)> {
-        let slot = self.slots.pop_front()?;
-        self.gathered_bytes -= slot.matches.map_or(0, |matches| matches.gathered_bytes());
-        self.notes.pop_front_if(|note| *note == self.oldest);
-        self.oldest = self.oldest.next();
-        Some((slot.kind, slot.block))
+        let source = &mut self.blocks;
+        let oldest = source.oldest();
+        let (kind, block) = source.pop()?;
+        for run in block.runs.iter() {
+            self.views.at_mut(run.vbucket).evict(run, oldest);
+        }
+        Some((kind, block))
     }
 
-    pub(crate) fn blocks(&self) -> usize {
-        self.slots.len()
+    /// Returns a cursor (the next offset to read) for each vbucket that can hold messages for an interest. `at`
+    /// computes the offset of the cursor.
+    pub(crate) fn cursors(&self, interest: &Interest, at: impl Fn(VBucketId, &View) -> Offset) -> Vec<v1::Cursor> {
+        let wanted = self.views().filter(|(vbucket, _)| interest.may_want_vbucket(*vbucket));
+        wanted.map(|(vbucket, view)| view.cursor(vbucket, at(vbucket, view))).collect()
+    }
+
+    /// Checks a vbucket number that a client sent.
+    pub(crate) fn vbucket(&self, number: u32) -> Result<VBucketId, Refusal> {
+        let known = u16::try_from(number).ok().map(VBucketId).filter(|vbucket| self.find(*vbucket).is_some());
+        known.ok_or_else(|| {
+            let reason = format!("vbucket {number} does not exist: there are {}", self.vbuckets.get());
+            Refusal::new(ErrorCode::PositionAhead, reason)
+        })
+    }
+
+    /// Returns the offset at which a resuming reader continues in a vbucket. `lineage` and `offset` identify the first
+    /// message that the reader has not read. Adds lost and evicted offsets to `gaps`.
+    pub(crate) fn resume(
+        &self,
+        vbucket: VBucketId,
+        (lineage, mut offset): (Lineage, Offset),
+        gaps: &mut Vec<v1::Gap>,
+    ) -> Result<Offset, Refusal> {
+        let view = self.view(vbucket);
+        let seen = view.seen();
+        let start = if view.is_relayed() { seen.end() } else { view.log().start() };
+        if offset < seen.base {
+            // The client's position is in an earlier lineage, whose remaining messages are lost.
+            //
+            // The check uses the offset, because the lineage that the client names can be outdated. The offset is
+            // enough, because each lineage starts at a `base` above all earlier offsets.
+            gaps.push(gap(vbucket, lineage, (offset, start), GapReason::Lost));
+            offset = start;
+        }
+        // Accept a position slightly beyond the visible messages, unless this is the only node. The client may have
+        // read at another node that got the newest messages earlier.
+        let ahead_max = if self.has_others { LAG_MAX } else { 0 };
+        if lineage > seen.lineage() || offset > seen.end().plus(ahead_max) {
+            let reason = format!(
+                "vbucket {vbucket}: position {offset} of lineage {lineage} is ahead of {} of lineage {}",
+                seen.end(),
+                seen.lineage()
+            );
+            return Err(Refusal::new(ErrorCode::PositionAhead, reason));
+        }
+        if offset < start {
+            gaps.push(gap(vbucket, seen.lineage(), (offset, start), GapReason::Evicted));
+            offset = start;
+        }
+        Ok(offset)
+    }
+
+    /// For each vbucket, the first offset that a reader still gets when it continues at the feed's oldest block.
+    /// Callers use these offsets as the bounds of a slow reader's gap.
+    ///
+    /// Normally this is the offset of the oldest visible message. If a gap note in the feed begins earlier, it is the
+    /// start of that gap. `counts` selects the gap notes to consider.
+    ///
+    /// For a reader that still replays messages from before its subscription opened, pass `Resuming::since` as
+    /// `history`. Vbuckets that it replays from this node's current log then begin at the log start offset.
+    pub(crate) fn starts(
+        &self,
+        history: Option<&VBucketMap<BlockSeq>>,
+        counts: impl Fn(&v1::Gap) -> bool,
+    ) -> Arc<VBucketMap<Offset>> {
+        let is_history =
+            |vbucket: VBucketId| history.is_some_and(|since| *since.at(vbucket) == self.view(vbucket).since);
+        let mut starts = VBucketMap::new(self.vbuckets, |vbucket| {
+            let view = self.view(vbucket);
+            if is_history(vbucket) { view.log().start() } else { view.seen().start() }
+        });
+        for gap in self.blocks.gaps().filter(|gap| counts(gap)) {
+            let vbucket = vbucket_of(gap);
+            if !is_history(vbucket) {
+                let start = starts.at_mut(vbucket);
+                *start = (*start).min(Offset(gap.from));
+            }
+        }
+        Arc::new(starts)
+    }
+
+    /// The gaps that a reader receives because the feed evicted blocks that the reader had not read. Per vbucket,
+    /// `from` is the first offset that was not sent to the reader.
+    pub(crate) fn gaps_since(
+        &self,
+        from: &VBucketMap<Offset>,
+        interest: &Interest,
+        resuming: Option<&Resuming>,
+    ) -> Vec<v1::Gap> {
+        let begin = |vbucket: VBucketId| {
+            let from = *from.at(vbucket);
+            resuming.map_or(from, |resuming| from.max(resuming.start_of(vbucket)))
+        };
+        let history = resuming.and_then(|resuming| resuming.history_at(self.oldest()));
+        let starts = self.starts(history, |gap| Offset(gap.to) > begin(vbucket_of(gap)));
+        let missed = |(vbucket, view): (VBucketId, &View)| {
+            let (from, start, seen) = (begin(vbucket), *starts.at(vbucket), view.seen());
+            let to = resuming.map_or(start, |resuming| resuming.end_of(vbucket).min(start));
+            // An offset below `base` belongs to an earlier lineage, whose messages the cluster has lost. Other offsets
+            // were evicted because the reader was too slow.
+            let reason = if from < seen.base { GapReason::Lost } else { GapReason::Slow };
+            (from < to).then(|| gap(vbucket, seen.lineage(), (from, to), reason))
+        };
+        self.views().filter(|(vbucket, _)| interest.may_want_vbucket(*vbucket)).filter_map(missed).collect()
+    }
+}
+
+pub(crate) fn gap(vbucket: VBucketId, lineage: Lineage, (from, to): (Offset, Offset), reason: GapReason) -> v1::Gap {
+    v1::Gap { vbucket: u32::from(vbucket.0), lineage: lineage.0, from: from.0, to: to.0, reason: reason.into() }
+}
+
+/// The vbucket of a gap that this node has recorded.
+pub(crate) fn vbucket_of(gap: &v1::Gap) -> VBucketId {
+    u16::try_from(gap.vbucket).map(VBucketId).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::blocks::Run;
+
+    #[test]
+    fn search_never_begins_at_an_evicted_block() {
+        let (cluster, incarnation) = (broky_proto::id::ClusterId([0; 16]), broky_proto::id::Incarnation(1));
+        let vbuckets = VBucketCount::new(2).unwrap();
+        let mut feed = Feed::new(&DeliveryConfig {
+            cluster,
+            incarnation,
+            vbuckets,
+            shard: 0,
+            shards: 1,
+            cursor_interval_bytes: 0,
+        });
+        for (vbucket, first) in [(0, 0), (1, 0), (0, 1)] {
+            let runs = [Run { vbucket: VBucketId(vbucket), first: Offset(first), count: 1 }].into();
+            feed.push(Kind::Log, Block { runs, ..Block::empty() }, Matches::default());
+        }
+        feed.pop();
+        feed.pop();
+        assert_eq!(feed.search_from(VBucketId(0), Offset(1)), Some(BlockSeq(2)));
     }
 }

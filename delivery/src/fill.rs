@@ -3,7 +3,7 @@
 //!
 //! A leader relays a vbucket from the moment when a client of this node first wants it. A subscription that starts at
 //! an earlier offset reads the older part from the vbucket's leader, in a separate stream. Then it continues in this
-//! node's feeds. The leader serves the stream as a subscription with end offsets ([`crate::Delivery::open_part`]).
+//! node's feed. The leader serves the stream as a subscription with end offsets ([`crate::Delivery::open_part`]).
 //!
 //! The confirmation of a subscription contains its start offsets. For a subscription to the earliest messages, only the
 //! leaders know these offsets. So the confirmation waits until each leader has reported its oldest offset. This node
@@ -20,7 +20,7 @@ use bytes::Bytes;
 use prost::Message as _;
 
 use crate::latest::{Latest, TAG_RETAINED};
-use crate::poll::Reader;
+use crate::poll::{Content, Framed, Reader};
 
 /// A range of one vbucket's messages from before a subscription opened. The node of the subscriber requests the range
 /// from the leader.
@@ -36,7 +36,7 @@ pub struct Range {
     pub is_latest: bool,
 }
 
-/// The history and the retained values that a subscription must receive before it reads the feeds. History is the
+/// The history and the retained values that a subscription must receive before it reads the feed. History is the
 /// messages from before the subscription opened. `lacking` has the offset ranges that other nodes have not sent
 /// completely. `queue` has the deliveries that have arrived from other nodes and wait for the reader.
 #[derive(Debug)]
@@ -52,6 +52,8 @@ pub struct Filling {
     /// How far the reader has read this node's retained values. The reader gets them after the history from other
     /// nodes. `None` when the reader needs no more retained values.
     latest: Option<Latest>,
+    /// Whether the subscription starts with the retained values.
+    wants_latest: bool,
 }
 
 #[derive(Debug)]
@@ -63,11 +65,11 @@ enum Queued {
     End(Vec<VBucketId>, bool),
 }
 
-/// The result of [`Reader::poll_fill`]. `Frame` has the frame to send, and the number of its messages. `Waits` means
+/// The result of [`Reader::poll_fill`]. `Waits` means
 /// that nothing can be sent now. `Done` means that the reader has all history from other nodes, and all retained
 /// values.
 pub(crate) enum Filled {
-    Frame(Bytes, u32),
+    Frame(Framed),
     Waits,
     /// The search for retained values has paused, so that other readers can run. Poll again.
     Yield,
@@ -84,9 +86,17 @@ impl Filling {
     ) -> Option<Box<Self>> {
         let lacking: BTreeMap<_, _> = lacking.iter().copied().collect();
         let is_unconfirmed = lacking.values().any(|range| range.from.is_none());
-        let is_needed = !lacking.is_empty() || latest.is_some();
+        let wants_latest = latest.is_some();
+        let is_needed = !lacking.is_empty() || wants_latest;
         is_needed.then(|| {
-            Box::new(Self { lacking, queue: VecDeque::new(), starts: starts.to_vec(), is_unconfirmed, latest })
+            Box::new(Self {
+                lacking,
+                queue: VecDeque::new(),
+                starts: starts.to_vec(),
+                is_unconfirmed,
+                latest,
+                wants_latest,
+            })
         })
     }
 
@@ -177,7 +187,7 @@ impl Filling {
 }
 
 impl Reader<'_> {
-    /// Returns the next frame that the reader needs before it reads the feeds. A pending confirmation comes first, then
+    /// Returns the next frame that the reader needs before it reads the feed. A pending confirmation comes first, then
     /// the history from other nodes, then the retained values of this node.
     pub(crate) fn poll_fill(&mut self) -> Filled {
         loop {
@@ -185,28 +195,37 @@ impl Reader<'_> {
             let Some(filling) = &mut self.subscription.filling else { return Filled::Done };
             if filling.is_unconfirmed() {
                 let Some(cursors) = filling.confirm() else { return Filled::Waits };
-                return Filled::Frame(self.info.confirmation(Vec::new(), cursors), 0);
+                return Filled::Frame(Framed::copied(
+                    self.info.confirmation(Vec::new(), cursors),
+                    Content::Milestone,
+                    0,
+                ));
             }
             if filling.lacking.is_empty() {
                 let Some(latest) = &mut filling.latest else {
+                    // For a client, the flag `has_latest` marks the end of the retained values. When the reader is
+                    // another node, the end of the stream marks it instead.
+                    let has_latest = filling.wants_latest && self.subscription.is_local;
                     self.subscription.filling = None;
-                    return Filled::Done;
+                    let mark = || frame::encode(&v1::Delivery { has_latest, ..v1::Delivery::default() });
+                    return match has_latest {
+                        true => Filled::Frame(Framed::copied(mark(), Content::Milestone, 0)),
+                        false => Filled::Done,
+                    };
                 };
                 let values = latest.read(self.retained, self.interest, allowance);
                 if values.is_last {
                     filling.latest = None;
                 }
                 let messages = values.messages;
-                // For a client, the flag `has_latest` marks the end of the retained values. When the reader is another
-                // node, the end of the stream marks it instead.
-                let Some(framed) = values.into_frame(self.subscription.is_local) else {
+                let Some(framed) = values.into_frame() else {
                     if filling.latest.is_none() {
                         continue;
                     }
                     return if allowance == 0 { Filled::Waits } else { Filled::Yield };
                 };
                 self.subscription.spend_values(messages);
-                return Filled::Frame(framed, messages);
+                return Filled::Frame(Framed::copied(framed, Content::Other, messages));
             }
             match filling.queue.pop_front() {
                 None => return Filled::Waits,
@@ -226,7 +245,7 @@ impl Reader<'_> {
                         false => self.subscription.spend(messages),
                     }
                     self.count_gaps(&taken.gaps);
-                    return Filled::Frame(framed, messages);
+                    return Filled::Frame(Framed::copied(framed, Content::Other, messages));
                 }
             }
         }

@@ -8,13 +8,13 @@ use std::collections::BTreeMap;
 
 use broky_proto::error::Refusal;
 use broky_proto::id::{Token, VBucketCount, VBucketId};
-use broky_proto::v1::ErrorCode;
+use broky_proto::limits::{KEY_PARTITIONS_MAX, PATTERNS_MAX};
+use broky_proto::v1::{ErrorCode, Open};
 use broky_proto::wire::Fields;
 use bytes::Bytes;
 use slab::Slab;
 
-use crate::feed::{Block, BlockSeq, FeedId};
-use crate::feed_map::FeedMap;
+use crate::blocks::{Block, BlockSeq};
 use crate::index::PatternIndex;
 use crate::pattern::Pattern;
 use crate::subscription::SubscriptionId;
@@ -39,6 +39,23 @@ impl InterestKey {
         key_partitions.sort_unstable();
         key_partitions.dedup();
         Self { patterns, key_partitions }
+    }
+
+    /// Checks the request that opens a subscription, and returns its interest.
+    ///
+    /// # Errors
+    /// The request names a group, has an invalid pattern or none, or exceeds a limit.
+    pub fn of(open: &Open) -> Result<Self, Refusal> {
+        if !open.group.is_empty() {
+            let reason = format!("group {:?} needs the call Consume: Subscribe serves no groups", open.group);
+            return Err(Refusal::new(ErrorCode::Unimplemented, reason));
+        }
+        if open.patterns.is_empty() {
+            return Err(Refusal::new(ErrorCode::BadPattern, "a subscription needs at least one pattern"));
+        }
+        at_most("patterns", open.patterns.len(), PATTERNS_MAX)?;
+        at_most("key_partitions", open.key_partitions.len(), KEY_PARTITIONS_MAX)?;
+        Self::parse(&open.patterns, &open.key_partitions)
     }
 
     /// Parses the patterns and key_partitions of a subscription.
@@ -80,6 +97,13 @@ impl InterestKey {
     }
 }
 
+pub(crate) fn at_most(what: &str, count: usize, max: usize) -> Result<(), Refusal> {
+    if count <= max {
+        return Ok(());
+    }
+    Err(Refusal::new(ErrorCode::LimitExceeded, format!("{count} {what}; the limit is {max}")))
+}
+
 /// Identifies an interest when this shard asks other nodes to relay the matching messages. An id is never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct WantId(pub u64);
@@ -98,20 +122,6 @@ pub enum Want {
     Begun(WantId, InterestKey),
     /// The last subscription with this interest was closed.
     Ended(WantId),
-}
-
-/// In which vbuckets of a feed the readers of an interest get every matching message. The shard that owns the feed
-/// reports this in answer to [`Want::Begun`].
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Coverage {
-    /// The owning shard may not know the interest yet. Its copy of a vbucket may fall out of sync meanwhile, and the
-    /// relay that replaces the copy would omit matching messages.
-    None,
-    /// The owning shard knows the interest, and passes it to every relay that it starts from now on. The vbuckets that
-    /// are in sync at this node are covered.
-    Local,
-    /// All leaders that relay vbuckets of the feed have confirmed the interest too. All vbuckets are covered.
-    Relayed,
 }
 
 /// An interest with at least this many patterns gets its own pattern index. A reader that is far behind checks each old
@@ -135,25 +145,26 @@ pub(crate) struct Interest {
     users: u32,
     /// Number of local subscriptions that have this interest. Unlike `users`, it excludes relays to other nodes.
     readers: u32,
-    /// By feed: the vbuckets in which readers get every matching message.
-    pub(crate) covered: FeedMap<Coverage>,
-    /// By feed: the first block that arrived after this interest was created.
-    since: FeedMap<BlockSeq>,
-    /// By feed: the readers that have read the whole feed. The next block with a matching message wakes them.
-    live: FeedMap<Vec<SubscriptionId>>,
+    /// Whether all leaders that relay vbuckets to this shard have confirmed the interest. Until then, they omit its
+    /// messages.
+    pub(crate) is_confirmed: bool,
+    /// The first block that arrived after this interest was created.
+    since: BlockSeq,
+    /// The readers that have read the whole feed. The next block with a matching message wakes them.
+    live: Vec<SubscriptionId>,
     /// Number of messages that matched since the interest was created.
     pub(crate) matched_messages: u64,
 }
 
 impl Interest {
     /// Whether the interest existed when this block arrived. Only then was the block matched with the interest.
-    pub(crate) fn is_since(&self, feed: FeedId, seq: BlockSeq) -> bool {
-        seq >= *self.since.at(feed)
+    pub(crate) fn is_since(&self, seq: BlockSeq) -> bool {
+        seq >= self.since
     }
 
-    /// Adds a reader that has read a whole feed. Returns its index in the list of such readers.
-    pub(crate) fn join_live(&mut self, feed: FeedId, id: SubscriptionId) -> u32 {
-        let live = self.live.at_mut(feed);
+    /// Adds a reader that has read the whole feed. Returns its index in the list of such readers.
+    pub(crate) fn join_live(&mut self, id: SubscriptionId) -> u32 {
+        let live = &mut self.live;
         live.push(id);
         #[expect(clippy::cast_possible_truncation, reason = "bounded by SUBSCRIPTIONS_MAX")]
         let at = (live.len() - 1) as u32;
@@ -162,15 +173,15 @@ impl Interest {
 
     /// Removes the reader at index `at` of the list of readers that have read the whole feed. Returns the reader that
     /// moves to this index, if any.
-    pub(crate) fn leave_live(&mut self, feed: FeedId, at: u32) -> Option<SubscriptionId> {
-        let live = self.live.at_mut(feed);
+    pub(crate) fn leave_live(&mut self, at: u32) -> Option<SubscriptionId> {
+        let live = &mut self.live;
         live.swap_remove(at as usize);
         live.get(at as usize).copied()
     }
 
     /// Removes and returns the readers that have read the whole feed.
-    pub(crate) fn take_live(&mut self, feed: FeedId) -> Vec<SubscriptionId> {
-        std::mem::take(self.live.at_mut(feed))
+    pub(crate) fn take_live(&mut self) -> Vec<SubscriptionId> {
+        std::mem::take(&mut self.live)
     }
 
     /// Whether this interest wants every message except those with system keys.
@@ -323,25 +334,25 @@ impl Interests {
         let interest = self.at_mut(id);
         interest.readers -= 1;
         if interest.readers == 0 {
-            interest.covered = interest.covered.values().map(|_| Coverage::None).collect();
+            interest.is_confirmed = false;
             let generation = std::mem::replace(&mut interest.generation, next);
             self.wants.push(Want::Ended(WantId::new(id, generation)));
         }
     }
 
-    /// Records the coverage of an interest in one feed. `None` if this worker has withdrawn the interest in the
+    /// Records that the leaders have confirmed an interest. `None` if the shard has withdrawn the interest in the
     /// meantime.
-    pub(crate) fn cover(&mut self, want: WantId, feed: FeedId, coverage: Coverage) -> Option<InterestId> {
+    pub(crate) fn confirm(&mut self, want: WantId) -> Option<InterestId> {
         #[expect(clippy::cast_possible_truncation, reason = "the lower half is the place in the table")]
         let id = InterestId(want.0 as u32);
         let interest = self.table.get_mut(id.0 as usize);
-        let interest = interest.filter(|interest| WantId::new(id, interest.generation) == want);
-        interest.map(|interest| *interest.covered.at_mut(feed) = coverage).map(|()| id)
+        interest.filter(|interest| WantId::new(id, interest.generation) == want)?.is_confirmed = true;
+        Some(id)
     }
 
     /// Adds one user (a subscription or a relay) to the interest with these patterns and key_partitions. Creates the
-    /// interest if necessary. `tails` holds the sequence number of the next block of each feed.
-    pub(crate) fn acquire(&mut self, key: InterestKey, tails: FeedMap<BlockSeq>) -> InterestId {
+    /// interest if necessary. `tail` is the sequence number of the feed's next block.
+    pub(crate) fn acquire(&mut self, key: InterestKey, tail: BlockSeq) -> InterestId {
         if let Some(id) = self.by_key.get(&key).copied() {
             self.at_mut(id).users += 1;
             return id;
@@ -361,9 +372,9 @@ impl Interests {
             own_index,
             users: 1,
             readers: 0,
-            covered: tails.values().map(|_| Coverage::None).collect(),
-            live: tails.values().map(|_| Vec::new()).collect(),
-            since: tails,
+            is_confirmed: false,
+            live: Vec::new(),
+            since: tail,
             matched_messages: 0,
         };
         let is_match_all = interest.is_match_all();

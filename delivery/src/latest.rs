@@ -22,8 +22,6 @@ const SEARCHED_MAX: usize = 4_096;
 /// The protobuf tag of the field `Delivery.retained`. Only this tag distinguishes an encoded retained value from an
 /// entry of `Delivery.messages`.
 pub(crate) const TAG_RETAINED: u8 = 6 << 3 | 2;
-/// The encoded field `has_latest` of a `Delivery`. It tells the client that it has received all retained values.
-const HAS_LATEST: [u8; 2] = [7 << 3, 1];
 
 /// The progress of a subscription through the retained values.
 #[derive(Debug)]
@@ -83,12 +81,8 @@ impl Latest {
 }
 
 impl Values {
-    /// Encodes the values as a framed delivery. Returns `None` if there is nothing to send. If `reports_end` is true,
-    /// the last delivery tells the client that it has all values.
-    pub(crate) fn into_frame(mut self, reports_end: bool) -> Option<Bytes> {
-        if self.is_last && reports_end {
-            self.framed.extend_from_slice(&HAS_LATEST);
-        }
+    /// Encodes the values as a framed delivery. Returns `None` if there is nothing to send.
+    pub(crate) fn into_frame(mut self) -> Option<Bytes> {
         let header = prefix(self.framed.len() - PREFIX_LEN);
         self.framed.first_chunk_mut::<PREFIX_LEN>()?.copy_from_slice(&header);
         (self.framed.len() > PREFIX_LEN).then(|| self.framed.into())

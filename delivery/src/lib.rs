@@ -1,4 +1,4 @@
-//! Subscriptions and their deliveries, without I/O: patterns and their index, cursors, gaps, credit.
+//! The subscriptions to one shard's vbuckets, without I/O: patterns and their index, cursors, gaps, credit.
 //!
 //! Committed blocks come in through [`Delivery::handle_block`]. Each reader pulls framed deliveries with
 //! [`Delivery::poll`] at its own pace. A block is matched once for all subscriptions with equal patterns and
@@ -10,12 +10,11 @@
 #![deny(missing_docs)]
 
 mod block_index;
+mod blocks;
 mod chunked;
 mod delivery;
 mod evict;
 mod feed;
-mod feed_map;
-mod feeds;
 mod fill;
 pub mod index;
 mod interest;
@@ -32,14 +31,14 @@ mod stats;
 mod subscription;
 mod view;
 
+pub use blocks::{ArenaId, Block, BlockSeq, Entry, Run};
 pub use delivery::{Delivery, ReaderProgress, is_expired};
-pub use feed::{ArenaId, Block, BlockSeq, Entry, FeedId, Run};
-pub use feeds::Feeds;
+pub use feed::Feed;
 pub use fill::{Filling, Range};
-pub use interest::{Coverage, InterestKey, Want, WantId};
+pub use interest::{InterestKey, Want, WantId};
 pub use node_info::DeliveryConfig;
 pub use pattern::{Pattern, PatternError, is_system_key};
-pub use poll::Poll;
+pub use poll::{Content, Framed, JOINED_BYTES_MAX, Poll, SMALL_BYTES};
 pub use readers::HEARTBEAT_SLOTS;
 pub use relay::{RelayHandler, RelayId, Relayed};
 pub use retained::Retained;

@@ -5,7 +5,7 @@ use broky_proto::frame::{PREFIX_LEN, prefix};
 use broky_proto::wire::{Fields, stored_messages};
 use bytes::{BufMut, Bytes, BytesMut};
 
-use crate::feed::{Block, Entry};
+use crate::blocks::{Block, Entry};
 use crate::interest::{InterestId, Interests};
 
 /// The range of one message in a block, including the message's tag and length.
@@ -127,7 +127,7 @@ impl Matches {
     }
 
     /// Returns a framed delivery of the messages that one interest wants. `at` is the index from [`Matches::find`]. The
-    /// caller must pass `gathered_bytes` to `Feed::note_gathered`, which tracks the size of the cached deliveries.
+    /// caller must pass `gathered_bytes` to `Blocks::note_gathered`, which tracks the size of the cached deliveries.
     pub(crate) fn wanted(&mut self, at: usize, block: &Block) -> Wanted {
         #[expect(clippy::indexing_slicing, reason = "`find` returned this index")]
         let matched = &mut self.matched[at];

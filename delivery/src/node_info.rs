@@ -15,8 +15,10 @@ pub struct DeliveryConfig {
     pub incarnation: Incarnation,
     /// Number of vbuckets in the cluster.
     pub vbuckets: VBucketCount,
-    /// Number of feeds. Feed `n` carries the vbuckets with a number that is `n` modulo the number of feeds.
-    pub feeds: u16,
+    /// The number of this shard. It carries the vbuckets whose number, modulo `shards`, equals this number.
+    pub shard: u16,
+    /// Number of shards of each node.
+    pub shards: u16,
     /// How often heartbeats carry the cursors (next offsets) of a reader that has caught up: once per this many bytes
     /// of new blocks. These cursors advance the client's resume position while no message matches its subscription.
     pub cursor_interval_bytes: u64,

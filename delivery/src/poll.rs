@@ -17,22 +17,70 @@ use broky_proto::vbucket_map::VBucketMap;
 use broky_proto::wire::{Fields, stored_messages};
 use bytes::Bytes;
 
-use crate::feed::{Block, BlockSeq, FeedId};
-use crate::feeds::{Feeds, vbucket_of};
+use crate::blocks::{Block, BlockSeq};
+use crate::feed::{Feed, vbucket_of};
 use crate::fill::{Filled, Range};
 use crate::interest::Interest;
-use crate::matching::{Piece, frame_pieces};
+use crate::matching::{Piece, frame_pieces, scan_stored};
 use crate::node_info::NodeInfo;
 use crate::retained::Retained;
 use crate::stats::DeliveryStats;
 use crate::subscription::{Heartbeats, Position, Resuming, Subscription, SubscriptionId, WantsAt};
 use crate::view::Kind;
 
-/// The result of [`crate::Delivery::poll`].
+/// A framed delivery, with the facts that its carrier needs.
+#[derive(Clone, Debug)]
+pub struct Framed {
+    /// A gRPC prefix, and an encoded `Delivery`.
+    pub bytes: Bytes,
+    /// The part that the frame plays in its subscription.
+    pub content: Content,
+    /// Number of messages and retained values, including the `expired` ones.
+    pub messages: u32,
+    /// Number of messages that [`crate::Delivery::drop_expired`] has removed. They cost no credit.
+    pub expired: u64,
+    /// Whether `bytes` has its own memory instead of a block's.
+    pub is_copy: bool,
+    /// Whether a message may have a time to live.
+    pub(crate) may_expire: bool,
+}
+
+/// The part that a frame plays in its subscription.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Content {
+    /// The frame begins a phase of the subscription. It is the confirmation, or it marks the end of the retained values.
+    Milestone,
+    /// Only messages. [`frame::join`] can merge such frames.
+    Messages,
+    /// Gaps, cursors, retained values, or messages from another node.
+    Other,
+}
+
+impl Framed {
+    /// A frame with its own memory.
+    pub(crate) fn copied(bytes: Bytes, content: Content, messages: u32) -> Self {
+        Self { bytes, content, messages, expired: 0, is_copy: true, may_expire: messages > 0 }
+    }
+
+    /// The credit that the frame spends.
+    #[must_use]
+    pub fn cost(&self) -> u64 {
+        u64::from(self.messages) - self.expired
+    }
+
+    /// Time when the first message was stored, in Unix nanoseconds. `None` unless the frame holds only messages.
+    #[must_use]
+    pub fn stored_at(&self) -> Option<i64> {
+        let encoded = self.bytes.get(frame::PREFIX_LEN..).filter(|_| self.content == Content::Messages)?;
+        scan_stored(encoded).map(|(_, fields)| fields.ts_broker)
+    }
+}
+
+/// The result of polling a subscription.
 #[derive(Debug)]
-pub enum Poll {
+pub enum Poll<F = Bytes> {
     /// A framed delivery to send. More deliveries may follow at once.
-    Frame(Bytes),
+    Frame(F),
     /// There is nothing to send now. The node wakes the reader when there is more to read.
     Pending,
     /// This call found nothing, but more blocks are left to search. Poll other readers first, then this one again.
@@ -47,27 +95,16 @@ pub enum Poll {
 pub(crate) const SCAN_BYTES_MAX: usize = 1 << 20;
 /// For a reader that is behind, deliveries below this size are copied into one frame. Sent separately, each would need
 /// about this many bytes of overhead in the transport. So the copy uses no more memory than it saves.
-const SMALL_BYTES: usize = 256;
+pub const SMALL_BYTES: usize = 256;
 /// Joined deliveries stay below this size: 16 KiB, the default limit of an HTTP/2 frame.
-const JOINED_BYTES_MAX: usize = 16 << 10;
-/// A reader that has caught up gets its positions (cursors) at least once in this many heartbeats. If no block has
-/// arrived since the last cursors, heartbeats omit them.
-const CURSORS_EVERY_HEARTBEATS: u32 = 60;
-
-/// The result of reading one feed. `Yield` means that the search is unfinished, and pauses so that other readers can
-/// run.
-enum Step {
-    Frame(Bytes),
-    Nothing,
-    Yield,
-}
+pub const JOINED_BYTES_MAX: usize = 16 << 10;
 
 /// One subscription, with the state that is necessary to poll it.
 pub(crate) struct Reader<'a> {
     pub(crate) id: SubscriptionId,
     pub(crate) subscription: &'a mut Subscription,
     pub(crate) interest: &'a mut Interest,
-    pub(crate) feeds: &'a mut Feeds,
+    pub(crate) feed: &'a mut Feed,
     pub(crate) retained: &'a Retained,
     pub(crate) info: &'a NodeInfo,
     /// Requests for history (messages from before a subscription opened). The caller has to send them to other nodes.
@@ -76,11 +113,18 @@ pub(crate) struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    pub(crate) fn poll(&mut self) -> Poll {
-        self.subscription.transport.is_waiting = false;
-        self.subscription.transport.may_expire = false;
+    pub(crate) fn poll(&mut self) -> Poll<Framed> {
+        let poll = self.find_next();
+        self.subscription.transport.is_waiting = matches!(poll, Poll::Pending) && self.subscription.filling.is_none();
+        if let Poll::Frame(frame) = &poll {
+            self.stats.count_sent(&frame.bytes, frame.messages);
+        }
+        poll
+    }
+
+    fn find_next(&mut self) -> Poll<Framed> {
         if let Some(frame) = self.subscription.confirmation.take() {
-            return self.sent(frame, 0);
+            return Poll::Frame(Framed::copied(frame, Content::Milestone, 0));
         }
         if let Some(ended) = &self.subscription.ended {
             return Poll::Ended(ended.clone());
@@ -88,193 +132,148 @@ impl Reader<'_> {
         if self.subscription.opening.is_some() {
             return Poll::Pending;
         }
-        if self.subscription.heartbeats.is_due && self.subscription.is_confirmed() {
-            let frame = self.heartbeat();
-            return self.sent(frame, 0);
+        if let Some(frame) = self.cursors() {
+            return Poll::Frame(Framed::copied(frame, Content::Other, 0));
         }
         match self.poll_fill() {
-            Filled::Frame(frame, messages) => {
-                self.subscription.transport.may_expire = true;
-                return self.sent(frame, messages);
-            }
+            Filled::Frame(frame) => return Poll::Frame(frame),
             Filled::Waits => return Poll::Pending,
             Filled::Yield => return Poll::Yield,
             Filled::Done => {}
         }
-        let (turn, feeds) = (self.subscription.turn, self.feeds.count());
-        let mut yielded = false;
-        for feed in (turn..feeds).chain(0..turn).map(FeedId) {
-            match self.poll_feed(feed) {
-                Step::Frame(frame) => {
-                    self.subscription.turn = (feed.0 + 1) % feeds;
-                    return Poll::Frame(frame);
-                }
-                Step::Nothing => {}
-                Step::Yield => yielded = true,
-            }
-        }
-        if yielded {
-            return Poll::Yield;
-        }
         if self.subscription.is_done {
             return Poll::Done;
         }
-        self.subscription.transport.is_waiting = true;
-        Poll::Pending
+        match self.poll_feed() {
+            Poll::Pending if self.subscription.is_done => Poll::Done,
+            poll => poll,
+        }
     }
 
-    fn sent(&mut self, frame: Bytes, messages: u32) -> Poll {
-        self.stats.count_sent(&frame, messages);
-        Poll::Frame(frame)
-    }
-
-    /// Builds a heartbeat. Adds the reader's cursors only now and then: after `cursor_interval_bytes` of new blocks, or
-    /// after [`CURSORS_EVERY_HEARTBEATS`] heartbeats.
-    fn heartbeat(&mut self) -> Bytes {
-        let bytes = self.feeds.bytes_total();
-        let heartbeats = &mut self.subscription.heartbeats;
-        heartbeats.is_due = false;
-        heartbeats.since_cursors += 1;
-        let moved = bytes.saturating_sub(heartbeats.cursors_at_bytes);
-        let is_due =
-            moved >= self.info.config.cursor_interval_bytes || heartbeats.since_cursors >= CURSORS_EVERY_HEARTBEATS;
-        // Omit the cursors unless they are due and the reader is exactly at the end of the readable messages. The
-        // cursors name that end, and the client resumes from them. After a reconnect, a reader that is behind would
-        // skip messages. A reader that has already read further at another node would get duplicates.
-        if moved == 0
-            || !is_due
-            || !self.subscription.is_live()
-            || self.subscription.resuming.is_some()
-            || self.subscription.filling.is_some()
+    /// A heartbeat with the reader's cursors, when they are due.
+    fn cursors(&mut self) -> Option<Bytes> {
+        let subscription = &mut *self.subscription;
+        // Omit the cursors unless the reader is exactly at the end of the readable messages. The cursors name that end,
+        // and the client resumes from them. After a reconnect, a reader that is behind would skip messages. A reader
+        // that has already read further at another node would get duplicates.
+        if !std::mem::take(&mut subscription.heartbeats.is_due)
+            || !subscription.is_live()
+            || subscription.is_done
+            || subscription.resuming.is_some()
+            || subscription.filling.is_some()
         {
-            return self.info.heartbeat.clone();
+            return None;
         }
-        self.subscription.heartbeats = Heartbeats { cursors_at_bytes: bytes, ..Heartbeats::default() };
-        self.info.heartbeat_with(self.feeds.cursors(self.interest, |_, view| view.seen().end()))
+        subscription.heartbeats =
+            Heartbeats { cursors_at_bytes: self.feed.blocks.bytes_total, ..Heartbeats::default() };
+        Some(self.info.heartbeat_with(self.feed.cursors(self.interest, |_, view| view.seen().end())))
     }
 
-    fn poll_feed(&mut self, feed: FeedId) -> Step {
-        if self.subscription.is_over(feed) {
-            return Step::Nothing;
-        }
-        match self.subscription.positions.at(feed) {
-            Position::Overtaken { from } => {
-                let from = from.clone();
-                self.report_overtaken(feed, &from)
-            }
-            Position::Behind { next, skip } if self.subscription.may_send() => self.read_on(feed, *next, *skip),
-            Position::Behind { .. } => Step::Nothing,
+    fn poll_feed(&mut self) -> Poll<Framed> {
+        match &self.subscription.position {
+            Position::Overtaken { from } => self.report_overtaken(&from.clone()),
+            Position::Behind { next, skip } if self.subscription.may_send() => self.read_on(*next, *skip),
+            Position::Unset | Position::Behind { .. } => Poll::Pending,
             Position::Live { .. } => {
-                self.subscription.stop_resuming(feed, self.feeds.tail(feed), self.feeds);
-                Step::Nothing
+                self.subscription.stop_resuming(self.feed.tail(), self.feed);
+                Poll::Pending
             }
         }
     }
 
-    /// Searches a feed from block `next` on. Stops at a delivery for the reader, at the end of the feed, or after
+    /// Searches the feed from block `next` on. Stops at a delivery for the reader, at the end of the feed, or after
     /// [`SCAN_BYTES_MAX`] bytes. `skip` counts the wanted messages of block `next` that the reader has already
     /// received.
-    fn read_on(&mut self, feed: FeedId, mut next: BlockSeq, mut skip: u32) -> Step {
-        let tail = self.feeds.tail(feed);
+    fn read_on(&mut self, mut next: BlockSeq, mut skip: u32) -> Poll<Framed> {
+        let tail = self.feed.tail();
         let mut looked_through = 0;
         loop {
             if next < tail && looked_through > SCAN_BYTES_MAX {
-                self.subscription.set_behind(feed, next, skip);
-                return Step::Yield;
+                self.subscription.set_behind(next, skip);
+                return Poll::Yield;
             }
-            self.subscription.stop_resuming(feed, next, self.feeds);
+            self.subscription.stop_resuming(next, self.feed);
             if next >= tail {
-                self.subscription.join_live(self.id, feed, self.interest);
-                return Step::Nothing;
+                self.subscription.join_live(self.id, self.interest);
+                return Poll::Pending;
             }
-            if self.subscription.is_over(feed) {
-                return Step::Nothing;
+            if self.subscription.is_done {
+                return Poll::Done;
             }
-            match self.read_block(feed, next, skip, &mut looked_through) {
-                None => (next, skip) = (next.next(), 0),
-                Some(part) => {
-                    self.count_gaps(&part.gaps);
-                    let held = self.subscription.transport.holds;
-                    self.note_read(feed, (next, skip), &part);
-                    let (framed, messages) = if part.framed.len() < SMALL_BYTES && part.gaps.is_empty() {
-                        self.join_small(feed, part, held, &mut looked_through)
-                    } else {
-                        (part.framed, part.messages)
-                    };
-                    self.stats.count_sent(&framed, messages);
-                    return Step::Frame(framed);
-                }
-            }
+            let Some(part) = self.read_block(next, skip, &mut looked_through) else {
+                (next, skip) = (next.next(), 0);
+                continue;
+            };
+            self.count_gaps(&part.gaps);
+            let held = self.subscription.transport.holds;
+            let frame = self.take((next, skip), part);
+            let is_small = frame.bytes.len() < SMALL_BYTES && frame.content == Content::Messages;
+            return Poll::Frame(if is_small { self.join_small(frame, held, &mut looked_through) } else { frame });
         }
     }
 
-    /// Moves the reader's position past the messages in `part`. `at` is the old position: a block, and how many
-    /// messages the reader had already received from that block.
-    fn note_read(&mut self, feed: FeedId, at: (BlockSeq, u32), part: &Part) {
-        let (seq, skip) = at;
-        self.subscription.transport.may_expire |=
-            self.feeds.at_mut(feed).slot(seq).is_some_and(|slot| slot.block.has_ttl);
-        match part.rest {
-            0 => self.subscription.set_behind(feed, seq.next(), 0),
-            _ => self.subscription.set_behind(feed, seq, skip + part.messages),
+    /// Moves the reader's position past the messages in `part`, and returns its frame. `seq` and `skip` are the old
+    /// position: a block, and how many messages the reader had already received from that block.
+    fn take(&mut self, (seq, skip): (BlockSeq, u32), part: Part) -> Framed {
+        let Part { framed: bytes, messages, rest, is_copy, gaps } = part;
+        match rest {
+            0 => self.subscription.set_behind(seq.next(), 0),
+            _ => self.subscription.set_behind(seq, skip + messages),
         }
-        self.subscription.spend(part.messages);
-        if !part.is_copy {
-            self.subscription.transport.holds = Some((feed, seq));
+        self.subscription.spend(messages);
+        if !is_copy {
+            self.subscription.transport.holds = Some(seq);
         }
+        let content = if gaps.is_empty() { Content::Messages } else { Content::Other };
+        let may_expire = self.feed.blocks.slot(seq).is_some_and(|slot| slot.block.has_ttl);
+        Framed { bytes, content, messages, expired: 0, is_copy, may_expire }
     }
 
-    /// Copies the small delivery `first` and the small deliveries after it into one frame. Returns the frame and its
-    /// number of messages. If no small delivery follows, the frame is that of `first`.
+    /// Copies the small delivery `first` and the small deliveries after it into one frame. If no small delivery
+    /// follows, returns `first`.
     ///
     /// `held` is the value of `transport.holds` from before `first` was read. That field names the block that the
     /// transport may keep in memory.
-    fn join_small(
-        &mut self,
-        feed: FeedId,
-        first: Part,
-        held: Option<(FeedId, BlockSeq)>,
-        looked: &mut usize,
-    ) -> (Bytes, u32) {
-        let (mut len, mut messages) = (first.framed.len(), first.messages);
+    fn join_small(&mut self, mut first: Framed, held: Option<BlockSeq>, looked: &mut usize) -> Framed {
+        let mut len = first.bytes.len();
         let mut parts = Vec::new();
         while len <= JOINED_BYTES_MAX - SMALL_BYTES
-            && let Some(part) = self.read_small(feed, looked)
+            && let Some(next) = self.read_small(looked)
         {
             if parts.is_empty() {
-                parts.push(first.framed.clone());
+                parts.push(first.bytes.clone());
             }
-            len += part.framed.len();
-            messages += part.messages;
-            parts.push(part.framed);
+            len += next.bytes.len();
+            first.messages += next.messages;
+            first.may_expire |= next.may_expire;
+            parts.push(next.bytes);
         }
         if parts.is_empty() {
-            return (first.framed, messages);
+            return first;
         }
-        // `note_read` may have recorded that the transport holds one of these blocks. Undo that: the transport gets a
-        // copy, which keeps no block in memory.
+        // `take` may have recorded that the transport holds one of these blocks. Undo that: the transport gets a copy,
+        // which keeps no block in memory.
         self.subscription.transport.holds = held;
-        (frame::join(&parts), messages)
+        Framed { bytes: frame::join(&parts), is_copy: true, ..first }
     }
 
     /// Returns the reader's next delivery, and moves the reader's position past it. Returns `None` if there is no
     /// delivery, or if it is not small ([`SMALL_BYTES`]).
-    fn read_small(&mut self, feed: FeedId, looked: &mut usize) -> Option<Part> {
-        let tail = self.feeds.tail(feed);
+    fn read_small(&mut self, looked: &mut usize) -> Option<Framed> {
+        let tail = self.feed.tail();
         loop {
-            let Position::Behind { next, skip: 0 } = *self.subscription.positions.at(feed) else { return None };
+            let Position::Behind { next, skip: 0 } = self.subscription.position else { return None };
             if next >= tail || !self.subscription.may_send() || *looked > SCAN_BYTES_MAX {
                 return None;
             }
-            self.subscription.stop_resuming(feed, next, self.feeds);
-            if self.subscription.is_over(feed) {
+            self.subscription.stop_resuming(next, self.feed);
+            if self.subscription.is_done {
                 return None;
             }
-            match self.read_block(feed, next, 0, looked) {
-                None => self.subscription.set_behind(feed, next.next(), 0),
+            match self.read_block(next, 0, looked) {
+                None => self.subscription.set_behind(next.next(), 0),
                 Some(part) if part.framed.len() < SMALL_BYTES && part.gaps.is_empty() => {
-                    self.note_read(feed, (next, 0), &part);
-                    return Some(part);
+                    return Some(self.take((next, 0), part));
                 }
                 Some(_) => return None,
             }
@@ -283,18 +282,18 @@ impl Reader<'_> {
 
     /// The delivery that the reader receives from block `seq`. `None` if the block holds nothing for the reader. `skip`
     /// counts the wanted messages of the block that the reader has already received.
-    fn read_block(&mut self, feed: FeedId, seq: BlockSeq, skip: u32, looked: &mut usize) -> Option<Part> {
+    fn read_block(&mut self, seq: BlockSeq, skip: u32, looked: &mut usize) -> Option<Part> {
         let (subscription, interest) = (&*self.subscription, &*self.interest);
-        let source = self.feeds.at_mut(feed);
+        let source = &mut self.feed.blocks;
         // Use the block's cached matches only if the interest existed when the block was matched. Otherwise they lack
         // this interest, and the reader would miss messages. `StaleMatches` plants exactly this bug, to test that the
         // simulator finds it.
-        let is_since = interest.is_since(feed, seq) || Bug::StaleMatches.is_planted();
+        let is_since = interest.is_since(seq) || Bug::StaleMatches.is_planted();
         let is_matched = is_since && source.remembers_matches(seq);
         let allowance = subscription.allowance();
         let slot = source.slot_mut(seq)?;
-        let resuming = subscription.resuming.as_deref().filter(|resuming| resuming.applies(feed));
-        let wants = resuming.map(|resuming| resuming.wants_at(feed, seq));
+        let resuming = subscription.resuming.as_deref();
+        let wants = resuming.map(|resuming| resuming.wants_at(seq));
         let is_history = wants.is_some_and(|wants| wants.is_history);
         if let Some(gaps) = &slot.gaps {
             // This entry of the feed holds gaps instead of messages. Skip it if it was added before the subscription
@@ -343,13 +342,13 @@ impl Reader<'_> {
 
     /// Handles a reader whose next block was evicted: moves the reader to the oldest block, and reports the missed
     /// offsets as gaps. With [`OnSlow::Disconnect`], the subscription then ends.
-    fn report_overtaken(&mut self, feed: FeedId, from: &VBucketMap<Offset>) -> Step {
-        let gaps = self.feeds.gaps_since(feed, from, self.interest, self.subscription.resuming.as_deref());
-        let source = self.feeds.at_mut(feed);
+    fn report_overtaken(&mut self, from: &VBucketMap<Offset>) -> Poll<Framed> {
+        let gaps = self.feed.gaps_since(from, self.interest, self.subscription.resuming.as_deref());
+        let source = &mut self.feed.blocks;
         source.note_behind(source.oldest());
-        self.subscription.set_behind(feed, source.oldest(), 0);
+        self.subscription.set_behind(source.oldest(), 0);
         if gaps.is_empty() {
-            return Step::Yield;
+            return Poll::Yield;
         }
         self.count_gaps(&gaps);
         if self.subscription.on_slow == OnSlow::Disconnect {
@@ -358,8 +357,7 @@ impl Reader<'_> {
             self.stats.slow_ended += 1;
         }
         let frame = frame::encode(&v1::Delivery { gaps, ..v1::Delivery::default() });
-        self.stats.count_sent(&frame, 0);
-        Step::Frame(frame)
+        Poll::Frame(Framed::copied(frame, Content::Other, 0))
     }
 
     /// Adds reported gaps to the shard's statistics, and to the subscription's number of missed messages.

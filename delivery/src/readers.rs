@@ -1,17 +1,19 @@
-//! The subscriptions of one core.
+//! The subscriptions of one shard.
 
 use std::collections::BTreeSet;
 
 use broky_proto::error::Refusal;
 use slab::Slab;
 
-use crate::feed::{BlockSeq, FeedId};
+use crate::blocks::BlockSeq;
 use crate::interest::InterestId;
 use crate::subscription::{Subscription, SubscriptionId};
 
 /// The subscriptions are divided into this many slots, so that their heartbeats are not all due at once. Each call of
 /// [`crate::Delivery::handle_heartbeat`] triggers the heartbeats of one slot.
 pub const HEARTBEAT_SLOTS: usize = 8;
+/// A reader that has caught up gets its cursors at least once in this many heartbeat periods, if a block has arrived.
+const CURSORS_EVERY_HEARTBEATS: u32 = 60;
 
 #[derive(Default, Debug)]
 pub(crate) struct Readers {
@@ -21,7 +23,7 @@ pub(crate) struct Readers {
     generation: u32,
     heartbeat_slot: usize,
     /// Subscriptions that cannot start yet, because a vbucket that may hold matching messages is not readable. Also
-    /// those whose interest another shard has not confirmed yet.
+    /// those whose interest a relaying leader has not confirmed yet.
     pub(crate) waiting: BTreeSet<(InterestId, SubscriptionId)>,
 }
 
@@ -63,28 +65,28 @@ impl Readers {
         self.table.iter_mut().map(|(index, (generation, subscription))| (id_of(index, *generation), subscription))
     }
 
-    /// Wakes the readers in `live`, which were waiting at the end of `feed`. They continue at the new block `next`.
-    pub(crate) fn leave_live(
-        &mut self,
-        live: Vec<SubscriptionId>,
-        feed: FeedId,
-        next: BlockSeq,
-        wake: &mut Vec<SubscriptionId>,
-    ) {
+    /// Wakes the readers in `live`, which were waiting at the end of the feed. They continue at the new block `next`.
+    pub(crate) fn leave_live(&mut self, live: Vec<SubscriptionId>, next: BlockSeq, wake: &mut Vec<SubscriptionId>) {
         for id in live {
             if let Some(subscription) = self.get_mut(id) {
-                subscription.set_behind(feed, next, 0);
+                subscription.set_behind(next, 0);
                 wake.push(id);
             }
         }
     }
 
-    pub(crate) fn handle_heartbeat(&mut self, wake: &mut Vec<SubscriptionId>) {
+    /// Counts a heartbeat period for one slot of the subscriptions, and wakes those whose cursors are due. The cursors
+    /// are due after `interval_bytes` of new blocks, or after [`CURSORS_EVERY_HEARTBEATS`] periods with any new block.
+    pub(crate) fn handle_heartbeat(&mut self, bytes_total: u64, interval_bytes: u64, wake: &mut Vec<SubscriptionId>) {
         let slot = self.heartbeat_slot;
         self.heartbeat_slot = (slot + 1) % HEARTBEAT_SLOTS;
         for index in (slot..self.table.capacity()).step_by(HEARTBEAT_SLOTS) {
             let Some((generation, subscription)) = self.table.get_mut(index) else { continue };
-            if !std::mem::replace(&mut subscription.heartbeats.is_due, true) {
+            let heartbeats = &mut subscription.heartbeats;
+            heartbeats.since_cursors = heartbeats.since_cursors.saturating_add(1);
+            let moved = bytes_total - heartbeats.cursors_at_bytes;
+            let is_due = moved >= interval_bytes || heartbeats.since_cursors >= CURSORS_EVERY_HEARTBEATS;
+            if moved > 0 && is_due && !std::mem::replace(&mut heartbeats.is_due, true) {
                 wake.push(id_of(index, *generation));
             }
         }

@@ -1,7 +1,7 @@
 //! Sends messages to other nodes, which pass them on to their own clients. Here, such a node is called a *relay*. It
 //! counts as one reader, and wants every message that any of its clients wants.
 //!
-//! Like a subscription, a relay has a position in each feed, and pulls one block after the other. It also has a next
+//! Like a subscription, a relay has a position in the feed, and pulls one block after the other. It also has a next
 //! offset in each vbucket. When it requests a further vbucket from an older offset, its feed position moves back. The
 //! next offsets then keep it from receiving the messages of its other vbuckets again.
 //!
@@ -19,9 +19,8 @@ use bytes::Bytes;
 use rustc_hash::{FxHashMap, FxHashSet};
 use slab::Slab;
 
-use crate::feed::{Block, BlockSeq, Feed, FeedId, Slot};
-use crate::feed_map::FeedMap;
-use crate::feeds::{Feeds, gap};
+use crate::blocks::{Block, BlockSeq, Slot};
+use crate::feed::{Feed, gap};
 use crate::interest::{Interest, InterestId, InterestKey, Interests};
 use crate::matching::{Found, Matches, frame_pieces, pieces_of};
 use crate::poll::SCAN_BYTES_MAX;
@@ -85,8 +84,8 @@ struct Relay {
     interests: FxHashMap<u64, InterestId>,
     asked: FxHashSet<InterestId>,
     watched: VBucketMap<Option<Watched>>,
-    /// By feed: the block that the relay reads next.
-    next: FeedMap<BlockSeq>,
+    /// The block that the relay reads next.
+    next: BlockSeq,
     control: VecDeque<Relayed>,
     is_waiting: bool,
 }
@@ -104,17 +103,17 @@ impl Relays {
         self.table.is_empty()
     }
 
-    /// Wakes the waiting relays that may want messages of a committed block, which is entry `seq` of its feed.
+    /// Wakes the waiting relays that may want messages of a committed block, which is entry `seq` of the feed.
     ///
     /// Moves the other waiting relays past the block. Otherwise the eviction of the block would cause a gap for them,
     /// although they wanted none of its messages.
     ///
     /// `matches` is `None` for a block that was not matched. Each relay then matches the block itself.
-    pub(crate) fn note_block(&mut self, feed: FeedId, seq: BlockSeq, block: &Block, matches: Option<&Matches>) {
+    pub(crate) fn note_block(&mut self, seq: BlockSeq, block: &Block, matches: Option<&Matches>) {
         for (at, relay) in self.table.iter_mut().filter(|(_, relay)| relay.is_waiting) {
             if !block.runs.iter().any(|run| relay.watched.at(run.vbucket).is_some()) {
-                relay.step_over(feed, seq);
-            } else if matches.is_some_and(|matches| !relay.asks_for(matches)) && relay.step_over(feed, seq) {
+                relay.step_over(seq);
+            } else if matches.is_some_and(|matches| !relay.asks_for(matches)) && relay.step_over(seq) {
                 relay.advance_past(block, false);
             } else {
                 relay.is_waiting = false;
@@ -148,7 +147,7 @@ impl Relays {
 #[derive(Debug)]
 pub struct RelayHandler<'a> {
     pub(crate) relays: &'a mut Relays,
-    pub(crate) feeds: &'a Feeds,
+    pub(crate) feed: &'a Feed,
     pub(crate) interests: &'a mut Interests,
     pub(crate) stats: &'a mut DeliveryStats,
 }
@@ -159,8 +158,8 @@ impl RelayHandler<'_> {
         RelayId(self.relays.table.insert(Relay {
             interests: FxHashMap::default(),
             asked: FxHashSet::default(),
-            watched: self.feeds.per_vbucket(|_| None),
-            next: self.feeds.per_feed(Feed::tail),
+            watched: self.feed.per_vbucket(|_| None),
+            next: self.feed.tail(),
             control: VecDeque::new(),
             is_waiting: false,
         }))
@@ -182,7 +181,7 @@ impl RelayHandler<'_> {
     pub fn add_interest(&mut self, id: RelayId, name: u64, key: InterestKey) {
         self.remove_interest(id, name);
         let Some(relay) = self.relays.table.get_mut(id.0) else { return };
-        let interest = self.interests.acquire(key, self.feeds.per_feed(Feed::tail));
+        let interest = self.interests.acquire(key, self.feed.tail());
         relay.interests.insert(name, interest);
         if !relay.asked.insert(interest) {
             // The relay already has this interest under another `name`. Keep only one reference per relay.
@@ -208,11 +207,11 @@ impl RelayHandler<'_> {
     /// If the vbucket is not in sync here, or `from` is too far ahead of this node, the relay receives
     /// [`Relayed::Left`]. The relay must then read from the current leader.
     pub fn watch(&mut self, id: RelayId, vbucket: VBucketId, watch: u64, from: Option<(Lineage, Offset)>) {
-        let view = self.feeds.view(vbucket);
+        let view = self.feed.view(vbucket);
         let mut gaps = Vec::new();
         let next = match from {
             _ if !view.is_ready() || view.is_relayed() => None,
-            Some(from) => self.feeds.resume(vbucket, from, &mut gaps).ok(),
+            Some(from) => self.feed.resume(vbucket, from, &mut gaps).ok(),
             None => Some(view.seen().end()),
         };
         self.stats.count_gaps(&gaps);
@@ -221,9 +220,8 @@ impl RelayHandler<'_> {
             None => Relayed::Left(vbucket, watch),
             Some(next) => {
                 *relay.watched.at_mut(vbucket) = Some(Watched { watch, next, reported: next });
-                if let Some(first) = self.feeds.search_from(vbucket, next) {
-                    let at = relay.next.at_mut(self.feeds.feed_of(vbucket));
-                    *at = (*at).min(first);
+                if let Some(first) = self.feed.search_from(vbucket, next) {
+                    relay.next = relay.next.min(first);
                 }
                 Relayed::Watching { vbucket, watch, history: view.history(), next, gaps }
             }
@@ -257,8 +255,7 @@ impl RelayHandler<'_> {
     pub fn poll(&mut self, id: RelayId) -> Option<Relayed> {
         let relay = self.relays.table.get_mut(id.0)?;
         let next = relay.control.pop_front();
-        let next = next
-            .or_else(|| self.feeds.ids().find_map(|feed| relay.read_on(feed, self.feeds, self.interests, self.stats)));
+        let next = next.or_else(|| relay.read_on(self.feed, self.interests, self.stats));
         relay.is_waiting |= next.is_none();
         next
     }
@@ -290,8 +287,8 @@ impl Relay {
 
     /// Moves the relay's position past the feed's entry `seq`. Returns false and changes nothing if the relay has not
     /// read all earlier entries.
-    fn step_over(&mut self, feed: FeedId, seq: BlockSeq) -> bool {
-        let next = self.next.at_mut(feed);
+    fn step_over(&mut self, seq: BlockSeq) -> bool {
+        let next = &mut self.next;
         let is_next = *next == seq;
         if is_next {
             *next = seq.next();
@@ -299,24 +296,18 @@ impl Relay {
         is_next
     }
 
-    /// Reads a feed up to the next block with a message for this relay.
-    fn read_on(
-        &mut self,
-        feed: FeedId,
-        feeds: &Feeds,
-        interests: &Interests,
-        stats: &mut DeliveryStats,
-    ) -> Option<Relayed> {
-        self.overtake(feed, feeds, stats);
+    /// Reads the feed up to the next block with a message for this relay.
+    fn read_on(&mut self, feed: &Feed, interests: &Interests, stats: &mut DeliveryStats) -> Option<Relayed> {
+        self.overtake(feed, stats);
         if let Some(control) = self.control.pop_front() {
             return Some(control);
         }
-        let source = feeds.at(feed);
+        let source = &feed.blocks;
         let mut looked = 0;
         loop {
-            let seq = *self.next.at(feed);
+            let seq = self.next;
             let slot = source.slot(seq)?;
-            *self.next.at_mut(feed) = seq.next();
+            self.next = seq.next();
             if slot.kind == Kind::Relayed {
                 continue;
             }
@@ -325,7 +316,7 @@ impl Relay {
             looked += block.framed.len();
             let is_matched = slot.kind == Kind::Log
                 && source.remembers_matches(seq)
-                && self.asked.iter().all(|asked| interests.at(*asked).is_since(feed, seq));
+                && self.asked.iter().all(|asked| interests.at(*asked).is_since(seq));
             let found = self.found_in(slot, is_matched, wanted, interests);
             let spans = self.advance_past(block, found.is_some());
             if let Some(found) = found {
@@ -344,13 +335,13 @@ impl Relay {
 
     /// If the feed evicted blocks that the relay had not read, moves the relay to the oldest remaining block. Queues a
     /// gap for the offsets that the relay has missed.
-    fn overtake(&mut self, feed: FeedId, feeds: &Feeds, stats: &mut DeliveryStats) {
-        let next = self.next.at_mut(feed);
-        if *next >= feeds.oldest(feed) {
+    fn overtake(&mut self, feed: &Feed, stats: &mut DeliveryStats) {
+        let next = &mut self.next;
+        if *next >= feed.oldest() {
             return;
         }
-        *next = feeds.oldest(feed);
-        for (vbucket, view) in feeds.views_of(feed) {
+        *next = feed.oldest();
+        for (vbucket, view) in feed.views() {
             let (log, next) = (view.log(), view.log().start());
             let Some(Watched { watch, reported, .. }) = self.watched.at(vbucket).filter(|it| it.next < next) else {
                 continue;

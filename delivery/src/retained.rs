@@ -6,7 +6,7 @@
 //! continues after the last offset sent. A new message may replace a value that was not sent yet. The receiver still
 //! gets that key, because the new message reaches it through the log.
 //!
-//! Expired values are freed when new values arrive, because only then is the memory needed. This needs no timer.
+//! Expired values are freed when new values arrive, and when the caller asks for it ([`Retained::expire`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -88,6 +88,12 @@ impl Retained {
             self.by_expiry.pop_first();
             self.remove(vbucket, offset);
         }
+    }
+
+    /// When the next value expires, in Unix nanoseconds. `None` when no value has a time to live.
+    #[must_use]
+    pub fn next_expiry(&self) -> Option<i64> {
+        self.by_expiry.first().map(|(at, ..)| *at)
     }
 
     /// Whether a pushed message would replace a retained value of at least the same size. Such a message needs no

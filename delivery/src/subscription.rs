@@ -1,4 +1,4 @@
-//! One subscription: its interest and its position in each feed.
+//! One subscription: its interest and its position in the feed.
 
 use std::sync::Arc;
 
@@ -9,9 +9,8 @@ use broky_proto::vbucket_map::VBucketMap;
 use broky_proto::wire::Fields;
 use bytes::Bytes;
 
-use crate::feed::{BlockSeq, Feed, FeedId};
-use crate::feed_map::FeedMap;
-use crate::feeds::Feeds;
+use crate::blocks::BlockSeq;
+use crate::feed::Feed;
 use crate::fill::Filling;
 use crate::interest::{Interest, InterestId};
 
@@ -33,9 +32,12 @@ impl SubscriptionId {
     }
 }
 
-/// A reader's position in a feed.
-#[derive(Clone, Debug)]
+/// A reader's position in the feed.
+#[derive(Clone, Default, Debug)]
 pub(crate) enum Position {
+    /// The subscription has not begun.
+    #[default]
+    Unset,
     /// The reader has read the whole feed. `at` is its index in `Interest::live`, the list of all such readers with the
     /// same interest.
     Live { at: u32 },
@@ -56,17 +58,17 @@ pub(crate) struct Resuming {
     pub(crate) from: VBucketMap<Offset>,
     /// By vbucket: the offset at which the subscription ends, exclusive. `None` if the subscription has no end.
     pub(crate) to: Option<VBucketMap<Offset>>,
-    /// By feed: the first block after the subscription was opened. All earlier blocks are its history.
-    opened_at: FeedMap<BlockSeq>,
+    /// The first block after the subscription was opened. All earlier blocks are its history.
+    opened_at: BlockSeq,
     /// By vbucket: the block at which this node began its current copy of the vbucket's log. The subscription ignores
     /// the vbucket's messages in earlier blocks, which may belong to a discarded copy.
     ///
     /// For a relayed vbucket, the value is the placeholder [`AWAITED`]. It excludes all blocks from before the
     /// subscription opened, because the leader sends these older messages separately.
     pub(crate) since: VBucketMap<BlockSeq>,
-    /// By feed: the block at which the reader stops checking offsets against `from` and `to`. [`AWAITED`] while that
-    /// block is unknown. Zero after the reader has reached that block.
-    until: FeedMap<BlockSeq>,
+    /// The block at which the reader stops checking offsets against `from` and `to`. [`AWAITED`] while that block is
+    /// unknown.
+    until: BlockSeq,
 }
 
 /// Selects the messages of block `seq` that are between a subscription's start and end offsets.
@@ -78,25 +80,11 @@ pub(crate) struct WantsAt<'a> {
 }
 
 impl Resuming {
-    /// Limits a new subscription to the offsets `from..to`. In each feed, the reader checks these limits until it
-    /// reaches block `until`.
-    pub(crate) fn new(
-        feeds: &Feeds,
-        from: VBucketMap<Offset>,
-        to: Option<VBucketMap<Offset>>,
-        until: FeedMap<BlockSeq>,
-    ) -> Self {
-        let since = feeds.per_vbucket(|view| if view.is_relayed() { AWAITED } else { view.since });
-        Self { from, to, opened_at: feeds.per_feed(Feed::tail), since, until }
-    }
-
-    pub(crate) fn applies(&self, feed: FeedId) -> bool {
-        *self.until.at(feed) > BlockSeq(0)
-    }
-
-    /// Whether the reader has stopped checking offsets against `from` and `to` in all feeds.
-    pub(crate) fn is_over(&self) -> bool {
-        self.until.values().all(|until| *until == BlockSeq(0))
+    /// Limits a new subscription to the offsets `from..to`. The reader checks these limits until it reaches block
+    /// `until`.
+    pub(crate) fn new(feed: &Feed, from: VBucketMap<Offset>, to: Option<VBucketMap<Offset>>, until: BlockSeq) -> Self {
+        let since = feed.per_vbucket(|view| if view.is_relayed() { AWAITED } else { view.since });
+        Self { from, to, opened_at: feed.tail(), since, until }
     }
 
     pub(crate) fn start_of(&self, vbucket: VBucketId) -> Offset {
@@ -108,24 +96,20 @@ impl Resuming {
     }
 
     /// If block `seq` arrived before the subscription opened, returns the first block that the reader may use for each
-    /// vbucket. Returns `None` for a newer block, or when this filter no longer applies to `feed`.
-    pub(crate) fn history_at(&self, feed: FeedId, seq: BlockSeq) -> Option<&VBucketMap<BlockSeq>> {
-        (self.applies(feed) && seq < *self.opened_at.at(feed)).then_some(&self.since)
+    /// vbucket. Returns `None` for a newer block.
+    pub(crate) fn history_at(&self, seq: BlockSeq) -> Option<&VBucketMap<BlockSeq>> {
+        (seq < self.opened_at).then_some(&self.since)
     }
 
-    pub(crate) fn wants_at(&self, feed: FeedId, seq: BlockSeq) -> WantsAt<'_> {
-        WantsAt { resuming: self, seq, is_history: seq < *self.opened_at.at(feed) }
+    pub(crate) fn wants_at(&self, seq: BlockSeq) -> WantsAt<'_> {
+        WantsAt { resuming: self, seq, is_history: seq < self.opened_at }
     }
 
-    /// Notes that the reader's next block in `feed` is `next`. Once the reader reaches `until`, it stops checking
-    /// offsets against `from` and `to` in this feed.
-    fn note_read(&mut self, feed: FeedId, next: BlockSeq, feeds: &Feeds) {
-        let is_reached = match *self.until.at(feed) {
-            AWAITED => next >= feeds.tail(feed) && feeds.has_reached(feed, self.to.as_ref().unwrap_or(&self.from)),
+    /// Whether a reader whose next block is `next` has passed all blocks that need this filter.
+    fn is_passed_at(&self, next: BlockSeq, feed: &Feed) -> bool {
+        match self.until {
+            AWAITED => next >= feed.tail() && feed.has_reached(self.to.as_ref().unwrap_or(&self.from)),
             until => next >= until,
-        };
-        if is_reached {
-            *self.until.at_mut(feed) = BlockSeq(0);
         }
     }
 }
@@ -152,15 +136,12 @@ pub(crate) struct Subscription {
     pub(crate) is_local: bool,
     /// The client's request, while the subscription waits to begin.
     pub(crate) opening: Option<Box<Open>>,
-    /// Older messages from other nodes, and retained values. The reader gets them before it reads the feeds.
+    /// Older messages from other nodes, and retained values. The reader gets them before it reads the feed.
     pub(crate) filling: Option<Box<Filling>>,
-    /// The reader's position in each feed. Empty until the subscription begins.
-    pub(crate) positions: FeedMap<Position>,
+    pub(crate) position: Position,
     pub(crate) resuming: Option<Box<Resuming>>,
     /// Whether the reader has received all messages up to the end that its client requested.
     pub(crate) is_done: bool,
-    /// The feed that the next poll reads first.
-    pub(crate) turn: u16,
     /// The first frame of the subscription, until it is sent. It carries the start positions.
     pub(crate) confirmation: Option<Bytes>,
     /// Number of messages that the client still allows. `None` if the client set no limit.
@@ -172,14 +153,15 @@ pub(crate) struct Subscription {
     pub(crate) progress: Progress,
 }
 
-/// The heartbeats of a subscription, and the cursors that some of them carry.
+/// When a subscription gets its cursors in a heartbeat.
 #[derive(Default, Debug)]
 pub(crate) struct Heartbeats {
+    /// Whether the next poll sends the cursors.
     pub(crate) is_due: bool,
-    /// The value of `Feeds::bytes_total` when the reader last got its cursors. After `cursor_interval_bytes` more
+    /// The value of `Blocks::bytes_total` when the reader last got its cursors. After `cursor_interval_bytes` more
     /// bytes, a heartbeat carries the cursors again.
     pub(crate) cursors_at_bytes: u64,
-    /// Heartbeats since the cursors were last sent.
+    /// Heartbeat periods since the cursors were last sent.
     pub(crate) since_cursors: u32,
 }
 
@@ -189,14 +171,12 @@ pub(crate) struct Heartbeats {
 pub(crate) struct Transport {
     /// The block of the latest delivery that shared the block's bytes instead of copying them. Until the transport has
     /// sent that delivery, it keeps the block in memory, even after eviction.
-    pub(crate) holds: Option<(FeedId, BlockSeq)>,
+    pub(crate) holds: Option<BlockSeq>,
     /// Whether the last poll found nothing to send. The transport then has room, so the client is not slow.
     pub(crate) is_waiting: bool,
     /// Whether the shard has ended the subscription to free memory: its stalled transport still refers to evicted
     /// blocks. The memory becomes free only when the subscription is closed.
     pub(crate) is_cut: bool,
-    /// Whether the frame from the latest poll may hold messages whose TTL has expired.
-    pub(crate) may_expire: bool,
 }
 
 /// Counters of a subscription, for operators.
@@ -209,7 +189,7 @@ pub(crate) struct Progress {
     complete: Option<Complete>,
 }
 
-/// A snapshot of two message counters, taken when a reader catches up with all feeds.
+/// A snapshot of two message counters, taken when a reader catches up with the feed.
 #[derive(Clone, Copy, Debug)]
 struct Complete {
     /// Number of messages that had matched the reader's interest when the reader caught up.
@@ -228,8 +208,8 @@ impl Progress {
 }
 
 impl Subscription {
-    /// Creates a subscription that has no position in any feed yet. `bytes_total` is the number of bytes that all feeds
-    /// have received so far.
+    /// Creates a subscription that has no position yet. `bytes_total` is the number of bytes that the feed has
+    /// received so far.
     pub(crate) fn new(interest: InterestId, open: &Open, is_local: bool, bytes_total: u64) -> Self {
         Self {
             interest,
@@ -272,37 +252,27 @@ impl Subscription {
         self.opening.is_none() && self.filling.as_ref().is_none_or(|filling| !filling.is_unconfirmed())
     }
 
-    /// Whether the reader has read all feeds.
+    /// Whether the reader has read the whole feed.
     pub(crate) fn is_live(&self) -> bool {
-        self.positions.values().all(|position| matches!(position, Position::Live { .. }))
+        matches!(self.position, Position::Live { .. })
     }
 
-    /// Whether a subscription with end offsets has received all its messages from this feed.
-    pub(crate) fn is_over(&self, feed: FeedId) -> bool {
-        self.is_done || self.resuming.as_ref().is_some_and(|resuming| resuming.to.is_some() && !resuming.applies(feed))
+    pub(crate) fn set_behind(&mut self, next: BlockSeq, skip: u32) {
+        self.position = Position::Behind { next, skip };
     }
 
-    pub(crate) fn set_behind(&mut self, feed: FeedId, next: BlockSeq, skip: u32) {
-        *self.positions.at_mut(feed) = Position::Behind { next, skip };
+    /// Notes that the reader has read the whole feed. The reader wakes when the next block matches its interest.
+    pub(crate) fn join_live(&mut self, id: SubscriptionId, interest: &mut Interest) {
+        self.position = Position::Live { at: interest.join_live(id) };
+        let (matched_messages, sent_messages) = (interest.matched_messages, self.progress.sent_messages);
+        self.progress.complete = Some(Complete { matched_messages, sent_messages });
     }
 
-    /// Notes that the reader has read a whole feed. The reader wakes when the next block matches its interest.
-    pub(crate) fn join_live(&mut self, id: SubscriptionId, feed: FeedId, interest: &mut Interest) {
-        *self.positions.at_mut(feed) = Position::Live { at: interest.join_live(feed, id) };
-        if self.is_live() {
-            let (matched_messages, sent_messages) = (interest.matched_messages, self.progress.sent_messages);
-            self.progress.complete = Some(Complete { matched_messages, sent_messages });
-        }
-    }
-
-    /// Stops checking the start and end offsets ([`Resuming`]) in a feed, once the reader has passed all blocks that
-    /// need the check. `next` is the reader's next block.
-    pub(crate) fn stop_resuming(&mut self, feed: FeedId, next: BlockSeq, feeds: &Feeds) {
-        let Some(resuming) = &mut self.resuming else { return };
-        resuming.note_read(feed, next, feeds);
-        if resuming.is_over() {
+    /// Stops checking the start and end offsets ([`Resuming`]), once the reader has passed all blocks that need the
+    /// check. `next` is the reader's next block.
+    pub(crate) fn stop_resuming(&mut self, next: BlockSeq, feed: &Feed) {
+        if let Some(resuming) = self.resuming.take_if(|resuming| resuming.is_passed_at(next, feed)) {
             self.is_done = resuming.to.is_some();
-            self.resuming = None;
         }
     }
 }

@@ -10,7 +10,7 @@ use broky_proto::id::{Epoch, Lineage, Offset, VBucketId};
 use broky_proto::v1;
 
 use crate::block_index::BlockIndex;
-use crate::feed::{BlockSeq, Run};
+use crate::blocks::{BlockSeq, Run};
 
 /// A range of a vbucket's offsets, and the blocks that hold them.
 #[derive(Clone, Debug, Default)]

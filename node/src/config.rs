@@ -12,14 +12,17 @@ use broky_net::tls::NodeTls;
 use broky_proto::id::VBucketCount;
 use broky_proto::limits::MESSAGE_BYTES_MAX;
 use broky_ring::member::Copies;
-use broky_shard::{ConfigError, ShardConfig};
+use broky_shard::{Budget, MemoryTooSmall};
 use thiserror::Error;
 
 use crate::access::Access;
-use crate::limits::cores;
+use crate::limits::CORES;
 
-/// The upper limit for a node's default number of shards.
-const SHARDS_MAX: usize = 64;
+/// The upper limit for a node's default number of workers.
+const WORKERS_MAX: usize = 64;
+/// The upper limit for a cluster's default number of shards. Each further shard makes the blocks smaller, and adds a
+/// link between each two nodes.
+const SHARDS_MAX: usize = 4;
 
 /// The configuration of a node.
 #[derive(Clone, Debug)]
@@ -68,10 +71,13 @@ pub struct NodeConfig {
     /// longer time, the vbuckets of a dead node lack a replica for longer. With a shorter time, a mere restart may move
     /// much data.
     pub dead_after: Duration,
-    /// The number of worker threads per node. Each worker has one shard. Applies only when this node founds the
-    /// cluster; a joining node adopts the cluster's number. Default: the number of cores minus one, at most 64, and
-    /// only as many as the memory allows.
+    /// The number of worker threads of this process. Nodes of one cluster may differ. Default: one less than the cores
+    /// that the process may use, at least 1 and at most 64.
     pub workers: Option<NonZeroU16>,
+    /// The number of shards of each node. A shard stores and replicates a part of the vbuckets, on one thread. Applies
+    /// only when this node founds the cluster. Default: half of the workers, at most 4, and only as many as the memory
+    /// allows. With more shards, a node can use more cores for that work, but each message costs more.
+    pub shards: Option<NonZeroU16>,
     /// The node deletes a consumer group after this time without members. Default: 7 days. With a shorter time, a group
     /// can lose its position while its consumers are stopped.
     pub group_idle: Duration,
@@ -113,6 +119,7 @@ impl NodeConfig {
             data_dir: None,
             dead_after: DEAD_AFTER,
             workers: None,
+            shards: None,
             group_idle: Duration::from_secs(7 * 86_400),
             publishes_events: true,
             tls: None,
@@ -121,17 +128,29 @@ impl NodeConfig {
         }
     }
 
+    /// The number of worker threads of this process.
+    pub(crate) fn threads(&self) -> NonZeroU16 {
+        self.workers.unwrap_or_else(|| workers_for(*CORES))
+    }
+
     /// The number of shards of each node, in a cluster that this node founds.
     pub(crate) fn shards(&self) -> NonZeroU16 {
-        self.workers.unwrap_or_else(|| shards_for(cores(), self.memory_bytes))
+        self.shards.unwrap_or_else(|| shards_for(self.threads(), self.memory_bytes))
     }
 }
 
-/// The default number of shards: one less than `cores`, because the control thread needs one core. There are at most
-/// [`SHARDS_MAX`] shards, and only as many as the memory allows.
-fn shards_for(cores: usize, memory_bytes: usize) -> NonZeroU16 {
-    let shards = cores.saturating_sub(1).min(SHARDS_MAX).min(memory_bytes / ShardConfig::MEMORY_BYTES_MIN);
-    u16::try_from(shards).ok().and_then(NonZeroU16::new).unwrap_or(NonZeroU16::MIN)
+/// The default number of workers: one less than `cores`, because the control thread needs one core.
+fn workers_for(cores: usize) -> NonZeroU16 {
+    at_least_one(cores.saturating_sub(1).min(WORKERS_MAX))
+}
+
+/// The default number of shards. Connections cause about half of a node's work, so half of the workers get a shard.
+fn shards_for(workers: NonZeroU16, memory_bytes: usize) -> NonZeroU16 {
+    at_least_one(usize::from(workers.get()).div_ceil(2).min(SHARDS_MAX).min(memory_bytes / Budget::SHARD_BYTES_MIN))
+}
+
+fn at_least_one(count: usize) -> NonZeroU16 {
+    u16::try_from(count).ok().and_then(NonZeroU16::new).unwrap_or(NonZeroU16::MIN)
 }
 
 /// Why a node did not start.
@@ -148,13 +167,13 @@ pub enum StartError {
         /// The error of the operating system.
         source: io::Error,
     },
-    /// The memory is too small for the node's workers: each worker's shard needs a minimum. Raise `--memory`.
-    #[error("--memory is too small for {workers} worker thread(s), which is what each node of its cluster has")]
+    /// The memory is too small for the cluster's shards: each shard needs a minimum. Raise `--memory`.
+    #[error("--memory is too small for {shards} shard(s), which each node of its cluster has")]
     Memory {
-        /// The number of workers that share the memory.
-        workers: u16,
-        /// The reason why the configuration of a shard is invalid.
-        source: ConfigError,
+        /// The number of shards that share the memory.
+        shards: u16,
+        /// The memory per shard, and the minimum.
+        source: MemoryTooSmall,
     },
     /// The control plane cannot start: the data directory is in use, is damaged, or belongs to another node. Correct
     /// `--data-dir`.
@@ -199,9 +218,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shards_are_as_many_as_cores_and_memory_allow() {
-        let shards = |cores, mebibytes: usize| shards_for(cores, mebibytes << 20).get();
-        assert_eq!([shards(1, 512), shards(2, 512), shards(4, 512), shards(1000, 4096)], [1, 1, 3, 64]);
-        assert_eq!([shards(64, 512), shards(64, 47), shards(64, 1)], [32, 2, 1]);
+    fn workers_follow_the_cores() {
+        assert_eq!([1, 2, 4, 32, 1000].map(|cores| workers_for(cores).get()), [1, 1, 3, 31, 64]);
+    }
+
+    #[test]
+    fn shards_are_few_and_fit_the_memory() {
+        let shards = |workers, mebibytes: usize| shards_for(at_least_one(workers), mebibytes << 20).get();
+        assert_eq!([1, 2, 3, 4, 7, 31].map(|workers| shards(workers, 512)), [1, 1, 2, 2, 4, 4]);
+        assert_eq!([shards(64, 47), shards(64, 1)], [2, 1]);
     }
 }

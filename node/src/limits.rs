@@ -6,6 +6,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 
 use crate::config::NodeConfig;
 use crate::process::proc_number;
@@ -94,10 +95,9 @@ impl MemoryLimit {
     }
 }
 
-/// How many cores this process may use. A CPU quota or an affinity mask can allow fewer cores than the machine has.
-pub(crate) fn cores() -> usize {
-    std::thread::available_parallelism().map_or(1, usize::from)
-}
+/// The number of cores that this process may use, by its CPU quota and its affinity mask. It is read once.
+pub(crate) static CORES: LazyLock<usize> =
+    LazyLock::new(|| std::thread::available_parallelism().map_or(1, usize::from));
 
 /// The lowest memory limit of a process's cgroup and its ancestors. The arguments are the contents of
 /// `/proc/self/cgroup` and `/proc/self/mountinfo`.

@@ -4,18 +4,20 @@
 //! a cluster has registered this process, because their shards need the cluster's id and the node's identity. Then the
 //! node serves clients.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::num::NonZeroU16;
 use std::sync::{Arc, LazyLock, OnceLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use broky_control::{Audit, Control, ControlConfig, DataConnection, End, FIRST_BEAT};
 use broky_net::port::{Port, bind};
-use broky_proto::id::{Incarnation, Member, NodeId};
+use broky_proto::id::Member;
 use broky_proto::v1::TopologyResponse;
 use broky_ring::map::ClusterMap;
 use broky_ring::member::{Addresses, Zone};
-use broky_shard::{ShardConfig, ShardId};
+use broky_shard::{Budget, ShardConfig, ShardId};
 use tokio::runtime::Runtime;
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -27,9 +29,10 @@ use crate::advertise::advertised;
 use crate::certificate::keep_fresh;
 use crate::config::{NodeConfig, StartError};
 use crate::gateway::{ClientPort, StandardServices};
+use crate::limits::CORES;
 use crate::task::AbortOnDrop;
 use crate::topology::topology;
-use crate::worker::{FromWorker, Inbox, ToWorker, WorkerConfig};
+use crate::worker::{FromWorker, InTransit, Inbox, ToWorker, WorkerConfig};
 
 /// How long a starting node waits for every vbucket to get a leader. After that time, the node serves clients anyway,
 /// because some vbuckets may stay leaderless until more nodes have started.
@@ -44,6 +47,7 @@ pub struct Node {
     peer_address: SocketAddr,
     admin_address: SocketAddr,
     control: Control,
+    workers: NonZeroU16,
     inboxes: Arc<OnceLock<Vec<Inbox>>>,
     started: Option<oneshot::Receiver<Result<(), StartError>>>,
     thread: Option<(oneshot::Sender<()>, JoinHandle<()>)>,
@@ -75,9 +79,7 @@ impl Node {
     /// When called within a tokio runtime, because a node starts its own runtime.
     pub fn begin(config: NodeConfig) -> Result<Self, StartError> {
         let system = |what| move |source| StartError::System { what, source };
-        shard_config(&config, ShardId(0), NOBODY, &ClusterMap::default())
-            .validate()
-            .map_err(|source| StartError::Memory { workers: config.shards().get(), source })?;
+        budget(&config, config.shards())?;
         let clients = listen(config.listen, "clients (--listen)")?;
         let peers = listen(config.peer_listen, "other nodes (--peer-listen)")?;
         let admins = listen(config.admin_listen, "the admin HTTP (--admin-listen)")?;
@@ -120,6 +122,7 @@ impl Node {
             journal: Journal::default(),
         };
         let (report, started) = oneshot::channel();
+        let workers = config.threads();
         let shell = Shell {
             config,
             control: control.clone(),
@@ -130,7 +133,7 @@ impl Node {
         };
         let thread = shell.spawn(runtime, clients, admins, admin, report)?;
         let (started, thread) = (Some(started), Some(thread));
-        Ok(Self { client_address, peer_address, admin_address, control, inboxes, started, thread })
+        Ok(Self { client_address, peer_address, admin_address, control, workers, inboxes, started, thread })
     }
 
     /// Waits until the node accepts calls. That can take until other nodes have joined.
@@ -171,11 +174,10 @@ impl Node {
         self.admin_address
     }
 
-    /// The number of worker threads, which is the same on every node of the cluster. Zero before the node accepts
-    /// calls.
+    /// The number of worker threads of this process. Zero before the node accepts calls.
     #[must_use]
     pub fn workers(&self) -> usize {
-        self.inboxes.get().map_or(0, Vec::len)
+        self.inboxes.get().map_or(0, |_| self.workers.get().into())
     }
 
     /// Stops the node: rejects new connections, notifies subscribers and publishers, and waits until all threads have
@@ -194,24 +196,14 @@ impl Drop for Node {
     }
 }
 
-const NOBODY: Member = Member { node: NodeId(0), incarnation: Incarnation(0) };
-
 /// Binds a listener to `address`. An error names the `purpose` of the listener.
 fn listen(address: SocketAddr, purpose: &'static str) -> Result<std::net::TcpListener, StartError> {
     bind(address).map_err(|source| StartError::Listen { address, purpose, source })
 }
 
-fn shard_config(config: &NodeConfig, shard: ShardId, me: Member, map: &ClusterMap) -> ShardConfig {
-    let shards = map.shards().unwrap_or_else(|| config.shards());
-    ShardConfig {
-        shard,
-        shards: shards.get(),
-        me,
-        cluster: map.cluster(),
-        vbuckets: map.vbucket_count().unwrap_or(config.vbuckets),
-        memory_bytes: config.memory_bytes / usize::from(shards.get()),
-        block_bytes_max: ShardConfig::BLOCK_BYTES_MAX_DEFAULT,
-    }
+fn budget(config: &NodeConfig, shards: NonZeroU16) -> Result<Budget, StartError> {
+    let shards = shards.get();
+    Budget::new(config.memory_bytes, shards).map_err(|source| StartError::Memory { shards, source })
 }
 
 fn control_config(config: &NodeConfig, addresses: Addresses, audit: Option<Audit>) -> ControlConfig {
@@ -310,7 +302,7 @@ impl Shell {
         if !has_started {
             return;
         }
-        let inboxes = self.inboxes.get().cloned().unwrap_or_default();
+        let inboxes = self.inboxes.get().into_iter().flatten().take(workers.len()).cloned().collect();
         let accepting = tokio::spawn(keep_accepting(clients, inboxes, self.client_port.clone()));
         let _accepting = AbortOnDrop(accepting);
         loop {
@@ -368,27 +360,46 @@ impl Shell {
         to_control: &mpsc::UnboundedSender<FromWorker>,
         workers: &mut Vec<JoinHandle<()>>,
     ) -> Result<(), StartError> {
-        let shards = map.shards().unwrap_or_else(|| self.config.shards()).get();
-        if let Some(wanted) = self.config.workers.filter(|wanted| wanted.get() != shards) {
-            tracing::warn!(wanted, shards, "each node has as many workers as the cluster was founded with");
+        let (threads, shards) = (self.config.threads().get(), map.shards().unwrap_or_else(|| self.config.shards()));
+        if let Some(wanted) = self.config.shards.filter(|wanted| *wanted != shards) {
+            tracing::warn!(wanted, shards, "each node has as many shards as the cluster was founded with");
         }
-        let (senders, receivers): (Vec<_>, Vec<_>) = (0..shards).map(|_| mpsc::unbounded_channel()).unzip();
+        let has_own_core = usize::from(threads) <= *CORES;
+        if !has_own_core {
+            tracing::info!(workers = threads, cores = *CORES, "the node has more workers than cores");
+        }
+        let (memory, in_transit) = (budget(&self.config, shards)?, InTransit::new(self.config.memory_bytes));
+        let (senders, receivers): (Vec<_>, Vec<_>) =
+            (0..threads.max(shards.get())).map(|_| mpsc::unbounded_channel()).unzip();
         let inboxes = self.inboxes.get_or_init(|| senders);
-        for (shard, inbox) in (0..).map(ShardId).zip(receivers) {
-            let config = WorkerConfig {
-                shard: shard_config(&self.config, shard, me, map),
-                message_bytes_max: self.config.message_bytes_max,
-                inboxes: inboxes.clone(),
-                topology: told.subscribe(),
-                map: map.clone(),
-                to_control: to_control.clone(),
-                group_idle: self.config.group_idle,
-                tls: self.config.tls.clone(),
-                access: self.config.access.clone(),
-            };
-            config.shard.validate().map_err(|source| StartError::Memory { workers: shards, source })?;
-            let gateway = ClientPort::new(self.config.tls.clone(), self.standard.clone(), shards);
-            let thread = crate::worker::spawn(config, gateway, inbox);
+        let config = |shard| WorkerConfig {
+            shard: ShardConfig {
+                shard: ShardId(shard),
+                shards: shards.get(),
+                me,
+                cluster: map.cluster(),
+                vbuckets: map.vbucket_count().unwrap_or(self.config.vbuckets),
+                memory: memory.clone(),
+                block_bytes_max: ShardConfig::BLOCK_BYTES_MAX_DEFAULT,
+            },
+            has_own_core,
+            in_transit: in_transit.clone(),
+            message_bytes_max: self.config.message_bytes_max,
+            inboxes: inboxes.clone(),
+            topology: told.subscribe(),
+            map: map.clone(),
+            to_control: to_control.clone(),
+            group_idle: self.config.group_idle,
+            tls: self.config.tls.clone(),
+            access: self.config.access.clone(),
+        };
+        let mut by_thread = BTreeMap::<u16, Vec<_>>::new();
+        for (shard, inbox) in (0..).zip(receivers) {
+            let gateway = ClientPort::new(self.config.tls.clone(), self.standard.clone(), threads);
+            by_thread.entry(shard % threads).or_default().push((config(shard), gateway, inbox));
+        }
+        for (number, group) in by_thread {
+            let thread = crate::worker::spawn(number.into(), group);
             workers.push(thread.map_err(|source| StartError::System { what: "a worker thread", source })?);
         }
         Ok(())

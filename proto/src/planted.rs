@@ -39,10 +39,10 @@ pub enum Bug {
     ResetOffsetAfterLoss,
     /// After a leader change, a node that receives relayed messages does not tell the new leader where to continue.
     RelayWithoutPosition,
-    /// When a copy falls out of sync, a worker keeps the readers' position only if it has subscriptions itself.
-    OwnReadersOnly,
-    /// A subscription begins before the node's other shards know its interest.
-    BeginBeforeKnown,
+    /// A frame from another shard overtakes the earlier frames that wait for the same subscriber.
+    ReorderPart,
+    /// A subscription with end offsets ends when the first shard has sent its messages.
+    DoneWithFirstPart,
     /// A consumer group's stored progress marks messages as settled, although members still hold these messages.
     StoreBeforeSettled,
     /// A key_partition of a consumer group moves to another member while the previous member still holds messages.
@@ -67,8 +67,8 @@ impl Bug {
         Self::ServePastHw,
         Self::ResetOffsetAfterLoss,
         Self::RelayWithoutPosition,
-        Self::OwnReadersOnly,
-        Self::BeginBeforeKnown,
+        Self::ReorderPart,
+        Self::DoneWithFirstPart,
         Self::StoreBeforeSettled,
         Self::MoveHeldPartition,
     ];
@@ -87,8 +87,8 @@ impl Bug {
             Self::ServePastHw => "serve-past-hw",
             Self::ResetOffsetAfterLoss => "reset-offset-after-loss",
             Self::RelayWithoutPosition => "relay-without-position",
-            Self::OwnReadersOnly => "own-readers-only",
-            Self::BeginBeforeKnown => "begin-before-known",
+            Self::ReorderPart => "reorder-part",
+            Self::DoneWithFirstPart => "done-with-first-part",
             Self::StoreBeforeSettled => "store-before-settled",
             Self::MoveHeldPartition => "move-held-partition",
         }

@@ -1,9 +1,12 @@
-//! One core's share of the broker, without I/O: replication and delivery under one memory budget.
+//! One worker's share of the broker, without I/O: replication and delivery within the node's memory budget.
 //!
 //! A shard owns a vbucket when the vbucket's number modulo the number of shards equals the shard's number. It appends
 //! pushed messages to an open block. When all tasks that are ready to push have run, the shard seals the block. The
 //! block is committed when the high watermarks of its vbuckets have passed its messages. Then the node's readers
-//! receive it, on all shards. Towards other nodes, a shard leads a vbucket or follows it.
+//! receive it. Towards other nodes, a shard leads a vbucket or follows it.
+//!
+//! A node can have more workers than shards. The [`Shard`] of such a worker owns no vbucket. It only hands out the pushes
+//! and merges the subscriptions of the worker's connections.
 //!
 //! Three modules have entry points of [`Shard`] that combine several subjects:
 //!
@@ -13,13 +16,14 @@
 //!
 //! Each folder has one subject. A *handler* borrows only those components of the shard that its subject needs.
 //!
-//! - `route` divides a request among the leaders of its vbuckets ([`Router`]).
+//! - `route` divides a request among the node's shards, and then among the leaders of its vbuckets ([`Router`]).
 //! - `store` appends messages to the open blocks (handler `Store`).
 //! - `commit` holds the sealed blocks until they are committed.
 //! - `leader` sends blocks to followers, brings followers up to date, and proposes ISR changes (handler `Leader`).
 //! - `follower` stores the blocks that leaders send (handler `Follower`).
 //! - `relay` serves subscribers whose node has no in-sync copy of a vbucket.
-//! - `post` connects the shards of one node.
+//! - `readers` merges the parts that a subscription has at several shards.
+//! - `post` connects the workers of one node.
 //! - `memory` keeps the memory budget.
 //!
 //! Words that this crate uses:
@@ -44,18 +48,22 @@ mod memory;
 mod outbox;
 mod post;
 mod push;
+mod readers;
 mod relay;
 mod roles;
 mod route;
 mod shard;
 mod store;
 
-pub use config::{ConfigError, ShardConfig, ShardId};
+pub use config::{ShardConfig, ShardId};
 pub use follower::InboundError;
 pub use leader::{IDLE_PERIOD, LAG_MAX, NOTICE_DELAY, TICK};
+pub use memory::budget::{Budget, MemoryTooSmall};
 pub use outbox::{Frame, HistoryId, InboundId, Outbox, Proposals, Reply, SessionId, Ticket, UpstreamId, Waits};
-pub use post::{Post, Posts};
-pub use route::router::{Part, PartId, RequestOutcome, Routed, Router, Target, Whole};
+pub use post::{Handed, Handling, Post};
+pub use readers::{HomeProgress, ReaderId};
+pub use route::divide::divide;
+pub use route::router::{Part, PartId, Routed, Router, Target, Whole};
 pub use shard::{Shard, ShardStats};
+pub use store::ValueLimit;
 pub use store::outcome::{Collector, Exception, ExceptionKind, PartOutcome};
-pub use store::{ValueLimit, shards_of};

@@ -13,7 +13,6 @@ use broky_proto::time::Timestamp;
 use crate::follower::{Attached, InboundError, detach};
 use crate::leader::{CatchUp, IDLE_AFTER, IDLE_PERIOD, PING_PERIOD, TICK};
 use crate::outbox::{InboundId, Outbox, SessionId};
-use crate::post::mirror::Mirror;
 use crate::shard::Shard;
 
 /// How often this shard reports skipped offsets to the nodes to which it relays messages. It skips the messages that no
@@ -176,7 +175,7 @@ impl Shard {
                 self.purge(vbucket, from);
             }
             if let Some(next) = skipped_to {
-                self.publish(Mirror::Skip { vbucket, next }, out);
+                self.delivery.skip_to(vbucket, next, &mut out.woken_parts);
                 self.drop_values(vbucket, out);
                 self.from_leaders.await_values(vbucket);
             }
@@ -203,7 +202,7 @@ impl Shard {
         Ok(())
     }
 
-    /// Notifies the leaders when this node gets its first subscriber or loses its last one. Leaders need to know this,
+    /// Notifies the leaders when this shard gets its first subscriber or loses its last one. Leaders need to know this,
     /// because they delay their commit notices while a follower has no subscribers.
     pub(crate) fn note_readers(&mut self, were_here: bool, out: &mut Outbox) {
         let is_read = self.upstreams.is_read();

@@ -6,14 +6,15 @@ use broky_ring::command::IsrChange;
 use bytes::Bytes;
 
 use crate::config::ShardId;
-use crate::post::Posts;
+use crate::post::{Handed, Posts};
+use crate::readers::ReaderId;
 use crate::route::router::PartId;
 use crate::store::outcome::PartOutcome;
 
 /// Identifies the request that waits for the outcome of pushed messages. A shard returns the ticket with the outcome.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Ticket {
-    /// The shard of the worker that received the request.
+    /// The worker that received the request.
     pub home: ShardId,
     /// The kind of request, and the number by which the receiving worker finds the request.
     pub waits: Waits,
@@ -79,13 +80,20 @@ pub struct Outbox {
     /// Outcomes of pushes, for the requests that wait for them.
     pub replies: Vec<Reply>,
     /// Readers that have something to read.
-    pub wake: Vec<SubscriptionId>,
+    pub wake: Vec<ReaderId>,
+    /// Parts of subscriptions that have something to read. [`Shard::take_posts`](crate::Shard::take_posts) serves them.
+    pub(crate) woken_parts: Vec<SubscriptionId>,
+    /// Messages that other workers have handed to this shard. The caller has to route or store them, in this order.
+    pub handed: Vec<Handed>,
+    /// The shard has stored retained values with a time to live. The caller has to call
+    /// [`Shard::expire_values`](crate::Shard::expire_values) when they expire.
+    pub has_expiring_values: bool,
     /// Readers to disconnect: their transport holds memory and makes no progress.
-    pub cut: Vec<SubscriptionId>,
-    /// Messages for the node's other shards. The caller takes them with
+    pub cut: Vec<ReaderId>,
+    /// Messages for the node's other workers. The caller takes them with
     /// [`Shard::take_posts`](crate::Shard::take_posts).
-    pub posts: Posts,
-    /// The subscriptions of the node have changed. The caller has to compare its links with
+    pub(crate) posts: Posts,
+    /// The interests of this shard have changed. The caller has to compare its links with
     /// [`Shard::wanted_upstreams`](crate::Shard::wanted_upstreams).
     pub has_new_wants: bool,
     /// Frames for followers.
@@ -118,6 +126,9 @@ impl Outbox {
         let Self {
             replies,
             wake,
+            woken_parts,
+            handed,
+            has_expiring_values,
             cut,
             posts,
             has_new_wants,
@@ -131,8 +142,8 @@ impl Outbox {
             wake_relays,
             histories,
         } = self;
-        let are_clients_quiet = replies.is_empty() && wake.is_empty() && cut.is_empty();
-        let are_shards_quiet = posts.is_empty() && !has_new_wants;
+        let are_clients_quiet = replies.is_empty() && wake.is_empty() && woken_parts.is_empty() && cut.is_empty();
+        let are_shards_quiet = posts.is_empty() && handed.is_empty() && !has_new_wants && !has_expiring_values;
         let are_followers_quiet = to_followers.is_empty() && !has_late_notices && close_sessions.is_empty();
         let are_leaders_quiet = to_leaders.is_empty() && close_inbound.is_empty();
         let are_relays_quiet = to_upstreams.is_empty() && wake_relays.is_empty() && histories.is_empty();

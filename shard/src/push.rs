@@ -1,15 +1,13 @@
 //! The path of a pushed message to its readers: the shard stores, seals, replicates, commits and delivers it.
 //!
 //! [`Store`](crate::store::Store) writes the messages into the open blocks, and [`Leader`](crate::leader::Leader) sends
-//! the sealed blocks to followers. This module calls them in order. It also opens and closes subscriptions.
+//! the sealed blocks to followers. This module calls them in order.
 
 use std::sync::Arc;
 
-use broky_delivery::{Kind, SubscriptionId};
-use broky_proto::error::Refusal;
+use broky_delivery::Kind;
 use broky_proto::id::VBucketId;
 use broky_proto::planted::Bug;
-use broky_proto::v1::Open;
 use broky_proto::wire::{self, Push};
 use broky_replication::Replica;
 use bytes::Bytes;
@@ -18,15 +16,13 @@ use crate::commit::block::{entries_of, stored_of};
 use crate::commit::pending::Progress;
 use crate::memory::cost;
 use crate::outbox::{Outbox, Reply, Ticket};
-use crate::post::Item;
-use crate::post::mirror::Mirror;
 use crate::shard::Shard;
 use crate::store::open_block::Sealed;
 use crate::store::writers::SetId;
 use crate::store::{Storing, ValueLimit, room_needed};
 
 impl Shard {
-    /// Stores those messages of a scanned request that this shard owns.
+    /// Stores the messages of a scanned request. This shard must own them ([`Shard::hand_out`]).
     ///
     /// `request` holds the scanned bytes, and `now_unix_ns` is the wall clock. The shard adds a reply with `ticket` and
     /// the outcome to `out.replies`. With `Acks::Committed` this happens when all blocks with messages of the request
@@ -48,7 +44,7 @@ impl Shard {
         if push.has_retained {
             self.delivery.retained_mut().expire(now_unix_ns);
         }
-        if let Err(refusal) = self.make_room_for(request, push, out) {
+        if let Err(refusal) = self.make_room_for(push, out) {
             let outcome = self.store().refuse(push, &refusal);
             out.replies.push(Reply { ticket, outcome });
             return;
@@ -58,12 +54,17 @@ impl Shard {
             self.store_each(&mut storing, run, vbucket, out);
         }
         self.store().finish(storing, ticket, out);
+        if push.has_retained {
+            self.memory.has_pending_values = true;
+            self.publish_usage();
+        }
     }
 
     /// Makes room for a request in the open blocks to which its messages go.
-    fn make_room_for(&mut self, request: &[u8], push: &Push, out: &mut Outbox) -> Result<(), Arc<str>> {
+    fn make_room_for(&mut self, push: &Push, out: &mut Outbox) -> Result<(), Arc<str>> {
         if let Some(set) = self.writers.only() {
-            return self.make_room(set, room_needed(request.len(), push.entries.len()), out);
+            let bytes = push.entries.iter().map(|entry| entry.message.len as usize).sum();
+            return self.make_room(set, room_needed(bytes, push.entries.len()), out);
         }
         self.store().room_by_set(push).try_for_each(|(set, need)| self.make_room(set, need, out))
     }
@@ -132,11 +133,12 @@ impl Shard {
             self.memory.arenas.note_gone(arena);
         }
         self.replies.take_done(&mut out.replies);
+        self.publish_usage();
         self.leader().send_notices(out);
     }
 
     fn next_committed(&mut self) -> Option<Sealed> {
-        let (replicas, feeds) = (&self.replicas, self.delivery.feeds());
+        let (replicas, feed) = (&self.replicas, self.delivery.feed());
         let committed = |replica: &Replica| match replica.leader() {
             // A deliberate bug that tests the simulator: a follower serves uncommitted messages.
             None if Bug::ServePastHw.is_planted() => replica.log().end(),
@@ -146,7 +148,7 @@ impl Shard {
             // Use lookups that cannot panic: a faulty leader may have named a vbucket that does not exist.
             let replica = replicas.get(vbucket).and_then(Option::as_ref);
             Progress {
-                readable: feeds.find(vbucket).map(|view| view.log().end()).unwrap_or_default(),
+                readable: feed.find(vbucket).map(|view| view.log().end()).unwrap_or_default(),
                 committed: replica.map(committed).unwrap_or_default(),
             }
         })
@@ -167,18 +169,17 @@ impl Shard {
 
     fn deliver_as(&mut self, kind: Kind, sealed: Sealed, out: &mut Outbox) {
         let Sealed { block, mut entries, waiting, .. } = sealed;
-        let feed = self.feed();
         if block.has_retained {
             self.retain(block.encoded(), out);
         }
         self.memory.overhead_bytes += cost(&block);
         self.stats.blocks += 1;
         self.stats.block_bytes += block.framed.len() as u64;
-        self.memory.arenas.note_delivered(block.arena, self.delivery.feeds().tail(feed));
+        self.memory.arenas.note_delivered(block.arena, self.delivery.feed().tail());
         if entries.is_empty() && kind != Kind::Hidden && self.delivery.needs_entries(&block) {
             entries = entries_of(&block);
         }
-        self.publish_block(kind, block, &entries, out);
+        self.delivery.handle_block(kind, block, &entries, &mut out.woken_parts);
         self.writers.recycle(entries);
         for waiter in waiting {
             self.replies.done(waiter.reply, &mut out.replies);
@@ -187,43 +188,35 @@ impl Shard {
 
     /// Updates the retained values from a committed block. Only messages with the `retain` flag change a value.
     pub(crate) fn retain(&mut self, encoded: &[u8], out: &mut Outbox) {
-        let retained = stored_of(encoded).filter(|stored| stored.is_retained);
-        // Copy each message, because a retained value must outlive its block. A slice would keep the block's memory
-        // allocated after eviction.
-        let values = retained.map(|stored| (stored.vbucket, Bytes::copy_from_slice(stored.bytes)));
-        self.publish(Mirror::Retained(values.collect()), out);
+        for stored in stored_of(encoded).filter(|stored| stored.is_retained && self.config.owns(stored.vbucket)) {
+            // Copy each message, because a retained value must outlive its block. A slice would keep the block's memory
+            // allocated after eviction.
+            self.delivery.retained_mut().take(stored.vbucket, &Bytes::copy_from_slice(stored.bytes));
+            out.has_expiring_values |= stored.has_ttl;
+        }
+    }
+
+    /// Frees retained values that have expired, so that other shards can use their memory. Returns when the next value
+    /// expires. Both times are in Unix nanoseconds.
+    pub fn expire_values(&mut self, now_unix_ns: i64) -> Option<i64> {
+        self.delivery.retained_mut().expire(now_unix_ns);
+        self.publish_usage();
+        self.delivery.retained().next_expiry()
     }
 
     /// Drops the retained values of a vbucket. Called when this node discards its log of the vbucket.
     pub(crate) fn drop_values(&mut self, vbucket: VBucketId, out: &mut Outbox) {
         self.from_leaders.stop_awaiting_values(vbucket);
-        self.publish(Mirror::DropRetained { vbucket }, out);
+        self.delivery.drop_retained(vbucket, &mut out.woken_parts);
     }
 
-    /// Opens a subscription.
-    ///
-    /// # Errors
-    /// See [`broky_delivery::Delivery::open`].
-    pub fn open_subscription(&mut self, open: &Open, out: &mut Outbox) -> Result<SubscriptionId, Refusal> {
-        let opened = self.delivery.open(open);
-        self.settle_subscriptions(out);
-        opened
-    }
-
-    /// Closes a subscription at the reader's request.
-    pub fn close_subscription(&mut self, id: SubscriptionId, out: &mut Outbox) {
-        self.delivery.close(id);
-        self.settle_subscriptions(out);
-    }
-
-    /// Acts on opened and closed subscriptions. Notifies all shards of this node of the added and removed interests
+    /// Acts on opened and closed subscriptions. Notifies the relaying leaders of the added and removed interests
     /// (subscription filters). If a subscription starts in the past and this node lacks the older messages, requests
     /// them from other nodes.
     pub(crate) fn settle_subscriptions(&mut self, out: &mut Outbox) {
         let wants = self.delivery.take_wants();
         if !wants.is_empty() {
-            self.post_to_all(|| Item::Wants(wants.clone()), out);
-            self.handle_wants(self.config.shard, wants, out);
+            self.handle_wants(wants, out);
         }
         self.ask_for_histories(out);
     }

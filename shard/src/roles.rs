@@ -11,7 +11,6 @@ use broky_ring::map::ClusterMap;
 
 use crate::cluster_view::Assignment;
 use crate::outbox::Outbox;
-use crate::post::mirror::Mirror;
 use crate::shard::Shard;
 
 impl Shard {
@@ -54,7 +53,7 @@ impl Shard {
         let former = self.cluster.assign(id, assignment.clone());
         let others = if assignment.leader == Some(self.config.me) { assignment.others.clone() } else { Vec::new() };
         if let Some(arena) = self.writers.assign(id, others) {
-            self.memory.arenas.close(arena);
+            self.close_arena(arena);
         }
         let early = self.early.take(id, assignment.epoch);
         if !assignment.is_held {
@@ -78,18 +77,16 @@ impl Shard {
         let (lineage, epoch) = (assignment.lineage, assignment.epoch);
         match self.replica(id).map(|replica| replica.log().lineage()) {
             Some(known) if known == lineage => {
-                self.publish(Mirror::Epoch { vbucket: id, epoch }, out);
+                self.delivery.view_mut(id).set_epoch(epoch);
                 return;
             }
             Some(_) => {
                 self.lose_waiters(id);
                 self.purge(id, Offset::ZERO);
                 self.drop_values(id, out);
-                self.publish(Mirror::Lineage { vbucket: id, lineage, epoch, base }, out);
+                self.delivery.begin_lineage(id, (lineage, epoch), base, &mut out.woken_parts);
             }
-            None => {
-                self.publish(Mirror::View { vbucket: id, lineage, epoch, base }, out);
-            }
+            None => self.delivery.set_view(id, (lineage, epoch), base, &mut out.woken_parts),
         }
         *self.replicas.at_mut(id) = Some(Replica::new(lineage, base));
     }

@@ -3,7 +3,7 @@
 //! A shard lends its components to *handlers*: [`Store`], [`Leader`] and [`Follower`]. Each handler borrows only the
 //! components of its subject, and calls no other handler.
 
-use broky_delivery::{Delivery, DeliveryConfig, DeliveryStats, FeedId};
+use broky_delivery::{Delivery, DeliveryConfig, DeliveryStats};
 use broky_proto::id::{MapVersion, VBucketId};
 use broky_proto::time::Timestamp;
 use broky_proto::vbucket_map::VBucketMap;
@@ -11,10 +11,11 @@ use broky_replication::{Replica, Role};
 
 use crate::cluster_view::ClusterView;
 use crate::commit::pending::Pending;
-use crate::config::{ConfigError, ShardConfig};
+use crate::config::ShardConfig;
 use crate::follower::{Follower, FromLeaders};
 use crate::leader::{Leader, Leading};
 use crate::memory::Memory;
+use crate::readers::{Parts, Readers};
 use crate::relay::upstream::Upstreams;
 use crate::store::Store;
 use crate::store::early::EarlyRejections;
@@ -44,11 +45,9 @@ pub struct ShardStats {
     /// How often the shard dropped a producer's deduplication state to free memory. Retries of such a producer may be
     /// stored twice.
     pub forgotten_producers: u64,
-    /// How often the shard stopped taking messages, because another worker was slow to drop evicted blocks.
-    pub worker_waits: u64,
 }
 
-/// One core's share of the broker: its vbuckets, its subscriptions, and the memory for both.
+/// One worker's share of the broker: its vbuckets, and the subscriptions of its connections.
 #[derive(Debug)]
 pub struct Shard {
     pub(crate) config: ShardConfig,
@@ -58,6 +57,8 @@ pub struct Shard {
     /// This shard's copy of each vbucket. `None` when another shard owns the vbucket, or this node holds no copy.
     pub(crate) replicas: VBucketMap<Option<Replica>>,
     pub(crate) delivery: Delivery,
+    pub(crate) parts: Parts,
+    pub(crate) readers: Readers,
     pub(crate) writers: Writers,
     pub(crate) pending: Pending,
     pub(crate) replies: Replies,
@@ -83,24 +84,24 @@ pub(crate) struct Periodic {
 
 impl Shard {
     /// Creates a shard without any replica. [`Shard::handle_map`] assigns the vbuckets.
-    ///
-    /// # Errors
-    /// See [`ConfigError`].
-    pub fn new(config: ShardConfig) -> Result<Self, ConfigError> {
-        config.validate()?;
+    #[must_use]
+    pub fn new(config: ShardConfig) -> Self {
         let vbuckets = config.vbuckets;
         let delivery = Delivery::new(DeliveryConfig {
             cluster: config.cluster,
             incarnation: config.me.incarnation,
             vbuckets,
-            feeds: config.shards,
-            cursor_interval_bytes: config.memory_bytes as u64 / 4,
+            shard: config.shard.0,
+            shards: config.shards,
+            cursor_interval_bytes: config.memory.share_bytes() as u64 / 4,
         });
-        Ok(Self {
+        Self {
             now: Timestamp::default(),
             cluster: ClusterView::new(config.me, vbuckets),
             replicas: VBucketMap::new(vbuckets, |_| None),
             delivery,
+            parts: Parts::default(),
+            readers: Readers::default(),
             writers: Writers::new(vbuckets),
             pending: Pending::default(),
             replies: Replies::default(),
@@ -112,7 +113,7 @@ impl Shard {
             periodic: Periodic::default(),
             stats: ShardStats::default(),
             config,
-        })
+        }
     }
 
     /// The handler that stores pushed messages.
@@ -136,10 +137,9 @@ impl Shard {
     pub(crate) fn leader(&mut self) -> Leader<'_> {
         Leader {
             now: self.now,
-            feed: self.feed(),
             config: &self.config,
             cluster: &self.cluster,
-            feeds: self.delivery.feeds(),
+            feed: self.delivery.feed(),
             retained: self.delivery.retained(),
             writers: &self.writers,
             pending: &self.pending,
@@ -163,10 +163,6 @@ impl Shard {
         }
     }
 
-    pub(crate) fn feed(&self) -> FeedId {
-        FeedId(self.config.shard.0)
-    }
-
     /// The version of the cluster map that this shard applies.
     #[must_use]
     pub fn map_version(&self) -> MapVersion {
@@ -188,15 +184,10 @@ impl Shard {
         self.memory.producers.set(vbucket, count);
     }
 
-    /// The subscriptions that this shard serves.
+    /// The feed of this shard's vbuckets, and the parts of subscriptions that read it.
     #[must_use]
     pub fn delivery(&self) -> &Delivery {
         &self.delivery
-    }
-
-    /// Mutable access to this shard's subscriptions, for example to poll them.
-    pub fn delivery_mut(&mut self) -> &mut Delivery {
-        &mut self.delivery
     }
 
     /// The settings of this shard.
@@ -267,7 +258,7 @@ impl Shard {
         for (vbucket, replica) in self.replicas.iter() {
             let Some(replica) = replica else { continue };
             replica.check_invariants();
-            let (log, readable) = (replica.log(), self.delivery.feeds().view(vbucket).log());
+            let (log, readable) = (replica.log(), self.delivery.feed().view(vbucket).log());
             let (start, end) = (readable.start(), readable.end());
             // Readers must be able to read the whole log, and may have older messages too. `start` is below
             // `log.start()` after a follower has fallen behind its leader's log start. The follower then restarts its

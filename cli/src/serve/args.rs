@@ -75,10 +75,13 @@ pub(crate) struct ServeArgs {
     /// Number of vbuckets (partitions), a power of two up to 32768. Fixed when the cluster is founded.
     #[arg(long, env = "BROKY_VBUCKETS", value_name = "COUNT", default_value_t = 1024, value_parser = number::<u32>())]
     pub vbuckets: u32,
-    /// Worker threads of each node. Fixed when the cluster is founded. Default: one less than the number of cores, or
-    /// fewer when --memory has less than 16 MiB for each.
+    /// Worker threads of this process. Nodes of one cluster may differ. Default: one less than the number of cores.
     #[arg(long, env = "BROKY_WORKERS", value_name = "COUNT", value_parser = number::<u16>())]
     pub workers: Option<u16>,
+    /// Shards of each node. Each stores and replicates a part of the vbuckets on one thread. Fixed when the cluster is
+    /// founded. Default: half of the workers, at most 4, or fewer when --memory has less than 16 MiB for each.
+    #[arg(long, env = "BROKY_SHARDS", value_name = "COUNT", value_parser = number::<u16>())]
+    pub shards: Option<u16>,
     /// Allow addresses that other hosts can reach, although there is no encryption and no authentication.
     #[arg(long, env = "BROKY_INSECURE", value_parser = SWITCH)]
     pub insecure: bool,

@@ -35,7 +35,7 @@ const NAME_BYTES_MAX: usize = 255;
 const FILES_RESERVED: u64 = 128;
 /// The node logs a warning when the limit of open files allows fewer client connections than this.
 const CLIENTS_FEW: u64 = 64;
-/// The highest allowed value of `--workers`.
+/// The highest allowed value of `--workers` and `--shards`.
 const WORKERS_MAX: u16 = 1024;
 /// How often a node logs a warning when other hosts can reach it without encryption and authentication.
 const INSECURE_REMINDER: Duration = Duration::from_secs(60);
@@ -159,8 +159,10 @@ fn config(args: &ServeArgs, tls: &TlsArgs) -> anyhow::Result<NodeConfig> {
     if args.message_max == 0 || args.message_max > MESSAGE_BYTES_HARD_MAX {
         faults.push(format!("--message-max must lie between 1 and {MESSAGE_BYTES_HARD_MAX} bytes"));
     }
-    if args.workers.is_some_and(|workers| !(1..=WORKERS_MAX).contains(&workers)) {
-        faults.push(format!("--workers must lie between 1 and {WORKERS_MAX}"));
+    for (flag, count) in [("--workers", args.workers), ("--shards", args.shards)] {
+        if count.is_some_and(|count| !(1..=WORKERS_MAX).contains(&count)) {
+            faults.push(format!("{flag} must lie between 1 and {WORKERS_MAX}"));
+        }
     }
     if args.name.as_ref().is_some_and(|name| name.is_empty() || name.len() > NAME_BYTES_MAX) {
         faults.push(format!("--name must have 1 to {NAME_BYTES_MAX} bytes"));
@@ -200,6 +202,7 @@ fn config(args: &ServeArgs, tls: &TlsArgs) -> anyhow::Result<NodeConfig> {
     config.message_bytes_max = args.message_max;
     config.vbuckets = vbuckets.unwrap_or(VBucketCount::DEFAULT);
     config.workers = args.workers.and_then(NonZeroU16::new);
+    config.shards = args.shards.and_then(NonZeroU16::new);
     config.publishes_events = args.events;
     config.audit = args.audit.clone();
     Ok(config)

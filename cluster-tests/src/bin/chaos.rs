@@ -39,9 +39,10 @@ struct Args {
     /// Duration of the faults in each scenario, in minutes. Fractions are allowed.
     #[arg(long, value_name = "M", default_value_t = 1.0)]
     minutes: f64,
-    /// Worker threads of each node.
-    #[arg(long, env = "BROKY_WORKERS", value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u16).range(1..))]
-    workers: u16,
+    /// Worker threads of each node. With a list, such as 1,4,16, the nodes take its entries in turn. Containers take the
+    /// first entry.
+    #[arg(long, env = "BROKY_WORKERS", value_name = "N,..", default_value = "4", value_delimiter = ',')]
+    workers: Vec<std::num::NonZeroU16>,
     /// Seed of all random choices.
     #[arg(long, value_name = "S", default_value_t = 1)]
     seed: u64,
@@ -200,7 +201,7 @@ fn conditions(args: &Args, host: Host) -> Result<Conditions, String> {
             let parent = if memory.is_dir() { memory } else { std::env::temp_dir() };
             parent.join(folder)
         }),
-        workers: args.workers,
+        workers: args.workers.iter().map(|workers| workers.get()).collect(),
         faults_for,
         seed: args.seed,
         is_timed: !args.untimed,

@@ -77,8 +77,8 @@ pub struct Conditions {
     pub host: Host,
     /// Folder for logs, data and histories.
     pub directory: PathBuf,
-    /// Number of worker threads of each node.
-    pub workers: u16,
+    /// Numbers of worker threads. The nodes take them in turn.
+    pub workers: Vec<u16>,
     /// Duration of the fault phase.
     pub faults_for: Duration,
     /// Seed of all random choices.

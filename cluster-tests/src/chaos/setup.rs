@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use broky_shard::ShardConfig;
+use broky_shard::Budget;
 
 use super::{Conditions, Scenario, Verdict};
 use crate::check::{CheckOptions, Report};
@@ -57,7 +57,7 @@ pub struct ClusterSetup {
     pub is_direct: bool,
     /// Number of vbuckets. Default 64.
     pub vbuckets: u32,
-    /// Each node's memory for messages, in MiB. A node gets more when its workers need more. The default holds all
+    /// Each node's memory for messages, in MiB. A node gets more when its shards need more. The default holds all
     /// messages of the default load, so nodes evict no message.
     pub memory_mib: u64,
 }
@@ -129,7 +129,12 @@ impl Setup {
     /// Each node's memory for messages.
     #[must_use]
     pub fn memory_bytes(&self) -> u64 {
-        (self.cluster.memory_mib << 20).max(u64::from(self.conditions.workers) * ShardConfig::MEMORY_BYTES_MIN as u64)
+        (self.cluster.memory_mib << 20).max(u64::from(self.shards()) * Budget::SHARD_BYTES_MIN as u64)
+    }
+
+    /// The number of shards: the default of the largest node. So it does not depend on which node founds the cluster.
+    fn shards(&self) -> u16 {
+        self.conditions.workers.iter().max().map_or(1, |workers| workers.div_ceil(2).min(4))
     }
 
     pub(super) fn cluster_options(&self) -> ClusterOptions {
@@ -140,7 +145,8 @@ impl Setup {
             is_durable: self.cluster.is_durable,
             vbuckets: self.cluster.vbuckets,
             memory: format!("{}MiB", self.memory_bytes() >> 20),
-            workers: self.conditions.workers,
+            workers: self.conditions.workers.clone(),
+            shards: self.shards(),
             proxy_seed: (!self.cluster.is_direct).then_some(self.conditions.seed),
         }
     }
@@ -152,7 +158,8 @@ impl Setup {
             Host::Processes { .. } => "processes behind the proxy",
             Host::Containers { .. } => "containers of docker-compose.yml",
         };
-        format!("{host}, --workers {}", self.conditions.workers)
+        let workers: Vec<_> = self.conditions.workers.iter().map(u16::to_string).collect();
+        format!("{host}, --workers {}", workers.join(","))
     }
 
     pub(super) fn head(&self) -> Run {

@@ -80,7 +80,8 @@ impl World {
         }
         self.say(|| format!("node {at} is {member}"));
         let seed = self.rngs.nodes.below(u64::MAX);
-        self.nodes[at].process = Some(Process::new(member, self.vbuckets, self.shards(), seed));
+        let spare = u16::try_from(self.rngs.workers.below(self.options.spare_workers + 1)).unwrap();
+        self.nodes[at].process = Some(Process::new(member, self.vbuckets, (self.shards(), spare), seed));
         self.note_birth(at, member);
         // A random first delay, so that the timers of different threads do not fire at the same moment.
         for (timer, period) in [(NodeTimer::Beat, BEAT), (NodeTimer::Gossip, TICK)] {

@@ -8,6 +8,7 @@ use broky_proto::replicate::{decode_to_follower, decode_to_leader};
 use broky_proto::{forward, frame};
 use broky_shard::{Frame, InboundId, PartOutcome};
 use bytes::{BufMut, Bytes, BytesMut};
+use prost::Message as _;
 
 use super::streams::{Item, Kind, Side, StreamId};
 use super::worker::WorkerId;
@@ -98,12 +99,22 @@ impl World {
     }
 
     /// Simulates flow control: the side that opened the connection has read a frame, so the other side can send one
-    /// more.
+    /// more. A subscriber with a credit also returns the credit of that frame.
     pub(super) fn make_room(&mut self, id: StreamId) {
-        if let Some(stream) = self.streams.get_mut(id) {
-            stream.unread = stream.unread.saturating_sub(1);
-            self.pump(id);
+        let Some(stream) = self.streams.get_mut(id) else { return };
+        stream.unread = stream.unread.saturating_sub(1);
+        let at = stream.end(Side::Listener).worker;
+        if let (Some(credit), Kind::Subscribe { subscription: Some(read), .. }, Some(at)) =
+            (&mut stream.credit, &stream.kind, at)
+        {
+            // After the faults, the subscriber must catch up in time, so its credit becomes large.
+            let messages =
+                credit.unread.pop_front().unwrap_or_default() + if self.nemesis.is_calm { 1 << 20 } else { 0 };
+            let read = *read;
+            credit.left += messages;
+            self.worker_mut(at).shard.add_credit(read, messages);
         }
+        self.pump(id);
     }
 
     /// Sends all frames that are ready to the dialler, the side that opened the connection. Stops when the dialler has
@@ -123,14 +134,13 @@ impl World {
             if stream.unread >= self.options.window {
                 return;
             }
-            let shard = &mut self.nodes[at.node].process.as_mut().unwrap().workers[usize::from(at.shard)].shard;
-            let frame = match &stream.kind {
-                Kind::Relay { relay: Some(relay), .. } => match shard.poll_relay(*relay) {
+            let frame = match stream.kind {
+                Kind::Relay { relay: Some(relay), .. } => match self.worker_mut(at).shard.poll_relay(relay) {
                     Some(frame) => joined(&frame),
                     None => return,
                 },
                 Kind::History { subscription: Some(read), .. } | Kind::Subscribe { subscription: Some(read), .. } => {
-                    match shard.delivery_mut().poll(*read) {
+                    match self.poll_subscription(at, read) {
                         Poll::Frame(frame) => frame,
                         Poll::Pending => return,
                         Poll::Yield => return self.schedule.after(Duration::ZERO, Event::Pump(id)),
@@ -146,7 +156,15 @@ impl World {
                 }
                 _ => return,
             };
+            let stream = self.streams.get_mut(id).unwrap();
             stream.unread += 1;
+            if let Some(credit) = &mut stream.credit {
+                let messages =
+                    broky_proto::v1::Delivery::decode(&frame[frame::PREFIX_LEN..]).unwrap().messages.len() as u64;
+                assert!(messages <= credit.left, "{id:?} gets {messages} messages with a credit of {}", credit.left);
+                credit.left -= messages;
+                credit.unread.push_back(messages);
+            }
             self.send(id, Side::Dialler, Item::Frame(frame));
         }
     }

@@ -3,15 +3,15 @@
 
 use std::time::Duration;
 
-use broky_delivery::HEARTBEAT_SLOTS;
+use broky_delivery::{HEARTBEAT_SLOTS, Poll};
 use broky_proto::id::Member;
 use broky_proto::time::Timestamp;
 use broky_proto::wire::{Push, scan_push};
 use broky_proto::{forward, frame};
 use broky_ring::command::Command;
 use broky_shard::{
-    Collector, NOTICE_DELAY, Outbox, Part, PartId, PartOutcome, Proposals, Routed, Router, Shard, TICK, Target, Waits,
-    Whole,
+    Collector, Handed, Handling, NOTICE_DELAY, Outbox, Part, PartId, PartOutcome, Proposals, ReaderId, Routed, Router,
+    Shard, ShardId, TICK, Target, Ticket, Waits, Whole,
 };
 use bytes::Bytes;
 
@@ -56,7 +56,7 @@ impl World {
                 self.act(at, |shard, out, _| shard.send_late_notices(out));
             }
             Timer::Heartbeat => {
-                self.act(at, |shard, out, _| shard.delivery_mut().handle_heartbeat(&mut out.wake));
+                self.act(at, |shard, out, _| shard.handle_heartbeat(out));
                 self.timer(at, HEARTBEAT, Timer::Heartbeat);
             }
             Timer::Reroute => {
@@ -91,8 +91,20 @@ impl World {
         done
     }
 
+    /// Polls a subscription, and carries out the effects. A poll changes no log, so this skips the checks of
+    /// [`World::act`].
+    pub(super) fn poll_subscription(&mut self, at: WorkerId, id: ReaderId) -> Poll {
+        let (wall, mut out) = (self.wall_clock(), Outbox::default());
+        let poll = self.worker_mut(at).shard.poll_subscription(&|| wall, id, &mut out);
+        if !out.is_empty() {
+            self.carry_out(at, out);
+        }
+        poll
+    }
+
     fn carry_out(&mut self, at: WorkerId, mut out: Outbox) {
-        for (to, post) in self.worker(at).shard.take_posts(&mut out) {
+        let wall = self.wall_clock();
+        for (to, post) in self.worker_mut(at).shard.take_posts(&|| wall, &mut out) {
             self.post(Sender::Worker(at.shard), WorkerId { shard: to.0, ..at }, ToWorker::Post(post));
         }
         self.use_connections(at, &mut out);
@@ -106,6 +118,7 @@ impl World {
         for reply in out.replies.drain(..) {
             self.reply(at, reply.ticket.waits, reply.outcome);
         }
+        out.handed.drain(..).for_each(|handed| self.take_handed(at, handed));
         let worker = self.worker_mut(at);
         if worker.shard.needs_flush() && !std::mem::replace(&mut worker.timers.is_flush_due, true) {
             let wait = Duration::from_nanos(self.rngs.nodes.below(100_000));
@@ -176,17 +189,18 @@ impl World {
         let now = self.clock(at);
         let mut routed = Routed::default();
         decide(&mut self.worker_mut(at).router, now, &mut routed);
-        for done in routed.outcomes {
-            self.answer_client(at, done.request, done.outcome);
+        if !routed.outcomes.is_empty() {
+            let mut out = Outbox::default();
+            out.replies = routed.outcomes;
+            self.carry_out(at, out);
         }
-        if let Some(Whole { request, bytes, push }) = routed.whole {
-            self.hand_out(at, &bytes, push, Waits::Request(request));
+        if let Some(Whole { ticket, bytes, push }) = routed.whole {
+            self.store(at, &bytes, &push, ticket);
         }
         for Part { id, to, request, push } in routed.parts {
             match to {
-                Target::Shard(owner) => {
-                    let wall = self.wall_clock();
-                    self.act(at, |shard, out, _| shard.hand_to(wall, owner, (&request, &push), Waits::Part(id), out));
+                Target::Local => {
+                    self.store(at, &request, &push, Ticket { home: ShardId(at.shard), waits: Waits::Part(id) })
                 }
                 Target::Node(member) => self.forward(at, member, id, &request, &push),
             }
@@ -199,9 +213,25 @@ impl World {
         }
     }
 
-    fn hand_out(&mut self, at: WorkerId, request: &Bytes, push: Push, waits: Waits) {
+    /// Divides a request among the shards of a worker's node.
+    pub(super) fn hand_out(&mut self, at: WorkerId, request: Bytes, push: Push, how: (Waits, Handling)) {
+        let mut out = Outbox::default();
+        let own = self.worker(at).shard.hand_out(request, push, how, &mut out);
+        out.handed.extend(own);
+        self.carry_out(at, out);
+    }
+
+    fn take_handed(&mut self, at: WorkerId, Handed { ticket, handling, request, push }: Handed) {
+        match handling {
+            Handling::Route => self.route(at, |router, now, out| router.push(|| now, ticket, request, push, out)),
+            Handling::Refuse => unreachable!("a simulated node has room for every request"),
+            Handling::Store => self.store(at, &request, &push, ticket),
+        }
+    }
+
+    fn store(&mut self, at: WorkerId, request: &[u8], push: &Push, ticket: Ticket) {
         let wall = self.wall_clock();
-        self.act(at, |shard, out, _| shard.hand_out(wall, request, push, waits, out));
+        self.act(at, |shard, out, _| shard.push(wall, request, push, ticket, out));
     }
 
     fn forward(&mut self, at: WorkerId, member: Member, PartId(part): PartId, request: &Bytes, push: &Push) {
@@ -231,7 +261,7 @@ impl World {
         let worker = self.worker_mut(at);
         let key = usize::try_from(worker.next()).unwrap();
         worker.forwarding.waiting.insert(key, Waiting { part, stream, collector: Collector::new(&push) });
-        self.hand_out(at, &request, push, Waits::Forwarded(key));
+        self.hand_out(at, request, push, (Waits::Forwarded(key), Handling::Store));
         true
     }
 
@@ -241,7 +271,7 @@ impl World {
         let worker = self.worker_mut(at);
         let number = usize::try_from(worker.next()).unwrap();
         worker.requests.add(number, stream, Collector::new(&push));
-        self.route(at, |router, now, out| router.push(|| now, number, request, push, out));
+        self.hand_out(at, request, push, (Waits::Request(number), Handling::Route));
         true
     }
 

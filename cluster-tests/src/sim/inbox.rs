@@ -52,7 +52,7 @@ impl World {
             Some(ToWorker::Post(post)) => {
                 self.checks.coverage.posts += 1;
                 let wall = self.wall_clock();
-                self.act(at, |shard, out, _| shard.handle_post(wall, post, out));
+                self.act(at, |shard, out, _| shard.handle_post(&|| wall, post, out));
             }
             Some(ToWorker::Map(map)) => self.take_map(at, map),
             Some(ToWorker::Call(call)) => self.take_call(at, call),
@@ -76,9 +76,13 @@ impl World {
         self.link_up(at);
     }
 
+    fn has_worker(&self, at: WorkerId) -> bool {
+        self.nodes[at.node].process.as_ref().is_some_and(|process| usize::from(at.shard) < process.workers.len())
+    }
+
     /// Stops a worker, while the other threads of its process run on.
     pub(super) fn stall(&mut self, at: WorkerId) {
-        if self.nodes[at.node].process.is_some() {
+        if self.has_worker(at) {
             self.say(|| format!("{at} stalls"));
             self.checks.coverage.stalls += 1;
             self.worker_mut(at).is_stalled = true;
@@ -86,7 +90,7 @@ impl World {
     }
 
     pub(super) fn end_stall(&mut self, at: WorkerId) {
-        if self.nodes[at.node].process.is_some() && std::mem::take(&mut self.worker_mut(at).is_stalled) {
+        if self.has_worker(at) && std::mem::take(&mut self.worker_mut(at).is_stalled) {
             self.say(|| format!("{at} runs again"));
             self.handle_deferred(at.node);
         }

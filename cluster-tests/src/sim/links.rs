@@ -12,7 +12,7 @@ use prost::Message as _;
 
 use super::frames::deframed;
 use super::network::Place;
-use super::streams::{End, Item, Kind, Party, Side, StreamId};
+use super::streams::{Credit, End, Item, Kind, Party, Side, StreamId};
 use super::worker::{Link, Purpose, Timer, WorkerId};
 use super::world::{Event, World};
 
@@ -88,9 +88,8 @@ impl World {
         end.worker.is_some_and(|at| self.nodes[at.node].life == end.life && self.is_held_up(at))
     }
 
-    /// Whether one side of a connection can take the next item now. The result is false in three cases:
+    /// Whether one side of a connection can take the next item now. The result is false in two cases:
     /// - A node fetches past messages for a subscriber, and [`BACKLOG_MAX`] deliveries already wait for the subscriber.
-    /// - A shard has no room for the frames of a leader.
     /// - A slow reader is still busy with the previous delivery.
     fn has_room(&self, id: StreamId, side: Side) -> bool {
         let Some(stream) = self.streams.get(id) else { return true };
@@ -101,8 +100,6 @@ impl World {
             (Kind::History { name, .. }, Side::Dialler, Some(shard)) => {
                 shard.history_backlog(*name).is_none_or(|backlog| backlog < BACKLOG_MAX)
             }
-            (Kind::Replicate { .. }, Side::Listener, Some(shard))
-            | (Kind::Relay { .. }, Side::Dialler, Some(shard)) => shard.has_room(),
             (Kind::Subscribe { reader, .. }, Side::Dialler, _) => self.readers[*reader].busy_until <= self.now(),
             _ => true,
         }
@@ -151,12 +148,13 @@ impl World {
             }
             Kind::History { request, .. } => {
                 let history = decode_history(deframed(request)).unwrap();
-                let opened = self.act(at, |shard, _, _| shard.open_history(&history));
+                let opened = self.act(at, |shard, out, _| shard.open_history(&history, out));
                 self.serve(id, at, opened.ok());
             }
             Kind::Subscribe { open, .. } => {
                 let open = Open::decode(open).unwrap();
-                let opened = self.act(at, |shard, out, _| shard.open_subscription(&open, out));
+                self.streams.get_mut(id).unwrap().credit = (open.credit > 0).then(|| Credit::new(open.credit));
+                let opened = self.act(at, |shard, out, _| shard.open_subscription(open, out));
                 if let Err(refusal) = &opened {
                     let words = format!("{id:?} refused: {refusal:?}");
                     self.say(|| words);
@@ -167,7 +165,7 @@ impl World {
     }
 
     /// Starts to serve a subscription. If the shard rejected the subscription, closes the connection instead.
-    fn serve(&mut self, id: StreamId, at: WorkerId, opened: Option<broky_delivery::SubscriptionId>) {
+    fn serve(&mut self, id: StreamId, at: WorkerId, opened: Option<broky_shard::ReaderId>) {
         let Some(opened) = opened else { return self.close(id, Side::Listener, false) };
         self.worker_mut(at).connections.subscriptions.insert(opened, id);
         if let Kind::Subscribe { subscription, .. } | Kind::History { subscription, .. } =

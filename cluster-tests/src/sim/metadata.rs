@@ -70,7 +70,7 @@ impl Metadata {
         let small = |number: u64| u8::try_from(number).unwrap_or(u8::MAX);
         let copies = Copies { replicas: small(options.replicas), min_isr: small(options.min_isr) };
         let vbuckets = VBucketCount::new(u32::try_from(options.vbuckets).unwrap()).unwrap();
-        let shards = NonZeroU16::new(u16::try_from(options.workers).unwrap()).unwrap();
+        let shards = NonZeroU16::new(u16::try_from(options.shards).unwrap()).unwrap();
         let (cluster, shards, expect) = (CLUSTER, shards, u16::try_from(options.nodes).unwrap_or(1));
         metadata.apply(Command::Found { cluster, vbuckets, shards, copies, expect });
         metadata

@@ -6,7 +6,7 @@ use broky_replication::Log;
 use broky_ring::gossip::Rounds;
 use broky_ring::map::ClusterMap;
 use broky_ring::member::BootId;
-use broky_shard::{Shard, ShardConfig, ShardId};
+use broky_shard::{Budget, Shard, ShardConfig, ShardId};
 
 use super::metadata::CLUSTER;
 use super::network::Clock;
@@ -57,14 +57,16 @@ pub(super) struct Process {
 }
 
 impl Process {
-    pub(super) fn new(member: Member, vbuckets: VBucketCount, shards: u16, seed: u64) -> Self {
+    /// Creates a process with a worker for each shard, and `spare` further workers.
+    pub(super) fn new(member: Member, vbuckets: VBucketCount, (shards, spare): (u16, u16), seed: u64) -> Self {
+        let memory = Budget::new(Budget::SHARD_BYTES_MIN * usize::from(shards), shards).unwrap();
         let config = |shard| ShardConfig {
             shard: ShardId(shard),
             shards,
             me: member,
             cluster: CLUSTER,
             vbuckets,
-            memory_bytes: ShardConfig::MEMORY_BYTES_MIN,
+            memory: memory.clone(),
             block_bytes_max: ShardConfig::BLOCK_BYTES_MAX_DEFAULT,
         };
         Self {
@@ -72,13 +74,14 @@ impl Process {
             map: ClusterMap::default(),
             rounds: Rounds::new(seed),
             compares_at: Timestamp::default(),
-            workers: (0..shards).map(config).map(Worker::new).collect(),
+            workers: (0..shards + spare).map(config).map(Worker::new).collect(),
         }
     }
 
     /// The shard that owns a vbucket.
     pub(super) fn shard_of(&self, vbucket: VBucketId) -> &Shard {
-        &self.workers[usize::from(vbucket.0) % self.workers.len()].shard
+        let shards = self.workers[0].shard.config().shards;
+        &self.workers[usize::from(ShardId::of(vbucket, shards).0)].shard
     }
 
     /// The log of a vbucket. `None` when the process holds no copy.

@@ -16,8 +16,10 @@ pub struct Options {
     pub seed: u64,
     /// The number of nodes at the beginning, 1 to 6.
     pub nodes: u64,
-    /// The number of workers of each node, 1 to 7.
-    pub workers: u64,
+    /// The number of shards of each node, 1 to 7.
+    pub shards: u64,
+    /// The most workers without a shard that a process has, 0 to 3. Each process draws its own number.
+    pub spare_workers: u64,
     /// The mean time that a message waits in a worker's inbox, in microseconds.
     pub inbox_delay_us: u64,
     /// The number of vbuckets, 1 to 16. With few vbuckets, concurrent events more often affect the same vbucket.
@@ -53,6 +55,8 @@ pub struct Options {
     pub drift_ppm: u64,
     /// The probability that a subscriber reads slowly, in thousandths.
     pub slow_per_mille: u64,
+    /// The probability that a subscription has a small credit, in thousandths.
+    pub credit_per_mille: u64,
     /// The probability that a subscriber reconnects at one of its periodic steps, in thousandths.
     pub resubscribe_per_mille: u64,
     /// Maximum number of frames in flight to a subscriber or a relay. When the limit is reached, the sender waits.
@@ -105,7 +109,9 @@ impl Options {
         let mut of_workers = Rng::stream(seed, "worker options");
         Self {
             seed,
-            workers: of_workers.between(1, 7),
+            shards: of_workers.between(1, 7),
+            spare_workers: of_workers.between(0, 3),
+            credit_per_mille: if of_workers.chance(400) { of_workers.between(200, 1_000) } else { 0 },
             inbox_delay_us: of_workers.pick(&[5, 200, 5_000, 30_000]).unwrap(),
             stall_every_ms: if of_workers.chance(400) { of_workers.between(500, 10_000) } else { 0 },
             resubscribe_per_mille: if of_workers.chance(400) { of_workers.between(20, 300) } else { 5 },
@@ -146,10 +152,12 @@ impl Options {
         Duration::from_secs(self.seconds)
     }
 
-    fn fields(&mut self) -> [(&'static str, &mut u64); 32] {
+    fn fields(&mut self) -> [(&'static str, &mut u64); 34] {
         [
             ("nodes", &mut self.nodes),
-            ("workers", &mut self.workers),
+            ("shards", &mut self.shards),
+            ("spare_workers", &mut self.spare_workers),
+            ("credit_per_mille", &mut self.credit_per_mille),
             ("inbox_delay_us", &mut self.inbox_delay_us),
             ("vbuckets", &mut self.vbuckets),
             ("replicas", &mut self.replicas),
@@ -217,7 +225,7 @@ mod tests {
         let mut again = Options { seed: 7, ..Options::of(8) };
         options.to_string().split(' ').skip(1).for_each(|assignment| again.set(assignment).unwrap());
         assert_eq!(again, options);
-        assert_eq!(options.to_string().split(' ').count(), 33);
+        assert_eq!(options.to_string().split(' ').count(), 35);
         assert!(again.set("nodes").is_err() && again.set("nodes=x").is_err() && again.set("node=1").is_err());
     }
 }

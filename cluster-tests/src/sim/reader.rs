@@ -128,6 +128,8 @@ impl World {
 
     fn subscribe_at(&mut self, at: usize, to: WorkerId) {
         let (now, vbuckets, node) = (self.now(), self.vbuckets, to.node);
+        let has_credit = self.rngs.workers.chance(self.options.credit_per_mille);
+        let credit = if has_credit { self.rngs.workers.between(1, 30) } else { 0 };
         let this = &mut self.readers[at];
         let cursors = this.cursors.iter().map(|(vbucket, cursor)| v1::Cursor {
             vbucket: u32::from(*vbucket),
@@ -143,6 +145,7 @@ impl World {
             patterns: vec![this.tag.map_or(vec![b'*'], |tag| vec![tag, b'*']).into()],
             start: Some(Start { start: Some(start) }),
             on_slow: this.on_slow.into(),
+            credit,
             ..Open::default()
         };
         (this.node, this.heard, this.version) = (node, now, MapVersion(0));

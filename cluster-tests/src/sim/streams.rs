@@ -7,10 +7,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use broky_delivery::{RelayId, SubscriptionId};
+use broky_delivery::RelayId;
 use broky_proto::id::Member;
 use broky_proto::time::Timestamp;
-use broky_shard::{HistoryId, InboundId, SessionId, UpstreamId};
+use broky_shard::{HistoryId, InboundId, ReaderId, SessionId, UpstreamId};
 use bytes::Bytes;
 
 use super::network::Place;
@@ -74,7 +74,7 @@ pub(super) enum Kind {
         member: Member,
         name: HistoryId,
         request: Bytes,
-        subscription: Option<SubscriptionId>,
+        subscription: Option<ReaderId>,
     },
     Push {
         producer: usize,
@@ -82,7 +82,7 @@ pub(super) enum Kind {
     Subscribe {
         reader: usize,
         open: Bytes,
-        subscription: Option<SubscriptionId>,
+        subscription: Option<ReaderId>,
     },
     /// The `Consume` call through which a member of a consumer group talks to its coordinator.
     Consume {
@@ -130,6 +130,23 @@ pub(super) struct Stream {
     pub(super) is_welcome: bool,
     /// The number of frames that the listener has sent and the dialler has not read yet.
     pub(super) unread: u64,
+    /// The credit of a subscription that has one.
+    pub(super) credit: Option<Credit>,
+}
+
+/// The credit of a subscription. The subscriber returns the credit of each frame that it has read.
+#[derive(Clone, Debug)]
+pub(super) struct Credit {
+    /// The number of messages that the node may still send.
+    pub(super) left: u64,
+    /// The number of messages in each unread frame, oldest first.
+    pub(super) unread: VecDeque<u64>,
+}
+
+impl Credit {
+    pub(super) fn new(left: u64) -> Self {
+        Self { left, unread: VecDeque::new() }
+    }
 }
 
 impl Stream {
@@ -199,7 +216,7 @@ impl Streams {
         self.next += 1;
         let id = StreamId(self.next);
         let (dialler, listener) = (End::new(dialler.0, dialler.1), End::new(listener.0, listener.1));
-        self.all.insert(id, Stream { kind, dialler, listener, is_welcome: false, unread: 0 });
+        self.all.insert(id, Stream { kind, dialler, listener, is_welcome: false, unread: 0, credit: None });
         id
     }
 

@@ -8,13 +8,15 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use broky_delivery::{RelayId, SubscriptionId};
+use broky_delivery::RelayId;
 use broky_proto::frame;
 use broky_proto::id::Member;
 use broky_proto::time::Timestamp;
 use broky_proto::v1::PushResponse;
 use broky_ring::map::ClusterMap;
-use broky_shard::{Collector, HistoryId, InboundId, PartOutcome, Router, SessionId, Shard, ShardConfig, UpstreamId};
+use broky_shard::{
+    Collector, HistoryId, InboundId, PartOutcome, ReaderId, Router, SessionId, Shard, ShardConfig, UpstreamId,
+};
 use bytes::Bytes;
 
 use super::groups::Coordinators;
@@ -119,7 +121,7 @@ pub(super) struct Connections {
     pub(super) upstreams: BTreeMap<UpstreamId, StreamId>,
     pub(super) relays: BTreeMap<RelayId, StreamId>,
     pub(super) histories: BTreeMap<HistoryId, StreamId>,
-    pub(super) subscriptions: BTreeMap<SubscriptionId, StreamId>,
+    pub(super) subscriptions: BTreeMap<ReaderId, StreamId>,
 }
 
 /// The parts of push requests that a worker forwards to other nodes, or receives from them.
@@ -144,8 +146,8 @@ pub(super) struct Requests {
 impl Worker {
     pub(super) fn new(config: ShardConfig) -> Self {
         Self {
-            router: Router::new(config.me, config.shards, config.vbuckets),
-            shard: Shard::new(config).unwrap(),
+            router: Router::new(config.me, config.vbuckets),
+            shard: Shard::new(config),
             map: Arc::default(),
             inbox: Inbox::default(),
             is_stalled: false,
@@ -176,25 +178,33 @@ impl World {
         &mut self.nodes[at.node].process.as_mut().unwrap().workers[usize::from(at.shard)]
     }
 
-    /// The number of workers of each node.
+    /// The number of shards of each node.
     pub(super) fn shards(&self) -> u16 {
-        u16::try_from(self.options.workers).unwrap()
+        u16::try_from(self.options.shards).unwrap()
+    }
+
+    /// The number of workers of a node. A node without a process has those that every process has.
+    fn worker_count(&self, node: usize) -> u16 {
+        let process = self.nodes[node].process.as_ref();
+        process.map_or(self.shards(), |process| u16::try_from(process.workers.len()).unwrap())
     }
 
     /// All workers of a node.
     pub(super) fn workers_of(&self, node: usize) -> impl Iterator<Item = WorkerId> + use<> {
-        (0..self.shards()).map(move |shard| WorkerId { node, shard })
+        (0..self.worker_count(node)).map(move |shard| WorkerId { node, shard })
     }
 
     /// The worker of a node that gets a client's new connection.
     pub(super) fn any_worker(&mut self, node: usize) -> WorkerId {
-        WorkerId { node, shard: u16::try_from(self.rngs.workers.below(self.options.workers)).unwrap() }
+        let count = self.worker_count(node).into();
+        WorkerId { node, shard: u16::try_from(self.rngs.workers.below(count)).unwrap() }
     }
 
     /// Whether a worker handles no events now, because it is stalled or its process is paused.
     pub(super) fn is_held_up(&self, at: WorkerId) -> bool {
         let node = &self.nodes[at.node];
-        node.is_paused || node.process.is_some() && self.worker(at).is_stalled
+        let worker = node.process.as_ref().and_then(|process| process.workers.get(usize::from(at.shard)));
+        node.is_paused || worker.is_some_and(|worker| worker.is_stalled)
     }
 
     /// The time that the clock of a worker's node shows.

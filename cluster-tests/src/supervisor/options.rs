@@ -37,8 +37,10 @@ pub struct ClusterOptions {
     pub vbuckets: u32,
     /// Each node's memory for messages (`--memory`), for example `64MiB`.
     pub memory: String,
-    /// Number of worker threads of each node (`--workers`).
-    pub workers: u16,
+    /// Numbers of worker threads (`--workers`). The nodes take them in turn, and containers take the first.
+    pub workers: Vec<u16>,
+    /// Number of shards (`--shards`). Containers have the default of their workers.
+    pub shards: u16,
     /// The random seed of the fault proxy. With `None`, nodes and clients connect without a proxy. Containers never use
     /// the proxy.
     pub proxy_seed: Option<u64>,

@@ -36,7 +36,7 @@ impl Processes {
         Self { binary, options, ports: Ports::of_this_process(), proxy }
     }
 
-    fn arguments(&self, node: &SupervisedNode, audit: &Path) -> Vec<String> {
+    fn arguments(&self, at: usize, node: &SupervisedNode, audit: &Path) -> Vec<String> {
         let join: Vec<_> = node.join.iter().map(SocketAddr::to_string).collect();
         // By default, nodes push messages about cluster events. Turn that off: the history checker knows only the
         // messages of the test's producers, and would report the extra offsets as a violation.
@@ -49,7 +49,8 @@ impl Processes {
         flag("--join", join.join(","));
         flag("--vbuckets", self.options.vbuckets.to_string());
         flag("--memory", self.options.memory.clone());
-        flag("--workers", self.options.workers.to_string());
+        flag("--workers", self.options.workers[at % self.options.workers.len()].to_string());
+        flag("--shards", self.options.shards.to_string());
         flag("--audit", audit.display().to_string());
         if let Some(advertised) = node.advertised {
             flag("--advertise", advertised.to_string());
@@ -77,7 +78,7 @@ impl Runner for Processes {
     }
 
     fn start(&mut self, at: usize, node: &SupervisedNode, files: &Files) -> Result<Box<dyn Life>, HarnessError> {
-        let arguments = self.arguments(node, &files.audit);
+        let arguments = self.arguments(at, node, &files.audit);
         let started = File::create(&files.log).and_then(|log| Process::start(&self.binary, &arguments, log));
         let process = started.map_err(HarnessError::io(format!("start {}", node.name)))?;
         self.proxy.iter().try_for_each(|proxy| proxy.set_up(at, process.pid()))?;

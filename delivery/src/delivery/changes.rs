@@ -6,11 +6,10 @@
 
 use broky_proto::error::Refusal;
 use broky_proto::id::{Epoch, Lineage, Offset, VBucketId};
-use broky_proto::planted::Bug;
 use broky_proto::v1::{self, ErrorCode, GapReason};
 
 use super::Delivery;
-use crate::feeds::{gap, vbucket_of};
+use crate::feed::gap;
 use crate::subscription::SubscriptionId;
 use crate::view::{History, Line, View};
 
@@ -25,31 +24,29 @@ impl Delivery {
         wake: &mut Vec<SubscriptionId>,
     ) {
         self.end_readers_of_history(vbucket, wake);
-        let since = self.feeds.tail(self.feeds.feed_of(vbucket));
-        self.feeds.view_mut(vbucket).begin_log(lineage, epoch, base, since);
+        let since = self.feed.tail();
+        self.feed.view_mut(vbucket).begin_log(lineage, epoch, base, since);
         // If this node held the vbucket before, the feed may still contain blocks of that earlier copy. Mark the feed,
         // so that subscriptions that start in the past skip the messages of the earlier copy.
-        self.feeds.note_stale(vbucket);
+        self.feed.blocks.note_stale();
     }
 
     /// Lets readers see this node's log of a vbucket, because the log has come into sync.
     pub fn enter_sync(&mut self, vbucket: VBucketId, wake: &mut Vec<SubscriptionId>) {
-        self.feeds.view_mut(vbucket).return_to_log();
+        self.feed.view_mut(vbucket).return_to_log();
         self.begin_waiting(wake);
     }
 
     /// Hides this node's log of a vbucket, because the log has fallen out of sync. Readers get no new messages until
     /// another node relays the vbucket ([`Delivery::begin_relayed`]).
     ///
-    /// `is_read` says whether a subscription of any worker reads the vbucket. If so, the view keeps the offset at which
-    /// the relay must continue.
+    /// `is_read` says whether a subscription reads the vbucket. If so, the view keeps the offset at which the relay
+    /// must continue.
     pub fn leave_sync(&mut self, vbucket: VBucketId, is_read: bool, wake: &mut Vec<SubscriptionId>) {
-        // A deliberate bug that tests the simulator: each worker considers only its own subscriptions.
-        let is_read = if Bug::OwnReadersOnly.is_planted() { self.readers.len() > 0 } else { is_read };
-        let view = self.feeds.view_mut(vbucket);
+        let view = self.feed.view_mut(vbucket);
         let was_ready = view.is_ready();
         if view.leave_log(is_read) {
-            self.feeds.note_stale(vbucket);
+            self.feed.blocks.note_stale();
         }
         if was_ready {
             self.relays.leave(vbucket);
@@ -61,7 +58,7 @@ impl Delivery {
     /// not committed yet. A relay would supply only the messages that this node's own clients want, so these
     /// subscriptions would skip the other messages without a gap.
     fn end_unfinished_parts(&mut self, vbucket: VBucketId, wake: &mut Vec<SubscriptionId>) {
-        let end = self.feeds.view(vbucket).log().end();
+        let end = self.feed.view(vbucket).log().end();
         let refusal = Refusal::new(ErrorCode::NotReady, format!("vbucket {vbucket} is not in sync at this node"));
         self.readers.end_where(&refusal, wake, |subscription| {
             !subscription.is_local && subscription.resuming.as_ref().is_some_and(|it| it.end_of(vbucket) > end)
@@ -79,8 +76,8 @@ impl Delivery {
         wake: &mut Vec<SubscriptionId>,
     ) {
         gaps.into_iter().for_each(|gap| self.note_gap(gap, wake));
-        self.feeds.view_mut(vbucket).begin_relayed(history, next);
-        self.feeds.note_stale(vbucket);
+        self.feed.view_mut(vbucket).begin_relayed(history, next);
+        self.feed.blocks.note_stale();
         self.begin_waiting(wake);
     }
 
@@ -106,7 +103,7 @@ impl Delivery {
     /// Ends the subscriptions that are still replaying old messages from the vbucket's current log. Call this before
     /// replacing the log.
     fn end_readers_of_history(&mut self, vbucket: VBucketId, wake: &mut Vec<SubscriptionId>) {
-        let since = self.feeds.view(vbucket).since;
+        let since = self.feed.view(vbucket).since;
         let refusal = Refusal::new(ErrorCode::NotReady, format!("vbucket {vbucket} came anew to this node"));
         self.readers.end_where(&refusal, wake, |subscription| {
             subscription.resuming.as_ref().is_some_and(|resuming| *resuming.since.at(vbucket) == since)
@@ -123,7 +120,7 @@ impl Delivery {
         wake: &mut Vec<SubscriptionId>,
     ) {
         self.replace_log(vbucket, Line::new(lineage, base), GapReason::Lost, wake);
-        let view = self.feeds.view_mut(vbucket);
+        let view = self.feed.view_mut(vbucket);
         if !view.is_relayed() {
             view.set_epoch(epoch);
         }
@@ -135,19 +132,19 @@ impl Delivery {
         // Replace the log with an empty one that starts at `next`. Keeping the old messages would leave a hole between
         // them and `next`. A later subscription that replays the log would not be notified of the hole: it ignores gaps
         // that were recorded before it opened.
-        let log = self.feeds.view(vbucket).log().anew_at(next);
+        let log = self.feed.view(vbucket).log().anew_at(next);
         self.replace_log(vbucket, log, GapReason::Evicted, wake);
     }
 
     /// Replaces a vbucket's log. Readers of the previous log receive a gap up to the start of the new one.
     fn replace_log(&mut self, vbucket: VBucketId, log: Line, reason: GapReason, wake: &mut Vec<SubscriptionId>) {
         self.end_readers_of_history(vbucket, wake);
-        let since = self.feeds.tail(self.feeds.feed_of(vbucket));
-        let view = self.feeds.view_mut(vbucket);
+        let since = self.feed.tail();
+        let view = self.feed.view_mut(vbucket);
         let gap = gap_to(vbucket, view, log.start(), reason);
         view.replace_log(log, since);
         let is_relayed = view.is_relayed();
-        self.feeds.note_stale(vbucket);
+        self.feed.blocks.note_stale();
         self.relays.leave(vbucket);
         if !is_relayed {
             self.note_gap(gap, wake);
@@ -157,7 +154,7 @@ impl Delivery {
     /// Makes the readers of a vbucket continue at `next`. Adds a gap note to the feed. The note reports the skipped
     /// offsets to each reader.
     pub fn lose_until(&mut self, vbucket: VBucketId, next: Offset, reason: GapReason, wake: &mut Vec<SubscriptionId>) {
-        let view = self.feeds.view_mut(vbucket);
+        let view = self.feed.view_mut(vbucket);
         let gap = gap_to(vbucket, view, next, reason);
         view.skip_seen_to(next);
         self.note_gap(gap, wake);
@@ -167,12 +164,11 @@ impl Delivery {
         if gap.from >= gap.to {
             return;
         }
-        let feed = self.feeds.feed_of(vbucket_of(&gap));
-        let target = self.feeds.at_mut(feed);
+        let target = &mut self.feed.blocks;
         let seq = target.tail();
         target.push_gaps(Box::new([gap]));
         for interest in self.interests.values_mut() {
-            self.readers.leave_live(interest.take_live(feed), feed, seq, wake);
+            self.readers.leave_live(interest.take_live(), seq, wake);
         }
     }
 }

@@ -15,25 +15,21 @@ use bytes::Bytes;
 use prost::Message as _;
 
 use super::Delivery;
+use crate::poll::{Content, Framed};
 use crate::subscription::SubscriptionId;
 
 const NANOS_PER_MILLI: i64 = 1_000_000;
 
 impl Delivery {
-    /// Whether the last frame that [`Delivery::poll`] returned may hold expired messages. If so, pass the frame to
-    /// [`Delivery::drop_expired`]. Always false when the reader is another node, because that node removes expired
-    /// messages for its clients.
-    #[must_use]
-    pub fn may_expire(&self, id: SubscriptionId) -> bool {
-        self.readers.get(id).is_some_and(|subscription| subscription.transport.may_expire && subscription.is_local)
-    }
-
     /// Removes the expired messages from a frame of a subscription. Sets the delivery's field `expired` to the count of
-    /// removed messages. `now` is the time of the wall clock, in nanoseconds since the Unix epoch.
-    pub fn drop_expired(&mut self, id: SubscriptionId, frame: Bytes, now: i64) -> Bytes {
-        let Some(Fresh { mut framed, expired, passed }) = fresh_part(&frame, now) else { return frame };
+    /// removed messages, and refunds their credit. `now` reads the wall clock, in nanoseconds since the Unix epoch.
+    pub fn drop_expired(&mut self, id: SubscriptionId, frame: &mut Framed, now: impl FnOnce() -> i64) {
+        if !frame.may_expire {
+            return;
+        }
+        let Some(Fresh { mut framed, expired, passed }) = fresh_part(&frame.bytes, now()) else { return };
         // Add cursors, so that the client's resume position moves past the expired messages.
-        let cursor = |(vbucket, next): (VBucketId, Offset)| self.feeds.view(vbucket).cursor(vbucket, next);
+        let cursor = |(vbucket, next): (VBucketId, Offset)| self.feed.view(vbucket).cursor(vbucket, next);
         let cursors = passed.into_iter().map(cursor).collect();
         framed.extend_from_slice(&v1::Delivery { expired, cursors, ..v1::Delivery::default() }.encode_to_vec());
         let header = prefix(framed.len() - PREFIX_LEN);
@@ -45,7 +41,7 @@ impl Delivery {
         if let Some(credit) = self.readers.get_mut(id).and_then(|subscription| subscription.credit.as_mut()) {
             *credit = credit.saturating_add(expired);
         }
-        framed.into()
+        *frame = Framed { bytes: framed.into(), content: Content::Other, expired, is_copy: true, ..*frame };
     }
 }
 

@@ -5,23 +5,21 @@ use std::ops::RangeBounds;
 use broky_proto::error::Refusal;
 use broky_proto::frame;
 use broky_proto::id::{Offset, VBucketId};
-use broky_proto::limits::{KEY_PARTITIONS_MAX, PATTERNS_MAX};
 use broky_proto::v1::{self, ErrorCode, start::Start};
 use bytes::Bytes;
 
 use super::Delivery;
-use crate::feed::Feed;
-use crate::feed_map::FeedMap;
-use crate::feeds::vbucket_of;
+use crate::blocks::BlockSeq;
+use crate::feed::vbucket_of;
 use crate::fill::{Filling, Range};
-use crate::interest::{InterestId, InterestKey};
+use crate::interest::{InterestId, InterestKey, at_most};
 use crate::latest::Latest;
 use crate::start::{Begin, Readiness};
-use crate::subscription::{Position, Resuming, Subscription, SubscriptionId};
+use crate::subscription::{Resuming, Subscription, SubscriptionId};
 
 impl Delivery {
-    /// Opens a subscription. The first frame confirms the subscription, and carries its start offset in each vbucket.
-    /// The subscription waits for this frame until the node can serve every vbucket that may hold matching messages
+    /// Opens a subscription. The first frame confirms the subscription, and carries its start offset in each vbucket of this shard.
+    /// The subscription waits for this frame until the shard can serve every vbucket that may hold matching messages
     /// ([`Delivery::has_begun`]).
     ///
     /// # Errors
@@ -30,11 +28,12 @@ impl Delivery {
     /// If the subscription has to wait, this call returns `Ok` without checking the start position. If that position
     /// later proves invalid, [`Delivery::poll`] returns the refusal.
     pub fn open(&mut self, open: &v1::Open) -> Result<SubscriptionId, Refusal> {
-        let key = validate(open, self.readers.len())?;
+        at_most("subscriptions of this node", self.readers.len() + 1, SUBSCRIPTIONS_MAX)?;
+        let key = InterestKey::of(open)?;
         let id = self.insert(key, open, true);
         let subscription = self.readers.at_mut(id);
         let interest = self.interests.at(subscription.interest);
-        if !Readiness::new(&self.feeds).is_enough_for(interest, &self.feeds) {
+        if !Readiness::new(&self.feed).is_enough_for(interest, &self.feed) {
             subscription.opening = Some(Box::new(open.clone()));
             let interest = subscription.interest;
             self.readers.waiting.insert((interest, id));
@@ -47,16 +46,16 @@ impl Delivery {
 
     /// Opens a subscription that sends past messages to another node, for a subscriber at that node. The subscription
     /// ends after the offsets in `ranges`. The first frame carries gaps and start positions. Messages follow, then
-    /// [`crate::Poll::Done`].
+    /// [`crate::Poll::Done`]. Ignores the ranges of other shards.
     ///
     /// # Errors
     /// A vbucket is not in sync at this node, or a requested position is ahead of the log.
     pub fn open_part(&mut self, key: InterestKey, ranges: &[(VBucketId, Range)]) -> Result<SubscriptionId, Refusal> {
-        let mut from = self.feeds.per_vbucket(|_| Offset(u64::MAX));
-        let mut to = self.feeds.per_vbucket(|_| Offset::ZERO);
+        let mut from = self.feed.per_vbucket(|_| Offset(u64::MAX));
+        let mut to = self.feed.per_vbucket(|_| Offset::ZERO);
         let (mut gaps, mut cursors) = (Vec::new(), Vec::new());
-        for (vbucket, range) in ranges {
-            let view = self.feeds.view(*vbucket);
+        for (vbucket, range) in ranges.iter().filter(|(vbucket, _)| self.feed.carries(*vbucket)) {
+            let view = self.feed.view(*vbucket);
             // With `is_latest`, the subscriber wants the retained values from before offset `range.to`. While this
             // node's log ends before that offset, some of these values may be missing.
             let lacks_values = range.is_latest && view.seen().end() < range.to;
@@ -66,7 +65,7 @@ impl Delivery {
             }
             let first = match range.from {
                 None => view.log().start(),
-                Some(from) => self.feeds.resume(*vbucket, (range.lineage, from), &mut gaps)?,
+                Some(from) => self.feed.resume(*vbucket, (range.lineage, from), &mut gaps)?,
             };
             let first = first.min(range.to);
             cursors.push(view.cursor(*vbucket, first));
@@ -79,14 +78,14 @@ impl Delivery {
         }
         let id = self.insert(key, &v1::Open::default(), false);
         if ranges.iter().any(|(_, range)| range.is_latest) {
-            let mut below = self.feeds.per_vbucket(|_| Offset::ZERO);
+            let mut below = self.feed.per_vbucket(|_| Offset::ZERO);
             ranges.iter().filter(|(_, it)| it.is_latest).for_each(|(vbucket, it)| *below.at_mut(*vbucket) = it.to);
             self.readers.at_mut(id).filling = Filling::new(&[], &[], Some(Latest::new(below)));
         }
-        let mut begin = Begin::at(&self.feeds, from);
-        begin.end_at(&self.feeds, to);
+        let mut begin = Begin::at(&self.feed, from);
+        begin.end_at(&self.feed, to);
         let first = frame::encode(&v1::Delivery { gaps, cursors, ..v1::Delivery::default() });
-        self.start(id, begin.positions, begin.resuming, Some(first));
+        self.start(id, begin.next, begin.resuming, Some(first));
         Ok(id)
     }
 
@@ -108,9 +107,9 @@ impl Delivery {
         if self.readers.waiting.is_empty() {
             return;
         }
-        let readiness = Readiness::new(&self.feeds);
+        let readiness = Readiness::new(&self.feed);
         let is_ready =
-            |(interest, _): &(InterestId, _)| readiness.is_enough_for(self.interests.at(*interest), &self.feeds);
+            |(interest, _): &(InterestId, _)| readiness.is_enough_for(self.interests.at(*interest), &self.feed);
         for (_, id) in self.readers.waiting.extract_if(range, is_ready).collect::<Vec<_>>() {
             let Some(open) = self.readers.get_mut(id).and_then(|subscription| subscription.opening.take()) else {
                 unreachable!("{id:?} waits without a request to open it");
@@ -123,33 +122,33 @@ impl Delivery {
     }
 
     fn insert(&mut self, key: InterestKey, open: &v1::Open, is_local: bool) -> SubscriptionId {
-        let interest = self.interests.acquire(key, self.feeds.per_feed(Feed::tail));
+        let interest = self.interests.acquire(key, self.feed.tail());
         if is_local {
             self.interests.add_reader(interest);
         }
-        self.readers.insert(Subscription::new(interest, open, is_local, self.feeds.bytes_total()))
+        self.readers.insert(Subscription::new(interest, open, is_local, self.feed.blocks.bytes_total))
     }
 
     fn begin(&mut self, id: SubscriptionId, open: &v1::Open) -> Result<(), Refusal> {
         let start = open.start.as_ref().and_then(|start| start.start.as_ref());
         let mut begin = match start {
-            None | Some(Start::Live(_)) => Begin::live(&self.feeds),
-            Some(Start::Earliest(_)) => Begin::earliest(&self.feeds),
-            Some(Start::Latest(_)) => Begin::latest(&self.feeds),
+            None | Some(Start::Live(_)) => Begin::live(&self.feed),
+            Some(Start::Earliest(_)) => Begin::earliest(&self.feed),
+            Some(Start::Latest(_)) => Begin::latest(&self.feed),
             Some(Start::Resume(resume)) => {
                 self.info.check_cluster(resume)?;
-                Begin::resume(&self.feeds, &resume.cursors)?
+                Begin::resume(&self.feed, &resume.cursors)?
             }
         };
         if !open.until.is_empty() {
             // Read only the vbuckets that `until` names. All others get the end offset zero.
-            let mut to = self.feeds.per_vbucket(|_| Offset::ZERO);
+            let mut to = self.feed.per_vbucket(|_| Offset::ZERO);
             for cursor in &open.until {
-                *to.at_mut(self.feeds.vbucket(cursor.vbucket)?) = Offset(cursor.offset);
+                *to.at_mut(self.feed.vbucket(cursor.vbucket)?) = Offset(cursor.offset);
             }
-            begin.end_at(&self.feeds, to);
+            begin.end_at(&self.feed, to);
         }
-        let Begin { positions, mut resuming, mut gaps, from, mut elsewhere } = begin;
+        let Begin { next, mut resuming, mut gaps, from, mut elsewhere } = begin;
         let subscription = self.readers.at_mut(id);
         let interest = self.interests.at(subscription.interest);
         // Drop gaps in vbuckets that cannot hold messages for this subscription. Such gaps occur when the client took
@@ -158,14 +157,14 @@ impl Delivery {
         subscription.progress.missed_messages += self.stats.count_gaps(&gaps);
         elsewhere.retain(|(vbucket, _)| interest.may_want_vbucket(*vbucket));
         // `elsewhere` lists the ranges of past messages that other nodes must send. The reader takes only the offsets
-        // after these ranges from the local feeds.
+        // after these ranges from the local feed.
         for (vbucket, range) in &elsewhere {
             if let Some(resuming) = &mut resuming {
                 let from = resuming.from.at_mut(*vbucket);
                 *from = range.to.max(*from);
             }
         }
-        let cursors = self.feeds.cursors(interest, |vbucket, _| *from.at(vbucket));
+        let cursors = self.feed.cursors(interest, |vbucket, _| *from.at(vbucket));
         let latest = matches!(start, Some(Start::Latest(_))).then(|| {
             let mut below = from;
             elsewhere.iter().for_each(|(vbucket, _)| *below.at_mut(*vbucket) = Offset::ZERO);
@@ -176,57 +175,24 @@ impl Delivery {
         if !elsewhere.is_empty() {
             self.fills.push((id, elsewhere));
         }
-        self.start(id, positions, resuming, confirmation);
+        self.start(id, next, resuming, confirmation);
         Ok(())
     }
 
-    /// Sets the start position of a subscription. If the position is at the end of a feed, the reader waits there for
+    /// Sets the start position of a subscription. If the position is at the end of the feed, the reader waits there for
     /// the next matching message.
-    fn start(
-        &mut self,
-        id: SubscriptionId,
-        positions: FeedMap<Position>,
-        resuming: Option<Box<Resuming>>,
-        first: Option<Bytes>,
-    ) {
+    fn start(&mut self, id: SubscriptionId, next: BlockSeq, resuming: Option<Box<Resuming>>, first: Option<Bytes>) {
         let subscription = self.readers.at_mut(id);
-        subscription.positions = positions;
-        // A subscription with end offsets (`to`) may have nothing to read before these offsets. Then it is done at
-        // once.
-        subscription.is_done = resuming.as_ref().is_some_and(|resuming| resuming.to.is_some() && resuming.is_over());
-        subscription.resuming = resuming.filter(|resuming| !resuming.is_over());
+        subscription.resuming = resuming;
         subscription.confirmation = first;
-        for feed in self.feeds.ids() {
-            let Position::Behind { next, .. } = *subscription.positions.at(feed) else { continue };
-            if next == self.feeds.tail(feed) {
-                subscription.join_live(id, feed, self.interests.at_mut(subscription.interest));
-            } else {
-                self.feeds.at_mut(feed).note_behind(next);
-            }
+        if next == self.feed.tail() {
+            subscription.join_live(id, self.interests.at_mut(subscription.interest));
+        } else {
+            subscription.set_behind(next, 0);
+            self.feed.blocks.note_behind(next);
         }
     }
 }
 
 /// Maximum number of subscriptions per shard.
 const SUBSCRIPTIONS_MAX: usize = 1 << 20;
-
-fn validate(open: &v1::Open, subscriptions: usize) -> Result<InterestKey, Refusal> {
-    if !open.group.is_empty() {
-        let reason = format!("group {:?} needs the call Consume: Subscribe serves no groups", open.group);
-        return Err(Refusal::new(ErrorCode::Unimplemented, reason));
-    }
-    if open.patterns.is_empty() {
-        return Err(Refusal::new(ErrorCode::BadPattern, "a subscription needs at least one pattern"));
-    }
-    at_most("patterns", open.patterns.len(), PATTERNS_MAX)?;
-    at_most("key_partitions", open.key_partitions.len(), KEY_PARTITIONS_MAX)?;
-    at_most("subscriptions of this node", subscriptions + 1, SUBSCRIPTIONS_MAX)?;
-    InterestKey::parse(&open.patterns, &open.key_partitions)
-}
-
-fn at_most(what: &str, count: usize, max: usize) -> Result<(), Refusal> {
-    if count <= max {
-        return Ok(());
-    }
-    Err(Refusal::new(ErrorCode::LimitExceeded, format!("{count} {what}; the limit is {max}")))
-}

@@ -1,7 +1,7 @@
 //! Progress of readers, for operators.
 //!
 //! There are two estimates of a reader's unread messages:
-//! - All messages in the feeds after the reader's position. This is too high when the reader wants only some of them.
+//! - All messages in the feed after the reader's position. This is too high when the reader wants only some of them.
 //! - The messages that matched since the reader caught up, minus those sent since then. This is too high when unread
 //!   messages were evicted.
 //!
@@ -10,18 +10,14 @@
 use broky_proto::id::{Offset, VBucketId};
 
 use super::Delivery;
-use crate::feed::BlockSeq;
+use crate::blocks::BlockSeq;
 use crate::interest::InterestKey;
 use crate::stats::sum_gaps;
-use crate::subscription::{Position, Progress, Subscription, SubscriptionId};
+use crate::subscription::{Position, Subscription, SubscriptionId};
 
 /// The progress of one subscription.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReaderProgress {
-    /// The subscription.
-    pub id: SubscriptionId,
-    /// Messages that the node has handed to the subscription's transport.
-    pub sent_messages: u64,
     /// Messages that the reader missed, according to its gaps. Gaps of unknown length do not count.
     pub missed_messages: u64,
     /// Messages in memory that the node has not handed to the subscription's transport yet. Can be too high for a
@@ -33,15 +29,22 @@ pub struct ReaderProgress {
 }
 
 impl Delivery {
-    /// Whether the subscription has begun: its confirmation is sent or queued. Also true if the subscription is closed.
+    /// The progress of a subscription. `None` when the subscription is closed, or serves another node.
     #[must_use]
-    pub fn has_begun(&self, id: SubscriptionId) -> bool {
-        self.readers.get(id).is_none_or(Subscription::is_confirmed)
+    pub fn progress(&self, id: SubscriptionId) -> Option<ReaderProgress> {
+        let subscription = self.readers.get(id).filter(|subscription| subscription.is_local)?;
+        let (blocks, (next, skip)) = (&self.feed.blocks, self.next_of(subscription));
+        let in_feed = blocks.messages_from(next).saturating_sub(u64::from(skip));
+        let matched = self.interests.at(subscription.interest).matched_messages;
+        let unread_messages = subscription.progress.unread_of(matched).map_or(in_feed, |unread| unread.min(in_feed));
+        let unread_since = blocks.stored_at(next).filter(|_| unread_messages > 0);
+        Some(ReaderProgress { missed_messages: subscription.progress.missed_messages, unread_messages, unread_since })
     }
 
-    /// The progress of each subscription of this node's clients.
-    pub fn progress(&self) -> impl Iterator<Item = ReaderProgress> {
-        self.local_readers().map(|(id, subscription)| self.progress_of(id, subscription))
+    /// Whether a subscription has received everything, so that it wakes for its next message.
+    #[must_use]
+    pub fn has_caught_up(&self, id: SubscriptionId) -> bool {
+        self.readers.get(id).is_some_and(|subscription| subscription.is_live() && subscription.filling.is_none())
     }
 
     /// The patterns and key_partitions of a subscription.
@@ -61,66 +64,36 @@ impl Delivery {
         readers.map(|(id, _)| id).collect()
     }
 
-    /// Number of messages that were handed to a subscription's transport.
-    #[must_use]
-    pub fn sent_messages(&self, id: SubscriptionId) -> u64 {
-        self.readers.get(id).map_or(0, |subscription| subscription.progress.sent_messages)
-    }
-
     /// Number of messages that were evicted before a subscription read them. The subscription receives gaps for them
     /// when it reads again.
     #[must_use]
     pub fn overtaken_messages(&self, id: SubscriptionId) -> u64 {
         let Some(subscription) = self.readers.get(id) else { return 0 };
         let (interest, resuming) = (self.interests.at(subscription.interest), subscription.resuming.as_deref());
-        let overtaken = subscription.positions.iter().map(|(feed, position)| match position {
-            Position::Overtaken { from } => sum_gaps(&self.feeds.gaps_since(feed, from, interest, resuming)).0,
-            Position::Live { .. } | Position::Behind { .. } => 0,
-        });
-        overtaken.sum()
+        let Position::Overtaken { from } = &subscription.position else { return 0 };
+        sum_gaps(&self.feed.gaps_since(from, interest, resuming)).0
     }
 
     /// The offset that a subscription reads next in a vbucket. Takes O(blocks in memory).
     #[must_use]
     pub fn position_in(&self, id: SubscriptionId, vbucket: VBucketId) -> Option<Offset> {
-        let feed = self.feeds.feed_of(vbucket);
-        let source = self.feeds.at(feed);
-        let next = match self.readers.get(id)?.positions.get(feed)? {
-            Position::Live { .. } => source.tail(),
-            Position::Behind { next, .. } => *next,
-            Position::Overtaken { .. } => source.oldest(),
-        };
+        let (source, (next, _)) = (&self.feed.blocks, self.next_of(self.readers.get(id)?));
         let blocks = (next.0..source.tail().0).filter_map(|seq| source.slot(BlockSeq(seq)));
         let mut runs = blocks.flat_map(|slot| slot.block.runs.iter());
         let first = runs.find(|run| run.vbucket == vbucket).map(|run| run.first);
-        first.or_else(|| Some(self.feeds.find(vbucket)?.seen().end()))
+        first.or_else(|| Some(self.feed.find(vbucket)?.seen().end()))
+    }
+
+    /// The block that a subscription reads next, and the number of that block's messages that it has received.
+    fn next_of(&self, subscription: &Subscription) -> (BlockSeq, u32) {
+        match subscription.position {
+            Position::Unset | Position::Live { .. } => (self.feed.tail(), 0),
+            Position::Behind { next, skip } => (next, skip),
+            Position::Overtaken { .. } => (self.feed.oldest(), 0),
+        }
     }
 
     fn local_readers(&self) -> impl Iterator<Item = (SubscriptionId, &Subscription)> {
         self.readers.iter().filter(|(_, subscription)| subscription.is_local)
-    }
-
-    fn progress_of(&self, id: SubscriptionId, subscription: &Subscription) -> ReaderProgress {
-        let (mut in_feeds, mut unread_since) = (0, None::<i64>);
-        for (feed, position) in subscription.positions.iter() {
-            let source = self.feeds.at(feed);
-            let (next, skip) = match position {
-                Position::Live { .. } => continue,
-                Position::Behind { next, skip } => (*next, *skip),
-                Position::Overtaken { .. } => (source.oldest(), 0),
-            };
-            in_feeds += source.messages_from(next).saturating_sub(u64::from(skip));
-            unread_since = unread_since.into_iter().chain(source.stored_at(next)).min();
-        }
-        let Progress { sent_messages, missed_messages, .. } = subscription.progress;
-        let matched = self.interests.at(subscription.interest).matched_messages;
-        let unread_messages = subscription.progress.unread_of(matched).map_or(in_feeds, |unread| unread.min(in_feeds));
-        ReaderProgress {
-            id,
-            sent_messages,
-            missed_messages,
-            unread_messages,
-            unread_since: unread_since.filter(|_| unread_messages > 0),
-        }
     }
 }

@@ -48,7 +48,7 @@ fn reader_that_stands_still_has_missed_what_was_evicted() {
     assert_eq!(feed.delivery.overtaken_messages(reader), 4);
     assert_eq!(feed.read_all(reader), [4, 5]);
     assert_eq!(feed.delivery.overtaken_messages(reader), 0);
-    assert_eq!(feed.delivery.progress().map(|progress| progress.missed_messages).collect::<Vec<_>>(), [4]);
+    assert_eq!(feed.delivery.progress(reader).unwrap().missed_messages, 4);
 }
 
 #[test]
@@ -57,16 +57,8 @@ fn credit_divides_a_block() {
     let reader = feed.open(&["a*"], live(), 2);
     feed.block(&["a", "b", "a", "b", "a"]);
     assert_eq!(feed.read_all(reader), [0, 2]);
-    assert!(feed.delivery.add_credit(reader, 5));
+    feed.delivery.set_credit(reader, 5);
     assert_eq!(feed.read_all(reader), [4]);
-}
-
-#[test]
-fn credit_without_flow_control_is_a_violation() {
-    let mut feed = Feed::new(0);
-    let reader = feed.open(&["a*"], live(), 0);
-    assert!(feed.delivery.add_credit(reader, 5));
-    assert!(matches!(feed.delivery.poll(reader), Poll::Ended(refusal) if refusal.code == ErrorCode::ProtocolViolation));
 }
 
 fn refused(feed: &mut Feed, start: Start) -> ErrorCode {

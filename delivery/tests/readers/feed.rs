@@ -1,8 +1,8 @@
 //! A feed of one vbucket that tests fill by hand.
 
 use broky_delivery::{
-    ArenaId, Block, Delivery, DeliveryConfig, Entry, FeedId, History, Kind, Poll, RelayId, Relayed, Run,
-    SubscriptionId, Want, WantId,
+    ArenaId, Block, Delivery, DeliveryConfig, Entry, History, Kind, Poll, RelayId, Relayed, Run, SubscriptionId, Want,
+    WantId,
 };
 use broky_proto::frame::{PREFIX_LEN, prefix};
 use broky_proto::id::{ClusterId, Epoch, Incarnation, Lineage, Offset, Token, VBucketCount, VBucketId};
@@ -12,7 +12,6 @@ use bytes::{Bytes, BytesMut};
 use prost::Message as _;
 
 pub(crate) const CLUSTER: ClusterId = ClusterId([1; 16]);
-const FEED: FeedId = FeedId(0);
 pub(crate) const VBUCKET: VBucketId = VBucketId(0);
 
 pub(crate) struct Feed {
@@ -35,7 +34,8 @@ impl Feed {
             cluster: CLUSTER,
             incarnation: Incarnation(1),
             vbuckets: VBucketCount::new(1).unwrap(),
-            feeds: 1,
+            shard: 0,
+            shards: 1,
             cursor_interval_bytes: 1 << 20,
         });
         delivery.set_view(VBUCKET, (Lineage(2), Epoch(1)), Offset(base), &mut Vec::new());
@@ -51,10 +51,10 @@ impl Feed {
     /// Appends a block with one message with `retain`.
     pub(crate) fn retain(&mut self, key: &str, payload: &str) {
         self.payload = payload.to_owned();
-        let seq = self.delivery.feeds().tail(FEED);
+        let seq = self.delivery.feed().tail();
         self.block(&[key]);
         self.payload.clear();
-        let block = self.delivery.feeds().block(FEED, seq).unwrap().clone();
+        let block = self.delivery.feed().block(seq).unwrap().clone();
         self.delivery.retained_mut().take(VBUCKET, &block.framed.slice(PREFIX_LEN..));
     }
 
@@ -76,7 +76,7 @@ impl Feed {
             arena: ArenaId::default(),
         };
         let mut wake = Vec::new();
-        self.delivery.handle_block(FEED, kind, block, &entries, &mut wake);
+        self.delivery.handle_block(kind, block, &entries, &mut wake);
         wake
     }
 
@@ -125,14 +125,14 @@ impl Feed {
                     let (has_retained, arena) = (false, ArenaId::default());
                     let block = Block { framed, runs, messages, has_system, has_retained, has_ttl, arena };
                     let entries = entries_of(&block);
-                    self.delivery.handle_block(FEED, Kind::Relayed, block, &entries, &mut wake);
+                    self.delivery.handle_block(Kind::Relayed, block, &entries, &mut wake);
                 }
                 Relayed::Watching { vbucket, history, next, gaps, .. } => {
                     self.delivery.begin_relayed(vbucket, history, next, gaps, &mut wake);
                 }
                 Relayed::Wanted(name, spans) => {
                     spans.iter().for_each(|span| self.delivery.view_mut(span.vbucket).pass_relayed_to(span.end));
-                    self.delivery.set_coverage(WantId(name), FEED, broky_delivery::Coverage::Relayed, &mut wake);
+                    self.delivery.confirm_want(WantId(name), &mut wake);
                 }
                 Relayed::Passed(spans) => {
                     spans.iter().for_each(|span| self.delivery.view_mut(span.vbucket).pass_relayed_to(span.end));
@@ -156,7 +156,7 @@ impl Feed {
     /// Evicts the oldest blocks.
     pub(crate) fn evict(&mut self, blocks: usize) {
         for _ in 0..blocks {
-            assert!(self.delivery.evict_oldest(FEED, |_, _| {}));
+            assert!(self.delivery.evict_oldest(|_, _| {}));
         }
     }
 
@@ -171,14 +171,14 @@ impl Feed {
     /// Reads the next delivery.
     pub(crate) fn read(&mut self, id: SubscriptionId) -> v1::Delivery {
         let Poll::Frame(frame) = self.delivery.poll(id) else { panic!("nothing to read") };
-        v1::Delivery::decode(&frame[PREFIX_LEN..]).unwrap()
+        v1::Delivery::decode(&frame.bytes[PREFIX_LEN..]).unwrap()
     }
 
     /// All messages and gaps that are ready to read, in order.
     pub(crate) fn read_all_received(&mut self, id: SubscriptionId) -> Vec<Received> {
         let mut all = Vec::new();
         while let Poll::Frame(frame) = self.delivery.poll(id) {
-            let received = v1::Delivery::decode(&frame[PREFIX_LEN..]).unwrap();
+            let received = v1::Delivery::decode(&frame.bytes[PREFIX_LEN..]).unwrap();
             all.extend(received.gaps.iter().map(|gap| Received::Gap(gap.from, gap.to)));
             all.extend(received.messages.iter().map(|message| Received::Message(message.offset)));
         }
@@ -189,7 +189,7 @@ impl Feed {
     pub(crate) fn read_all(&mut self, id: SubscriptionId) -> Vec<u64> {
         let mut offsets = Vec::new();
         while let Poll::Frame(frame) = self.delivery.poll(id) {
-            let delivery = v1::Delivery::decode(&frame[PREFIX_LEN..]).unwrap();
+            let delivery = v1::Delivery::decode(&frame.bytes[PREFIX_LEN..]).unwrap();
             offsets.extend(delivery.messages.iter().map(|message| message.offset));
         }
         offsets

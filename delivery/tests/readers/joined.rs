@@ -1,6 +1,6 @@
 //! Small deliveries, which are joined for readers that are behind.
 
-use broky_delivery::{BlockSeq, FeedId, Poll, SubscriptionId};
+use broky_delivery::{BlockSeq, Poll, SubscriptionId};
 use broky_proto::frame::PREFIX_LEN;
 use broky_proto::v1;
 use bytes::Bytes;
@@ -8,12 +8,10 @@ use prost::Message as _;
 
 use crate::feed::{Feed, earliest, live};
 
-const FEED: FeedId = FeedId(0);
-
 fn frames(feed: &mut Feed, reader: SubscriptionId) -> Vec<Bytes> {
     let mut frames = Vec::new();
     while let Poll::Frame(frame) = feed.delivery.poll(reader) {
-        frames.push(frame);
+        frames.push(frame.bytes);
     }
     frames
 }
@@ -25,7 +23,7 @@ fn offsets(frame: &Bytes) -> Vec<u64> {
 
 /// Whether a frame is a block's own bytes.
 fn is_block(feed: &Feed, frame: &Bytes, seq: u64) -> bool {
-    let block = &feed.delivery.feeds().block(FEED, BlockSeq(seq)).unwrap().framed;
+    let block = &feed.delivery.feed().block(BlockSeq(seq)).unwrap().framed;
     (block.as_ptr(), block.len()) == (frame.as_ptr(), frame.len())
 }
 
@@ -76,9 +74,9 @@ fn no_more_is_joined_than_the_credit_allows() {
     let reader = feed.open(&["a*"], earliest(), 3);
     let received = |feed: &mut Feed| frames(feed, reader).iter().flat_map(offsets).collect::<Vec<_>>();
     assert_eq!(received(&mut feed), [0, 2, 3]);
-    assert!(feed.delivery.add_credit(reader, 4));
+    feed.delivery.set_credit(reader, 4);
     assert_eq!(received(&mut feed), [5, 6, 8, 9]);
-    assert!(feed.delivery.add_credit(reader, 100));
+    feed.delivery.set_credit(reader, 100);
     assert_eq!(received(&mut feed), [11, 12, 14]);
 }
 
@@ -103,10 +101,10 @@ fn reader_of_joined_deliveries_holds_no_block() {
     feed.block(&["b"]);
     assert_eq!(frames(&mut feed, reader).len(), 1);
     feed.evict(2);
-    assert_eq!(feed.delivery.end_holders_of_evicted(FEED, BlockSeq(1)), []);
+    assert_eq!(feed.delivery.end_holders_of_evicted(BlockSeq(1)), []);
     // A single delivery is not joined with others, so its bytes are not copied, and the transport holds its block.
     feed.block(&["c"]);
     assert_eq!(frames(&mut feed, reader).len(), 1);
     feed.evict(1);
-    assert_eq!(feed.delivery.end_holders_of_evicted(FEED, BlockSeq(2)), [reader]);
+    assert_eq!(feed.delivery.end_holders_of_evicted(BlockSeq(2)), [reader]);
 }

@@ -13,7 +13,7 @@ use crate::feed::{Feed, VBUCKET, latest};
 fn read(feed: &mut Feed, id: SubscriptionId) -> Vec<i64> {
     let mut all = Vec::new();
     while let Poll::Frame(frame) = feed.delivery.poll(id) {
-        let delivery = v1::Delivery::decode(&frame[PREFIX_LEN..]).unwrap();
+        let delivery = v1::Delivery::decode(&frame.bytes[PREFIX_LEN..]).unwrap();
         let offsets = |messages: &[v1::Message]| {
             messages.iter().map(|message| i64::try_from(message.offset).unwrap()).collect::<Vec<_>>()
         };
@@ -43,7 +43,7 @@ fn value_that_is_replaced_while_a_reader_waits_is_delivered_once() {
     let id = feed.open(&["*"], latest(), 1);
     assert_eq!(read(&mut feed, id), [0]);
     feed.retain("b", "y");
-    feed.delivery.add_credit(id, 10);
+    feed.delivery.set_credit(id, 10);
     assert_eq!(read(&mut feed, id), [2, -1, 3]);
 }
 
@@ -90,14 +90,14 @@ fn node_without_a_copy_gets_the_values_from_the_leader() {
     let id = other.delivery.open(&open).unwrap();
     let wants = other.delivery.take_wants();
     let [broky_delivery::Want::Begun(want, _)] = wants[..] else { panic!("one interest") };
-    other.delivery.set_coverage(want, broky_delivery::FeedId(0), broky_delivery::Coverage::Relayed, &mut Vec::new());
+    other.delivery.confirm_want(want, &mut Vec::new());
     assert!(other.read(id).confirmed.is_some());
     let (asked, ranges) = other.delivery.take_fills().pop().unwrap();
     let range = Range { lineage: Lineage(2), from: Some(Offset(3)), to: Offset(3), is_latest: true };
     assert_eq!((asked, &ranges[..]), (id, &[(VBUCKET, range)][..]));
     let part = leader.delivery.open_part(InterestKey::parse(&open.patterns, &[]).unwrap(), &ranges).unwrap();
     while let Poll::Frame(frame) = leader.delivery.poll(part) {
-        other.delivery.handle_fill(id, frame.slice(PREFIX_LEN..), &mut Vec::new());
+        other.delivery.handle_fill(id, frame.bytes.slice(PREFIX_LEN..), &mut Vec::new());
     }
     other.delivery.handle_fill_end(id, vec![VBUCKET], true, &mut Vec::new());
     assert_eq!(read(&mut other, id), [1, 2, -1]);

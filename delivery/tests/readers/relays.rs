@@ -125,12 +125,7 @@ fn reader_goes_on_where_its_node_falls_out_of_sync_and_returns() {
     let reader = subscribe(&mut again, "*");
     for want in again.delivery.take_wants() {
         let broky_delivery::Want::Begun(want, _) = want else { panic!("nothing was closed") };
-        again.delivery.set_coverage(
-            want,
-            broky_delivery::FeedId(0),
-            broky_delivery::Coverage::Relayed,
-            &mut Vec::new(),
-        );
+        again.delivery.confirm_want(want, &mut Vec::new());
     }
     again.read(reader);
     again.block_as(Kind::Hidden, &["a", "b"]);
@@ -149,12 +144,7 @@ fn reader_of_the_earliest() -> (Feed, broky_delivery::SubscriptionId) {
     let reader = subscribe_from(&mut relay, "*", earliest());
     for want in relay.delivery.take_wants() {
         let broky_delivery::Want::Begun(want, _) = want else { panic!("nothing was closed") };
-        relay.delivery.set_coverage(
-            want,
-            broky_delivery::FeedId(0),
-            broky_delivery::Coverage::Relayed,
-            &mut Vec::new(),
-        );
+        relay.delivery.confirm_want(want, &mut Vec::new());
     }
     (relay, reader)
 }
@@ -190,10 +180,9 @@ fn reader_of_the_earliest_is_confirmed_when_the_leader_says_where_that_is() {
     ask(&mut relay);
     relay.delivery.handle_fill_end(reader, vec![VBUCKET], false, &mut Vec::new());
     assert!(matches!(relay.delivery.poll(reader), Poll::Pending));
-    assert!(!relay.delivery.has_begun(reader));
     let part = ask(&mut relay);
     while let Poll::Frame(frame) = leader.delivery.poll(part) {
-        relay.delivery.handle_fill(reader, frame.slice(PREFIX_LEN..), &mut Vec::new());
+        relay.delivery.handle_fill(reader, frame.bytes.slice(PREFIX_LEN..), &mut Vec::new());
     }
     relay.delivery.handle_fill_end(reader, vec![VBUCKET], true, &mut Vec::new());
     let first = relay.read(reader);
@@ -244,12 +233,7 @@ fn reader_that_is_overtaken_before_notes_of_gaps_is_told_of_each_offset_once() {
         let reader = subscribe(&mut feed, "*");
         for want in feed.delivery.take_wants() {
             let broky_delivery::Want::Begun(want, _) = want else { panic!("nothing was closed") };
-            feed.delivery.set_coverage(
-                want,
-                broky_delivery::FeedId(0),
-                broky_delivery::Coverage::Relayed,
-                &mut Vec::new(),
-            );
+            feed.delivery.confirm_want(want, &mut Vec::new());
         }
         assert!(feed.read(reader).confirmed.is_some());
         [3, 5, 9].into_iter().for_each(|next| feed.lose_until(next));
@@ -339,7 +323,7 @@ fn log_that_begins_anew_unseen_has_no_hole() {
     feed.block_as(Kind::Hidden, &["b"]);
     feed.skip_to(3);
     feed.block_as(Kind::Hidden, &["d"]);
-    let log = feed.delivery.feeds().view(VBUCKET).log();
+    let log = feed.delivery.feed().view(VBUCKET).log();
     assert_eq!((log.start(), log.end()), (Offset(3), Offset(4)));
     feed.delivery.enter_sync(VBUCKET, &mut Vec::new());
     let earliest = feed.open(&["*"], earliest(), 0);

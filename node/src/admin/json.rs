@@ -22,6 +22,9 @@ pub struct Status {
     pub uptime_seconds: f64,
     /// Number of worker threads.
     pub workers: u64,
+    /// The number of shards of each node. 0 in the answer of a node of version 0.2.0 or older.
+    #[serde(default)]
+    pub shards: u64,
     /// Number of vbuckets that the node leads.
     pub vbuckets_led: u64,
     /// Number of open client connections.

@@ -74,7 +74,7 @@ impl Clients {
             connections: RefCell::default(),
             topology: config.topology.clone(),
             stop: Rc::default(),
-            incomplete: RequestBytes::new(config.shard.memory_bytes),
+            incomplete: config.in_transit.incomplete.clone(),
             access: config.access.clone(),
         }
     }
@@ -128,9 +128,9 @@ impl Clients {
     }
 
     /// Closes a connection, and drops the data that waits to be sent on it.
-    pub(super) fn cut(&self, connection: Option<ConnectionId>) {
+    pub(super) fn cut(&self, connection: ConnectionId) {
         let connections = self.connections.borrow();
-        if let Some(task) = connection.and_then(|id| connections.get(id.0)?.task.as_ref()) {
+        if let Some(task) = connections.get(connection.0).and_then(|state| state.task.as_ref()) {
             task.abort();
         }
     }

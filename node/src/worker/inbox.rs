@@ -15,6 +15,7 @@ use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::spawn_local;
 
+use super::progress::{PartReports, Question};
 use super::{Deletion, Gateway, GroupReport, Lag, Latencies, MemberCall, ReaderReport, Worker, now_unix_ns};
 
 /// A worker's inbox. It is unbounded, but its senders limit their requests in flight: a worker stops reading push
@@ -25,7 +26,7 @@ pub(crate) type Inbox = mpsc::UnboundedSender<ToWorker>;
 pub(crate) enum ToWorker {
     /// Serve this client connection.
     Connection { stream: TcpStream, permit: Permit },
-    /// Pass these messages of another shard to this worker's shard.
+    /// Pass these messages of another worker to this worker's shard.
     Post(Post),
     /// A newer cluster map.
     Map(Arc<ClusterMap>),
@@ -34,6 +35,8 @@ pub(crate) enum ToWorker {
     Peer(DataConnection),
     /// Serve this member of a consumer group. This worker coordinates the group.
     Member(MemberCall),
+    /// Report the parts that another worker's subscriptions have at this worker's shard.
+    Parts(Question, oneshot::Sender<PartReports>),
     /// Report the counters of this worker.
     Stats(oneshot::Sender<WorkerStats>),
     /// Report only the counters that need no scan of the vbuckets or readers.
@@ -90,11 +93,11 @@ pub(crate) struct WorkerStats {
     pub requests_waiting: usize,
     /// The number of blocks in memory.
     pub blocks: usize,
-    /// The memory that counts towards the budget of the shard.
+    /// The memory that counts towards the node's budget.
     pub memory_used_bytes: usize,
     /// The memory of evicted blocks that a connection still holds.
     pub memory_pinned_bytes: usize,
-    /// The bytes of requests that have arrived only in part.
+    /// The bytes of requests that have arrived only in part, at all workers of the node.
     pub inbound_bytes: usize,
     /// The largest lags of the readers.
     pub lag: Lag,
@@ -114,29 +117,27 @@ impl Worker {
         while let Some(message) = inbox.recv().await {
             match message {
                 ToWorker::Connection { stream, permit } => self.serve(gateway.clone(), stream, permit),
-                ToWorker::Post(post) => self.act(|shard, out| shard.handle_post(now_unix_ns(), post, out)),
+                ToWorker::Post(post) => {
+                    self.spin.note_work();
+                    self.act(|shard, out| shard.handle_post(&now_unix_ns, post, out));
+                }
                 ToWorker::Map(map) => self.take_map(map),
                 ToWorker::Peer(connection) => self.serve_peer(connection),
                 ToWorker::Member(call) => self.serve_member(call),
                 // Sending an answer fails only when the asking task has timed out.
-                ToWorker::Stats(answer) => drop(answer.send(self.stats())),
+                ToWorker::Parts(question, answer) => drop(answer.send(question.answer(&self.shard.read()))),
+                ToWorker::Stats(answer) => reply(answer, self.clone().stats()),
                 ToWorker::Counts(answer) => {
                     let shard = self.shard.read();
                     let _ = answer.send((shard.stats(), shard.delivery_stats()));
                 }
                 ToWorker::Logs(answer) => drop(answer.send(self.logs())),
-                ToWorker::Readers(asked, answer) => {
-                    let report = self.readers.report(&self.shard.read(), &self.clients, asked.as_ref());
-                    drop(answer.send(report));
-                }
-                ToWorker::Groups { is_running: true, answer } => drop(answer.send(self.report_groups())),
-                ToWorker::Groups { is_running: false, answer } => {
-                    let groups = self.clone().report_all_groups();
-                    spawn_local(async move { drop(answer.send(groups.await)) });
-                }
+                ToWorker::Readers(asked, answer) => reply(answer, self.clone().report_readers(asked)),
+                ToWorker::Groups { is_running: true, answer } => reply(answer, self.clone().report_groups()),
+                ToWorker::Groups { is_running: false, answer } => reply(answer, self.clone().report_all_groups()),
                 ToWorker::DeleteGroup { group, answer } => {
                     let worker = self.clone();
-                    spawn_local(async move { drop(answer.send(worker.delete_group(&group).await)) });
+                    reply(answer, async move { worker.delete_group(&group).await });
                 }
                 ToWorker::Publish(request) => drop(spawn_local(self.clone().publish(request))),
                 ToWorker::Stop => return,
@@ -154,7 +155,8 @@ impl Worker {
         shard.config().vbuckets.iter().filter_map(held).collect()
     }
 
-    fn stats(&self) -> WorkerStats {
+    async fn stats(self: Rc<Self>) -> WorkerStats {
+        let lag = self.lag().await;
         let shard = self.shard.read();
         WorkerStats {
             shard: shard.stats(),
@@ -162,16 +164,21 @@ impl Worker {
             led: shard.led(),
             followed: shard.followed(),
             connections: self.clients.connections(),
-            subscriptions: shard.delivery().subscriptions(),
+            subscriptions: shard.subscriptions(),
             interests: shard.delivery().interests(),
             requests_waiting: self.pushes.waiting(),
             blocks: shard.delivery().blocks(),
             memory_used_bytes: shard.memory_used(),
             memory_pinned_bytes: shard.pinned_bytes(),
             inbound_bytes: self.clients.incomplete.total(),
-            lag: self.readers.lag(shard.delivery()),
+            lag,
             latencies: self.pushes.timer.latencies(),
             uncommitted_messages: shard.uncommitted_messages(),
         }
     }
+}
+
+/// Computes an answer in a task of its own, so that the inbox does not wait for it.
+fn reply<T: 'static>(answer: oneshot::Sender<T>, result: impl Future<Output = T> + 'static) {
+    spawn_local(async move { drop(answer.send(result.await)) });
 }

@@ -1,5 +1,8 @@
-//! A worker: one thread with a shard and its share of the client connections. Workers share no state. They exchange
-//! whole blocks and whole requests through their inboxes.
+//! A worker: one thread with its share of the client connections. The first workers also have a shard each, which owns
+//! vbuckets. Workers exchange requests and framed deliveries through their inboxes, and keep no copy of one another's
+//! state.
+//!
+//! When the cluster has more shards than this process has threads, a thread runs one [`Worker`] for each of its shards.
 //!
 //! A worker consists of components. Each has its own file, and only the code in that file can change its fields. The
 //! methods of [`Worker`] are the steps that need several components, or that start tasks.
@@ -14,6 +17,7 @@ mod inbox;
 mod latency;
 mod own_shard;
 mod peer;
+mod progress;
 mod publish;
 mod readers;
 mod request_bytes;
@@ -27,9 +31,10 @@ mod testing;
 mod thread;
 
 use std::rc::Rc;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use broky_shard::{Outbox, Shard, ShardId};
+use tokio::sync::Notify;
 
 pub(crate) use self::peer::replicate::FromWorker;
 pub(crate) use connection::{Connection, Gateway};
@@ -37,8 +42,9 @@ pub(crate) use groups::{Deletion, MemberCall, group_name, vbucket_of_group};
 pub use groups::{GroupReport, MemberReport};
 pub(crate) use inbox::{HeldLog, Inbox, ToWorker, WorkerStats};
 pub(crate) use latency::Latencies;
-pub(crate) use readers::Lag;
-pub use readers::ReaderReport;
+pub(crate) use progress::Lag;
+pub use progress::ReaderReport;
+pub(crate) use request_bytes::InTransit;
 pub(crate) use session::{Arrival, Membership, PushCall, Session, SubscribeCall};
 pub(crate) use stop::{StopWatch, shutting_down};
 pub(crate) use thread::{WorkerConfig, spawn};
@@ -66,12 +72,14 @@ struct Worker {
     relays: Relays,
     groups: Groups,
     spin: Spin,
+    /// Wakes [`Worker::keep_expiring`].
+    has_expiring_values: Notify,
 }
 
 impl Worker {
-    fn new(config: &WorkerConfig, shard: Shard) -> Self {
+    fn new(config: &WorkerConfig) -> Self {
         Self {
-            shard: OwnShard::new(shard),
+            shard: OwnShard::new(Shard::new(config.shard.clone())),
             inboxes: config.inboxes.clone(),
             clients: Clients::new(config),
             pushes: Pushes::new(config),
@@ -80,7 +88,8 @@ impl Worker {
             forwards: Forwards::default(),
             relays: Relays::default(),
             groups: Groups::default(),
-            spin: Spin::default(),
+            spin: Spin::new(config.has_own_core),
+            has_expiring_values: Notify::new(),
         }
     }
 
@@ -99,6 +108,29 @@ impl Worker {
         done
     }
 
+    /// Like [`Worker::act`], for a push or a poll. These need no monotonic clock, and often leave the outbox empty.
+    fn act_quickly<T>(self: &Rc<Self>, change: impl FnOnce(&mut Shard, &mut Outbox) -> T) -> T {
+        let (done, has_actions) = self.shard.change(|shard, out| (change(shard, out), !out.is_empty()));
+        if has_actions {
+            self.dispatch();
+        }
+        self.shard.request_flush();
+        done
+    }
+
+    /// Frees retained values when they expire. Otherwise they would keep other shards from storing theirs.
+    async fn keep_expiring(self: Rc<Self>) {
+        loop {
+            let now = now_unix_ns();
+            let Some(next) = self.shard.write().expire_values(now) else {
+                self.has_expiring_values.notified().await;
+                continue;
+            };
+            let pause = Duration::from_nanos(next.saturating_sub(now).try_into().unwrap_or_default());
+            tokio::time::sleep(pause.clamp(EXPIRY_PAUSE_MIN, EXPIRY_PAUSE_MAX)).await;
+        }
+    }
+
     /// Seals and commits the open blocks whenever a flush is due.
     async fn keep_flushing(self: Rc<Self>) {
         loop {
@@ -113,11 +145,11 @@ impl Worker {
     /// node does not send all heartbeats at once.
     async fn keep_heartbeats(self: Rc<Self>) {
         loop {
-            if self.shard.read().delivery().subscriptions() == 0 {
+            if self.shard.read().subscriptions() + self.shard.read().delivery().subscriptions() == 0 {
                 self.readers.opened.notified().await;
             }
             tokio::time::sleep(HEARTBEAT_PERIOD / HEARTBEAT_PARTS).await;
-            self.act(|shard, out| shard.delivery_mut().handle_heartbeat(&mut out.wake));
+            self.act(Shard::handle_heartbeat);
         }
     }
 
@@ -127,25 +159,31 @@ impl Worker {
         self.shard.take_actions(|outbox| {
             self.send_posts(outbox);
             self.readers.wake(outbox.wake.drain(..));
-            for id in outbox.cut.drain(..) {
-                self.clients.cut(self.readers.connection_of(id));
-            }
             self.peers.dispatch(outbox);
             self.dispatch_relays(outbox);
             if std::mem::take(&mut outbox.has_new_wants) {
+                self.readers.opened.notify_one();
                 self.look_after_upstreams();
             }
+            if std::mem::take(&mut outbox.has_expiring_values) {
+                self.has_expiring_values.notify_one();
+            }
+            // The remaining actions change the shard again, so its earlier frames must be on their way by now.
+            outbox.cut.drain(..).for_each(|id| self.cut(id));
             for reply in outbox.replies.drain(..) {
                 self.reply(reply.ticket.waits, reply.outcome);
             }
+            for handed in outbox.handed.drain(..) {
+                self.take_handed(handed);
+            }
         });
-        self.shard.notify_room();
         self.resume_ticks();
     }
 
     fn send_posts(&self, outbox: &mut Outbox) {
-        for (to, post) in self.shard.read().take_posts(outbox) {
-            #[expect(clippy::indexing_slicing, reason = "every shard of the node has an inbox")]
+        let posts = self.shard.write().take_posts(&now_unix_ns, outbox);
+        for (to, post) in posts {
+            #[expect(clippy::indexing_slicing, reason = "every worker of the node has an inbox")]
             // The send fails only when the node stops.
             let _ = self.inboxes[usize::from(to.0)].send(ToWorker::Post(post));
         }
@@ -153,9 +191,14 @@ impl Worker {
 }
 
 /// In each period of this length, every subscription gets at least one frame from its node.
-const HEARTBEAT_PERIOD: std::time::Duration = std::time::Duration::from_millis(900);
+const HEARTBEAT_PERIOD: Duration = Duration::from_millis(900);
 #[expect(clippy::cast_possible_truncation, reason = "a small constant")]
 const HEARTBEAT_PARTS: u32 = broky_delivery::HEARTBEAT_SLOTS as u32;
+
+/// The shortest and the longest pause between two searches for expired values. A newer value may expire sooner than all
+/// known ones.
+const EXPIRY_PAUSE_MIN: Duration = Duration::from_millis(10);
+const EXPIRY_PAUSE_MAX: Duration = Duration::from_millis(500);
 
 /// Runs a closure on drop. A task uses it to clean up when the task ends or is aborted.
 struct OnDrop<F: Fn()>(F);

@@ -11,22 +11,12 @@ pub(super) struct OwnShard {
     outbox: RefCell<Outbox>,
     is_flush_due: Cell<bool>,
     flush_due: Notify,
-    /// Whether a task waits in [`OwnShard::until_room`].
-    is_room_awaited: Cell<bool>,
-    room: Notify,
 }
 
 impl OwnShard {
     pub(super) fn new(shard: Shard) -> Self {
         let (shard, outbox) = (RefCell::new(shard), RefCell::default());
-        Self {
-            shard,
-            outbox,
-            is_flush_due: Cell::new(false),
-            flush_due: Notify::new(),
-            is_room_awaited: Cell::new(false),
-            room: Notify::new(),
-        }
+        Self { shard, outbox, is_flush_due: Cell::new(false), flush_due: Notify::new() }
     }
 
     pub(super) fn read(&self) -> Ref<'_, Shard> {
@@ -58,23 +48,6 @@ impl OwnShard {
     pub(super) fn request_flush(&self) {
         if self.read().needs_flush() && !self.is_flush_due.replace(true) {
             self.flush_due.notify_one();
-        }
-    }
-
-    /// Waits until the shard takes messages from other nodes ([`Shard::has_room`]). A woken task does not check
-    /// again, so that each link gets one frame in before the first link has used up the room.
-    pub(super) async fn until_room(&self) {
-        if !self.read().has_room() {
-            self.is_room_awaited.set(true);
-            self.room.notified().await;
-        }
-    }
-
-    /// Wakes the tasks that wait for room, if the shard has room again.
-    pub(super) fn notify_room(&self) {
-        if self.is_room_awaited.get() && self.read().has_room() {
-            self.is_room_awaited.set(false);
-            self.room.notify_waiters();
         }
     }
 

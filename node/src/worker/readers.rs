@@ -5,32 +5,26 @@
 //! reports, a message counts as taken when the node has sent it.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
-use std::net::SocketAddr;
 use std::task::{Context, Waker};
 use std::time::Instant;
 
-use broky_delivery::{Delivery, ReaderProgress, SubscriptionId};
-use broky_proto::id::Token;
 use broky_proto::limits::NAME_BYTES_MAX;
 use broky_proto::v1::Progress;
-use broky_shard::Shard;
-use bytes::Bytes;
-use serde::{Deserialize, Serialize};
+use broky_shard::{ReaderId, Shard};
 use tokio::sync::Notify;
 
-use super::connection::Clients;
+use super::progress::Backlog;
 use super::{ConnectionId, now_unix_ns};
 
 /// The client, node or consumer group that reads a subscription.
 #[derive(Default)]
-struct Reader {
+pub(super) struct Reader {
     waker: Option<Waker>,
     /// The client's connection. `None` when the reader is another node or a consumer group.
-    connection: Option<ConnectionId>,
-    name: Box<str>,
+    pub(super) connection: Option<ConnectionId>,
+    pub(super) name: Box<str>,
     /// When the subscription opened. `None` marks an unused entry of `Readers::table`.
-    opened: Option<Instant>,
+    pub(super) opened: Option<Instant>,
     /// The progress that the client has reported. `None` when it reports none.
     taken: Option<Taken>,
 }
@@ -45,67 +39,6 @@ struct Taken {
     waiting_since: Option<i64>,
 }
 
-/// A subscriber, as operators see it.
-#[derive(Clone, Serialize, Deserialize, Debug)]
-pub struct ReaderReport {
-    /// The subscription's id. It is unique only within one worker.
-    #[serde(skip)]
-    pub(crate) id: SubscriptionId,
-    /// The name that the client gave, or else its `user-agent`.
-    pub name: String,
-    /// The client's address.
-    pub address: Option<SocketAddr>,
-    /// The patterns as text. Bytes that are not UTF-8 are replaced.
-    pub patterns: Vec<String>,
-    /// The number of key_partitions in the subscription's filter. 0 when the subscription has no such filter.
-    pub key_partitions: usize,
-    /// The number of messages that the client's program has not taken.
-    pub lag_messages: u64,
-    /// The age of the oldest message that the client's program has not taken.
-    pub lag_seconds: f64,
-    /// The number of messages that the node has sent.
-    pub delivered_messages: u64,
-    /// The number of messages that the subscriber has missed in gaps.
-    pub missed_messages: u64,
-    /// The time since the subscription opened.
-    #[serde(default)]
-    pub connected_seconds: f64,
-    /// The reader's next offset in the vbucket of the key that the operator asked about. `None` in a report that is not
-    /// about one key.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub offset: Option<u64>,
-}
-
-impl ReaderReport {
-    /// The subscriber's name and address, for log and status texts.
-    pub(crate) fn who(&self) -> String {
-        let address = self.address.map(|address| format!(" at {address}")).unwrap_or_default();
-        format!("{}{address}", self.name)
-    }
-}
-
-/// The largest lags among several readers.
-#[derive(Clone, Copy, PartialEq, Default, Debug)]
-pub(crate) struct Lag {
-    /// The largest number of unread messages that any reader has.
-    pub messages_max: u64,
-    /// The age in seconds of the oldest message that any of the readers has not read.
-    pub seconds_max: f64,
-}
-
-impl Lag {
-    /// For each field, the larger of the two values.
-    pub(crate) fn max(self, other: Self) -> Self {
-        Self {
-            messages_max: self.messages_max.max(other.messages_max),
-            seconds_max: self.seconds_max.max(other.seconds_max),
-        }
-    }
-}
-
-/// How many patterns of a subscription a report shows at most.
-const PATTERNS_SHOWN: usize = 16;
-
 /// The client behind each subscription, by the index of the subscription.
 #[derive(Default)]
 pub(super) struct Readers {
@@ -117,7 +50,7 @@ pub(super) struct Readers {
 impl Readers {
     /// Registers the reader of a subscription. `connection` is `None` when the reader is another node or a consumer
     /// group.
-    pub(super) fn open(&self, id: SubscriptionId, connection: Option<ConnectionId>, name: &str) {
+    pub(super) fn open(&self, id: ReaderId, connection: Option<ConnectionId>, name: &str) {
         let end = name.floor_char_boundary(NAME_BYTES_MAX);
         let name = name.get(..end).unwrap_or_default().into();
         let mut readers = self.table.borrow_mut();
@@ -130,7 +63,7 @@ impl Readers {
         self.opened.notify_one();
     }
 
-    pub(super) fn close(&self, id: SubscriptionId) {
+    pub(super) fn close(&self, id: ReaderId) {
         let mut readers = self.table.borrow_mut();
         if let Some(reader) = readers.get_mut(id.index()) {
             *reader = Reader::default();
@@ -141,7 +74,7 @@ impl Readers {
     }
 
     /// Registers the reader's task, so that [`wake`](Self::wake) wakes it when the next frame is ready.
-    pub(super) fn wait(&self, id: SubscriptionId, cx: &Context<'_>) {
+    pub(super) fn wait(&self, id: ReaderId, cx: &Context<'_>) {
         if let Some(reader) = self.table.borrow_mut().get_mut(id.index())
             && !reader.waker.as_ref().is_some_and(|waker| waker.will_wake(cx.waker()))
         {
@@ -150,7 +83,7 @@ impl Readers {
     }
 
     /// Wakes the readers that wait for their next frame.
-    pub(super) fn wake(&self, ids: impl Iterator<Item = SubscriptionId>) {
+    pub(super) fn wake(&self, ids: impl Iterator<Item = ReaderId>) {
         let mut readers = self.table.borrow_mut();
         for id in ids {
             if let Some(waker) = readers.get_mut(id.index()).and_then(|reader| reader.waker.take()) {
@@ -159,13 +92,13 @@ impl Readers {
         }
     }
 
-    pub(super) fn connection_of(&self, id: SubscriptionId) -> Option<ConnectionId> {
+    pub(super) fn connection_of(&self, id: ReaderId) -> Option<ConnectionId> {
         self.table.borrow().get(id.index())?.connection
     }
 
     /// Records the progress that a client has reported.
-    pub(super) fn note_progress(&self, delivery: &Delivery, id: SubscriptionId, progress: &Progress) {
-        let sent_messages = delivery.sent_messages(id);
+    pub(super) fn note_progress(&self, shard: &Shard, id: ReaderId, progress: &Progress) {
+        let sent_messages = shard.sent_messages(id);
         let mut readers = self.table.borrow_mut();
         let Some(reader) = readers.get_mut(id.index()) else { return };
         let waiting_since = reader.taken.as_ref().and_then(|taken| taken.waiting_since);
@@ -178,81 +111,47 @@ impl Readers {
 
     /// Call this after sending a frame to a subscriber. If the subscriber was caught up and now has unread messages,
     /// records the current time as the start of its lag.
-    pub(super) fn note_sent(&self, delivery: &Delivery, id: SubscriptionId) {
+    pub(super) fn note_sent(&self, shard: &Shard, id: ReaderId) {
         let mut readers = self.table.borrow_mut();
         let taken = readers.get_mut(id.index()).and_then(|reader| reader.taken.as_mut());
         let Some(taken) = taken.filter(|taken| taken.waiting_since.is_none()) else { return };
-        if delivery.sent_messages(id) > taken.messages {
+        if shard.sent_messages(id) > taken.messages {
             taken.waiting_since = Some(now_unix_ns());
         }
     }
 
-    /// The largest lag of all readers.
-    pub(super) fn lag(&self, delivery: &Delivery) -> Lag {
-        let now = now_unix_ns();
-        let readers = self.table.borrow();
-        let lags = delivery.progress().map(|progress| lag(readers.get(progress.id.index()), &progress, now));
-        lags.map(|(messages_max, seconds_max)| Lag { messages_max, seconds_max }).fold(Lag::default(), Lag::max)
-    }
-
-    /// Describes this worker's subscribers. If `asked` has a key and a key_partition, includes only the subscribers
-    /// that would receive such a message.
-    pub(super) fn report(&self, shard: &Shard, clients: &Clients, asked: Option<&(Bytes, Bytes)>) -> Vec<ReaderReport> {
-        let now = now_unix_ns();
-        let delivery = shard.delivery();
-        let readers = self.table.borrow();
-        let wanted: Option<BTreeSet<_>> =
-            asked.map(|(key, partition)| delivery.readers_of(key, partition).into_iter().collect());
-        let vbucket = asked.map(|(key, partition)| shard.config().vbuckets.vbucket_of(Token::of(partition, key)));
-        let is_wanted = |progress: &ReaderProgress| wanted.as_ref().is_none_or(|wanted| wanted.contains(&progress.id));
-        let report = |progress: ReaderProgress| {
-            let reader = readers.get(progress.id.index())?;
-            let interest = delivery.interest(progress.id)?;
-            let (lag_messages, lag_seconds) = lag(Some(reader), &progress, now);
-            let patterns = interest.patterns().take(PATTERNS_SHOWN);
-            Some(ReaderReport {
-                id: progress.id,
-                name: reader.name.to_string(),
-                address: reader.connection.and_then(|id| clients.address(id)),
-                patterns: patterns.map(|pattern| String::from_utf8_lossy(&pattern).into_owned()).collect(),
-                key_partitions: interest.key_partitions().len(),
-                lag_messages,
-                lag_seconds,
-                delivered_messages: reader.taken.as_ref().map_or(progress.sent_messages, |taken| taken.messages),
-                missed_messages: progress.missed_messages + delivery.overtaken_messages(progress.id),
-                connected_seconds: reader.opened.map_or(0.0, |opened| opened.elapsed().as_secs_f64()),
-                offset: vbucket.and_then(|vbucket| Some(delivery.position_in(progress.id, vbucket)?.0)),
-            })
-        };
-        delivery.progress().filter(is_wanted).filter_map(report).collect()
+    /// Calls `look` with the reader of a subscription. `None` when the subscription is closed.
+    pub(super) fn look<T>(&self, id: ReaderId, look: impl FnOnce(&Reader) -> T) -> Option<T> {
+        self.table.borrow().get(id.index()).map(look)
     }
 }
 
-/// How far a reader is behind: in messages, and in seconds.
-fn lag(reader: Option<&Reader>, progress: &ReaderProgress, now: i64) -> (u64, f64) {
-    let taken = reader.and_then(|reader| reader.taken.as_ref());
-    let waiting = taken.map_or(0, |taken| progress.sent_messages.saturating_sub(taken.messages));
-    let waiting_since = taken.and_then(|taken| taken.waiting_since.map(|since| since.max(taken.ts_broker)));
-    // The lag in seconds is the age of the oldest unread message. If there are sent messages that the client has not
-    // taken, the oldest is among them. Otherwise it is the first unsent message.
-    let since = waiting_since.filter(|_| waiting > 0).or(progress.unread_since);
-    #[expect(clippy::cast_precision_loss, reason = "shown with three digits")]
-    let seconds = since.map_or(0.0, |since| now.saturating_sub(since).max(0) as f64 / 1e9);
-    (progress.unread_messages + waiting, seconds)
+impl Reader {
+    /// Number of messages that the client's program has taken, of those that were sent.
+    pub(super) fn taken_of(&self, sent_messages: u64) -> u64 {
+        self.taken.as_ref().map_or(sent_messages, |taken| taken.messages)
+    }
+
+    /// How far the reader is behind: in messages, and in seconds.
+    pub(super) fn lag(&self, backlog: &Backlog, now: i64) -> (u64, f64) {
+        let waiting = backlog.sent_messages.saturating_sub(self.taken_of(backlog.sent_messages));
+        let waiting_since =
+            self.taken.as_ref().and_then(|taken| taken.waiting_since.map(|since| since.max(taken.ts_broker)));
+        // The lag in seconds is the age of the oldest unread message. If there are sent messages that the client has not
+        // taken, the oldest is among them. Otherwise it is the first unsent message.
+        let since = waiting_since.filter(|_| waiting > 0).or(backlog.unread_since);
+        #[expect(clippy::cast_precision_loss, reason = "shown with three digits")]
+        let seconds = since.map_or(0.0, |since| now.saturating_sub(since).max(0) as f64 / 1e9);
+        (backlog.unread_messages + waiting, seconds)
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn progress(sent_messages: u64, unread_messages: u64, unread_since: Option<i64>) -> ReaderProgress {
-        ReaderProgress {
-            id: SubscriptionId::default(),
-            sent_messages,
-            missed_messages: 0,
-            unread_messages,
-            unread_since,
-        }
+    fn progress(sent_messages: u64, unread_messages: u64, unread_since: Option<i64>) -> Backlog {
+        Backlog { sent_messages, unread_messages, unread_since, ..Backlog::default() }
     }
 
     #[test]
@@ -263,10 +162,10 @@ mod tests {
             ..Reader::default()
         };
         let now = 10 * second;
-        assert_eq!(lag(Some(&taken(40, Some(3 * second))), &progress(100, 7, Some(8 * second)), now), (67, 7.0));
-        assert_eq!(lag(Some(&taken(100, None)), &progress(100, 7, Some(8 * second)), now), (7, 2.0));
-        assert_eq!(lag(Some(&taken(100, None)), &progress(100, 0, None), now), (0, 0.0));
+        assert_eq!(taken(40, Some(3 * second)).lag(&progress(100, 7, Some(8 * second)), now), (67, 7.0));
+        assert_eq!(taken(100, None).lag(&progress(100, 7, Some(8 * second)), now), (7, 2.0));
+        assert_eq!(taken(100, None).lag(&progress(100, 0, None), now), (0, 0.0));
         // This client does not report its progress.
-        assert_eq!(lag(None, &progress(100, 7, Some(8 * second)), now), (7, 2.0));
+        assert_eq!(Reader::default().lag(&progress(100, 7, Some(8 * second)), now), (7, 2.0));
     }
 }

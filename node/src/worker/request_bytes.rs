@@ -1,38 +1,54 @@
-//! Counts the bytes of requests that a worker holds, and limits them.
+//! Counts the bytes of requests that the workers of a node hold, and limits them.
 
-use std::cell::Cell;
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 
 /// The lowest possible limit on the total size of requests. It applies to nodes with little memory.
 const BYTES_MAX_MIN: usize = 32 << 20;
 
-/// Adds up the sizes of requests, and limits the total. A worker has one instance for partly received requests, and one
-/// for requests that wait for other shards or nodes.
+/// The requests that a node's workers hold. The limits are those of the node, so more workers need no more memory.
+#[derive(Clone)]
+pub(crate) struct InTransit {
+    /// Partly received requests.
+    pub(super) incomplete: RequestBytes,
+    /// Requests that wait for other shards or nodes.
+    pub(super) waiting: RequestBytes,
+}
+
+impl InTransit {
+    /// Limits each total to a quarter of `memory_bytes`, but allows at least [`BYTES_MAX_MIN`].
+    pub(crate) fn new(memory_bytes: usize) -> Self {
+        let new = || RequestBytes { total: Arc::default(), max: (memory_bytes / 4).max(BYTES_MAX_MIN) };
+        Self { incomplete: new(), waiting: new() }
+    }
+}
+
+/// Adds up the sizes of requests, and limits the total. Clones share the total.
+#[derive(Clone)]
 pub(crate) struct RequestBytes {
-    total: Cell<usize>,
+    total: Arc<AtomicUsize>,
     max: usize,
 }
 
 impl RequestBytes {
-    /// Limits the total size of the requests to a quarter of `memory_bytes`, but allows at least [`BYTES_MAX_MIN`].
-    pub(super) fn new(memory_bytes: usize) -> Self {
-        Self { total: Cell::new(0), max: (memory_bytes / 4).max(BYTES_MAX_MIN) }
-    }
-
     /// Updates the total after one request's size has changed from `before` to `now` bytes. Returns whether the total
     /// is within the limit.
     pub(crate) fn resize(&self, before: usize, now: usize) -> bool {
-        self.total.set(self.total.get() - before + now);
-        self.total.get() <= self.max
+        // The addition wraps, so it also subtracts.
+        let change = now.wrapping_sub(before);
+        let total = if change == 0 { self.total() } else { self.total.fetch_add(change, Relaxed).wrapping_add(change) };
+        total <= self.max
     }
 
     pub(super) fn total(&self) -> usize {
-        self.total.get()
+        self.total.load(Relaxed)
     }
 
     /// Whether the requests' total size is below the limit. At or above the limit, a push stream reads its next request
     /// only when all its earlier requests are answered.
     pub(crate) fn may_read(&self) -> bool {
-        self.total.get() < self.max
+        self.total() < self.max
     }
 
     /// Whether the worker may accept a received request of `bytes` bytes. If not, the caller rejects the request.
@@ -40,6 +56,6 @@ impl RequestBytes {
     /// The total may reach twice the limit here. The limit itself only slows streams down: a stream without unanswered
     /// requests may still read one more. The margin leaves room for these requests.
     pub(super) fn may_wait(&self, bytes: usize) -> bool {
-        self.total.get().saturating_add(bytes) <= 2 * self.max
+        self.total().saturating_add(bytes) <= 2 * self.max
     }
 }

@@ -1,8 +1,8 @@
 //! Pushes that wait for their outcome.
 //!
-//! Every request passes through the [`Router`]. The router divides the request among the leaders of its vbuckets, on
-//! this node and on other nodes. When a former leader rejects messages, the router resends them to the new leader. The
-//! router of a lone node returns the request undivided, and each shard stores the messages that it owns.
+//! The worker that receives a request divides it among the node's shards. At each shard, the [`Router`] divides the
+//! messages among their leaders: this shard, or the same shard of another node. When a former leader rejects messages,
+//! the router resends them to the new leader.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -15,8 +15,7 @@ use broky_proto::limits::MESSAGE_BYTES_HARD_MAX;
 use broky_proto::v1::PushResponse;
 use broky_proto::wire::{Push, scan_push};
 use broky_shard::{
-    Collector, Outbox, Part, PartOutcome, RequestOutcome, Routed, Router, Shard, Target, Ticket, ValueLimit, Waits,
-    Whole,
+    Collector, Handed, Handling, Part, PartOutcome, Routed, Router, Target, Ticket, ValueLimit, Waits, Whole,
 };
 use bytes::Bytes;
 use slab::Slab;
@@ -40,7 +39,7 @@ struct Request {
     begun: Option<Instant>,
 }
 
-/// The router for the pushes of this worker's clients, and the push requests that wait for their outcome.
+/// The router of this worker's shard, and the requests of this worker's clients that wait for their outcome.
 pub(crate) struct Pushes {
     message_bytes_max: usize,
     router: RefCell<Router>,
@@ -57,10 +56,10 @@ impl Pushes {
         let shard = &config.shard;
         Self {
             message_bytes_max: config.message_bytes_max,
-            router: RefCell::new(Router::new(shard.me, shard.shards, shard.vbuckets)),
+            router: RefCell::new(Router::new(shard.me, shard.vbuckets)),
             rerouting: Notify::new(),
             requests: Rc::default(),
-            bytes: RequestBytes::new(shard.memory_bytes),
+            bytes: config.in_transit.waiting.clone(),
             timer: Timer::default(),
         }
     }
@@ -132,12 +131,11 @@ impl Worker {
 
     fn push_scanned(self: &Rc<Self>, request: Bytes, push: Push) -> PushTicket {
         let pushes = &self.pushes;
-        let has_room = pushes.bytes.may_wait(request.len());
-        let key = pushes.begin(&push, request.len());
-        self.route(|router, out| match has_room {
-            true => router.push(|| self.peers.now(), key, request, push, out),
-            false => router.refuse(key, push, "too many pushes wait for their outcome", out),
-        });
+        let handling = if pushes.bytes.may_wait(request.len()) { Handling::Route } else { Handling::Refuse };
+        let key = pushes.begin(&push, if handling == Handling::Route { request.len() } else { 0 });
+        if self.hand_out(request, push, (Waits::Request(key), handling)) {
+            pushes.release(key);
+        }
         PushTicket { requests: pushes.requests.clone(), key, is_done: false }
     }
 
@@ -153,36 +151,36 @@ impl Worker {
         push.epochs = vec![epoch; push.entries.len()];
         let key = self.pushes.begin(&push, request.len());
         let ticket = Ticket { home: self.id(), waits: Waits::Request(key) };
-        self.store(|shard, out| shard.push_with(value_limit, now_unix_ns(), &request, &push, ticket, out));
+        self.act_quickly(|shard, out| shard.push_with(value_limit, now_unix_ns(), &request, &push, ticket, out));
         self.pushes.release(key);
         Ok(PushTicket { requests: self.pushes.requests.clone(), key, is_done: false })
     }
 
-    /// Runs an operation on the router, and carries out the actions that it requests.
-    pub(super) fn route(self: &Rc<Self>, decide: impl FnOnce(&mut Router, &mut Routed)) {
+    /// Runs an operation on the router, and carries out the actions that it requests. Returns whether the router has
+    /// passed a whole request to the shard, and so keeps no part of it.
+    pub(super) fn route(self: &Rc<Self>, decide: impl FnOnce(&mut Router, &mut Routed)) -> bool {
         let mut routed = Routed::default();
         decide(&mut self.pushes.router.borrow_mut(), &mut routed);
-        for RequestOutcome { request, outcome } in routed.outcomes {
-            self.pushes.handle_outcome(request, outcome);
+        let (home, is_whole) = (self.id(), routed.whole.is_some());
+        for reply in routed.outcomes {
+            match reply.ticket.home == home {
+                true => self.reply(reply.ticket.waits, reply.outcome),
+                false => self.act_quickly(|_, out| out.replies.push(reply)),
+            }
         }
-        if let Some(Whole { request, bytes, push }) = routed.whole
-            && !self.hand_out(&bytes, push, Waits::Request(request))
-        {
-            self.pushes.release(request);
+        if let Some(Whole { ticket, bytes, push }) = routed.whole {
+            self.store(&bytes, &push, ticket);
         }
         for Part { id, to, request, push } in routed.parts {
             match to {
-                Target::Shard(owner) => {
-                    self.store(|shard, out| {
-                        shard.hand_to(now_unix_ns(), owner, (&request, &push), Waits::Part(id), out)
-                    });
-                }
+                Target::Local => self.store(&request, &push, Ticket { home, waits: Waits::Part(id) }),
                 Target::Node(member) => self.forward(member, id, &request, &push),
             }
         }
         if self.pushes.router.borrow().next_timeout().is_some() {
             self.pushes.rerouting.notify_one();
         }
+        is_whole
     }
 
     /// Resends messages once the new leader of their vbucket is known. When a message's deadline passes first, the
@@ -200,27 +198,40 @@ impl Worker {
         }
     }
 
-    /// Passes a scanned request to the shards of this node that own its messages. Returns whether a shard still holds
-    /// the request's bytes.
-    pub(super) fn hand_out(self: &Rc<Self>, request: &Bytes, push: Push, waits: Waits) -> bool {
-        self.store(|shard, out| shard.hand_out(now_unix_ns(), request, push, waits, out))
+    /// Passes a scanned request to the shards of this node that own its messages. Returns whether this worker's shard has
+    /// copied all messages, so that nothing holds the request's bytes any more.
+    pub(super) fn hand_out(self: &Rc<Self>, request: Bytes, push: Push, how: (Waits, Handling)) -> bool {
+        let messages = push.entries.len();
+        let Some(own) = self.act_quickly(|shard, out| shard.hand_out(request, push, how, out)) else { return false };
+        let has_all = own.push.entries.len() == messages;
+        self.take_handed(own) && has_all
     }
 
-    /// Like [`Worker::act`], for a push. A push needs no monotonic clock, and often leaves the outbox empty.
-    fn store<T>(self: &Rc<Self>, push: impl FnOnce(&mut Shard, &mut Outbox) -> T) -> T {
-        let (done, has_actions) = self.shard.change(|shard, out| (push(shard, out), !out.is_empty()));
-        if has_actions {
-            self.dispatch();
+    /// Takes the messages of a request that belong to this worker's shard. Returns whether the shard has copied them all.
+    pub(super) fn take_handed(self: &Rc<Self>, Handed { ticket, handling, request, push }: Handed) -> bool {
+        match handling {
+            Handling::Route => self.route(|router, out| router.push(|| self.peers.now(), ticket, request, push, out)),
+            Handling::Refuse => {
+                self.route(|router, out| router.refuse(ticket, push, "too many pushes wait for their outcome", out))
+            }
+            Handling::Store => {
+                self.store(&request, &push, ticket);
+                true
+            }
         }
-        self.shard.request_flush();
-        done
+    }
+
+    fn store(self: &Rc<Self>, request: &[u8], push: &Push, ticket: Ticket) {
+        self.act_quickly(|shard, out| shard.push(now_unix_ns(), request, push, ticket, out));
     }
 
     /// Handles the outcome of messages that this worker has passed to a shard.
     pub(super) fn reply(self: &Rc<Self>, waits: Waits, outcome: PartOutcome) {
         match waits {
             Waits::Request(key) => self.pushes.handle_outcome(key, outcome),
-            Waits::Part(id) => self.route(|router, out| router.handle_outcome(self.peers.now(), id, outcome, out)),
+            Waits::Part(id) => {
+                self.route(|router, out| router.handle_outcome(self.peers.now(), id, outcome, out));
+            }
             Waits::Forwarded(key) => self.forwards.handle_outcome(key, outcome),
         }
     }

@@ -5,7 +5,8 @@
 //!
 //! A *pause* is the time between two pieces of work. If its recent pauses were short, the worker polls for input for up
 //! to [`PAUSE_MAX`] before it sleeps. Otherwise the worker sleeps at once. So a node with at most a few hundred
-//! messages a second does not poll.
+//! messages a second does not poll. Neither does a node with more workers than cores, where polling would take the
+//! core from a worker that has work.
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
@@ -32,6 +33,7 @@ const CONFIDENCE_IDLE: i32 = -8;
 /// Decides whether a worker without work polls for input or sleeps. The worker polls if its recent pauses were short.
 #[derive(Default)]
 pub(super) struct Spin {
+    has_own_core: bool,
     confidence: Cell<i32>,
     /// Whether there was work since `keep_awake` last checked this flag.
     has_worked: Cell<bool>,
@@ -40,9 +42,13 @@ pub(super) struct Spin {
 }
 
 impl Spin {
+    pub(super) fn new(has_own_core: bool) -> Self {
+        Self { has_own_core, ..Self::default() }
+    }
+
     /// Records that the worker has just had work to do.
     pub(super) fn note_work(&self) {
-        if self.has_worked.replace(true) {
+        if !self.has_own_core || self.has_worked.replace(true) {
             return;
         }
         let now = Instant::now();

@@ -3,9 +3,10 @@
 use std::rc::Rc;
 use std::task::{Context, Poll};
 
-use broky_delivery::{self as delivery, SubscriptionId};
+use broky_delivery as delivery;
 use broky_proto::error::Refusal;
 use broky_proto::v1::{Open, Progress};
+use broky_shard::ReaderId;
 use bytes::Bytes;
 
 use super::{ConnectionId, Worker, now_unix_ns, shutting_down};
@@ -19,15 +20,18 @@ impl Worker {
     pub(crate) fn open_subscription(
         self: &Rc<Self>,
         connection: Option<ConnectionId>,
-        open: &Open,
+        mut open: Open,
         agent: &str,
-    ) -> Result<SubscriptionId, Refusal> {
+    ) -> Result<ReaderId, Refusal> {
         if connection.is_some() && self.clients.stop.is_stopping() {
             return Err(shutting_down());
         }
-        let id = self.act(|shard, out| shard.open_subscription(open, out))?;
-        let name = if open.name.is_empty() { agent } else { &open.name };
-        self.readers.open(id, connection, name);
+        let name = std::mem::take(&mut open.name);
+        let id = self.act(|shard, out| match connection {
+            Some(_) => shard.open_subscription(open, out),
+            None => shard.open_group_source(open, out),
+        })?;
+        self.readers.open(id, connection, if name.is_empty() { agent } else { &name });
         Ok(id)
     }
 
@@ -41,34 +45,18 @@ impl Worker {
         }
     }
 
-    /// Whether a subscription was confirmed to its client, or the confirmation is queued.
-    pub(crate) fn has_begun(&self, id: SubscriptionId) -> bool {
-        self.shard.read().delivery().has_begun(id)
+    /// Whether a subscription was confirmed to its client.
+    pub(crate) fn has_begun(&self, id: ReaderId) -> bool {
+        self.shard.read().has_begun(id)
     }
 
-    /// The next frame for a subscription, without expired messages. When no frame is ready, the reader's task wakes as
-    /// soon as there is one.
-    pub(crate) fn poll_subscription(&self, id: SubscriptionId, cx: &Context<'_>) -> Poll<Next> {
-        let mut poll = self.poll_with_expired(id, cx);
-        if let Poll::Ready(Some(Ok(frame))) = &mut poll
-            && self.shard.read().delivery().may_expire(id)
-        {
-            let (whole, now) = (std::mem::take(frame), now_unix_ns());
-            *frame = self.shard.write().delivery_mut().drop_expired(id, whole, now);
-        }
-        poll
-    }
-
-    /// Like [`Worker::poll_subscription`], but the frame can hold expired messages.
-    pub(super) fn poll_with_expired(&self, id: SubscriptionId, cx: &Context<'_>) -> Poll<Next> {
-        let poll = self.shard.write().delivery_mut().poll(id);
-        let shard = self.shard.read();
-        if shard.has_histories() {
-            self.relays.room.notify_waiters();
-        }
+    /// The next frame for a subscription. When no frame is ready, the reader's task wakes as soon as there is one.
+    pub(crate) fn poll_subscription(self: &Rc<Self>, id: ReaderId, cx: &Context<'_>) -> Poll<Next> {
+        let poll = self.act_quickly(|shard, out| shard.poll_subscription(&now_unix_ns, id, out));
+        self.resume_histories();
         match poll {
             delivery::Poll::Frame(frame) => {
-                self.readers.note_sent(shard.delivery(), id);
+                self.readers.note_sent(&self.shard.read(), id);
                 return Poll::Ready(Some(Ok(frame)));
             }
             delivery::Poll::Done => return Poll::Ready(None),
@@ -79,25 +67,32 @@ impl Worker {
         Poll::Pending
     }
 
+    /// Frees the memory of a stalled subscription.
+    pub(super) fn cut(self: &Rc<Self>, id: ReaderId) {
+        match self.readers.connection_of(id) {
+            Some(connection) => self.clients.cut(connection),
+            None => self.act(|shard, out| shard.release_subscription(id, out)),
+        }
+    }
+
     /// Allows a subscription to get this many more messages. The caller must poll the subscription after that.
-    pub(crate) fn add_credit(&self, id: SubscriptionId, credit: u64) {
-        self.shard.write().delivery_mut().add_credit(id, credit);
+    pub(crate) fn add_credit(&self, id: ReaderId, credit: u64) {
+        self.shard.write().add_credit(id, credit);
     }
 
     /// Records how many messages the application has consumed, as the client reports it.
-    pub(crate) fn note_progress(&self, id: SubscriptionId, progress: &Progress) {
-        self.readers.note_progress(self.shard.read().delivery(), id, progress);
+    pub(crate) fn note_progress(&self, id: ReaderId, progress: &Progress) {
+        self.readers.note_progress(&self.shard.read(), id, progress);
     }
 
     /// Closes a subscription when its reader ends.
-    pub(crate) fn close_subscription(self: &Rc<Self>, id: SubscriptionId) {
+    pub(crate) fn close_subscription(self: &Rc<Self>, id: ReaderId) {
         self.act(|shard, out| shard.close_subscription(id, out));
-        self.relays.room.notify_waiters();
         self.readers.close(id);
     }
 
     /// Ends all subscriptions because the node stops.
     pub(super) fn end_subscriptions(self: &Rc<Self>) {
-        self.act(|shard, out| shard.delivery_mut().end_all(&shutting_down(), &mut out.wake));
+        self.act(|shard, out| shard.end_subscriptions(&shutting_down(), out));
     }
 }

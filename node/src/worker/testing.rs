@@ -11,10 +11,10 @@ use broky_ring::command::{Command, Outcome};
 use broky_ring::member::{Addresses, BootId, Copies, LogIndex, Zone};
 use broky_ring::placement::Placement;
 use broky_ring::state::ClusterState;
-use broky_shard::{Shard, ShardConfig, ShardId};
+use broky_shard::{Budget, ShardConfig, ShardId};
 use tokio::sync::{mpsc, watch};
 
-use super::{Worker, WorkerConfig};
+use super::{InTransit, Worker, WorkerConfig};
 use crate::access::Access;
 
 pub(super) fn apply(state: &mut ClusterState, command: Command) -> Outcome {
@@ -38,9 +38,11 @@ pub(super) fn found(state: &mut ClusterState, access: Access) -> Rc<Worker> {
     let me = register(state, BootId([1; 16]));
     let targets = vbuckets.iter().map(|vbucket| (vbucket, Placement(vec![me.node]))).collect();
     apply(state, Command::Reassign { targets });
-    let (memory_bytes, block_bytes_max) = (ShardConfig::MEMORY_BYTES_MIN, 1 << 16);
+    let (memory, block_bytes_max) = (Budget::new(Budget::SHARD_BYTES_MIN, 1).unwrap(), 1 << 16);
     let config = WorkerConfig {
-        shard: ShardConfig { shard: ShardId(0), shards: 1, me, cluster, vbuckets, memory_bytes, block_bytes_max },
+        shard: ShardConfig { shard: ShardId(0), shards: 1, me, cluster, vbuckets, memory, block_bytes_max },
+        has_own_core: false,
+        in_transit: InTransit::new(Budget::SHARD_BYTES_MIN),
         message_bytes_max: 1 << 20,
         inboxes: vec![mpsc::unbounded_channel().0],
         topology: watch::channel(TopologyResponse::default()).1,
@@ -50,7 +52,7 @@ pub(super) fn found(state: &mut ClusterState, access: Access) -> Rc<Worker> {
         tls: None,
         access: Arc::new(access),
     };
-    let worker = Rc::new(Worker::new(&config, Shard::new(config.shard.clone()).unwrap()));
+    let worker = Rc::new(Worker::new(&config));
     worker.take_map(config.map);
     tokio::task::spawn_local(worker.clone().keep_flushing());
     worker

@@ -8,12 +8,12 @@ use std::time::Duration;
 use broky_net::tls::NodeTls;
 use broky_proto::v1::TopologyResponse;
 use broky_ring::map::ClusterMap;
-use broky_shard::{Shard, ShardConfig};
+use broky_shard::ShardConfig;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, LocalSet, spawn_local};
 
 use super::inbox::{Inbox, ToWorker};
-use super::{FromWorker, Gateway, Worker};
+use super::{FromWorker, Gateway, InTransit, Worker};
 use crate::access::Access;
 
 /// When the node stops, the worker waits at most this long for open calls to end.
@@ -23,6 +23,10 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) struct WorkerConfig {
     /// The settings of the worker's shard.
     pub shard: ShardConfig,
+    /// Whether the process has a core for each worker thread.
+    pub has_own_core: bool,
+    /// The requests that the node's workers hold.
+    pub in_transit: InTransit,
     /// The size limit of one message.
     pub message_bytes_max: usize,
     /// The inboxes of all workers, including this one.
@@ -41,18 +45,24 @@ pub(crate) struct WorkerConfig {
     pub access: Arc<Access>,
 }
 
-/// Starts a worker's thread. The caller must validate the settings of the shard first.
+/// Starts the thread with this number. It runs `workers`, each with its settings, its gateway and its inbox.
 ///
 /// # Errors
 /// When the system cannot create the thread or its runtime.
 pub(crate) fn spawn(
-    config: WorkerConfig,
-    gateway: impl Gateway + Send,
-    inbox: mpsc::UnboundedReceiver<ToWorker>,
+    number: usize,
+    workers: Vec<(WorkerConfig, impl Gateway + Send, mpsc::UnboundedReceiver<ToWorker>)>,
 ) -> io::Result<std::thread::JoinHandle<()>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    std::thread::Builder::new().name(format!("broky-shard-{}", config.shard.shard.0)).spawn(move || {
-        LocalSet::new().block_on(&runtime, run(config, gateway, inbox));
+    std::thread::Builder::new().name(format!("broky-worker-{number}")).spawn(move || {
+        LocalSet::new().block_on(&runtime, async {
+            let start = |(config, gateway, inbox)| spawn_local(run(config, gateway, inbox));
+            for task in workers.into_iter().map(start).collect::<Vec<_>>() {
+                if let Err(error) = task.await {
+                    std::panic::resume_unwind(error.into_panic());
+                }
+            }
+        });
         // Dropping the `LocalSet` has closed all remaining connections. Do not wait for the runtime's blocking
         // tasks, such as DNS lookups.
         runtime.shutdown_background();
@@ -60,18 +70,14 @@ pub(crate) fn spawn(
 }
 
 async fn run(config: WorkerConfig, gateway: impl Gateway, mut inbox: mpsc::UnboundedReceiver<ToWorker>) {
-    let shard = match Shard::new(config.shard.clone()) {
-        Ok(shard) => shard,
-        // This error cannot occur, because the caller of `spawn` has validated the same settings.
-        Err(error) => return tracing::error!(%error, "a shard cannot start"),
-    };
-    let worker = Rc::new(Worker::new(&config, shard));
+    let worker = Rc::new(Worker::new(&config));
     worker.take_map(config.map.clone());
     let awake = worker.clone();
     let tasks = [
         spawn_local(worker.clone().keep_flushing()),
         spawn_local(async move { awake.spin.keep_awake().await }),
         spawn_local(worker.clone().keep_heartbeats()),
+        spawn_local(worker.clone().keep_expiring()),
         spawn_local(worker.clone().keep_rerouting()),
         spawn_local(worker.clone().keep_noticing()),
         spawn_local(worker.clone().keep_ticking()),

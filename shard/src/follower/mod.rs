@@ -135,11 +135,6 @@ impl FromLeaders {
     pub(crate) fn stop_awaiting_values(&mut self, vbucket: VBucketId) {
         self.lacks_values.remove(&vbucket);
     }
-
-    /// Whether no leader has a link to this shard.
-    pub(crate) fn is_unused(&self) -> bool {
-        self.links.is_empty()
-    }
 }
 
 impl Follower<'_> {

@@ -16,7 +16,7 @@
 //! Under heavy load, the leader may evict blocks before the pass reads them. Then the follower's log restarts at the
 //! current start of the leader's log.
 
-use broky_delivery::{Block, BlockSeq, Feeds};
+use broky_delivery::{Block, BlockSeq, Feed};
 use broky_proto::data_v1::{ProducerState, Replicated, Synced, SyncedVBucket, to_follower};
 use broky_proto::frame::PREFIX_LEN;
 use broky_proto::id::{Epoch, Offset, VBucketId};
@@ -115,7 +115,7 @@ impl Leader<'_> {
         let Some(pass) = session.pass else {
             return if self.start_pass(id, out) { CatchUp::Continues } else { CatchUp::Stops };
         };
-        if pass.at >= self.feeds.tail(self.feed) {
+        if pass.at >= self.feed.tail() {
             return CatchUp::PassSent;
         }
         if session.allowance == 0 {
@@ -129,7 +129,7 @@ impl Leader<'_> {
     /// blocks, because the pass must send those first.
     pub(crate) fn end_pass(&mut self, id: SessionId, out: &mut Outbox) {
         let session = self.leading.session_mut(id);
-        if session.pass.take_if(|pass| pass.at >= self.feeds.tail(self.feed)).is_some() {
+        if session.pass.take_if(|pass| pass.at >= self.feed.tail()).is_some() {
             self.finish(id, Turn::InPass, out);
         }
     }
@@ -137,7 +137,7 @@ impl Leader<'_> {
     /// Whether a vbucket waits for a pass, although the follower already holds all its committed messages.
     pub(crate) fn has_current(&self, id: SessionId) -> bool {
         let session = self.leading.session(id);
-        !session.is_settled() && session.stages().any(|stage| is_current(self.feeds, stage))
+        !session.is_settled() && session.stages().any(|stage| is_current(self.feed, stage))
     }
 
     /// Ends the catch-up of each vbucket in which the follower already holds all committed messages. From then on, the
@@ -147,7 +147,7 @@ impl Leader<'_> {
     /// checks the vbuckets again.
     pub(crate) fn finish_current(&mut self, id: SessionId, out: &mut Outbox) {
         let session = self.leading.session_mut(id);
-        let current: Vec<_> = session.stages().filter(|stage| is_current(self.feeds, *stage)).collect();
+        let current: Vec<_> = session.stages().filter(|stage| is_current(self.feed, *stage)).collect();
         for (vbucket, stage) in current {
             if let Stage::Behind { begun, next, .. } = stage {
                 session.set_stage(vbucket, Stage::Behind { begun, next, turn: Turn::Now });
@@ -179,9 +179,8 @@ impl Leader<'_> {
             .collect();
         self.begin(id, &restarts, out);
         let feed = self.feed;
-        let feeds = self.feeds;
-        let first = behind.iter().filter_map(|(vbucket, next)| feeds.search_from(*vbucket, *next)).min();
-        let at = first.unwrap_or_else(|| feeds.tail(feed));
+        let first = behind.iter().filter_map(|(vbucket, next)| feed.search_from(*vbucket, *next)).min();
+        let at = first.unwrap_or_else(|| feed.tail());
         let session = self.leading.session_mut(id);
         for (vbucket, _) in behind {
             if let Stage::Behind { begun, next, .. } = session.stage(vbucket) {
@@ -194,21 +193,20 @@ impl Leader<'_> {
 
     /// Sends the follower the next chunk of missing messages.
     fn send_chunk(&mut self, id: SessionId, pass: Pass, out: &mut Outbox) {
-        let feed = self.feed;
-        let oldest = self.feeds.oldest(feed);
+        let oldest = self.feed.oldest();
         if pass.at < oldest {
             // The shard has evicted the next block to send, so start the catch-up again. If the follower lacks evicted
             // messages, `start_pass` restarts the follower's log at the leader's log start.
             self.leading.session_mut(id).pass = None;
             return;
         }
-        let tail = self.feeds.tail(feed);
+        let tail = self.feed.tail();
         let session = self.leading.session_mut(id);
         let mut chunk = Chunk { meta: Replicated { is_committed: true, ..Replicated::default() }, ..Chunk::default() };
         let mut at = pass.at;
         let (mut looked, mut work) = (0, 0);
         while at < tail && chunk.part.len() < CHUNK_BYTES && looked < 4 * CHUNK_BYTES {
-            if let Some(block) = self.feeds.block(feed, at) {
+            if let Some(block) = self.feed.block(at) {
                 let has_some = collect(session, Turn::InPass, self.replicas, block, &[], &mut chunk);
                 work += if has_some { work_of(block) } else { SKIPPED };
                 looked += if has_some { block.framed.len() } else { SKIPPED };
@@ -265,10 +263,10 @@ impl Leader<'_> {
 }
 
 /// Whether this vbucket waits for a pass, although the follower lacks none of its committed messages.
-fn is_current(feeds: &Feeds, (vbucket, stage): (VBucketId, Stage)) -> bool {
+fn is_current(feed: &Feed, (vbucket, stage): (VBucketId, Stage)) -> bool {
     match stage {
         Stage::Behind { next, turn: Turn::Waits, .. } => {
-            let log = feeds.view(vbucket).log();
+            let log = feed.view(vbucket).log();
             next >= log.end() && next >= log.start()
         }
         Stage::Absent | Stage::Asked | Stage::Behind { .. } | Stage::Live { .. } => false,

@@ -134,7 +134,7 @@ impl Leader<'_> {
 
     /// Closes links to followers that do not acknowledge, or that have too many bytes in flight.
     pub(crate) fn close_laggards(&mut self, out: &mut Outbox) {
-        let bytes_max = (self.config.memory_bytes / 2).max(8 << 20);
+        let bytes_max = (self.config.memory.share_bytes() / 2).max(8 << 20);
         let now = self.now;
         let lags = |session: &Session| {
             let waits = session.waits_since().is_some_and(|since| now.since(since) >= LAG_MAX);

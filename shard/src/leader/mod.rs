@@ -13,7 +13,7 @@ mod values;
 
 use std::time::Duration;
 
-use broky_delivery::{Block, FeedId, Feeds, Retained};
+use broky_delivery::{Block, Feed, Retained};
 use broky_proto::data_v1::{
     Attach, AttachVBucket, Begin, BeginVBucket, Detached, Ping, Replicated, Summary, to_follower,
 };
@@ -61,11 +61,9 @@ pub(crate) struct Leading {
 /// Replicates the vbuckets that a shard leads. Borrows only the necessary components of [`crate::Shard`].
 pub(crate) struct Leader<'a> {
     pub(crate) now: Timestamp,
-    /// The shard's own feed in `feeds`.
-    pub(crate) feed: FeedId,
     pub(crate) config: &'a ShardConfig,
     pub(crate) cluster: &'a ClusterView,
-    pub(crate) feeds: &'a Feeds,
+    pub(crate) feed: &'a Feed,
     pub(crate) retained: &'a Retained,
     pub(crate) writers: &'a Writers,
     pub(crate) pending: &'a Pending,

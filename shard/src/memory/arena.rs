@@ -14,6 +14,8 @@ use std::collections::VecDeque;
 use broky_delivery::{ArenaId, BlockSeq};
 use bytes::{Bytes, BytesMut};
 
+use super::budget::Stamp;
+
 /// A buffer that holds blocks.
 #[derive(Debug)]
 struct Arena {
@@ -22,8 +24,8 @@ struct Arena {
     capacity: usize,
     /// Number of blocks in this buffer that the shard has not evicted or dropped.
     blocks: usize,
-    /// Whether the shard still writes blocks to this buffer.
-    is_open: bool,
+    /// When the shard stopped writing blocks to this buffer. `None` while it still does.
+    closed: Option<Stamp>,
     /// The position of this buffer's newest committed block in the feed, the sequence of blocks that subscribers read.
     /// `None` until one of its blocks enters the feed.
     last: Option<BlockSeq>,
@@ -68,11 +70,6 @@ impl Arenas {
         self.pinned_bytes
     }
 
-    /// Total size of the pinned buffers that hold the block `first` of the feed, or a later one.
-    pub(crate) fn pinned_bytes_from(&self, first: BlockSeq) -> usize {
-        self.pinned.iter().filter(|arena| arena.last >= Some(first)).map(|arena| arena.capacity).sum()
-    }
-
     /// Total size of the empty buffers, without one that [`Arenas::open`] would reuse for `need` bytes.
     pub(crate) fn spare_bytes(&self, need: Option<usize>) -> usize {
         let is_used = need.is_some_and(|need| self.capacity_for(need) == self.standard_bytes);
@@ -107,7 +104,7 @@ impl Arenas {
         let sentinel = buffer.split_to(1).freeze();
         let id = self.next;
         self.next = ArenaId(id.0 + 1);
-        self.in_use.push_back(Arena { id, sentinel, capacity, blocks: 0, is_open: true, last: None });
+        self.in_use.push_back(Arena { id, sentinel, capacity, blocks: 0, closed: None, last: None });
         (id, buffer)
     }
 
@@ -115,9 +112,9 @@ impl Arenas {
         self.standard_bytes.max(need + 1)
     }
 
-    /// Whether any buffer with blocks is closed for writing. Eviction can free only closed buffers.
-    pub(crate) fn has_closed(&self) -> bool {
-        self.in_use.iter().any(|arena| !arena.is_open)
+    /// When the oldest closed buffer with blocks was closed. Eviction can free only closed buffers.
+    pub(crate) fn oldest_closed(&self) -> Option<Stamp> {
+        self.in_use.iter().find_map(|arena| arena.closed)
     }
 
     fn find(&mut self, id: ArenaId) -> Option<&mut Arena> {
@@ -126,9 +123,9 @@ impl Arenas {
     }
 
     /// Notes that the shard writes no more blocks to a buffer.
-    pub(crate) fn close(&mut self, id: ArenaId) {
+    pub(crate) fn close(&mut self, id: ArenaId, now: Stamp) {
         if let Some(arena) = self.find(id) {
-            arena.is_open = false;
+            arena.closed = Some(now);
         }
         self.retire(id);
     }
@@ -159,7 +156,7 @@ impl Arenas {
     /// The buffer waits there until no transport holds a slice of it.
     fn retire(&mut self, id: ArenaId) {
         let Ok(at) = self.in_use.binary_search_by_key(&id, |arena| arena.id) else { return };
-        if self.in_use.get(at).is_some_and(|arena| arena.blocks == 0 && !arena.is_open)
+        if self.in_use.get(at).is_some_and(|arena| arena.blocks == 0 && arena.closed.is_some())
             && let Some(arena) = self.in_use.remove(at)
         {
             self.pinned_bytes += arena.capacity;
@@ -219,7 +216,7 @@ mod tests {
         arenas.note_gone(id);
         assert_eq!(arenas.pinned_bytes(), 0, "more is to be cut from it");
         drop(first);
-        arenas.close(id);
+        arenas.close(id, Stamp(1));
         let (_, _second) = arenas.open(10);
         assert_eq!((arenas.bytes(), arenas.pinned_bytes()), (2048, 1024), "a reader still holds the block");
         assert_eq!(arenas.growth_for(10), 1024);
@@ -239,7 +236,7 @@ mod tests {
         arenas.note_cut(id);
         drop(large);
         let (_, _next) = arenas.open(1);
-        arenas.close(id);
+        arenas.close(id, Stamp(1));
         arenas.note_gone(id);
         assert_eq!(arenas.bytes(), 1024);
     }
@@ -251,9 +248,9 @@ mod tests {
         for id in &ids {
             arenas.note_cut(*id);
         }
-        arenas.close(ids[1]);
+        arenas.close(ids[1], Stamp(1));
         arenas.note_gone(ids[1]);
         assert_eq!(arenas.growth_for(10), 0, "the second is spare, the others are being written to");
-        assert!(!arenas.has_closed());
+        assert_eq!(arenas.oldest_closed(), None);
     }
 }

@@ -1,33 +1,35 @@
-//! The memory budget: when the shard evicts blocks, and when it disconnects stalled readers.
+//! The memory of a shard: when it evicts blocks, and when it disconnects stalled readers.
 //!
-//! The budget covers the arenas (buffers that hold the blocks), the overhead of each block, the retained values, and
-//! the remembered producers. Retained values may take a quarter of the budget, and producers an eighth. When the budget
-//! is exceeded, the shard evicts the oldest committed blocks.
+//! All shards of a node share one [`Budget`](budget::Budget). It covers the arenas (buffers that hold the blocks), the
+//! overhead of each block, the retained values, and the remembered producers. Retained values may take a quarter of the
+//! budget, and producers an eighth.
+//!
+//! When the node's memory is full, the oldest blocks of the node go first. If another shard has them, this shard takes
+//! its new arena from the reserve, and asks that shard to evict. When the reserve is used up too, this shard evicts its
+//! own blocks. So one busy shard can fill the node's memory, and a stalled shard stops no other.
 //!
 //! The transport of a stalled reader can still hold evicted blocks. Then the arenas of these blocks still count towards
-//! the budget. When such arenas exceed a quarter of the budget, the shard disconnects the readers that hold the oldest
+//! the budget. When such arenas exceed a quarter of the budget, the shards disconnect the readers that hold the oldest
 //! blocks.
 
 pub(crate) mod arena;
+pub(crate) mod budget;
 pub(crate) mod producers;
-pub(crate) mod releases;
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 
-use broky_delivery::{ArenaId, Block, BlockSeq, FeedId, Kind};
+use broky_delivery::{ArenaId, Block, Kind};
 use broky_proto::frame::{PREFIX_LEN, prefix};
 use broky_replication::Replica;
 use bytes::{BufMut, Bytes, BytesMut};
 
 use self::arena::Arenas;
+use self::budget::Usage;
 use self::producers::ProducerCounts;
-use self::releases::Releases;
 use crate::commit::block::APART;
-use crate::config::{ShardConfig, ShardId};
+use crate::config::ShardConfig;
 use crate::outbox::Outbox;
-use crate::post::mirror::Mirror;
-use crate::post::{Handed, Item};
+use crate::post::Item;
 use crate::shard::Shard;
 use crate::store::writers::SetId;
 
@@ -46,20 +48,18 @@ pub(crate) struct Memory {
     pub(crate) overhead_bytes: usize,
     pub(crate) received: Received,
     pub(crate) producers: ProducerCounts,
-    pub(crate) releases: Releases,
-    /// Requests that wait until the shard has room, oldest first. The workers that received them limit their size.
-    pub(crate) waiting: VecDeque<Handed>,
+    /// Whether uncommitted blocks may hold retained values.
+    pub(crate) has_pending_values: bool,
 }
 
 impl Memory {
     pub(crate) fn new(config: &ShardConfig) -> Self {
         Self {
-            arenas: Arenas::new(config.arena_bytes()),
+            arenas: Arenas::new(config.memory.arena_bytes()),
             overhead_bytes: 0,
             received: Received::default(),
-            producers: ProducerCounts::new(config.vbuckets, config.memory_bytes),
-            releases: Releases::new(config),
-            waiting: VecDeque::new(),
+            producers: ProducerCounts::new(config.vbuckets, config.memory.share_bytes()),
+            has_pending_values: false,
         }
     }
 
@@ -77,22 +77,10 @@ pub(crate) fn cost(block: &Block) -> usize {
 }
 
 impl Shard {
-    /// Bytes that count towards the memory budget.
+    /// Bytes of this shard that count towards the node's memory budget.
     #[must_use]
     pub fn memory_used(&self) -> usize {
         self.memory.used() + self.delivery.retained().bytes()
-    }
-
-    /// Whether the shard takes frames from leaders now, replicated or relayed ones. False while another worker of the
-    /// node is slow to drop evicted blocks. The result becomes true again in [`Shard::handle_post`].
-    #[must_use]
-    pub fn has_room(&self) -> bool {
-        self.memory.releases.has_room_for_frames()
-    }
-
-    /// Whether the shard stores a push at once. If not, the push waits in [`Memory::waiting`].
-    pub(crate) fn takes_pushes(&self) -> bool {
-        !self.memory.releases.is_overdue() && self.memory.waiting.is_empty()
     }
 
     /// Makes room for `need` bytes in the open block of a replica set. If the bytes do not fit into the block or into
@@ -112,14 +100,14 @@ impl Shard {
         }
         // Drop the handle to the old arena first: while it exists, the shard cannot reuse the memory of that arena.
         if let Some(arena) = self.writers.open(set).close_buffer() {
-            self.memory.arenas.close(arena);
+            self.close_arena(arena);
         }
         if !self.free(Some(need), out) && !self.pending.is_empty() {
             return Err("the memory budget is used up by messages that wait for their replicas".into());
         }
         // The budget may still be exceeded, because stalled readers hold evicted blocks. The shard is already
         // disconnecting these readers, so accept the push instead of waiting.
-        let (arena, buffer) = self.memory.arenas.open(need);
+        let (arena, buffer) = self.open_arena(need);
         self.writers.open(set).set_buffer(arena, buffer);
         Ok(())
     }
@@ -130,14 +118,13 @@ impl Shard {
     /// these blocks may exceed the budget. The excess is limited, because each leader limits its unacknowledged bytes.
     pub(crate) fn keep_copy(&mut self, messages: &[u8], out: &mut Outbox) -> (ArenaId, Bytes) {
         let need = PREFIX_LEN + messages.len();
-        self.memory.releases.note_frame(need);
         if self.memory.received.buffer.capacity() < need {
             if let Some(arena) = self.memory.received.arena.take() {
                 self.memory.received.buffer = BytesMut::new();
-                self.memory.arenas.close(arena);
+                self.close_arena(arena);
             }
             self.free(Some(need), out);
-            let (arena, buffer) = self.memory.arenas.open(need);
+            let (arena, buffer) = self.open_arena(need);
             self.memory.received = Received { arena: Some(arena), buffer };
         }
         let buffer = &mut self.memory.received.buffer;
@@ -148,11 +135,48 @@ impl Shard {
         (arena, buffer.split().freeze())
     }
 
-    /// Evicts blocks until the memory in use fits the budget.
+    fn open_arena(&mut self, need: usize) -> (ArenaId, BytesMut) {
+        let opened = self.memory.arenas.open(need);
+        self.publish_usage();
+        opened
+    }
+
+    pub(crate) fn close_arena(&mut self, arena: ArenaId) {
+        self.memory.arenas.close(arena, self.config.memory.stamp());
+    }
+
+    /// Updates this shard's account in the node's budget.
+    pub(crate) fn publish_usage(&mut self) {
+        if self.config.shards == 1 {
+            return;
+        }
+        let pending_bytes = if self.memory.has_pending_values { self.store().pending_value_bytes() } else { 0 };
+        self.memory.has_pending_values = pending_bytes > 0;
+        let arenas = &self.memory.arenas;
+        let usage = Usage {
+            used_bytes: self.memory_used(),
+            spare_bytes: arenas.spare_bytes(None),
+            pinned_bytes: arenas.pinned_bytes(),
+            value_bytes: self.delivery.retained().bytes() + pending_bytes,
+            oldest: arenas.oldest_closed(),
+        };
+        self.config.memory.publish(self.config.shard, usage);
+    }
+
+    /// Evicts blocks if the node's memory is full.
     pub(crate) fn enforce_budget(&mut self, out: &mut Outbox) {
-        if self.memory_used() > self.config.memory_bytes {
+        let ShardConfig { memory, shard, .. } = &self.config;
+        if memory.sum_of_others(*shard).used_bytes + self.memory_used() > memory.target_bytes() {
             self.free(None, out);
         }
+    }
+
+    /// Frees memory at the request of another shard.
+    pub(crate) fn trim(&mut self, out: &mut Outbox) {
+        self.memory.arenas.reclaim();
+        while self.memory.arenas.release_spare(None) {}
+        self.free(None, out);
+        self.cut_holders(out);
     }
 
     /// Forgets producers until the deduplication state fits its share of the memory budget.
@@ -166,56 +190,52 @@ impl Shard {
         }
     }
 
-    /// Frees unused arenas, then evicts blocks, until the memory in use fits the budget. If `need` is given, an arena
-    /// for `need` more bytes has to fit as well.
+    /// Frees unused arenas, then evicts blocks, until the node's memory fits its target. If `need` is given, an arena
+    /// for `need` more bytes has to fit as well. Leaves the rest to other shards when their blocks are older.
     ///
-    /// Arenas that wait only for other shards cause no eviction: the reserve holds them ([`self::releases`]).
-    ///
-    /// Returns false when the budget is still exceeded, and no further eviction can free an arena.
+    /// Returns false when the node's limit is still exceeded, and no further eviction can free an arena.
     fn free(&mut self, need: Option<usize>, out: &mut Outbox) -> bool {
         self.memory.arenas.reclaim();
-        let budget = self.config.memory_bytes;
-        let fits = loop {
-            let used = self.memory_used() + need.map_or(0, |need| self.memory.arenas.growth_for(need));
-            if used > budget && self.memory.arenas.release_spare(need) {
-                continue;
+        let mut was_full = false;
+        let (fits, is_full) = loop {
+            self.publish_usage();
+            let (budget, arenas) = (&self.config.memory, &self.memory.arenas);
+            let others = budget.sum_of_others(self.config.shard);
+            let used = others.used_bytes + self.memory_used() + need.map_or(0, |need| arenas.growth_for(need));
+            if used <= budget.target_bytes() {
+                break (true, false);
             }
-            let Memory { arenas, releases, .. } = &self.memory;
-            if used - arenas.spare_bytes(need) - releases.leaving_bytes(arenas) <= budget - self.config.reserve_bytes()
-            {
-                break true;
-            }
-            // Stop when the shard still writes to all remaining arenas. Evicting their blocks would free no arena, and
-            // readers would miss the newest messages.
-            if !self.memory.arenas.has_closed() || !self.evict_oldest(out) {
-                break false;
+            was_full = true;
+            // Without a closed arena, eviction would free no memory, and readers would miss the newest messages.
+            let (fits, oldest) = (used <= budget.limit_bytes(), arenas.oldest_closed());
+            let must_evict = oldest.is_some() && (!fits || budget.is_among_oldest(oldest, others.oldest));
+            if !(self.memory.arenas.release_spare(need) || must_evict && self.evict_oldest(out)) {
+                break (fits, true);
             }
         };
-        let was_overdue = self.memory.releases.is_overdue();
-        self.review_releases(out);
-        self.stats.worker_waits += u64::from(!was_overdue && self.memory.releases.is_overdue());
+        // One request for each new arena is enough, and does not flood a stalled shard.
+        if was_full && need.is_some() {
+            self.ask_to_trim(is_full, out);
+        }
         fits
     }
 
-    /// Handles the notice that the shard `from` has dropped this shard's blocks below `below`.
-    pub(crate) fn handle_released(&mut self, from: ShardId, below: BlockSeq, out: &mut Outbox) {
-        self.memory.releases.handle_released(from, below);
-        self.memory.arenas.reclaim();
-        self.review_releases(out);
-    }
-
-    fn review_releases(&mut self, out: &mut Outbox) {
-        let has_leaders = !self.from_leaders.is_unused() || !self.upstreams.is_unused();
-        if self.memory.releases.review(&self.memory.arenas, self.delivery.feeds().oldest(self.feed()), has_leaders) {
-            self.post_to_all(|| Item::Release, out);
+    /// Asks the shards with unused arenas to free them. With `needs_eviction`, also asks those with the oldest blocks.
+    fn ask_to_trim(&self, needs_eviction: bool, out: &mut Outbox) {
+        let ShardConfig { memory, shard, .. } = &self.config;
+        let oldest = memory.sum_of_others(*shard).oldest;
+        for (other, usage) in memory.others(*shard) {
+            let has_unused = usage.spare_bytes + usage.pinned_bytes > memory.arena_bytes();
+            if has_unused || needs_eviction && memory.is_among_oldest(usage.oldest, oldest) {
+                out.posts.send(other, Item::Trim);
+            }
         }
     }
 
     fn evict_oldest(&mut self, out: &mut Outbox) -> bool {
-        let feed = FeedId(self.config.shard.0);
         let (mut freed, mut arena, mut runs) = (0, ArenaId::default(), None);
         let stats = &mut self.stats;
-        let evicted = self.delivery.evict_oldest(feed, |kind, block| {
+        let evicted = self.delivery.evict_oldest(|kind, block| {
             // A block without messages is a notice of a gap. The shard counted no memory for it.
             (freed, arena) = (if block.messages > 0 { cost(block) } else { 0 }, block.arena);
             if kind == Kind::Relayed {
@@ -231,34 +251,26 @@ impl Shard {
         // evicted block could be too high. If this node discarded the log and replicated it again, a newer block can
         // hold the same offsets.
         for run in runs.iter().flat_map(|runs| runs.iter()) {
-            let start = self.delivery.feeds().view(run.vbucket).log().start();
+            let start = self.delivery.feed().view(run.vbucket).log().start();
             if let Some(replica) = self.replica_mut(run.vbucket) {
                 replica.evict(start);
             }
         }
         self.memory.overhead_bytes -= freed;
         self.memory.arenas.note_gone(arena);
-        self.post_to_all(|| Item::Mirror(Mirror::Evicted), out);
         self.cut_holders(out);
         true
     }
 
     /// Stalled readers can keep evicted blocks in memory. When the arenas of such blocks exceed a quarter of the
-    /// budget, disconnects the readers that hold the oldest blocks.
+    /// budget, each shard with more than its share of them disconnects the readers that hold its oldest blocks.
     fn cut_holders(&mut self, out: &mut Outbox) {
-        let Memory { arenas, releases, .. } = &self.memory;
-        if arenas.pinned_bytes() - releases.leaving_bytes(arenas) <= self.config.memory_bytes / 4 {
-            return;
+        let (budget, pinned_bytes) = (&self.config.memory, self.memory.arenas.pinned_bytes());
+        if pinned_bytes > budget.share_bytes() / 4
+            && pinned_bytes + budget.sum_of_others(self.config.shard).pinned_bytes > budget.limit_bytes() / 4
+            && let Some(through) = self.memory.arenas.oldest_pinned()
+        {
+            self.cut_readers(through, out);
         }
-        let Some(through) = self.memory.arenas.oldest_pinned() else { return };
-        // Readers of other shards may hold these blocks too. Ask those shards to disconnect such readers.
-        self.post_to_all(|| Item::Cut(through), out);
-        self.cut_holders_of(self.feed(), through, out);
-    }
-
-    /// Disconnects this shard's readers that hold evicted blocks of `feed`, up to the block `through`. This frees
-    /// memory for the shard that owns the feed.
-    pub(crate) fn cut_holders_of(&mut self, feed: FeedId, through: BlockSeq, out: &mut Outbox) {
-        out.cut.append(&mut self.delivery.end_holders_of_evicted(feed, through));
     }
 }

@@ -1,13 +1,13 @@
 //! The leader's side of a relay. The leader sends a vbucket's messages to nodes that have subscribers for them, but no
 //! in-sync replica.
 //!
-//! Each link to a subscribing node is one reader of the leader's feeds ([`broky_delivery::RelayId`]). The link gets the
+//! Each link to a subscribing node is one reader of the leader's feed ([`broky_delivery::RelayId`]). The link gets the
 //! next frame when its transport has room.
 //!
 //! A subscribing node can also request older messages (*history*). For each such request, the leader opens a temporary
 //! subscription, which ends after the requested offsets.
 
-use broky_delivery::{InterestKey, Range, RelayId, Relayed, SubscriptionId};
+use broky_delivery::{InterestKey, Range, RelayId, Relayed};
 use broky_proto::data_v1::{
     History, HistoryRange, Left, Passed, RelayedBlock, RelayedGap, Spans, Wanted, Watching, to_owner, to_relay,
 };
@@ -18,6 +18,7 @@ use broky_proto::relay::{Span, encode_relayed, encode_to_relay};
 use broky_proto::replicate::{PeerError, vbucket as vbucket_of};
 
 use crate::outbox::{Frame, Outbox};
+use crate::readers::{Opening, ReaderId};
 use crate::shard::Shard;
 
 impl Shard {
@@ -79,7 +80,7 @@ impl Shard {
     ///
     /// # Errors
     /// This node cannot serve the history.
-    pub fn open_history(&mut self, history: &History) -> Result<SubscriptionId, Refusal> {
+    pub fn open_history(&mut self, history: &History, out: &mut Outbox) -> Result<ReaderId, Refusal> {
         let key = InterestKey::parse(&history.patterns, &history.key_partitions)?;
         let range = |it: &HistoryRange| {
             let vbucket = vbucket_of(it.vbucket, self.config.vbuckets).ok()?;
@@ -87,7 +88,9 @@ impl Shard {
             Some((vbucket, Range { lineage: Lineage(it.lineage), from, to: Offset(it.to), is_latest: it.is_latest }))
         };
         let ranges: Vec<_> = history.ranges.iter().filter_map(range).collect();
-        self.delivery.open_part(key, &ranges)
+        // A node of version 0.2.0 asks one worker for the vbuckets of all shards.
+        let vbuckets = ranges.iter().map(|(vbucket, _)| *vbucket).collect();
+        self.open_reader(Opening::History(key, ranges), Some(vbuckets), out)
     }
 }
 

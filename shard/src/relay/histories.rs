@@ -48,7 +48,7 @@ impl Shard {
                         // reads the history from this node's memory.
                         let reason = format!("vbucket {vbucket} has moved to this node");
                         self.delivery.end(id, Refusal::new(ErrorCode::NotReady, reason));
-                        out.wake.push(id);
+                        out.woken_parts.push(id);
                     }
                     Some(leader) => by_member.entry(leader).or_default().push((vbucket, range)),
                     None => waiting.push((vbucket, range)),
@@ -80,14 +80,14 @@ impl Shard {
     /// Queues older messages from another node for the subscription that requested them.
     pub fn handle_history(&mut self, name: HistoryId, delivery: Bytes, out: &mut Outbox) {
         if let Some((id, _)) = self.upstreams.histories.open.get(&name) {
-            self.delivery.handle_fill(*id, delivery, &mut out.wake);
+            self.delivery.handle_fill(*id, delivery, &mut out.woken_parts);
         }
     }
 
     /// Handles the end of a stream of older messages from another node. `is_whole` is false when the stream broke.
     pub fn handle_history_end(&mut self, name: HistoryId, is_whole: bool, out: &mut Outbox) {
         if let Some((id, vbuckets)) = self.upstreams.histories.open.remove(&name) {
-            self.delivery.handle_fill_end(id, vbuckets, is_whole, &mut out.wake);
+            self.delivery.handle_fill_end(id, vbuckets, is_whole, &mut out.woken_parts);
         }
     }
 

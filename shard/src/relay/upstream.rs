@@ -15,7 +15,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use broky_delivery::{Block, Coverage, History, InterestKey, Kind, Run, Want, WantId};
+use broky_delivery::{Block, History, InterestKey, Kind, Run, Want, WantId};
 use broky_proto::data_v1::{
     self, RelayedBlock, Spans, Unwant, Unwatch, Watch, WatchVBucket, Watching, to_owner, to_relay,
 };
@@ -29,11 +29,8 @@ use broky_proto::vbucket_map::VBucketMap;
 
 use super::histories::Histories;
 use crate::commit::block::{Part, entries_of, part_of};
-use crate::config::ShardId;
 use crate::memory::cost;
 use crate::outbox::{Outbox, UpstreamId};
-use crate::post::Item;
-use crate::post::mirror::Mirror;
 use crate::shard::Shard;
 
 /// When no node relays a needed vbucket for this long, the shard ends the subscriptions to that vbucket. Their clients
@@ -75,7 +72,7 @@ impl Source {
 #[derive(Debug)]
 struct Asked {
     key: InterestKey,
-    holders: Vec<(ShardId, WantId)>,
+    want: WantId,
     /// Links to leaders that have not confirmed this interest yet.
     pending: BTreeSet<UpstreamId>,
 }
@@ -85,7 +82,8 @@ struct Asked {
 pub(crate) struct Upstreams {
     links: BTreeMap<UpstreamId, Member>,
     asked: BTreeMap<u64, Asked>,
-    names: BTreeMap<InterestKey, u64>,
+    /// The name under which the leaders know each interest.
+    names: BTreeMap<WantId, u64>,
     next_name: u64,
     /// Number of interests that do not filter by key_partition. These interests can match messages in every vbucket.
     wide: usize,
@@ -116,7 +114,7 @@ impl Upstreams {
         }
     }
 
-    /// Whether this node has subscribers.
+    /// Whether this shard's vbuckets have subscribers at this node.
     pub(crate) fn is_read(&self) -> bool {
         !self.asked.is_empty()
     }
@@ -126,7 +124,7 @@ impl Upstreams {
         self.links.is_empty()
     }
 
-    /// Whether a subscription of any worker of this node can match messages of the vbucket.
+    /// Whether a subscription at this node can match messages of the vbucket.
     pub(crate) fn wants(&self, vbucket: VBucketId) -> bool {
         self.wide > 0 || *self.narrow.at(vbucket) > 0
     }
@@ -169,13 +167,13 @@ impl Shard {
         self.cluster.assignment(vbucket).leader.filter(|leader| *leader != self.config.me)
     }
 
-    /// Handles the notice that shard `from` of this node has added or removed interests.
-    pub(crate) fn handle_wants(&mut self, from: ShardId, wants: Vec<Want>, out: &mut Outbox) {
+    /// Handles added and removed interests.
+    pub(crate) fn handle_wants(&mut self, wants: Vec<Want>, out: &mut Outbox) {
         let were_here = self.upstreams.is_read();
         for want in wants {
             match want {
-                Want::Begun(id, key) => self.begin_want(from, id, key, out),
-                Want::Ended(id) => self.end_want(from, id, out),
+                Want::Begun(id, key) => self.begin_want(id, key, out),
+                Want::Ended(id) => self.end_want(id, out),
             }
         }
         out.has_new_wants = true;
@@ -183,40 +181,25 @@ impl Shard {
         self.rewatch(out);
     }
 
-    fn begin_want(&mut self, from: ShardId, id: WantId, key: InterestKey, out: &mut Outbox) {
-        let vbuckets = self.config.vbuckets;
+    fn begin_want(&mut self, id: WantId, key: InterestKey, out: &mut Outbox) {
         let upstreams = &mut self.upstreams;
-        let name = match upstreams.names.get(&key) {
-            Some(name) => *name,
-            None => {
-                upstreams.next_name += 1;
-                let name = upstreams.next_name;
-                upstreams.count(&key, vbuckets, true);
-                for link in upstreams.links.keys() {
-                    out.to_upstreams.push((*link, encode_to_owner(want(name, &key)).into()));
-                }
-                let pending = upstreams.links.keys().copied().collect();
-                upstreams.names.insert(key.clone(), name);
-                upstreams.asked.insert(name, Asked { key, holders: Vec::new(), pending });
-                name
-            }
-        };
-        let Some(asked) = upstreams.asked.get_mut(&name) else { return };
-        asked.holders.push((from, id));
-        let coverage = if asked.pending.is_empty() { Coverage::Relayed } else { Coverage::Local };
-        self.cover(&[(from, id)], coverage, out);
+        upstreams.next_name += 1;
+        let name = upstreams.next_name;
+        upstreams.count(&key, self.config.vbuckets, true);
+        for link in upstreams.links.keys() {
+            out.to_upstreams.push((*link, encode_to_owner(want(name, &key)).into()));
+        }
+        upstreams.names.insert(id, name);
+        upstreams.asked.insert(name, Asked { key, want: id, pending: upstreams.links.keys().copied().collect() });
+        if upstreams.links.is_empty() {
+            self.delivery.confirm_want(id, &mut out.woken_parts);
+        }
     }
 
-    fn end_want(&mut self, from: ShardId, id: WantId, out: &mut Outbox) {
+    fn end_want(&mut self, id: WantId, out: &mut Outbox) {
         let upstreams = &mut self.upstreams;
-        let held = upstreams.asked.iter_mut().find(|(_, asked)| asked.holders.contains(&(from, id)));
-        let Some((name, asked)) = held.map(|(name, asked)| (*name, asked)) else { return };
-        asked.holders.retain(|holder| *holder != (from, id));
-        if !asked.holders.is_empty() {
-            return;
-        }
-        let Some(asked) = upstreams.asked.remove(&name) else { return };
-        upstreams.names.remove(&asked.key);
+        let known = upstreams.names.remove(&id).and_then(|name| upstreams.asked.remove_entry(&name));
+        let Some((name, asked)) = known else { unreachable!("{id:?} has ended without a beginning") };
         upstreams.count(&asked.key, self.config.vbuckets, false);
         if upstreams.asked.is_empty() {
             // Without interests, `rewatch` may skip all vbuckets. The next subscription must not inherit this wait.
@@ -225,17 +208,6 @@ impl Shard {
         for link in upstreams.links.keys() {
             let frame = to_owner::Frame::Unwant(Unwant { interest: name });
             out.to_upstreams.push((*link, encode_to_owner(frame).into()));
-        }
-    }
-
-    /// Tells the shards in `holders` in which of this shard's vbuckets they get every message of an interest.
-    fn cover(&mut self, holders: &[(ShardId, WantId)], coverage: Coverage, out: &mut Outbox) {
-        for (shard, want) in holders {
-            if *shard == self.config.shard {
-                self.delivery.set_coverage(*want, self.feed(), coverage, &mut out.wake);
-            } else {
-                self.post_to(*shard, Item::Covered(*want, coverage), out);
-            }
         }
     }
 
@@ -255,7 +227,7 @@ impl Shard {
         }
         for vbucket in self.owned().collect::<Vec<_>>() {
             if self.upstreams.sources.at(vbucket).link() == Some(id) {
-                self.leave_source(vbucket, out);
+                self.leave_source(vbucket);
             }
         }
         // A new subscription waits until the leader on each link has confirmed its interest. The closed link can no
@@ -272,14 +244,13 @@ impl Shard {
     fn note_answered(&mut self, name: u64, id: UpstreamId, out: &mut Outbox) {
         let Some(asked) = self.upstreams.asked.get_mut(&name) else { return };
         if asked.pending.remove(&id) && asked.pending.is_empty() {
-            let holders = asked.holders.clone();
-            self.cover(&holders, Coverage::Relayed, out);
+            self.delivery.confirm_want(asked.want, &mut out.woken_parts);
         }
     }
 
-    fn leave_source(&mut self, vbucket: VBucketId, out: &mut Outbox) {
+    fn leave_source(&mut self, vbucket: VBucketId) {
         if matches!(self.upstreams.sources.at(vbucket), Source::Attached(..)) {
-            self.publish(Mirror::PauseRelayed { vbucket }, out);
+            self.delivery.view_mut(vbucket).pause_relayed();
         }
         *self.upstreams.sources.at_mut(vbucket) = Source::None;
     }
@@ -299,7 +270,7 @@ impl Shard {
             let present = self.upstreams.sources.at(vbucket).link();
             let number = u32::from(vbucket.0);
             if present != wanted {
-                self.leave_source(vbucket, out);
+                self.leave_source(vbucket);
                 if let Some(present) = present.filter(|link| self.upstreams.links.contains_key(link)) {
                     unwatch.entry(present).or_default().vbuckets.push(number);
                 }
@@ -307,7 +278,7 @@ impl Shard {
                     self.upstreams.next_name += 1;
                     let name = self.upstreams.next_name;
                     *self.upstreams.sources.at_mut(vbucket) = Source::Asked(link, name);
-                    let view = self.delivery.feeds().view(vbucket);
+                    let view = self.delivery.feed().view(vbucket);
                     // Tests can enable a deliberate bug here, to prove that the simulator detects it. With the bug,
                     // this node does not tell the new leader at which offset to continue. The leader then relays only
                     // new messages, and readers can miss earlier ones.
@@ -332,10 +303,10 @@ impl Shard {
     /// [`PATIENCE`], ends their subscriptions.
     fn note_missing(&mut self, vbucket: VBucketId, out: &mut Outbox) {
         let is_wanted = self.upstreams.wants(vbucket);
-        let view = self.delivery.feeds().view(vbucket);
+        let view = self.delivery.feed().view(vbucket);
         let is_missing = is_wanted && !view.is_ready();
         if !is_wanted && view.is_relayed() {
-            self.publish(Mirror::EndRelayed { vbucket }, out);
+            self.delivery.view_mut(vbucket).end_relayed();
         }
         self.upstreams.lacks_vbuckets |= is_missing;
         let now = self.now;
@@ -346,7 +317,7 @@ impl Shard {
         }
         if now.since(*since.get_or_insert(now)) >= PATIENCE {
             *since = Some(now);
-            self.publish(Mirror::EndReaders { vbucket }, out);
+            self.delivery.end_readers_of(vbucket, &mut out.woken_parts);
         }
     }
 
@@ -364,7 +335,7 @@ impl Shard {
         match frame {
             to_relay::Frame::Block(block) => self.take_relayed(id, &block, out)?,
             to_relay::Frame::Wanted(wanted) => {
-                self.pass(id, &wanted.passed.unwrap_or_default(), out)?;
+                self.pass(id, &wanted.passed.unwrap_or_default())?;
                 self.note_answered(wanted.interest, id, out);
             }
             to_relay::Frame::Watching(watching) => self.take_watching(id, watching, out)?,
@@ -373,10 +344,10 @@ impl Shard {
                 // The sender has stopped relaying the vbucket. At the next tick, this shard requests the vbucket again
                 // from the leader in the newest map.
                 if self.upstreams.sources.at(vbucket).is(id, left.watch) {
-                    self.leave_source(vbucket, out);
+                    self.leave_source(vbucket);
                 }
             }
-            to_relay::Frame::Passed(passed) => self.pass(id, &passed.spans.unwrap_or_default(), out)?,
+            to_relay::Frame::Passed(passed) => self.pass(id, &passed.spans.unwrap_or_default())?,
         }
         Ok(())
     }
@@ -398,7 +369,7 @@ impl Shard {
         let (lineage, epoch) = (Lineage(watching.lineage), Epoch(watching.epoch));
         let history = History { lineage, epoch, base: Offset(watching.base) };
         let next = Offset(watching.next);
-        self.publish(Mirror::BeginRelayed { vbucket, history, next, gaps }, out);
+        self.delivery.begin_relayed(vbucket, history, next, gaps, &mut out.woken_parts);
         Ok(())
     }
 
@@ -409,7 +380,7 @@ impl Shard {
         let all = spans.len();
         spans.retain(|span| self.upstreams.sources.at(span.vbucket).is_attached_to(id));
         for Span { vbucket, first, .. } in &spans {
-            let end = self.delivery.feeds().view(*vbucket).seen().end();
+            let end = self.delivery.feed().view(*vbucket).seen().end();
             if *first != end {
                 return Err(PeerError::Malformed(format!("vbucket {vbucket} goes on at {first}, not at {end}")));
             }
@@ -418,15 +389,15 @@ impl Shard {
         Ok((spans, is_all))
     }
 
-    fn pass(&mut self, id: UpstreamId, spans: &Spans, out: &mut Outbox) -> Result<(), PeerError> {
-        self.skip_spans(self.attached_spans(id, spans)?.0, out);
+    fn pass(&mut self, id: UpstreamId, spans: &Spans) -> Result<(), PeerError> {
+        self.skip_spans(self.attached_spans(id, spans)?.0);
         Ok(())
     }
 
     /// Advances the relayed vbuckets to the ends of `spans`. No reader at this node wants a message in these ranges.
-    fn skip_spans(&mut self, spans: Vec<Span>, out: &mut Outbox) {
+    fn skip_spans(&mut self, spans: Vec<Span>) {
         for Span { vbucket, end, .. } in spans {
-            self.publish(Mirror::PassRelayed { vbucket, next: end }, out);
+            self.delivery.view_mut(vbucket).pass_relayed_to(end);
         }
     }
 
@@ -443,8 +414,8 @@ impl Shard {
             let first = Offset(first.0.max(end.0.saturating_sub(u64::from(u32::MAX))));
             #[expect(clippy::cast_possible_truncation, reason = "just made to fit")]
             let count = (end.0 - first.0) as u32;
-            if first > self.delivery.feeds().view(*vbucket).seen().end() {
-                self.publish(Mirror::PassRelayed { vbucket: *vbucket, next: first }, out);
+            if first > self.delivery.feed().view(*vbucket).seen().end() {
+                self.delivery.view_mut(*vbucket).pass_relayed_to(first);
             }
             runs.push(Run { vbucket: *vbucket, count, first });
         }
@@ -468,7 +439,7 @@ impl Shard {
         };
         match taken {
             Some(block) => self.deliver_relayed(block, out),
-            None => self.skip_spans(spans, out),
+            None => self.skip_spans(spans),
         }
         self.enforce_budget(out);
         Ok(())
@@ -476,11 +447,10 @@ impl Shard {
 
     /// Delivers messages to readers without adding them to a log of this node.
     pub(crate) fn deliver_relayed(&mut self, block: Block, out: &mut Outbox) {
-        let feed = self.feed();
         self.memory.overhead_bytes += cost(&block);
         self.stats.relayed_messages += u64::from(block.messages);
-        self.memory.arenas.note_delivered(block.arena, self.delivery.feeds().tail(feed));
+        self.memory.arenas.note_delivered(block.arena, self.delivery.feed().tail());
         let entries = if self.delivery.needs_entries(&block) { entries_of(&block) } else { Vec::new() };
-        self.publish_block(Kind::Relayed, block, &entries, out);
+        self.delivery.handle_block(Kind::Relayed, block, &entries, &mut out.woken_parts);
     }
 }

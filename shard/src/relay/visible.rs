@@ -8,7 +8,6 @@ use broky_ring::lineage::lineage_base;
 
 use crate::commit::block::{Part, PartBuilder, part_of, stored_of};
 use crate::outbox::Outbox;
-use crate::post::mirror::Mirror;
 use crate::shard::Shard;
 use crate::store::open_block::Sealed;
 
@@ -20,25 +19,25 @@ impl Shard {
     /// Lets readers see a vbucket's log if this node's copy is in sync, and hides the log otherwise.
     pub(crate) fn show(&mut self, vbucket: VBucketId, out: &mut Outbox) {
         let is_in_sync = self.cluster.is_in_sync(vbucket);
-        let view = self.delivery.feeds().view(vbucket);
+        let view = self.delivery.feed().view(vbucket);
         if is_in_sync == (view.is_ready() && !view.is_relayed()) {
             return;
         }
         if !is_in_sync {
             let is_read = self.upstreams.wants(vbucket);
-            return self.publish(Mirror::LeaveSync { vbucket, is_read }, out);
+            return self.delivery.leave_sync(vbucket, is_read, &mut out.woken_parts);
         }
         if view.is_relayed() {
             self.return_to_log(vbucket, out);
         }
-        self.publish(Mirror::EnterSync { vbucket }, out);
+        self.delivery.enter_sync(vbucket, &mut out.woken_parts);
     }
 
     /// Prepares the switch of readers from relayed messages to this node's log. The log may hold committed messages
     /// that the relay has not delivered yet. This function delivers them from the log, so that readers miss nothing.
     fn return_to_log(&mut self, vbucket: VBucketId, out: &mut Outbox) {
         let Some(log) = self.replica(vbucket).map(|replica| replica.log().clone()) else { return };
-        let view = self.delivery.feeds().view(vbucket);
+        let view = self.delivery.feed().view(vbucket);
         let (lineage, seen) = (view.seen().lineage(), view.seen().end());
         let (start, end) = (view.log().start(), view.log().end());
         if lineage < log.lineage() {
@@ -47,7 +46,7 @@ impl Shard {
         if seen.max(lineage_base(log.lineage())) < start {
             self.lose_until(vbucket, start, GapReason::Evicted, out);
         }
-        let mut from = self.delivery.feeds().view(vbucket).seen().end();
+        let mut from = self.delivery.feed().view(vbucket).seen().end();
         while from < end {
             let Some((block, next)) = self.copy_of(vbucket, from, end) else {
                 // The log lacks these messages: notify the readers of a gap.
@@ -59,19 +58,19 @@ impl Shard {
     }
 
     fn lose_until(&mut self, vbucket: VBucketId, next: Offset, reason: GapReason, out: &mut Outbox) {
-        self.publish(Mirror::LoseUntil { vbucket, next, reason }, out);
+        self.delivery.lose_until(vbucket, next, reason, &mut out.woken_parts);
     }
 
     /// Copies a vbucket's committed messages in `from..end` into a new block, up to about `RETURN_BYTES`. Returns the
     /// block, and the offset after its last message. `None` if the log lacks the message at `from`.
     fn copy_of(&self, vbucket: VBucketId, from: Offset, end: Offset) -> Option<(Block, Offset)> {
-        let (feed, feeds) = (self.feed(), self.delivery.feeds());
-        let mut seq = feeds.search_from(vbucket, from)?;
-        let tail = feeds.tail(feed);
+        let feed = self.delivery.feed();
+        let mut seq = feed.search_from(vbucket, from)?;
+        let tail = feed.tail();
         let (mut part, mut next) = (PartBuilder::default(), from);
         while seq < tail && next < end && part.len() < RETURN_BYTES {
             let has_next = |block: &&Block| block.runs.iter().any(|run| run.vbucket == vbucket && run.end() > next);
-            if let Some(block) = feeds.block(feed, seq).filter(has_next) {
+            if let Some(block) = feed.block(seq).filter(has_next) {
                 for stored in stored_of(block.encoded()).filter(|it| it.vbucket == vbucket && it.offset >= from) {
                     if stored.offset == next && next < end {
                         part.add(&stored);
@@ -89,7 +88,7 @@ impl Shard {
     pub(crate) fn visibility(&self, block: &Block) -> Option<Kind> {
         let (mut hidden, mut shown) = (false, false);
         for run in block.runs.iter() {
-            let below = self.delivery.feeds().view(run.vbucket).hidden_below();
+            let below = self.delivery.feed().view(run.vbucket).hidden_below();
             hidden |= run.first < below;
             shown |= run.end() > below;
         }
@@ -104,7 +103,7 @@ impl Shard {
     pub(crate) fn split_by_visibility(&mut self, sealed: Sealed) -> Vec<(Kind, Sealed)> {
         let Sealed { block, waiting, .. } = sealed;
         // A faulty leader may have sent messages of vbuckets that do not exist. Neither part gets them.
-        let is_hidden = |vbucket, offset| Some(offset < self.delivery.feeds().find(vbucket)?.hidden_below());
+        let is_hidden = |vbucket, offset| Some(offset < self.delivery.feed().find(vbucket)?.hidden_below());
         let parts = [
             (Kind::Hidden, part_of(&block, |vbucket, offset| is_hidden(vbucket, offset) == Some(true))),
             (Kind::Log, part_of(&block, |vbucket, offset| is_hidden(vbucket, offset) == Some(false))),

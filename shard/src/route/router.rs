@@ -38,7 +38,7 @@ use bytes::Bytes;
 
 use super::order::ProducerOrders;
 use super::targets::Groups;
-use crate::config::ShardId;
+use crate::outbox::{Reply, Ticket};
 use crate::store::outcome::{Exception, ExceptionKind, PartOutcome, exception};
 
 /// How long the router keeps resending a message that has a producer id. An attempt that is unanswered at the deadline
@@ -54,8 +54,8 @@ const PAUSE: Duration = Duration::from_millis(20);
 /// The destination of messages.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Target {
-    /// A shard of this node.
-    Shard(ShardId),
+    /// The router's own shard.
+    Local,
     /// Another node's process.
     Node(Member),
 }
@@ -64,11 +64,11 @@ pub enum Target {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct PartId(pub u64);
 
-/// A request that goes undivided to the shards of a lone node. Its outcomes bypass the router.
+/// A request that goes undivided to the shard of a lone node. Its outcomes bypass the router.
 #[derive(Debug)]
 pub struct Whole {
-    /// The number of the request, as passed to [`Router::push`].
-    pub request: usize,
+    /// The ticket of the request, as passed to [`Router::push`].
+    pub ticket: Ticket,
     /// The request's bytes.
     pub bytes: Bytes,
     /// The scanned request.
@@ -88,24 +88,15 @@ pub struct Part {
     pub push: Arc<Push>,
 }
 
-/// Outcomes of some or all messages of a request.
-#[derive(Clone, PartialEq, Debug)]
-pub struct RequestOutcome {
-    /// The number of the request, as passed to [`Router::push`].
-    pub request: usize,
-    /// The outcomes of some or all messages of the request.
-    pub outcome: PartOutcome,
-}
-
 /// Actions that a router requests, because it does no I/O itself. Its caller carries them out after each call.
 #[derive(Debug, Default)]
 pub struct Routed {
-    /// A request that the caller has to pass undivided to this node's shards. Only the router of a lone node sets this.
+    /// A request that the caller has to pass undivided to the router's shard. Only the router of a lone node sets this.
     pub whole: Option<Whole>,
     /// Parts to hand to their targets, in this order.
     pub parts: Vec<Part>,
     /// Outcomes to report to the requests.
-    pub outcomes: Vec<RequestOutcome>,
+    pub outcomes: Vec<Reply>,
 }
 
 #[derive(Clone, Copy, Default, Debug)]
@@ -121,7 +112,7 @@ struct Traffic {
 /// Messages of one request. They wait to be sent, or for their leader's answer.
 #[derive(Clone, Debug)]
 struct Batch {
-    request: usize,
+    ticket: Ticket,
     /// The number of the request, in order of arrival.
     arrival: u64,
     bytes: Bytes,
@@ -132,11 +123,10 @@ struct Batch {
     is_in_doubt: bool,
 }
 
-/// Routes the pushes that one worker receives from clients.
+/// Routes the messages that this node's clients push to the vbuckets of one shard.
 #[derive(Debug)]
 pub struct Router {
     me: Member,
-    shards: u16,
     vbuckets: VBucketCount,
     /// Whether this node leads every vbucket, and there is no other node that could take over a lead.
     is_alone: bool,
@@ -152,12 +142,11 @@ pub struct Router {
 }
 
 impl Router {
-    /// Creates a router for a node with this many shards. It knows no leader before the first [`Router::handle_map`].
+    /// Creates a router for one shard. It knows no leader before the first [`Router::handle_map`].
     #[must_use]
-    pub fn new(me: Member, shards: u16, vbuckets: VBucketCount) -> Self {
+    pub fn new(me: Member, vbuckets: VBucketCount) -> Self {
         Self {
             me,
-            shards,
             vbuckets,
             is_alone: false,
             leaders: VBucketMap::new(vbuckets, |_| None),
@@ -173,40 +162,36 @@ impl Router {
 
     /// Applies a newer map, and sends waiting messages to their new leaders.
     pub fn handle_map(&mut self, now: Timestamp, map: &ClusterMap, out: &mut Routed) {
-        for ((id, vbucket), leader) in map.vbuckets().zip(self.leaders.values_mut()) {
-            let target = |leader| match leader == self.me {
-                true => Target::Shard(ShardId(id.0 % self.shards)),
-                false => Target::Node(leader),
-            };
+        for ((_, vbucket), leader) in map.vbuckets().zip(self.leaders.values_mut()) {
+            let target = |leader| if leader == self.me { Target::Local } else { Target::Node(leader) };
             *leader = vbucket.leader.map(|leader| (target(leader), vbucket.epoch));
         }
-        let is_own = |leader: &Option<(Target, Epoch)>| matches!(leader, Some((Target::Shard(_), _)));
+        let is_own = |leader: &Option<(Target, Epoch)>| matches!(leader, Some((Target::Local, _)));
         self.is_alone = map.nodes().count() <= 1 && self.leaders.values().all(is_own);
         self.resend_at = now;
         self.handle_timeout(now, out);
     }
 
-    /// Routes a scanned request. The caller chooses the number `request`, and the router labels the request's outcomes
-    /// with it.
+    /// Routes a scanned request. The router labels the request's outcomes with `ticket`.
     ///
     /// `now` is a closure so that a lone node need not read the clock. The router needs the time only for the resend
     /// deadline, and never resends a [`Whole`] request.
     pub fn push(
         &mut self,
         now: impl FnOnce() -> Timestamp,
-        request: usize,
+        ticket: Ticket,
         bytes: Bytes,
         push: Push,
         out: &mut Routed,
     ) {
         if self.is_alone && self.is_clear(push.producer) {
-            out.whole = Some(Whole { request, bytes, push });
+            out.whole = Some(Whole { ticket, bytes, push });
             return;
         }
         self.arrivals += 1;
         let deadline = now().plus(if push.producer == ProducerId(0) { DEADLINE_ALONE } else { DEADLINE });
         let (arrival, push) = (self.arrivals, Arc::new(push));
-        let batch = Batch { request, arrival, bytes, push, deadline, is_in_doubt: false };
+        let batch = Batch { ticket, arrival, bytes, push, deadline, is_in_doubt: false };
         let batch = self.refuse_after_failures(batch, out);
         self.dispatch(batch, out, |router, vbucket| {
             let traffic = router.traffic.at(vbucket);
@@ -220,17 +205,17 @@ impl Router {
 
     /// Rejects a whole request as `Overloaded`. Until the producer retries the request, the router also rejects the
     /// producer's later messages for the same vbuckets.
-    pub fn refuse(&mut self, request: usize, push: Push, reason: &str, out: &mut Routed) {
+    pub fn refuse(&mut self, ticket: Ticket, push: Push, reason: &str, out: &mut Routed) {
         let kind = ExceptionKind::Rejected { code: ErrorCode::Overloaded, reason: reason.to_owned() };
         let exceptions: Vec<Exception> =
             push.entries.iter().map(|entry| Exception { index: entry.index, kind: kind.clone() }).collect();
         self.arrivals += 1;
         let (arrival, push) = (self.arrivals, Arc::new(push));
         let (deadline, is_in_doubt) = (Timestamp::default(), false);
-        let batch = Batch { request, arrival, bytes: Bytes::new(), push, deadline, is_in_doubt };
+        let batch = Batch { ticket, arrival, bytes: Bytes::new(), push, deadline, is_in_doubt };
         self.note_failures(&batch, &exceptions);
         let outcome = PartOutcome { messages: len(&batch), exceptions, positions: Vec::new() };
-        out.outcomes.push(RequestOutcome { request, outcome });
+        out.outcomes.push(Reply { ticket, outcome });
     }
 
     /// Handles the answer of a shard or node. If that target rejected messages because it does not lead their vbucket,
@@ -255,7 +240,7 @@ impl Router {
             self.note_committed(&batch, &misdirected, &rest);
             self.note_failures(&batch, &rest);
             let outcome = PartOutcome { messages, exceptions: rest, positions: outcome.positions };
-            out.outcomes.push(RequestOutcome { request: batch.request, outcome });
+            out.outcomes.push(Reply { ticket: batch.ticket, outcome });
         }
         if entries.is_empty() {
             return;
@@ -332,7 +317,7 @@ impl Router {
         (!self.waiting.is_empty()).then_some(self.resend_at)
     }
 
-    /// Whether a lone node may pass this producer's request directly to the shards. False while the request could
+    /// Whether a lone node may pass this producer's request directly to its shard. False while the request could
     /// overtake earlier messages of these kinds:
     /// - Messages that the router still tracks, for example from before the cluster shrank to one node.
     /// - Rejected messages that the producer will retry.
@@ -366,7 +351,7 @@ impl Router {
         self.note_failures(&batch, &exceptions);
         let messages = u32::try_from(exceptions.len()).unwrap_or(u32::MAX);
         let outcome = PartOutcome { messages, exceptions, positions: Vec::new() };
-        out.outcomes.push(RequestOutcome { request: batch.request, outcome });
+        out.outcomes.push(Reply { ticket: batch.ticket, outcome });
         with_entries(&batch, entries, Vec::new())
     }
 
@@ -495,7 +480,7 @@ fn doubt(exception: &mut Exception) {
 
 /// The final outcome of messages that the router does not resend: `unknown` if a leader may have stored them, otherwise
 /// rejected.
-fn end(batch: &Batch, is_in_doubt: bool, reason: &str) -> RequestOutcome {
+fn end(batch: &Batch, is_in_doubt: bool, reason: &str) -> Reply {
     let (code, reason) = (ErrorCode::NotLeader, reason.to_owned());
     let kind = match is_in_doubt {
         true => ExceptionKind::Unknown { code, reason },
@@ -503,5 +488,5 @@ fn end(batch: &Batch, is_in_doubt: bool, reason: &str) -> RequestOutcome {
     };
     let exceptions = batch.push.entries.iter().map(|entry| Exception { index: entry.index, kind: kind.clone() });
     let outcome = PartOutcome { messages: len(batch), exceptions: exceptions.collect(), positions: Vec::new() };
-    RequestOutcome { request: batch.request, outcome }
+    Reply { ticket: batch.ticket, outcome }
 }

@@ -7,5 +7,5 @@ mod push;
 pub(crate) mod replies;
 pub(crate) mod writers;
 
+pub use self::push::ValueLimit;
 pub(crate) use self::push::{Store, Storing, room_needed};
-pub use self::push::{ValueLimit, shards_of};

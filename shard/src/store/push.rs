@@ -18,25 +18,9 @@ use super::replies::{Replies, ReplyKey};
 use super::writers::{SetId, Writers};
 use crate::cluster_view::ClusterView;
 use crate::commit::pending::Pending;
-use crate::config::{ShardConfig, ShardId};
+use crate::config::ShardConfig;
 use crate::outbox::{Outbox, Reply, Ticket};
 use crate::shard::ShardStats;
-
-/// The shards that own messages of a request, ascending.
-#[must_use]
-pub fn shards_of(push: &Push, vbuckets: VBucketCount, shards: u16) -> Vec<ShardId> {
-    if shards == 1 {
-        return if push.entries.is_empty() { Vec::new() } else { vec![ShardId(0)] };
-    }
-    let mut owners = vec![false; usize::from(shards)];
-    for entry in &push.entries {
-        let owner = usize::from(vbuckets.vbucket_of(entry.token).0 % shards);
-        if let Some(owner) = owners.get_mut(owner) {
-            *owner = true;
-        }
-    }
-    (0..shards).zip(owners).filter(|(_, owns)| *owns).map(|(shard, _)| ShardId(shard)).collect()
-}
 
 /// The state of one push request while the shard stores its messages.
 pub(crate) struct Storing<'a> {
@@ -103,9 +87,6 @@ impl Store<'_> {
             let at = push.entries.len() - rest.len();
             let run;
             (run, rest) = rest.split_at(run_len(push, at, self.config.vbuckets));
-            if !self.config.owns(vbucket) {
-                continue;
-            }
             storing.outcome.messages += u32::try_from(run.len()).unwrap_or(u32::MAX);
             if let Some(epoch) = push.epochs.get(at).filter(|epoch| !self.leads_in(vbucket, **epoch)) {
                 self.reject_run(storing, run, *epoch, vbucket);
@@ -166,25 +147,32 @@ impl Store<'_> {
             replica.refuse(message);
         }
         self.stats.rejected_messages += 1;
-        let (used, max) = (self.retained.bytes(), self.retained_bytes_max());
+        let (used, max) = (self.retained.bytes() + self.values_of_others(), self.retained_bytes_max());
         let reason = format!("retained values use {used} of {max} bytes, and the message does not fit");
         let kind = ExceptionKind::Rejected { code: ErrorCode::RetainedFull, reason };
         storing.outcome.exceptions.push(Exception { index: entry.index, kind });
         true
     }
 
-    /// Whether `bytes` more bytes fit into the memory limit for retained values. Uncommitted values count as used
-    /// memory too. Their size is overestimated as the size of the blocks that contain them.
+    /// Whether `bytes` more bytes fit into the node's memory limit for retained values.
     fn has_room_for_values(&self, bytes: usize) -> bool {
-        let pending = self.pending.iter().filter(|sealed| sealed.block.has_retained);
-        let pending: usize = pending.map(|sealed| sealed.block.framed.len()).sum();
-        let open = self.writers.retained_bytes();
-        self.retained.bytes() + pending + open + bytes <= self.retained_bytes_max()
+        self.retained.bytes() + self.pending_value_bytes() + self.values_of_others() + bytes
+            <= self.retained_bytes_max()
     }
 
-    /// Bytes that retained values may use: a quarter of the memory budget.
+    /// The memory of uncommitted retained values. It is overestimated as the size of the blocks that contain them.
+    pub(crate) fn pending_value_bytes(&self) -> usize {
+        let pending = self.pending.iter().filter(|sealed| sealed.block.has_retained);
+        pending.map(|sealed| sealed.block.framed.len()).sum::<usize>() + self.writers.retained_bytes()
+    }
+
+    fn values_of_others(&self) -> usize {
+        self.config.memory.sum_of_others(self.config.shard).value_bytes
+    }
+
+    /// Bytes that the retained values of the node may use: a quarter of the memory budget.
     fn retained_bytes_max(&self) -> usize {
-        self.config.memory_bytes / 4
+        self.config.memory.limit_bytes() / 4
     }
 
     /// Remembers a rejected message if it was sent for a leader `epoch` that this shard's cluster map does not have
@@ -209,9 +197,6 @@ impl Store<'_> {
         let mut needs: Vec<(SetId, usize, usize)> = Vec::new();
         for entry in &push.entries {
             let vbucket = self.config.vbuckets.vbucket_of(entry.token);
-            if !self.config.owns(vbucket) {
-                continue;
-            }
             let (set, len) = (self.writers.set_of(vbucket), entry.message.len as usize);
             match needs.iter_mut().find(|need| need.0 == set) {
                 Some(need) => (need.1, need.2) = (need.1 + len, need.2 + 1),
@@ -289,15 +274,12 @@ impl Store<'_> {
         }
     }
 
-    /// Rejects this shard's messages of a request as `Overloaded`. To keep the order, the shard also rejects the
+    /// Rejects the messages of a request as `Overloaded`. To keep the order, the shard also rejects the
     /// producer's later messages for the same vbuckets, until the producer retries.
     pub(crate) fn refuse(&mut self, push: &Push, reason: &Arc<str>) -> PartOutcome {
         let mut exceptions = Vec::new();
         for (at, entry) in push.entries.iter().enumerate() {
             let vbucket = self.config.vbuckets.vbucket_of(entry.token);
-            if !self.config.owns(vbucket) {
-                continue;
-            }
             if let Some(epoch) = push.epochs.get(at) {
                 self.note_early(push, entry, *epoch, vbucket);
             }

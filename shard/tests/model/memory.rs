@@ -40,8 +40,7 @@ fn push(world: &mut World, messages: u64, payload_bytes: usize) {
 #[test]
 fn full_memory_keeps_a_history() {
     for shards in 1..=3 {
-        let world = full(shards);
-        (0..world.shards.len()).for_each(|shard| world.check_history(shard));
+        full(shards).check_history();
     }
 }
 
@@ -52,10 +51,10 @@ fn request_that_needs_an_arena_of_its_own_costs_only_its_size() {
         let mut world = full(1);
         for _ in 0..8 {
             push(&mut world, messages, LARGE_BYTES);
-            world.check_history(0);
+            world.check_history();
         }
         push(&mut world, 1, 10);
-        world.check_history(0);
+        world.check_history();
     }
 }
 
@@ -83,7 +82,7 @@ fn stalled_reader_that_holds_little_is_skipped_and_not_cut() {
     world.flood(300, 200_000);
     assert_eq!(world.cut, []);
     assert!(world.shards[0].pinned_bytes() > 0, "what it holds is counted");
-    world.check_history(0);
+    world.check_history();
     world.held.clear();
     world.settle();
     assert!(world.readers[stalled].missed > 0);
@@ -112,7 +111,7 @@ fn stalled_readers_that_hold_much_are_cut_once_each() {
     assert!(world.cut.is_sorted(), "those that hold the oldest go first: {:?}", world.cut);
     // The limit is a quarter of the budget. One arena (a 64th) may exceed it.
     assert!(world.shards[0].pinned_bytes() <= MEMORY_BYTES / 4 + MEMORY_BYTES / 64);
-    world.check_history(0);
+    world.check_history();
 }
 
 #[test]
@@ -127,9 +126,8 @@ fn stalled_readers_of_another_shard_are_cut_too() {
     world.flood(400, 200_000);
     assert!(!world.cut.is_empty(), "nobody was cut off");
     assert!(world.readers.iter().all(|reader| reader.shard == 1), "all of them read at shard 1");
-    for shard in &world.shards {
-        assert!(shard.pinned_bytes() <= MEMORY_BYTES / 2, "{} bytes are pinned", shard.pinned_bytes());
-    }
+    let pinned_bytes: usize = world.shards.iter().map(broky_shard::Shard::pinned_bytes).sum();
+    assert!(pinned_bytes <= 2 * MEMORY_BYTES / 3, "{pinned_bytes} bytes are pinned");
 }
 
 #[test]
@@ -176,7 +174,7 @@ fn oversized_arena_in_a_transport_is_counted() {
     world.held.clear();
     world.flood(100, 200_000);
     assert_eq!(world.shards[0].pinned_bytes(), 0);
-    world.check_history(0);
+    world.check_history();
 }
 
 #[test]

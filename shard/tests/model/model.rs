@@ -14,8 +14,13 @@ fn run(mut world: World, steps: Vec<Step>) {
     for reader in 0..world.readers.len() {
         world.close(reader);
     }
+    world.hear_all();
     for shard in &world.shards {
-        assert_eq!((shard.delivery().subscriptions(), shard.delivery().interests()), (0, 0), "nothing open is left");
+        assert_eq!(
+            (shard.subscriptions(), shard.delivery().subscriptions(), shard.delivery().interests()),
+            (0, 0, 0),
+            "nothing open is left"
+        );
     }
 }
 

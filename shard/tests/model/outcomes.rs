@@ -8,7 +8,7 @@ use broky_proto::time::Timestamp;
 use broky_proto::v1::{self, ErrorCode};
 use broky_proto::wire::{Push, scan_push};
 use broky_ring::command::Command;
-use broky_shard::{ExceptionKind, Outbox, PartOutcome, Shard, ShardConfig, ShardId, shards_of};
+use broky_shard::{Budget, ExceptionKind, Outbox, PartOutcome, Shard, ShardConfig, ShardId, divide};
 use bytes::Bytes;
 use prost::Message as _;
 
@@ -26,10 +26,10 @@ fn lone_shard(me: Member, vbuckets: VBucketCount) -> Shard {
         me,
         cluster: ClusterId([5; 16]),
         vbuckets,
-        memory_bytes: ShardConfig::MEMORY_BYTES_MIN,
+        memory: Budget::new(Budget::SHARD_BYTES_MIN, 1).unwrap(),
         block_bytes_max: ShardConfig::BLOCK_BYTES_MAX_DEFAULT,
     };
-    Shard::new(config).unwrap()
+    Shard::new(config)
 }
 
 /// Creates a shard that leads vbucket 0 and has this many followers. They never acknowledge anything. Another node
@@ -133,7 +133,7 @@ fn memory_full_of_uncommitted_messages_refuses_pushes() {
     let no_producer = v1::PushRequest { producer_id: 0, ..request(0, 1, 200_000) };
     let stored = (0..).take_while(|_| push(&mut shard, &no_producer).is_empty()).take(1_000).count();
     assert!((32..=84).contains(&stored), "{stored} requests of 200 kB fit");
-    assert!(shard.memory_used() <= ShardConfig::MEMORY_BYTES_MIN);
+    assert!(shard.memory_used() <= Budget::SHARD_BYTES_MIN);
     assert_eq!(rejected(&mut shard, &no_producer), ErrorCode::Overloaded);
     assert_eq!(shard.stats().evicted_messages, 0);
 }
@@ -146,7 +146,7 @@ fn producer_that_goes_on_pushing_is_remembered_while_idle_ones_are_forgotten() {
     let mut cluster = Cluster::new(vbuckets, 1, 1);
     let me = cluster.register("alone");
     cluster.place(0, vbuckets.iter(), &[me.node]);
-    let mut shard = Shard::new(ShardConfig { vbuckets, me, ..leading(0, 1).config().clone() }).unwrap();
+    let mut shard = Shard::new(ShardConfig { vbuckets, me, ..leading(0, 1).config().clone() });
     shard.handle_map(cluster.map(), &mut Outbox::default());
     let busy = |sequence| v1::PushRequest { producer_id: 1, ..request(0, sequence, 1) };
     let idle_keys: Vec<v1::Message> = (0..600_u16)
@@ -163,17 +163,26 @@ fn producer_that_goes_on_pushing_is_remembered_while_idle_ones_are_forgotten() {
 }
 
 #[test]
-fn requests_name_the_shards_that_own_their_messages() {
+fn each_shard_gets_only_its_messages_of_a_request() {
     let count = VBucketCount::new(VBUCKETS).unwrap();
     let scan = |messages: Vec<v1::Message>| -> Push {
         scan_push(&v1::PushRequest { messages, ..v1::PushRequest::default() }.encode_to_vec(), usize::MAX).unwrap()
     };
     let message = |vbucket| v1::Message { key: key_of(vbucket), ..v1::Message::default() };
-    assert_eq!(shards_of(&scan(vec![]), count, 1), []);
-    assert_eq!(shards_of(&scan(vec![]), count, 2), []);
-    assert_eq!(shards_of(&scan(vec![message(1)]), count, 1), [ShardId(0)]);
-    assert_eq!(shards_of(&scan(vec![message(1), message(1)]), count, 2), [ShardId(1)]);
-    assert_eq!(shards_of(&scan(vec![message(1), message(0)]), count, 3), [ShardId(0), ShardId(1)]);
+    let parts = |vbuckets: &[u16], shards| {
+        let mut push = scan(vbuckets.iter().copied().map(message).collect());
+        push.epochs = push.entries.iter().map(|entry| Epoch(entry.index.into())).collect();
+        let mut parts = Vec::new();
+        divide(push, count, shards, |ShardId(shard), part| {
+            assert!(part.entries.iter().map(|entry| Epoch(entry.index.into())).eq(part.epochs.iter().copied()));
+            parts.push((shard, part.entries.iter().map(|entry| entry.index).collect::<Vec<_>>()));
+        });
+        parts
+    };
+    assert_eq!(parts(&[], 2), []);
+    assert_eq!(parts(&[1, 0], 1), [(0, vec![0, 1])]);
+    assert_eq!(parts(&[1, 1], 2), [(1, vec![0, 1])]);
+    assert_eq!(parts(&[1, 0, 1], 3), [(0, vec![1]), (1, vec![0, 2])]);
 }
 
 /// Creates a shard that follows vbucket 0, and a newer cluster map that makes it the leader. The shard does not know
@@ -225,13 +234,13 @@ fn each_new_subscription_waits_the_full_time_for_an_unreachable_leader() {
     let (mut shard, out) = (leading(0, 1), &mut Outbox::default());
     let at = |seconds| Timestamp::default().plus(Duration::from_secs(seconds));
     let open = v1::Open { patterns: vec!["*".into()], ..v1::Open::default() };
-    let first = shard.open_subscription(&open, out).unwrap();
+    let first = shard.open_subscription(open.clone(), out).unwrap();
     shard.handle_tick(at(1), at(1), out);
     shard.close_subscription(first, out);
     shard.handle_tick(at(60), at(60), out);
-    let second = shard.open_subscription(&open, out).unwrap();
+    let second = shard.open_subscription(open.clone(), out).unwrap();
     shard.handle_tick(at(61), at(61), out);
-    assert!(matches!(shard.delivery_mut().poll(second), Poll::Pending));
+    assert!(matches!(shard.poll_subscription(&|| 0, second, out), Poll::Pending));
     shard.handle_tick(at(72), at(72), out);
-    assert!(matches!(shard.delivery_mut().poll(second), Poll::Ended(_)));
+    assert!(matches!(shard.poll_subscription(&|| 0, second, out), Poll::Ended(_)));
 }

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use broky_delivery::SubscriptionId;
 use broky_proto::error::Refusal;
 use broky_proto::frame::prefix;
 use broky_proto::id::{Token, VBucketCount};
 use broky_proto::v1::{self, ErrorCode, GapReason, OnSlow};
+use broky_shard::ReaderId;
 use bytes::Bytes;
 use prost::Message as _;
 
@@ -21,8 +21,8 @@ pub(crate) enum State {
     /// The next delivery has to be the confirmation.
     Opened,
     Reading,
-    /// The reader was too slow and missed messages. It had asked the shard to end the subscription in this case.
-    Skipped,
+    /// The reader was too slow and missed messages of this shard. It had asked to end the subscription in this case.
+    Skipped(usize),
     /// The reader has no subscription, but may resume.
     Closed,
 }
@@ -30,7 +30,7 @@ pub(crate) enum State {
 pub(crate) struct Reader {
     pub(crate) open: v1::Open,
     pub(crate) shard: usize,
-    pub(crate) id: Option<SubscriptionId>,
+    pub(crate) id: Option<ReaderId>,
     pub(crate) state: State,
     /// The next offset of each vbucket that can hold wanted messages.
     pub(crate) positions: BTreeMap<usize, u64>,
@@ -45,10 +45,11 @@ pub(crate) struct Reader {
     /// Per vbucket: the offsets that readers could see when the subscription was opened.
     opened: Vec<Bounds>,
     vbuckets: VBucketCount,
+    shards: usize,
 }
 
 impl Reader {
-    pub(crate) fn new(open: v1::Open, shard: usize, id: SubscriptionId, opened: Vec<Bounds>) -> Self {
+    pub(crate) fn new(open: v1::Open, (shard, shards): (usize, usize), id: ReaderId, opened: Vec<Bounds>) -> Self {
         let credit = (open.credit > 0).then_some(open.credit);
         Self {
             open,
@@ -63,16 +64,17 @@ impl Reader {
             missed: 0,
             vbuckets: VBucketCount::new(u32::try_from(opened.len()).unwrap()).unwrap(),
             opened,
+            shards,
         }
     }
 
     /// Continues the reader's positions with another subscription.
-    pub(crate) fn resumed(&mut self, open: v1::Open, shard: usize, id: SubscriptionId, opened: Vec<Bounds>) {
-        let next = Self::new(open, shard, id, opened);
+    pub(crate) fn resumed(&mut self, open: v1::Open, shard: usize, id: ReaderId, opened: Vec<Bounds>) {
+        let next = Self::new(open, (shard, self.shards), id, opened);
         *self = Self { positions: std::mem::take(&mut self.positions), ..next };
     }
 
-    /// Handles one frame. `bounds` returns the offsets of a vbucket that readers of the sending shard can see.
+    /// Handles one frame. `bounds` returns the offsets of a vbucket that readers can see.
     pub(crate) fn take(&mut self, frame: &Bytes, logs: &Logs, bounds: impl Fn(usize) -> Bounds) {
         assert_eq!(frame[..5], prefix(frame.len() - 5), "the gRPC prefix tells the length");
         let delivery = v1::Delivery::decode(frame.slice(5..)).unwrap();
@@ -81,7 +83,11 @@ impl Reader {
         match self.state {
             State::Opened => self.state = State::Reading,
             State::Reading => {}
-            State::Skipped | State::Closed => panic!("a frame after the end: {:?}", self.state),
+            // Other shards may still have their turn before the end.
+            State::Skipped(shard) => {
+                assert!(delivery.messages.iter().all(|it| it.vbucket as usize % self.shards != shard))
+            }
+            State::Closed => panic!("a frame after the end"),
         }
         if let Some(confirmed) = &delivery.confirmed {
             assert!(delivery.messages.is_empty(), "nothing comes with the confirmation");
@@ -101,7 +107,7 @@ impl Reader {
 
     /// Handles the end of the subscription.
     pub(crate) fn end(&mut self, refusal: &Refusal) {
-        assert_eq!((self.state, refusal.code), (State::Skipped, ErrorCode::SlowSubscriber), "{refusal}");
+        assert!(matches!(self.state, State::Skipped(_)) && refusal.code == ErrorCode::SlowSubscriber, "{refusal}");
     }
 
     /// Fails unless the reader has every message that it wants.
@@ -153,13 +159,15 @@ impl Reader {
         let start = if is_first { self.opened[vbucket].0 } else { bounds(vbucket).0 };
         assert_eq!((gap.lineage, gap.reason()), (LINEAGE, reason));
         assert!(gap.from < gap.to, "an empty gap: {gap:?}");
-        assert_eq!(gap.to, start, "a gap ends where the log starts");
+        // Another shard may have evicted more while its frame waited.
+        let has_waited = !is_first && vbucket % self.shards != self.shard;
+        assert!(gap.to == start || has_waited && gap.to < start, "a gap ends where the log starts: {gap:?}, {start}");
         assert!(!self.keeps_up, "a reader that keeps up missed {gap:?}");
         self.move_to(vbucket, gap.from, logs, "before a gap");
         self.move_over(vbucket, gap.to);
         self.missed += gap.to - gap.from;
         if !is_first && self.open.on_slow() == OnSlow::Disconnect {
-            self.state = State::Skipped;
+            self.state = State::Skipped(vbucket % self.shards);
         }
     }
 
@@ -180,9 +188,7 @@ impl Reader {
     fn take_cursor(&mut self, cursor: &v1::Cursor, logs: &Logs, bounds: &impl Fn(usize) -> Bounds) {
         let vbucket = cursor.vbucket as usize;
         assert_eq!((cursor.lineage, cursor.epoch), (LINEAGE, EPOCH));
-        // The reader may have resumed from another shard, and be ahead of the log that this shard knows.
-        let may_be_ahead = self.positions.get(&vbucket) == Some(&cursor.offset);
-        assert!(may_be_ahead || cursor.offset <= bounds(vbucket).1, "a cursor ahead of the log: {cursor:?}");
+        assert!(cursor.offset <= bounds(vbucket).1, "a cursor ahead of the log: {cursor:?}");
         self.move_to(vbucket, cursor.offset, logs, "before a cursor");
     }
 

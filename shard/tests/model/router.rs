@@ -1,6 +1,6 @@
-//! Tests of a router: message order across a leader change, nodes with several shards, and rejection under overload.
+//! Tests of a router: message order across a leader change, and rejection under overload.
 //!
-//! The simulator runs routers with random faults, but at nodes with one shard and with room for every request.
+//! The simulator runs routers with random faults, but with room for every request.
 
 use std::time::Duration;
 
@@ -14,6 +14,7 @@ use bytes::Bytes;
 use prost::Message as _;
 
 use crate::cluster::Cluster;
+use crate::world::ticket_of;
 
 const NOW: Timestamp = Timestamp(1);
 
@@ -28,7 +29,7 @@ fn request(sequence: u64, messages: u8) -> (Bytes, Push) {
 
 fn push(router: &mut Router, sequence: u64, out: &mut Routed) {
     let (bytes, push) = request(sequence, 1);
-    router.push(|| NOW, 0, bytes, push, out);
+    router.push(|| NOW, ticket_of(0), bytes, push, out);
 }
 
 /// Makes the target of a part reject its only message, because it does not lead.
@@ -49,7 +50,7 @@ fn router_resends_messages_in_order_after_a_leader_change() {
     let mut cluster = Cluster::new(vbuckets, 2, 1);
     let [me, old, new] = ["me", "old", "new"].map(|name| cluster.register(name));
     cluster.place(0, vbuckets.iter(), &[old.node, new.node]);
-    let (mut router, mut out) = (Router::new(me, 1, vbuckets), Routed::default());
+    let (mut router, mut out) = (Router::new(me, vbuckets), Routed::default());
     let later = NOW.plus(Duration::from_secs(1));
 
     router.handle_map(NOW, cluster.map(), &mut out);
@@ -69,31 +70,14 @@ fn router_resends_messages_in_order_after_a_leader_change() {
 }
 
 #[test]
-fn router_divides_a_request_among_the_shards_of_its_node() {
-    let vbuckets = VBucketCount::new(8).unwrap();
-    let mut cluster = Cluster::new(vbuckets, 1, 1);
-    let [me, _] = ["me", "other"].map(|name| cluster.register(name));
-    cluster.place(0, vbuckets.iter(), &[me.node]);
-    let (mut router, mut out) = (Router::new(me, 3, vbuckets), Routed::default());
-    router.handle_map(NOW, cluster.map(), &mut out);
-    let (bytes, push) = request(1, 100);
-    router.push(|| NOW, 1, bytes, push, &mut out);
-    assert_eq!(out.parts.iter().map(|part| part.push.entries.len()).sum::<usize>(), 100);
-    for part in &out.parts {
-        let Target::Shard(shard) = part.to else { panic!("{:?}", part.to) };
-        assert!(part.push.entries.iter().all(|entry| vbuckets.vbucket_of(entry.token).0 % 3 == shard.0));
-    }
-}
-
-#[test]
 fn router_rejects_later_messages_until_a_request_without_room_is_retried() {
     let vbuckets = VBucketCount::new(1).unwrap();
     let mut cluster = Cluster::new(vbuckets, 1, 1);
     let [me, _] = ["me", "other"].map(|name| cluster.register(name));
     cluster.place(0, vbuckets.iter(), &[me.node]);
-    let (mut router, mut out) = (Router::new(me, 1, vbuckets), Routed::default());
+    let (mut router, mut out) = (Router::new(me, vbuckets), Routed::default());
     router.handle_map(NOW, cluster.map(), &mut out);
-    router.refuse(1, request(1, 1).1, "no room", &mut out);
+    router.refuse(ticket_of(1), request(1, 1).1, "no room", &mut out);
     push(&mut router, 2, &mut out);
     assert_eq!(sent(&mut out), []);
     [1, 2].into_iter().for_each(|sequence| push(&mut router, sequence, &mut out));
@@ -106,7 +90,7 @@ fn router_of_a_lone_node_divides_requests_only_behind_unsettled_messages() {
     let mut cluster = Cluster::new(vbuckets, 1, 1);
     let me = cluster.register("alone");
     cluster.place(0, vbuckets.iter(), &[me.node]);
-    let (mut router, mut out) = (Router::new(me, 1, vbuckets), Routed::default());
+    let (mut router, mut out) = (Router::new(me, vbuckets), Routed::default());
     push(&mut router, 1, &mut out);
     assert_eq!((sent(&mut out), out.whole.is_some()), (Vec::new(), false), "without a map, the router knows no leader");
     router.handle_map(NOW, cluster.map(), &mut out);

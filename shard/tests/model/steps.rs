@@ -220,7 +220,7 @@ impl World {
             for shard in 0..self.shards.len() {
                 self.store(shard);
                 self.flush(shard);
-                // A shard that lags holds blocks that the other shards have evicted. So let it apply some changes.
+                // A shard that lags holds blocks that the other shards have evicted. So let it take some posts.
                 self.hear(shard, 1);
             }
         }

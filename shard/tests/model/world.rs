@@ -1,12 +1,12 @@
-//! A node without sockets: its shards, the changes that they exchange, waiting requests, and readers.
+//! A node without sockets: its shards, the posts that they exchange, waiting requests, and readers.
 
 use std::collections::{BTreeMap, VecDeque};
 
-use broky_delivery::{Coverage, FeedId, Poll, SubscriptionId, Want};
+use broky_delivery::Poll;
 use broky_proto::id::{ClusterId, VBucketCount, VBucketId};
 use broky_proto::v1::{self, Acks, ErrorCode, OutcomeKind};
 use broky_proto::wire::{Push, scan_push};
-use broky_shard::{Collector, Outbox, Post, Shard, ShardConfig, ShardId, Ticket, Waits, shards_of};
+use broky_shard::{Budget, Collector, Outbox, Post, ReaderId, Shard, ShardConfig, ShardId, Ticket, Waits, divide};
 use bytes::Bytes;
 use prost::Message as _;
 
@@ -15,10 +15,11 @@ use crate::log::{BASE, EPOCH, Expected, LINEAGE, Logs, Place};
 use crate::reader::{Bounds, Reader, State};
 
 pub(crate) const CLUSTER: ClusterId = ClusterId([5; 16]);
-pub(crate) const MEMORY_BYTES: usize = ShardConfig::MEMORY_BYTES_MIN;
+/// The memory of the node, for each of its shards.
+pub(crate) const MEMORY_BYTES: usize = Budget::SHARD_BYTES_MIN;
 /// Size of the largest valid message. The scan of a push rejects larger ones.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 400 << 10;
-/// Minimum history that a shard has to keep for slow readers, in bytes. It is less than the budget, because arenas are
+/// Minimum history that the node has to keep for slow readers, in bytes per shard. It is less than the budget, because arenas are
 /// not filled to the last byte.
 const HISTORY_BYTES_MIN: usize = MEMORY_BYTES / 3;
 
@@ -41,14 +42,14 @@ impl Pushed {
 pub(crate) struct World {
     pub(crate) shards: Vec<Shard>,
     vbuckets: VBucketCount,
-    /// Per shard: numbers of requests with messages that the shard has not stored yet.
-    parts: Vec<VecDeque<u64>>,
-    /// Per shard: changes from other shards that the shard has not applied yet.
-    mirrored: Vec<VecDeque<Post>>,
+    /// Per shard: numbers of requests, each with the messages that the shard has not stored yet.
+    parts: Vec<VecDeque<(u64, Push)>>,
+    /// Per shard: posts from other shards that the shard has not taken yet.
+    inboxes: Vec<VecDeque<Post>>,
     pub(crate) logs: Logs,
     pub(crate) readers: Vec<Reader>,
     pub(crate) pushed: BTreeMap<u64, Pushed>,
-    /// Whether shards apply the changes of other shards at once.
+    /// Whether shards take the posts of other shards at once.
     pub(crate) is_lockstep: bool,
     /// Frames that transports hold, each with the index of its reader.
     pub(crate) held: Vec<(usize, Bytes)>,
@@ -64,16 +65,17 @@ impl World {
         let mut cluster = Cluster::new(vbuckets, 1, 1);
         let me = cluster.register("alone");
         cluster.place(EPOCH, vbuckets.iter(), &[me.node]);
+        let memory = Budget::new(MEMORY_BYTES * usize::from(shards), shards).unwrap();
         let shard = |shard| {
             let (shard, cluster) = (ShardId(shard), CLUSTER);
-            let memory_bytes = MEMORY_BYTES;
-            Shard::new(ShardConfig { shard, shards, me, cluster, vbuckets, memory_bytes, block_bytes_max }).unwrap()
+            let memory = memory.clone();
+            Shard::new(ShardConfig { shard, shards, me, cluster, vbuckets, memory, block_bytes_max })
         };
         let mut world = Self {
             shards: (0..shards).map(shard).collect(),
             vbuckets,
             parts: vec![VecDeque::new(); usize::from(shards)],
-            mirrored: (0..shards).map(|_| VecDeque::new()).collect(),
+            inboxes: (0..shards).map(|_| VecDeque::new()).collect(),
             logs: Logs::new(vbuckets),
             readers: Vec::new(),
             pushed: BTreeMap::new(),
@@ -96,7 +98,8 @@ impl World {
     pub(crate) fn push(&mut self, request: v1::PushRequest) -> u64 {
         let bytes = Bytes::from(request.encode_to_vec());
         let scanned = scan_push(&bytes, MESSAGE_BYTES_MAX).unwrap();
-        let owners = shards_of(&scanned, self.vbuckets, self.shards());
+        let mut parts = Vec::new();
+        divide(scanned.clone(), self.vbuckets, self.shards(), |owner, part| parts.push((owner, part)));
         let mut expected = vec![Expected::Waiting; request.messages.len()];
         for rejected in &scanned.rejected {
             expected[rejected.index as usize] = Expected::Rejected(rejected.code);
@@ -106,24 +109,21 @@ impl World {
         self.request_bytes_max = self.request_bytes_max.max(bytes.len());
         let collector = Some(collector);
         self.pushed.insert(ticket, Pushed { bytes, request, scanned, expected, collector, response: None });
-        for owner in &owners {
-            self.parts[usize::from(owner.0)].push_back(ticket);
-        }
-        if owners.is_empty() {
+        if parts.is_empty() {
             self.answer(ticket);
+        }
+        for (owner, part) in parts {
+            self.parts[usize::from(owner.0)].push_back((ticket, part));
         }
         ticket
     }
 
     /// Makes a shard handle the requests that wait for it.
     pub(crate) fn store(&mut self, shard: usize) {
-        while let Some(ticket) = self.parts[shard].pop_front() {
+        while let Some((ticket, part)) = self.parts[shard].pop_front() {
             self.now += 1;
             let Some(pushed) = self.pushed.get_mut(&ticket) else { panic!("{ticket} was never pushed") };
-            for entry in &pushed.scanned.entries {
-                if usize::from(self.vbuckets.vbucket_of(entry.token).0) % self.shards.len() != shard {
-                    continue;
-                }
+            for entry in &part.entries {
                 let producer = pushed.request.producer_id;
                 let producer = (producer != 0).then(|| (producer, pushed.request.sequence + u64::from(entry.index)));
                 let message = &pushed.request.messages[entry.index as usize];
@@ -131,7 +131,7 @@ impl World {
             }
             let mut out = Outbox::default();
             let ticket = Ticket { home: self.shards[shard].config().shard, ..ticket_of(ticket) };
-            self.shards[shard].push(self.now, &pushed.bytes, &pushed.scanned, ticket, &mut out);
+            self.shards[shard].push(self.now, &pushed.bytes, &part, ticket, &mut out);
             self.carry_out(shard, out);
         }
     }
@@ -143,47 +143,73 @@ impl World {
         self.carry_out(shard, out);
         assert!(!self.shards[shard].needs_flush());
         for vbucket in (shard..self.vbuckets.len()).step_by(self.shards.len()) {
-            assert_eq!(self.bounds(shard, vbucket).1, self.logs.end(vbucket), "a flush commits vbucket {vbucket}");
+            assert_eq!(self.bounds(vbucket).1, self.logs.end(vbucket), "a flush commits vbucket {vbucket}");
         }
         if self.shards.len() == 1 || (self.is_lockstep && self.held.is_empty()) {
             // The limit is above the budget, because arenas are not filled to the last byte and one request may need
             // its own arena.
             let batch = (2 * self.request_bytes_max).max(MEMORY_BYTES / 64);
-            let used = self.shards[shard].memory_used();
-            assert!(used <= MEMORY_BYTES + batch, "{used} bytes used of {MEMORY_BYTES} and {batch}");
+            let (used, limit) = (self.memory_used(), MEMORY_BYTES * self.shards.len());
+            assert!(used <= limit + batch, "{used} bytes used of {limit} and {batch}");
         }
         self.read_on();
     }
 
-    /// Fails when a shard keeps much less history than its memory can hold.
-    pub(crate) fn check_history(&self, shard: usize) {
-        let mut kept = 0;
-        let mut total = 0;
-        for vbucket in (shard..self.vbuckets.len()).step_by(self.shards.len()) {
-            let (start, end) = self.bounds(shard, vbucket);
-            let bytes =
-                |from, to| self.logs.range(vbucket, from, to).iter().map(v1::Message::encoded_len).sum::<usize>();
-            kept += bytes(start, end);
-            total += bytes(BASE, end);
-        }
-        assert!(kept >= total.min(HISTORY_BYTES_MIN), "{kept} bytes kept of {total}");
+    pub(crate) fn memory_used(&self) -> usize {
+        self.shards.iter().map(Shard::memory_used).sum()
     }
 
-    /// Makes a shard apply up to `count` sets of changes from other shards.
+    /// Bytes of the messages of a vbucket that readers can still get.
+    pub(crate) fn kept_bytes(&self, vbucket: usize) -> usize {
+        let (start, end) = self.bounds(vbucket);
+        self.bytes_between(vbucket, start, end)
+    }
+
+    fn bytes_between(&self, vbucket: usize, from: u64, to: u64) -> usize {
+        self.logs.range(vbucket, from, to).iter().map(v1::Message::encoded_len).sum()
+    }
+
+    /// Fails when the node keeps much less history than its memory can hold.
+    pub(crate) fn check_history(&self) {
+        let vbuckets = 0..self.vbuckets.len();
+        let kept: usize = vbuckets.clone().map(|vbucket| self.kept_bytes(vbucket)).sum();
+        let total: usize = vbuckets.map(|vbucket| self.bytes_between(vbucket, BASE, self.bounds(vbucket).1)).sum();
+        assert!(kept >= total.min(HISTORY_BYTES_MIN * self.shards.len()), "{kept} bytes kept of {total}");
+    }
+
+    /// Lets the shards take posts until none is left.
+    pub(crate) fn hear_all(&mut self) {
+        while let Some(shard) = self.inboxes.iter().position(|inbox| !inbox.is_empty()) {
+            self.hear(shard, usize::MAX);
+        }
+    }
+
+    /// Runs a step of a shard, and carries out its effects.
+    pub(crate) fn act<T>(&mut self, shard: usize, act: impl FnOnce(&mut Shard, &mut Outbox) -> T) -> T {
+        let mut out = Outbox::default();
+        let done = act(&mut self.shards[shard], &mut out);
+        self.carry_out(shard, out);
+        done
+    }
+
+    /// Makes a shard take up to `count` posts from other shards.
     pub(crate) fn hear(&mut self, shard: usize, count: usize) {
         for _ in 0..count {
-            let Some(post) = self.mirrored[shard].pop_front() else { return };
+            let Some(post) = self.inboxes[shard].pop_front() else { return };
             let mut out = Outbox::default();
-            self.shards[shard].handle_post(self.now, post, &mut out);
+            self.shards[shard].handle_post(&|| 0, post, &mut out);
             self.carry_out(shard, out);
         }
     }
 
-    /// Opens a subscription.
+    /// Opens a subscription. All shards hear of it at once, so that the model knows where it begins.
     pub(crate) fn open(&mut self, shard: usize, open: v1::Open) -> usize {
-        let id = open_at_once(&mut self.shards[shard], &open);
-        let opened = self.all_bounds(shard);
-        self.readers.push(Reader::new(open, shard, id, opened));
+        self.hear_all();
+        let mut out = Outbox::default();
+        let id = self.shards[shard].open_subscription(open.clone(), &mut out).unwrap();
+        self.readers.push(Reader::new(open, (shard, self.shards.len()), id, self.all_bounds()));
+        self.carry_out(shard, out);
+        self.hear_all();
         self.readers.len() - 1
     }
 
@@ -191,23 +217,26 @@ impl World {
     pub(crate) fn close(&mut self, reader: usize) {
         let reader = &mut self.readers[reader];
         if let Some(id) = reader.id.take() {
-            self.shards[reader.shard].delivery_mut().close(id);
             reader.state = State::Closed;
+            let shard = reader.shard;
+            self.act(shard, |shard, out| shard.close_subscription(id, out));
         }
     }
 
-    /// Closes a reader's subscription, and resumes it at another shard. The reader's position may be ahead of the log
-    /// that this shard knows.
+    /// Closes a reader's subscription, and resumes it at another shard.
     pub(crate) fn resume(&mut self, reader: usize, shard: usize) {
         self.close(reader);
-        let opened = self.all_bounds(shard);
+        self.hear_all();
+        let opened = self.all_bounds();
         let reader = &mut self.readers[reader];
         let resume =
             v1::Resume { cluster_id: CLUSTER.0.to_vec().into(), cursors: reader.cursors(), ..v1::Resume::default() };
         let start = Some(v1::Start { start: Some(v1::start::Start::Resume(resume)) });
-        let open = v1::Open { start, ..reader.open.clone() };
-        let id = open_at_once(&mut self.shards[shard], &open);
+        let (open, mut out) = (v1::Open { start, ..reader.open.clone() }, Outbox::default());
+        let id = self.shards[shard].open_subscription(open.clone(), &mut out).unwrap();
         reader.resumed(open, shard, id, opened);
+        self.carry_out(shard, out);
+        self.hear_all();
     }
 
     /// Gives a reader more credit, if it uses flow control.
@@ -215,7 +244,7 @@ impl World {
         let reader = &mut self.readers[reader];
         if let (Some(id), Some(credit)) = (reader.id, &mut reader.credit) {
             *credit += messages;
-            assert!(self.shards[reader.shard].delivery_mut().add_credit(id, messages));
+            self.shards[reader.shard].add_credit(id, messages);
             reader.is_asleep = false;
         }
     }
@@ -236,7 +265,7 @@ impl World {
     pub(crate) fn heartbeat(&mut self, shard: usize) {
         for _ in 0..broky_delivery::HEARTBEAT_SLOTS {
             let mut out = Outbox::default();
-            self.shards[shard].delivery_mut().handle_heartbeat(&mut out.wake);
+            self.shards[shard].handle_heartbeat(&mut out);
             self.carry_out(shard, out);
         }
     }
@@ -247,17 +276,18 @@ impl World {
             self.store(shard);
             self.flush(shard);
         }
-        for shard in 0..self.shards.len() {
-            self.hear(shard, usize::MAX);
-        }
+        self.hear_all();
         assert!(self.pushed.values().all(|pushed| pushed.response.is_some()), "every request is answered");
         for reader in 0..self.readers.len() {
             self.check_woken(reader);
             self.give_credit(reader, u64::MAX / 2);
-            while self.poll(reader, 1) {}
-            let Reader { shard, id, .. } = self.readers[reader];
-            if id.is_some() {
-                self.readers[reader].check_drained(&self.logs, |vbucket| self.bounds(shard, vbucket));
+            self.readers[reader].is_asleep = false;
+            while self.readers[reader].id.is_some() && !self.readers[reader].is_asleep {
+                self.poll(reader, 1);
+                self.hear_all();
+            }
+            if self.readers[reader].id.is_some() {
+                self.readers[reader].check_drained(&self.logs, |vbucket| self.bounds(vbucket));
             }
         }
     }
@@ -266,13 +296,13 @@ impl World {
         self.shards.iter().for_each(Shard::check_invariants);
     }
 
-    /// Start and end of the offsets of a vbucket that the readers of a shard can see.
-    pub(crate) fn bounds(&self, shard: usize, vbucket: usize) -> Bounds {
-        bounds(&self.shards[shard], vbucket)
+    /// Start and end of the offsets of a vbucket that readers can see.
+    pub(crate) fn bounds(&self, vbucket: usize) -> Bounds {
+        bounds(&self.shards, vbucket)
     }
 
-    fn all_bounds(&self, shard: usize) -> Vec<Bounds> {
-        (0..self.vbuckets.len()).map(|vbucket| self.bounds(shard, vbucket)).collect()
+    fn all_bounds(&self) -> Vec<Bounds> {
+        (0..self.vbuckets.len()).map(|vbucket| self.bounds(vbucket)).collect()
     }
 
     fn shards(&self) -> u16 {
@@ -281,12 +311,12 @@ impl World {
 
     /// Carries out the effects of a shard, as a worker does.
     fn carry_out(&mut self, shard: usize, mut out: Outbox) {
-        for (to, post) in self.shards[shard].take_posts(&mut out) {
-            self.mirrored[usize::from(to.0)].push_back(post);
+        for (to, post) in self.shards[shard].take_posts(&|| 0, &mut out) {
+            self.inboxes[usize::from(to.0)].push_back(post);
         }
         for id in out.wake {
             let reader = self.readers.iter_mut().find(|reader| (reader.shard, reader.id) == (shard, Some(id)));
-            reader.expect("only open subscriptions are woken").is_asleep = false;
+            reader.into_iter().for_each(|reader| reader.is_asleep = false);
         }
         for id in out.cut {
             self.cut_off(shard, id);
@@ -308,9 +338,9 @@ impl World {
     }
 
     /// Disconnects a reader, and drops the frames that its transport holds.
-    fn cut_off(&mut self, shard: usize, id: SubscriptionId) {
-        // A shard that lags may get the request to cut after the transports have released their frames.
-        let may_pin = !self.held.is_empty() || !self.is_lockstep;
+    fn cut_off(&mut self, shard: usize, id: ReaderId) {
+        // With several shards, frames also wait in the queues of subscriptions.
+        let may_pin = !self.held.is_empty() || self.shards.len() > 1;
         assert!(may_pin, "a reader is cut off although no frame is held");
         let reader = self.readers.iter().position(|reader| (reader.shard, reader.id) == (shard, Some(id)));
         let reader = reader.expect("only open subscriptions are cut, and once");
@@ -330,7 +360,7 @@ impl World {
                 expected
                 && vbucket % self.shards.len() == shard
             {
-                assert!(*offset < self.bounds(shard, *vbucket).1, "{vbucket}/{offset} was answered before its time");
+                assert!(*offset < self.bounds(*vbucket).1, "{vbucket}/{offset} was answered before its time");
             }
         }
     }
@@ -356,25 +386,23 @@ impl World {
         pushed.response = Some(response);
     }
 
-    fn poll_once(&mut self, reader: usize) -> Option<Option<Bytes>> {
-        let reader = &mut self.readers[reader];
-        let shard = &mut self.shards[reader.shard];
-        let id = reader.id?;
-        match shard.delivery_mut().poll(id) {
-            Poll::Frame(frame) => {
-                reader.take(&frame, &self.logs, |vbucket| bounds(shard, vbucket));
-                Some(Some(frame))
-            }
-            Poll::Yield => Some(None),
-            Poll::Pending => {
-                reader.is_asleep = true;
-                None
-            }
+    fn poll_once(&mut self, index: usize) -> Option<Option<Bytes>> {
+        let (reader, mut out) = (&mut self.readers[index], Outbox::default());
+        let shard = reader.shard;
+        let poll = self.shards[shard].poll_subscription(&|| 0, reader.id?, &mut out);
+        match &poll {
+            Poll::Frame(frame) => reader.take(frame, &self.logs, |vbucket| bounds(&self.shards, vbucket)),
+            Poll::Ended(refusal) => reader.end(refusal),
             Poll::Done => panic!("a subscription has no end"),
-            Poll::Ended(refusal) => {
-                reader.end(&refusal);
-                shard.delivery_mut().close(id);
-                (reader.id, reader.state) = (None, State::Closed);
+            Poll::Yield | Poll::Pending => {}
+        }
+        reader.is_asleep = matches!(poll, Poll::Pending);
+        self.carry_out(shard, out);
+        match poll {
+            Poll::Frame(frame) => Some(Some(frame)),
+            Poll::Yield | Poll::Pending => (!self.readers[index].is_asleep).then_some(None),
+            Poll::Done | Poll::Ended(_) => {
+                self.close(index);
                 None
             }
         }
@@ -393,7 +421,7 @@ impl World {
     fn check_woken(&self, reader: usize) {
         let reader = &self.readers[reader];
         if reader.id.is_some() && reader.is_asleep && reader.credit != Some(0) {
-            reader.check_drained(&self.logs, |vbucket| self.bounds(reader.shard, vbucket));
+            reader.check_drained(&self.logs, |vbucket| self.bounds(vbucket));
         }
     }
 }
@@ -423,23 +451,8 @@ fn check_positions(pushed: &Pushed, response: &v1::PushResponse) {
     assert!(reported.is_empty(), "positions of messages that are not in the request");
 }
 
-/// Opens a subscription without waiting for the other shards, so that they can lag behind. A lone node relays nothing,
-/// so these shards need not know the interest.
-fn open_at_once(shard: &mut Shard, open: &v1::Open) -> SubscriptionId {
-    let feeds = shard.config().shards;
-    let delivery = shard.delivery_mut();
-    let id = delivery.open(open).unwrap();
-    for want in delivery.take_wants() {
-        if let Want::Begun(want, _) = want {
-            (0..feeds).for_each(|feed| delivery.set_coverage(want, FeedId(feed), Coverage::Local, &mut Vec::new()));
-        }
-    }
-    assert!(delivery.has_begun(id));
-    id
-}
-
-fn bounds(shard: &Shard, vbucket: usize) -> Bounds {
-    let log = shard.delivery().feeds().view(VBucketId(u16::try_from(vbucket).unwrap())).log();
+fn bounds(shards: &[Shard], vbucket: usize) -> Bounds {
+    let log = shards[vbucket % shards.len()].delivery().feed().view(VBucketId(u16::try_from(vbucket).unwrap())).log();
     (log.start().0, log.end().0)
 }
 

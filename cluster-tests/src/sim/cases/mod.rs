@@ -35,7 +35,7 @@ impl World {
         world
     }
 
-    /// A cluster of `nodes` nodes with four workers each. It has one vbucket with three copies, one producer, and links
+    /// A cluster of `nodes` nodes with four shards each. It has one vbucket with three copies, one producer, and links
     /// that take 0.1 ms.
     fn small(nodes: u64) -> Self {
         Self::small_with_groups(nodes, 0)
@@ -46,9 +46,11 @@ impl World {
         let (delay_min_us, delay_mean_us, stalls_per_mille, drift_ppm) = (100, 100, 0, 0);
         let (vbuckets, replicas, min_isr, producers, readers) = (1, 3, 2, 1, 0);
         let options = Options { nodes, vbuckets, replicas, min_isr, producers, readers, groups, ..Options::of(1) };
-        let (workers, inbox_delay_us) = (4, 5);
+        let (shards, spare_workers, inbox_delay_us, credit_per_mille) = (4, 0, 5, 0);
         Self::at_rest(&Options {
-            workers,
+            shards,
+            spare_workers,
+            credit_per_mille,
             inbox_delay_us,
             delay_min_us,
             delay_mean_us,

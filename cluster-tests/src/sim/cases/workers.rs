@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use broky_ring::command::Command;
-use broky_shard::ShardConfig;
+use broky_shard::Budget;
 
 use super::{PATIENCE, VBUCKET};
 use crate::sim::faults::Fault;
@@ -13,7 +13,8 @@ use crate::sim::streams::{Kind, Side};
 use crate::sim::worker::WorkerId;
 use crate::sim::world::World;
 
-const MEMORY_BYTES: usize = ShardConfig::MEMORY_BYTES_MIN;
+/// The memory of a node with four shards.
+const MEMORY_BYTES: usize = 4 * Budget::SHARD_BYTES_MIN;
 const PAYLOAD_BYTES: usize = 200_000;
 
 impl World {
@@ -90,34 +91,35 @@ fn stalled_worker_costs_neither_the_log_nor_more_memory() {
     // One of the four nodes leads the vbucket, two follow it, and one gets it by a relay.
     for node in 0..4 {
         let mut world = World::small(4);
-        let reader = world.add_reader_at(WorkerId { node, shard: 0 });
-        world.flood(Duration::from_secs(2), |_| ());
+        // The stalled worker is the home of the second reader.
+        let readers = [0, 1].map(|shard| world.add_reader_at(WorkerId { node, shard }));
+        world.flood(Duration::from_secs(5), |_| ());
         let stalled = WorkerId { node, shard: 1 };
         world.stall(stalled);
         world.flood(Duration::from_secs(2), |world| {
             let shard = &world.worker(WorkerId { node, shard: 0 }).shard;
-            let seen = shard.delivery().feeds().view(VBUCKET).seen();
+            let seen = shard.delivery().feed().view(VBUCKET).seen();
             let kept = usize::try_from(seen.end().since(seen.start())).unwrap() * PAYLOAD_BYTES;
             assert!(kept >= MEMORY_BYTES * 6 / 10, "node {node} keeps {kept} bytes");
-            assert!(shard.memory_used() <= MEMORY_BYTES + (1 << 20), "node {node} uses {}", shard.memory_used());
+            assert!(shard.memory_used() <= MEMORY_BYTES, "node {node} uses {}", shard.memory_used());
         });
-        assert!(world.worker(WorkerId { node, shard: 0 }).shard.stats().worker_waits > 0, "node {node} never waited");
         world.end_stall(stalled);
         world.until(PATIENCE, |world| world.unrest().is_none());
-        let reader = &world.readers[reader];
-        assert_eq!(reader.received + reader.missed, world.checks.coverage.acked);
+        for reader in readers.map(|reader| &world.readers[reader]) {
+            assert_eq!(reader.received + reader.missed, world.checks.coverage.acked);
+        }
     }
 }
 
 #[test]
-fn waiting_pushes_do_not_push_a_node_with_slow_workers_out_of_the_isr() {
+fn slow_workers_do_not_push_a_node_out_of_the_isr() {
     let options = World::small(3).options;
-    let (workers, inbox_delay_us, vbuckets, producers, batch_max) = (2, 60_000, 8, 16, 8);
-    let mut world = World::at_rest(&Options { workers, inbox_delay_us, vbuckets, producers, batch_max, ..options });
+    let (shards, inbox_delay_us, vbuckets, producers, batch_max) = (2, 60_000, 8, 16, 8);
+    let mut world = World::at_rest(&Options { shards, inbox_delay_us, vbuckets, producers, batch_max, ..options });
     (world.options.payload_bytes, world.options.push_every_ms) = (PAYLOAD_BYTES as u64, 5);
     (world.options.lost_per_mille, world.nemesis.is_calm) = (0, false);
     let (version, end) = (world.metadata.map().version(), world.now().plus(Duration::from_secs(3)));
     world.until(PATIENCE, |world| world.now() >= end);
-    assert!(world.worker(WorkerId { node: 0, shard: 0 }).shard.stats().worker_waits > 10);
+    assert!(world.worker(WorkerId { node: 0, shard: 0 }).shard.stats().evicted_messages > 0);
     assert_eq!(world.metadata.map().version(), version, "an ISR has changed");
 }

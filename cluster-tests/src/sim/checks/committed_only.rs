@@ -22,7 +22,7 @@ pub(super) fn look(world: &mut World, at: WorkerId) -> Result<(), Broken> {
     for vbucket in world.vbuckets.iter() {
         let shard = &world.worker(at).shard;
         let Some(log) = shard.log(vbucket) else { continue };
-        let (shown, lineage) = (shard.delivery().feeds().view(vbucket).log().end(), log.lineage());
+        let (shown, lineage) = (shard.delivery().feed().view(vbucket).log().end(), log.lineage());
         let known = &mut world.checks.committed_only.0[usize::from(vbucket.0)];
         if shown.0 > *known {
             *known = shown.0;

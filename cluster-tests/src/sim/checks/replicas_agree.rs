@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 
-use broky_delivery::FeedId;
 use broky_proto::id::{Lineage, Offset, VBucketId};
 use broky_proto::v1;
 use broky_proto::wire::{Fields, stored_messages};
@@ -48,7 +47,7 @@ pub(super) fn look(world: &mut World, worker: WorkerId) -> Result<(), Broken> {
             world.checks.replicas_agree.0.remove(&(at, vbucket));
             continue;
         };
-        let end = shard.delivery().feeds().view(vbucket).log().end();
+        let end = shard.delivery().feed().view(vbucket).log().end();
         let seen = world.checks.replicas_agree.0.get(&(at, vbucket)).copied().unwrap_or_default();
         if end.0 <= seen {
             continue;
@@ -90,11 +89,11 @@ pub(super) fn look(world: &mut World, worker: WorkerId) -> Result<(), Broken> {
 
 /// The messages that a replica holds from the offset `from` up to, but not including, `to`.
 fn read(shard: &Shard, vbucket: VBucketId, lineage: u64, from: u64, to: u64) -> Vec<Held> {
-    let (feeds, feed) = (shard.delivery().feeds(), FeedId(shard.config().shard.0));
+    let feed = shard.delivery().feed();
     let mut held = Vec::new();
-    let Some(mut seq) = feeds.search_from(vbucket, Offset(from)) else { return held };
-    while seq < feeds.tail(feed) {
-        if let Some(block) = feeds.block(feed, seq) {
+    let Some(mut seq) = feed.search_from(vbucket, Offset(from)) else { return held };
+    while seq < feed.tail() {
+        if let Some(block) = feed.block(seq) {
             for (_, message) in stored_messages(block.encoded()).flatten() {
                 let fields = Fields::scan(message).unwrap();
                 let is_wanted = fields.vbucket == u32::from(vbucket.0) && (from..to).contains(&fields.offset);

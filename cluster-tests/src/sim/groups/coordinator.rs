@@ -9,13 +9,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use broky_delivery::{Poll, SubscriptionId};
+use broky_delivery::Poll;
 use broky_group::{Group, MemberId, Nack, Outbox, Progress, Session};
 use broky_proto::frame;
 use broky_proto::id::{Epoch, Offset, VBucketId};
 use broky_proto::time::Timestamp;
 use broky_proto::v1::consume_request::Request;
 use broky_proto::v1::{self, ConsumeRequest, ConsumeResponse, Joined, Settle, SettleKind, Settlement};
+use broky_shard::ReaderId;
 use bytes::Bytes;
 use prost::Message as _;
 
@@ -48,7 +49,7 @@ const CHECKED_MAX: usize = 256;
 pub(in crate::sim) struct Coordinators {
     pub(super) all: BTreeMap<usize, Coordinator>,
     /// For each subscription, the number of the consumer group that owns it.
-    pub(super) sources: BTreeMap<SubscriptionId, usize>,
+    pub(super) sources: BTreeMap<ReaderId, usize>,
     /// The pushes that this node's coordinators have in progress, by request number. They carry a group's state or a
     /// dead letter.
     pub(super) pushes: BTreeMap<usize, Push>,
@@ -78,7 +79,7 @@ pub(super) struct Running {
     /// Whether the coordinator has received at least one delivery from the group's subscription. The first delivery
     /// carries the start offset of each vbucket, so a new group can store its start positions only after it.
     pub(super) has_read: bool,
-    pub(super) source: Option<SubscriptionId>,
+    pub(super) source: Option<ReaderId>,
     pub(super) reopen_at: Timestamp,
     members: BTreeMap<MemberId, StreamId>,
     /// Pushes that failed, with the time of the next attempt.
@@ -91,7 +92,7 @@ pub(super) struct Running {
 
 impl Coordinators {
     /// The numbers of the consumer groups that own the subscriptions in `woken`.
-    pub(in crate::sim) fn reading<'a>(&self, woken: impl Iterator<Item = &'a SubscriptionId>) -> Vec<usize> {
+    pub(in crate::sim) fn reading<'a>(&self, woken: impl Iterator<Item = &'a ReaderId>) -> Vec<usize> {
         woken.filter_map(|id| self.sources.get(id).copied()).collect()
     }
 
@@ -411,8 +412,7 @@ impl World {
         }
         let wants_more = if running.has_begun { running.group.wants_more() } else { !running.has_read };
         let Some(source) = running.source.filter(|_| wants_more) else { return false };
-        let worker = self.worker_mut(at);
-        match worker.shard.delivery_mut().poll(source) {
+        match self.poll_subscription(at, source) {
             Poll::Frame(frame) => {
                 running.has_read = true;
                 self.take_read(group, running, frame);

@@ -9,7 +9,7 @@ use broky_proto::id::{Epoch, Offset, VBucketId};
 use broky_proto::limits::MESSAGE_BYTES_HARD_MAX;
 use broky_proto::v1::{Message, OutcomeKind, PushRequest};
 use broky_proto::wire::{scan_push, stored_messages};
-use broky_shard::{Collector, PartOutcome, ShardId, Ticket, ValueLimit, Waits};
+use broky_shard::{Collector, Handling, PartOutcome, ShardId, Ticket, ValueLimit, Waits};
 use bytes::Bytes;
 use prost::Message as _;
 
@@ -102,7 +102,7 @@ impl World {
         let push = Push { collector: Some(Collector::new(&scanned)), is_committed: None, ..push };
         worker.coordinators.pushes.insert(number, push);
         if let Content::DeadLetter(..) = content {
-            return self.route(at, |router, now, out| router.push(|| now, number, request, scanned, out));
+            return self.hand_out(at, request, scanned, (Waits::Request(number), Handling::Route));
         }
         scanned.epochs = vec![epoch; scanned.entries.len()];
         let wall = self.wall_clock();

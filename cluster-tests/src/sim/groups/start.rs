@@ -3,11 +3,11 @@
 
 use std::collections::BTreeMap;
 
-use broky_delivery::SubscriptionId;
 use broky_group::{Group, Progress, Roster, Start};
 use broky_proto::id::{Epoch, Offset, VBucketId};
 use broky_proto::v1::{self, Cursor, Earliest, Live, Open, Resume, start};
 use broky_proto::wire::{Fields, stored_messages};
+use broky_shard::ReaderId;
 
 use super::coordinator::Running;
 use crate::sim::checks::View;
@@ -21,7 +21,7 @@ impl World {
     /// records are readable would load outdated progress.
     pub(super) fn are_records_readable(&self, at: WorkerId, group: usize, log_end: Offset) -> bool {
         let worker = self.worker(at);
-        worker.shard.delivery().feeds().view(self.groups.all[group].vbucket).log().end() >= log_end
+        worker.shard.delivery().feed().view(self.groups.all[group].vbucket).log().end() >= log_end
     }
 
     /// Starts a group from its records, or creates it.
@@ -73,7 +73,7 @@ impl World {
 
     /// Opens the subscription from which a group gets its messages. For a new group, the option `start` selects either
     /// the oldest message or only new messages. An existing group resumes at the offsets from [`Group::positions`].
-    pub(super) fn open_source(&mut self, at: WorkerId, group: usize, running: &Running) -> Option<SubscriptionId> {
+    pub(super) fn open_source(&mut self, at: WorkerId, group: usize, running: &Running) -> Option<ReaderId> {
         let cursor = |(vbucket, lineage, offset): (VBucketId, broky_proto::id::Lineage, Offset)| Cursor {
             vbucket: u32::from(vbucket.0),
             lineage: lineage.0,
@@ -94,7 +94,7 @@ impl World {
             name: format!("group {}", self.groups.all[group].name),
             ..Open::default()
         };
-        let opened = self.act(at, |shard, out, _| shard.open_subscription(&open, out));
+        let opened = self.act(at, |shard, out, _| shard.open_group_source(open, out));
         let source = opened.ok()?;
         self.worker_mut(at).coordinators.sources.insert(source, group);
         Some(source)

@@ -15,7 +15,7 @@ use std::hash::Hasher as _;
 use std::path::Path;
 
 use broky_proto::time::Timestamp;
-use broky_shard::ShardConfig;
+use broky_shard::Budget;
 use rustc_hash::FxHasher;
 
 use self::clients::Clients;
@@ -85,7 +85,7 @@ fn head(options: &Options) -> Run {
 fn may_evict(options: &Options) -> bool {
     let turns = (options.seconds + PLACED_SECONDS) * 1_000 / options.push_every_ms.max(1);
     let messages = turns * options.producers * options.batch_max;
-    messages * (options.payload_bytes + MESSAGE_OVERHEAD) > ShardConfig::MEMORY_BYTES_MIN as u64 / 2
+    messages * (options.payload_bytes + MESSAGE_OVERHEAD) > Budget::SHARD_BYTES_MIN as u64 / 2
 }
 
 /// Whether producers push more than the connections to readers can carry. Then it is no violation when a reader falls

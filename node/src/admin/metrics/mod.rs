@@ -87,10 +87,6 @@ fn record_worker_counters(workers: &[WorkerStats]) {
         .help("Messages refused by a vbucket. Rising: look at the ISR, then for producers that share an id.");
     counter("broky_push_producers_forgotten_total", sum(|w| w.shard.forgotten_producers))
         .help("Producers forgotten for want of memory: their retries may be stored twice. Rising: raise --memory.");
-    counter("broky_push_worker_waits_total", sum(|w| w.shard.worker_waits)).help(
-        "Times that a shard took no messages until another worker had dropped evicted blocks. Rising: the node has \
-         more workers than free cores.",
-    );
     counter("broky_log_blocks_total", sum(|w| w.shard.blocks))
         .help("Blocks committed. Messages per block tell how well load is batched.");
     counter("broky_log_block_bytes_total", sum(|w| w.shard.block_bytes)).help("Bytes of the blocks committed.");
@@ -127,7 +123,8 @@ fn record_worker_gauges(workers: &[WorkerStats]) {
     let lag = workers.iter().map(|worker| worker.lag).fold(Lag::default(), Lag::max);
     gauge("broky_connections_open", sum(|w| w.connections as u64)).help("Client connections now.");
     gauge("broky_delivery_subscriptions", sum(|w| w.subscriptions as u64)).help("Subscriptions now.");
-    gauge("broky_delivery_interests", sum(|w| w.interests as u64)).help("Different sets of patterns among them.");
+    gauge("broky_delivery_interests", sum(|w| w.interests as u64))
+        .help("Different sets of patterns among them, counted at each shard.");
     gauge("broky_delivery_lag_messages", lag.messages_max).help(
         "Messages that the subscriber of this node that is most behind has not taken. Rising: broky subscribers \
          names it.",
@@ -142,10 +139,9 @@ fn record_worker_gauges(workers: &[WorkerStats]) {
     );
     gauge("broky_push_requests_waiting", sum(|w| w.requests_waiting as u64))
         .help("Pushes that wait for their outcome. High: followers are slow.");
-    gauge("broky_push_inbound_bytes", sum(|w| w.inbound_bytes as u64))
+    gauge("broky_push_inbound_bytes", workers.first().map_or(0, |w| w.inbound_bytes as u64))
         .help("Bytes of messages that have begun to arrive. High: many slow publishers of large batches.");
-    // Each worker's `blocks` already includes the blocks of all shards, so do not sum over the workers.
-    gauge("broky_log_blocks", workers.first().map_or(0, |w| w.blocks as u64)).help("Blocks in memory.");
+    gauge("broky_log_blocks", sum(|w| w.blocks as u64)).help("Blocks in memory.");
     gauge("broky_memory_used_bytes", sum(|w| w.memory_used_bytes as u64))
         .help("Bytes used of the memory budget. At its maximum the oldest messages are evicted, as is normal.");
     gauge("broky_memory_pinned_bytes", sum(|w| w.memory_pinned_bytes as u64))

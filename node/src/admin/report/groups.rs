@@ -46,8 +46,9 @@ impl Admin {
     /// Deletes a group that this node coordinates.
     pub(super) async fn delete_own_group(&self, group: GroupName) -> Deletion {
         let inboxes = self.inboxes.get().map(Vec::as_slice).unwrap_or_default();
-        let count = self.control.map().borrow().vbucket_count();
-        let shard = count.map(|count| usize::from(vbucket_of_group(&group, count).0) % inboxes.len().max(1));
+        let map = self.control.map().borrow().clone();
+        let sizes = map.vbucket_count().zip(map.shards());
+        let shard = sizes.map(|(count, shards)| usize::from(vbucket_of_group(&group, count).0 % shards));
         let answer = match shard.and_then(|shard| inboxes.get(shard)) {
             Some(inbox) => ask(inbox, |answer| ToWorker::DeleteGroup { group, answer }).await,
             None => None,

@@ -6,7 +6,7 @@ use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use broky_control::rest;
-use broky_delivery::SubscriptionId;
+use broky_shard::ReaderId;
 
 use super::events::{self, Event, Kind};
 use crate::admin::{Admin, ask};
@@ -18,7 +18,7 @@ const EVERY: Duration = Duration::from_secs(2);
 const POINTS_MAX: usize = 150;
 
 /// The number of messages that each subscription has missed, by worker index and subscription id.
-type Missed = HashMap<(usize, SubscriptionId), u64>;
+type Missed = HashMap<(usize, ReaderId), u64>;
 
 /// Samples of the node's message counters from the last minutes, oldest first. Each sample is (time, total pushed,
 /// total delivered).

@@ -2,7 +2,6 @@
 
 use std::rc::Rc;
 
-use broky_delivery::SubscriptionId;
 use broky_group::{Group, GroupName, Incoming, Options};
 use broky_proto::error::Refusal;
 use broky_proto::frame::{Deframer, PREFIX_LEN, prefix};
@@ -10,6 +9,7 @@ use broky_proto::id::{Lineage, Offset, Token, VBucketId};
 use broky_proto::limits::{COUNTED_GAP_MAX, DELIVERY_BYTES_MAX};
 use broky_proto::v1::{self, ConsumeResponse, Delivery, ErrorCode, GapReason, Open};
 use broky_proto::wire::{Fields, scan_delivery, stored_messages};
+use broky_shard::ReaderId;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use prost::Message as _;
 
@@ -22,7 +22,7 @@ const COPY_BYTES: usize = 1 << 10;
 /// The subscription from which a consumer group gets the messages for its members.
 pub(super) struct Source {
     worker: Rc<Worker>,
-    id: SubscriptionId,
+    id: ReaderId,
 }
 
 impl Source {
@@ -39,7 +39,7 @@ impl Source {
             name: format!("group {group}"),
             ..Open::default()
         };
-        Ok(Self { worker: worker.clone(), id: worker.open_subscription(None, &open, "")? })
+        Ok(Self { worker: worker.clone(), id: worker.open_subscription(None, open, "")? })
     }
 
     /// Opens a subscription that resumes at the group's read position in each vbucket.
@@ -56,7 +56,7 @@ impl Source {
         Self::open(worker, name, group.options(), v1::start::Start::Resume(resume))
     }
 
-    pub(super) fn id(&self) -> SubscriptionId {
+    pub(super) fn id(&self) -> ReaderId {
         self.id
     }
 
@@ -65,7 +65,7 @@ impl Source {
     /// # Errors
     /// The subscription has ended. Open another one.
     pub(super) async fn next(&self) -> Result<Bytes, Refusal> {
-        let next = std::future::poll_fn(|cx| self.worker.poll_with_expired(self.id, cx)).await;
+        let next = std::future::poll_fn(|cx| self.worker.poll_subscription(self.id, cx)).await;
         next.unwrap_or_else(|| Err(Refusal::new(ErrorCode::Unspecified, "the subscription has ended")))
     }
 }

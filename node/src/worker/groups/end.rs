@@ -142,7 +142,7 @@ impl Worker {
     /// Reports all groups that this worker coordinates: running groups, and idle ones that exist only as records.
     pub(in crate::worker) async fn report_all_groups(self: Rc<Self>) -> Vec<GroupReport> {
         let idle = self.idle_groups().await;
-        let mut groups = self.report_groups();
+        let mut groups = self.clone().report_groups().await;
         for (name, stored) in idle {
             let roster = stored.roster.and_then(|roster| Roster::decode(&roster).ok()).unwrap_or_default();
             groups.push(GroupReport::of_idle(name.to_string(), &roster.options));

@@ -141,7 +141,7 @@ impl Worker {
             let reason = format!("vbucket {vbucket}, which has the records of group {group}, has no leader at present");
             Refusal::new(ErrorCode::NotReady, reason)
         })?;
-        let owner = ShardId(vbucket.0 % shards);
+        let owner = ShardId::of(vbucket, shards);
         if leader != self.me() {
             spawn_local(self.clone().relay_member(call, leader, owner));
         } else if let Some(inbox) = self.inboxes.get(usize::from(owner.0)) {
@@ -153,14 +153,14 @@ impl Worker {
 
     /// Creates the queues for the `Consume` call of a group member: see [`MemberCall::new`].
     pub(crate) fn new_call(&self) -> (MemberCall, mpsc::Sender<Bytes>, ResponseReceiver) {
-        MemberCall::new(self.shard.read().config().memory_bytes)
+        MemberCall::new(self.shard.read().config().memory.share_bytes())
     }
 
     /// Whether a group that has `held_bytes` of messages in memory may read more from the log. All groups together may
-    /// hold a quarter of the worker's memory. A group that holds nothing may always read one delivery, so that other
+    /// hold a quarter of the shard's share of the memory. A group that holds nothing may always read one delivery, so that other
     /// groups cannot starve it.
     fn may_read(&self, held_bytes: usize) -> bool {
-        held_bytes == 0 || self.groups.held_bytes.get() < self.shard.read().config().memory_bytes / 4
+        held_bytes == 0 || self.groups.held_bytes.get() < self.shard.read().config().memory.share_bytes() / 4
     }
 
     /// Serves a member of a group that this worker coordinates.

@@ -1,8 +1,8 @@
 //! Reports the groups of a worker to operators.
 
 use std::collections::BTreeMap;
+use std::rc::Rc;
 
-use broky_delivery::SubscriptionId;
 use broky_group::{Group, MemberStatus, Options, Stats};
 use serde::{Deserialize, Serialize};
 
@@ -70,10 +70,9 @@ pub struct MemberReport {
 
 impl Worker {
     /// The groups that run at this worker.
-    pub(in crate::worker) fn report_groups(&self) -> Vec<GroupReport> {
-        let unread: BTreeMap<SubscriptionId, u64> =
-            self.shard.read().delivery().progress().map(|reader| (reader.id, reader.unread_messages)).collect();
-        let report = |group: &std::rc::Rc<Running>| {
+    pub(in crate::worker) async fn report_groups(self: Rc<Self>) -> Vec<GroupReport> {
+        let unread = if self.groups.running().is_empty() { BTreeMap::new() } else { self.unread_messages().await };
+        let report = |group: &Rc<Running>| {
             group.look(|state, source| {
                 let unread_messages = source.and_then(|source| unread.get(&source).copied()).unwrap_or_default();
                 report(group.name.to_string(), state, unread_messages)

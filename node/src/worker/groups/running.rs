@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use broky_delivery::SubscriptionId;
 use broky_group::{DeadLetter, Group, GroupName, MemberId, Outbox};
 use broky_proto::error::Refusal;
 use broky_proto::frame;
 use broky_proto::id::{Epoch, Lineage, VBucketId};
 use broky_proto::time::Timestamp;
 use broky_proto::v1::{ConsumeResponse, ErrorCode, Heartbeat, Joined};
+use broky_shard::ReaderId;
 use bytes::Bytes;
 use tokio::sync::Notify;
 use tokio::task::spawn_local;
@@ -55,7 +55,7 @@ struct State {
     /// Whether the group has read messages with a time to live.
     has_ttl: bool,
     /// The subscription with which the group reads.
-    source: Option<SubscriptionId>,
+    source: Option<ReaderId>,
     heartbeat_at: Timestamp,
     /// The last time at which the group had a member, or had something to store.
     busy_at: Timestamp,
@@ -210,7 +210,7 @@ impl Running {
     }
 
     /// Calls `look` with the group's state and the id of the subscription with which the group reads.
-    pub(super) fn look<T>(&self, look: impl FnOnce(&Group, Option<SubscriptionId>) -> T) -> T {
+    pub(super) fn look<T>(&self, look: impl FnOnce(&Group, Option<ReaderId>) -> T) -> T {
         let state = self.state.borrow();
         look(&state.group, state.source)
     }

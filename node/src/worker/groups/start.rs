@@ -59,7 +59,7 @@ impl Worker {
     /// readers. Without this wait, it could miss the group's newest records, and load an outdated state.
     pub(super) async fn until_readable(&self, vbucket: VBucketId) {
         let Some(end) = self.shard.read().log(vbucket).map(|log| log.end()) else { return };
-        while self.shard.read().delivery().feeds().view(vbucket).log().end() < end {
+        while self.shard.read().delivery().feed().view(vbucket).log().end() < end {
             tokio::time::sleep(PERIOD).await;
         }
     }

@@ -9,7 +9,7 @@ use broky_proto::forward::{ForwardError, decode, decode_outcome, encode};
 use broky_proto::frame;
 use broky_proto::id::Member;
 use broky_proto::wire::Push;
-use broky_shard::{Collector, PartId, PartOutcome, Waits};
+use broky_shard::{Collector, Handling, PartId, PartOutcome, Waits};
 use bytes::Bytes;
 use slab::Slab;
 use tokio::task::{AbortHandle, spawn_local};
@@ -134,7 +134,7 @@ impl Worker {
         let collector = Collector::new(&push);
         let waiting = Waiting { part, collector, answers: answers.clone() };
         let key = self.forwards.waiting.borrow_mut().insert(waiting);
-        self.hand_out(&request, push, Waits::Forwarded(key));
+        self.hand_out(request, push, (Waits::Forwarded(key), Handling::Store));
         Ok(())
     }
 }

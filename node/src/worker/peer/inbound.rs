@@ -75,7 +75,7 @@ async fn follow(worker: Rc<Worker>, leader: Member, mut body: Incoming, queue: F
     let (id, ended) = worker.open_inbound(leader, queue.clone());
     let taking = async {
         while let Some(message) = std::future::poll_fn(|cx| poll_message(&mut body, &mut deframer, cx)).await {
-            worker.take_from_leader(id, message.map_err(|error| error.to_string())?).await?;
+            worker.take_from_leader(id, message.map_err(|error| error.to_string())?)?;
         }
         Ok::<(), String>(())
     };

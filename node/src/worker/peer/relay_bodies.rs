@@ -4,10 +4,10 @@
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
-use broky_delivery::{RelayId, SubscriptionId};
+use broky_delivery::RelayId;
 use broky_proto::frame::{Deframer, PREFIX_LEN};
 use broky_proto::relay::TO_OWNER_BYTES_MAX;
-use broky_shard::Frame;
+use broky_shard::{Frame, ReaderId};
 use bytes::Bytes;
 use hyper::body::Incoming;
 
@@ -50,7 +50,7 @@ impl Drop for RelayBody {
 
 enum State {
     Opening,
-    Open(SubscriptionId),
+    Open(ReaderId),
     Over,
 }
 

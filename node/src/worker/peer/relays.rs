@@ -12,7 +12,7 @@ use broky_proto::error::Refusal;
 use broky_proto::id::Member;
 use broky_proto::relay::{decode_history, decode_to_owner, decode_to_relay};
 use broky_proto::v1::ErrorCode;
-use broky_shard::{Frame, HistoryId, Outbox, UpstreamId};
+use broky_shard::{Frame, HistoryId, Outbox, ReaderId, UpstreamId};
 use bytes::Bytes;
 use tokio::sync::{Notify, Semaphore};
 use tokio::task::spawn_local;
@@ -46,7 +46,7 @@ pub(crate) struct Relays {
     /// The wakers of the streams on which other nodes wait for the next delivery from this worker.
     wakers: RefCell<BTreeMap<RelayId, Waker>>,
     /// Wakes the tasks that fetch older messages from other nodes, when a subscriber has read a delivery or has closed.
-    pub(crate) room: Notify,
+    room: Notify,
     /// Limits the streams that fetch older messages from other nodes to [`HISTORIES_MAX`]. Each stream holds one
     /// permit.
     histories: Semaphore,
@@ -87,7 +87,6 @@ impl Worker {
         });
         self.act(|shard, out| shard.handle_upstream_open(id, member, out));
         while let Some(message) = stream.next().await {
-            self.shard.until_room().await;
             let taken = message
                 .and_then(decode_to_relay)
                 .and_then(|frame| self.act(|shard, out| shard.handle_to_relay(id, frame, out)));
@@ -114,6 +113,14 @@ impl Worker {
         }
         for (name, member, request) in outbox.histories.drain(..) {
             spawn_local(self.clone().fetch_history(name, member, request));
+        }
+        self.resume_histories();
+    }
+
+    /// Lets the fetches of older messages check whether their subscribers have read a delivery, or have closed.
+    pub(crate) fn resume_histories(&self) {
+        if self.shard.read().has_histories() {
+            self.relays.room.notify_waiters();
         }
     }
 
@@ -200,9 +207,9 @@ impl Worker {
     }
 
     /// Opens a subscription for another node, which fetches older messages on behalf of one of its subscribers.
-    pub(crate) fn open_history(&self, request: Bytes) -> Result<broky_delivery::SubscriptionId, Refusal> {
+    pub(crate) fn open_history(self: &Rc<Self>, request: Bytes) -> Result<ReaderId, Refusal> {
         let history = decode_history(request).map_err(|error| Refusal::new(ErrorCode::Malformed, error.to_string()))?;
-        let id = self.shard.write().open_history(&history)?;
+        let id = self.act(|shard, out| shard.open_history(&history, out))?;
         self.readers.open(id, None, "");
         Ok(id)
     }

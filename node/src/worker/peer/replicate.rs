@@ -265,9 +265,8 @@ impl Worker {
         (id, is_ended)
     }
 
-    /// Handles a replication frame that a leader has sent. Waits until the shard has room for the frame.
-    pub(crate) async fn take_from_leader(self: &Rc<Self>, id: InboundId, message: Bytes) -> Result<(), String> {
-        self.shard.until_room().await;
+    /// Handles a replication frame that a leader has sent.
+    pub(crate) fn take_from_leader(self: &Rc<Self>, id: InboundId, message: Bytes) -> Result<(), String> {
         let frame = decode_to_follower(message).map_err(|error| error.to_string())?;
         let now = self.peers.now();
         self.spin.note_work();

@@ -16,10 +16,10 @@ use crate::worker::Worker;
 /// Time that a client has to complete a message after its first byte.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The partly received request of one call. Its bytes count towards a limit that all calls of the worker share.
+/// The partly received request of one call. Its bytes count towards a limit that all calls of the node share.
 pub(crate) struct Arrival {
     worker: Rc<Worker>,
-    /// Number of buffered bytes. The worker's total, `Clients::incomplete`, includes this number.
+    /// Number of buffered bytes. The node's total, `Clients::incomplete`, includes this number.
     buffered: usize,
     /// Expires when a message has been incomplete for too long. `None` while no message is incomplete.
     deadline: Option<Pin<Box<Sleep>>>,

@@ -106,9 +106,9 @@ impl<R: Requests> PushCall<R> {
     }
 
     /// Whether the stream may read its next request. The requests in flight must be below this stream's limits, and
-    /// below the byte limit of the whole worker.
+    /// below the byte limit of the whole node.
     ///
-    /// A stream with no request in flight ignores the worker's limit. A paused stream resumes only when one of its own
+    /// A stream with no request in flight ignores the node's limit. A paused stream resumes only when one of its own
     /// requests completes. If it paused without any request, it would never resume.
     fn has_room(&self) -> bool {
         let is_short = self.in_flight.len() < IN_FLIGHT_MAX && self.in_flight_bytes < IN_FLIGHT_BYTES_MAX;

@@ -6,11 +6,11 @@ use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use broky_delivery::SubscriptionId;
 use broky_proto::error::Refusal;
 use broky_proto::limits::SUBSCRIBE_REQUEST_BYTES_MAX;
 use broky_proto::v1::subscribe_request::Request;
 use broky_proto::v1::{ErrorCode, Open, SubscribeRequest};
+use broky_shard::ReaderId;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use prost::Message as _;
@@ -29,7 +29,7 @@ const READY_TIMEOUT: Duration = Duration::from_secs(10);
 /// An open subscription. Dropping it closes the subscription.
 struct Subscription {
     worker: Rc<Worker>,
-    id: SubscriptionId,
+    id: ReaderId,
     /// Expires when the subscription has waited too long for its start. `None` once it has begun.
     deadline: Option<Pin<Box<Sleep>>>,
 }
@@ -58,7 +58,7 @@ impl Session {
         SubscribeCall { session: self.clone(), requests, agent, is_half_closed: false, state }
     }
 
-    fn open(&self, open: &Open, agent: &str) -> Result<Subscription, Refusal> {
+    fn open(&self, open: Open, agent: &str) -> Result<Subscription, Refusal> {
         self.worker.clients.access.check_patterns(&self.user, &open.patterns)?;
         let id = self.worker.open_subscription(Some(self.connection), open, agent)?;
         Ok(Subscription {
@@ -113,7 +113,7 @@ impl<R: Requests> SubscribeCall<R> {
     fn handle(&mut self, request: SubscribeRequest) -> Result<(), Refusal> {
         match (&mut self.state, request.request) {
             (State::Opening(_), Some(Request::Open(open))) => {
-                self.state = State::Open(self.session.open(&open, &self.agent)?);
+                self.state = State::Open(self.session.open(open, &self.agent)?);
                 Ok(())
             }
             (State::Open(subscription), Some(Request::Credit(credit))) => {

@@ -1,0 +1,164 @@
+//! The memory budget of a node, which all its shards share.
+//!
+//! Each shard has an *account*: a few counters that only this shard writes, and that all shards read. A shard updates
+//! its account when its memory changes by a [`GRAIN_BYTES`], so no message causes a shared write. A reader can see a
+//! slightly outdated account.
+//!
+//! With several shards, the node aims at a *target* below its limit. A shard that needs memory may take it from the
+//! reserve between the two, while the shard with the oldest blocks evicts them. So no shard waits for another one.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
+
+use thiserror::Error;
+
+use crate::config::ShardId;
+
+/// An account rounds the memory in use up to a multiple of this size.
+const GRAIN_BYTES: usize = 16 << 10;
+
+/// The memory for the blocks, their index, the retained values and the producers of one node. Clones share it.
+#[derive(Clone, Debug)]
+pub struct Budget {
+    limit_bytes: usize,
+    accounts: Arc<[Account]>,
+    /// The number of arenas that the node's shards have closed. It is the clock that compares the ages of arenas.
+    closed: Arc<AtomicU64>,
+}
+
+/// The memory is below the minimum. Nothing was started; give the node more memory.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
+#[error("each shard needs at least {min} bytes of memory, got {got}", min = Budget::SHARD_BYTES_MIN)]
+pub struct MemoryTooSmall {
+    /// The memory per shard, in bytes.
+    pub got: usize,
+}
+
+/// The published [`Usage`] of one shard. The alignment keeps accounts in separate cache lines.
+#[derive(Default, Debug)]
+#[repr(align(128))]
+struct Account {
+    used_bytes: AtomicUsize,
+    spare_bytes: AtomicUsize,
+    pinned_bytes: AtomicUsize,
+    value_bytes: AtomicUsize,
+    /// 0 stands for `None`.
+    oldest: AtomicU64,
+}
+
+/// When an arena was closed, by the clock of the node's [`Budget`]. The first stamp is 1.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct Stamp(pub(super) u64);
+
+/// The memory of one or several shards.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub(crate) struct Usage {
+    /// All memory that counts towards the budget.
+    pub(crate) used_bytes: usize,
+    /// Empty arenas.
+    pub(crate) spare_bytes: usize,
+    /// Arenas of evicted blocks that transports may hold.
+    pub(crate) pinned_bytes: usize,
+    /// Retained values, and uncommitted blocks with such values.
+    pub(crate) value_bytes: usize,
+    /// The oldest arena that eviction can free.
+    pub(crate) oldest: Option<Stamp>,
+}
+
+impl Budget {
+    /// The least memory for each shard: 16 MiB. It has room for two requests of maximum size, their index, and some
+    /// older messages.
+    pub const SHARD_BYTES_MIN: usize = 16 << 20;
+
+    /// Creates the budget of a node with this many shards.
+    ///
+    /// # Errors
+    /// `limit_bytes` has less than [`Budget::SHARD_BYTES_MIN`] for each shard.
+    pub fn new(limit_bytes: usize, shards: u16) -> Result<Self, MemoryTooSmall> {
+        let got = limit_bytes / usize::from(shards);
+        if got < Self::SHARD_BYTES_MIN {
+            return Err(MemoryTooSmall { got });
+        }
+        Ok(Self { limit_bytes, accounts: (0..shards).map(|_| Account::default()).collect(), closed: Arc::default() })
+    }
+
+    /// The most memory that the shards use together, in bytes.
+    #[must_use]
+    pub fn limit_bytes(&self) -> usize {
+        self.limit_bytes
+    }
+
+    /// An equal share of the limit for each shard, in bytes. It is the base for limits that each shard keeps alone.
+    #[must_use]
+    pub fn share_bytes(&self) -> usize {
+        self.limit_bytes / self.accounts.len()
+    }
+
+    /// The memory above which shards evict blocks. With several shards, an eighth of the limit is the reserve.
+    pub(crate) fn target_bytes(&self) -> usize {
+        if self.accounts.len() == 1 { self.limit_bytes } else { self.limit_bytes - self.limit_bytes / 8 }
+    }
+
+    /// Size of an arena, in bytes. Each shard has some arenas that are only partly filled, so more shards get smaller
+    /// arenas.
+    pub(crate) fn arena_bytes(&self) -> usize {
+        (self.limit_bytes / 64 / self.accounts.len().min(8)).clamp(64 << 10, 4 << 20)
+    }
+
+    /// The stamp for an arena that closes now.
+    pub(crate) fn stamp(&self) -> Stamp {
+        Stamp(self.closed.fetch_add(1, Relaxed) + 1)
+    }
+
+    /// Whether the arena `own` is nearly as old as the arena `oldest`, or older. The tolerance of a quarter lets
+    /// equally busy shards reuse their own arenas, without a word to one another.
+    pub(crate) fn is_among_oldest(&self, own: Option<Stamp>, oldest: Option<Stamp>) -> bool {
+        let now = self.closed.load(Relaxed);
+        let age = |Stamp(closed)| now.saturating_sub(closed);
+        own.is_some_and(|own| oldest.is_none_or(|oldest| 4 * age(own) >= 3 * age(oldest)))
+    }
+
+    /// Updates the account of a shard. Writes only the counters that have changed.
+    pub(crate) fn publish(&self, shard: ShardId, usage: Usage) {
+        let Some(account) = self.accounts.get(usize::from(shard.0)) else { return };
+        for (counter, bytes) in [
+            (&account.used_bytes, usage.used_bytes.next_multiple_of(GRAIN_BYTES)),
+            (&account.spare_bytes, usage.spare_bytes),
+            (&account.pinned_bytes, usage.pinned_bytes),
+            (&account.value_bytes, usage.value_bytes.next_multiple_of(GRAIN_BYTES)),
+        ] {
+            if counter.load(Relaxed) != bytes {
+                counter.store(bytes, Relaxed);
+            }
+        }
+        let oldest = usage.oldest.map_or(0, |Stamp(closed)| closed);
+        if account.oldest.load(Relaxed) != oldest {
+            account.oldest.store(oldest, Relaxed);
+        }
+    }
+
+    /// The memory of each shard except `me`.
+    pub(crate) fn others(&self, me: ShardId) -> impl Iterator<Item = (ShardId, Usage)> {
+        let usage = |account: &Account| Usage {
+            used_bytes: account.used_bytes.load(Relaxed),
+            spare_bytes: account.spare_bytes.load(Relaxed),
+            pinned_bytes: account.pinned_bytes.load(Relaxed),
+            value_bytes: account.value_bytes.load(Relaxed),
+            oldest: Some(Stamp(account.oldest.load(Relaxed))).filter(|stamp| stamp.0 > 0),
+        };
+        let others = (0..).map(ShardId).zip(self.accounts.iter()).filter(move |(shard, _)| *shard != me);
+        others.map(move |(shard, account)| (shard, usage(account)))
+    }
+
+    /// The memory of all shards except `me`.
+    pub(crate) fn sum_of_others(&self, me: ShardId) -> Usage {
+        self.others(me).fold(Usage::default(), |sum, (_, usage)| Usage {
+            used_bytes: sum.used_bytes + usage.used_bytes,
+            spare_bytes: sum.spare_bytes + usage.spare_bytes,
+            pinned_bytes: sum.pinned_bytes + usage.pinned_bytes,
+            value_bytes: sum.value_bytes + usage.value_bytes,
+            oldest: sum.oldest.into_iter().chain(usage.oldest).min(),
+        })
+    }
+}

@@ -1,0 +1,133 @@
+//! The messages between the workers of one node: pushes, their outcomes, and the frames of subscriptions.
+//!
+//! A post carries requests and results, and no state: each fact about a vbucket exists only at its shard. The caller
+//! carries an opaque [`Post`] from one inbox to another, in a worker thread as in the simulator.
+//!
+//! The caller guarantees one thing: the posts from one worker to another arrive in order. A post can arrive arbitrarily
+//! late. It can arrive after later posts of a third worker, after a newer cluster map, and after frames of other nodes.
+
+use broky_proto::wire::Push;
+use bytes::Bytes;
+
+use crate::config::ShardId;
+use crate::outbox::{Outbox, Reply, Ticket, Waits};
+use crate::readers::{FromPart, ReaderId, ToPart};
+use crate::route::divide::divide;
+use crate::shard::Shard;
+
+/// Messages from one worker to another worker of the same node. The receiver passes them to [`Shard::handle_post`].
+#[derive(Debug)]
+pub struct Post {
+    from: ShardId,
+    items: Vec<Item>,
+}
+
+/// The unsent messages for other workers, in order for each receiver.
+#[derive(Debug, Default)]
+pub(crate) struct Posts(Vec<(ShardId, Vec<Item>)>);
+
+impl Posts {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(crate) fn send(&mut self, to: ShardId, item: Item) {
+        match self.0.iter_mut().find(|(known, _)| *known == to) {
+            Some((_, items)) => items.push(item),
+            None => self.0.push((to, vec![item])),
+        }
+    }
+}
+
+/// One message between workers.
+#[derive(Debug)]
+pub(crate) enum Item {
+    /// The messages of a request that belong to the receiver's shard.
+    Push(Handed),
+    /// The outcome of messages that the receiver has handed out.
+    Reply(Reply),
+    /// An instruction for the receiver's part of one of the sender's subscriptions.
+    ToPart(ReaderId, ToPart),
+    /// The result of the sender's part of one of the receiver's subscriptions.
+    FromPart(ReaderId, FromPart),
+    /// The node's memory is full, and the receiver has the oldest blocks or unused arenas.
+    Trim,
+}
+
+/// The messages of a request that belong to one shard.
+#[derive(Debug)]
+pub struct Handed {
+    /// Identifies the request in the outcome of these messages.
+    pub ticket: Ticket,
+    /// The step that the shard's worker takes with the messages.
+    pub handling: Handling,
+    /// The bytes of the whole request.
+    pub request: Bytes,
+    /// The scanned request, with this shard's messages only.
+    pub push: Push,
+}
+
+/// The step that a worker takes with the messages of its shard.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Handling {
+    /// Pass them to [`Router::push`](crate::Router::push), which finds their leaders.
+    Route,
+    /// Pass them to [`Router::refuse`](crate::Router::refuse), because the node has no room for the request.
+    Refuse,
+    /// Pass them to [`Shard::push`], because another node has routed them.
+    Store,
+}
+
+impl Shard {
+    /// Divides a scanned request among the shards that own its messages. Returns the messages of this shard, and posts
+    /// the others. All outcomes arrive in [`Outbox::replies`], with `waits` in their ticket.
+    pub fn hand_out(
+        &self,
+        request: Bytes,
+        push: Push,
+        (waits, handling): (Waits, Handling),
+        out: &mut Outbox,
+    ) -> Option<Handed> {
+        let home = self.config.shard;
+        let ticket = Ticket { home, waits };
+        // The count of bytes in transit omits a refused request, so a post must not keep its bytes.
+        let request = if handling == Handling::Refuse { Bytes::new() } else { request };
+        let mut own = None;
+        divide(push, self.config.vbuckets, self.config.shards, |owner, push| {
+            let handed = Handed { ticket, handling, request: request.clone(), push };
+            match owner == home {
+                true => own = Some(handed),
+                false => out.posts.send(owner, Item::Push(handed)),
+            }
+        });
+        own
+    }
+
+    /// Completes the outbox, and returns one post for each worker that must get messages. Call this before carrying out
+    /// any other action. Afterwards, `out.wake` and `out.replies` concern only this worker.
+    ///
+    /// `now_unix_ns` reads the wall clock.
+    pub fn take_posts(&mut self, now_unix_ns: &dyn Fn() -> i64, out: &mut Outbox) -> Vec<(ShardId, Post)> {
+        self.serve_woken_parts(now_unix_ns, out);
+        let from = self.config.shard;
+        // Replies come last, so that a worker's readers can see a message before its producer gets the answer.
+        for reply in out.replies.extract_if(.., |reply| reply.ticket.home != from) {
+            out.posts.send(reply.ticket.home, Item::Reply(reply));
+        }
+        out.posts.0.drain(..).map(|(to, items)| (to, Post { from, items })).collect()
+    }
+
+    /// Handles the messages of another worker of this node. `now_unix_ns` reads the wall clock.
+    pub fn handle_post(&mut self, now_unix_ns: &dyn Fn() -> i64, Post { from, items }: Post, out: &mut Outbox) {
+        for item in items {
+            match item {
+                Item::Push(handed) => out.handed.push(handed),
+                Item::Reply(reply) => out.replies.push(reply),
+                Item::ToPart(reader, request) => self.handle_to_part(now_unix_ns, (from, reader), request, out),
+                Item::FromPart(reader, result) => self.handle_from_part(from, reader, result, out),
+                Item::Trim => self.trim(out),
+            }
+        }
+        self.settle_subscriptions(out);
+    }
+}

@@ -1,0 +1,239 @@
+//! This shard's parts of subscriptions, and the flow of their frames to other workers.
+//!
+//! Normally a part posts each frame at once, until a [`WINDOW_BYTES`] of frames waits at the home. So a message needs
+//! one hop between threads. The home reports the frames that its transport has taken. While the window is full, unread
+//! messages stay in the feed.
+//!
+//! In two cases, a part only announces that it is ready, and the home *pulls* the frames when its transport has room:
+//!
+//! - The subscription has a credit. Only the home knows how much of it the other parts have spent.
+//! - The posted frames of all parts hold too many copied bytes, which lie outside the memory budget.
+
+use std::collections::BTreeMap;
+
+use broky_delivery::{BlockSeq, Content, Delivery, Framed, Poll, SubscriptionId};
+use broky_proto::error::Refusal;
+
+use super::{Demand, FromPart, Load, Opening, ReaderId, ToPart};
+use crate::config::ShardId;
+use crate::outbox::Outbox;
+use crate::post::Item;
+use crate::shard::Shard;
+
+/// A part stops posting when the transport has not taken this many bytes: 1 MiB. The window must outlast one turn of a
+/// busy shard, or a fast subscriber would fall behind.
+const WINDOW_BYTES: usize = 1 << 20;
+/// The answer to a pull ends after this many bytes: 256 KiB.
+const PULL_BYTES: usize = 256 << 10;
+
+/// A subscription of a node: its home, and its id there.
+pub(crate) type Owner = (ShardId, ReaderId);
+
+#[derive(Debug)]
+struct Part {
+    id: SubscriptionId,
+    owner: Owner,
+    has_credit: bool,
+    drops_expired: bool,
+    /// Whether the part posts nothing before the next pull, because it has announced that it is ready, or has ended.
+    is_paused: bool,
+    /// The posted frames that the transport has not taken.
+    posted: Load,
+}
+
+/// The parts of subscriptions at this shard.
+#[derive(Default, Debug)]
+pub(crate) struct Parts {
+    /// By [`SubscriptionId::index`].
+    table: Vec<Option<Part>>,
+    by_owner: BTreeMap<Owner, SubscriptionId>,
+    /// The sum of `Part::posted.copied_bytes`.
+    copied_bytes: usize,
+}
+
+impl Parts {
+    fn get_mut(&mut self, id: SubscriptionId) -> Option<&mut Part> {
+        self.table.get_mut(id.index())?.as_mut().filter(|part| part.id == id)
+    }
+
+    pub(super) fn of(&self, home: ShardId) -> impl Iterator<Item = (ReaderId, SubscriptionId)> {
+        let parts = self.by_owner.range((home, ReaderId::default())..).take_while(move |((of, _), _)| *of == home);
+        parts.map(|((_, reader), part)| (*reader, *part))
+    }
+
+    /// The next frame of a part. `credit` replaces the part's credit, if it is given.
+    pub(super) fn poll(
+        &mut self,
+        delivery: &mut Delivery,
+        id: SubscriptionId,
+        credit: Option<u64>,
+        now_unix_ns: &dyn Fn() -> i64,
+    ) -> Poll<Framed> {
+        if let Some(credit) = credit {
+            delivery.set_credit(id, credit);
+        }
+        let mut poll = delivery.poll(id);
+        if let Poll::Frame(frame) = &mut poll
+            && self.get_mut(id).is_some_and(|part| part.drops_expired)
+        {
+            delivery.drop_expired(id, frame, now_unix_ns);
+        }
+        poll
+    }
+
+    /// Posts a result of a part to its home.
+    fn post(&mut self, id: SubscriptionId, result: FromPart, out: &mut Outbox) {
+        let Some(part) = self.get_mut(id) else { return };
+        let ((home, reader), before) = (part.owner, part.posted.copied_bytes);
+        match &result {
+            FromPart::Frame(frame) => part.posted.add(frame),
+            FromPart::Answered(demand) => part.is_paused = *demand == Demand::Any,
+            FromPart::Ready | FromPart::Done | FromPart::Ended(_) | FromPart::Cut => part.is_paused = true,
+        }
+        let added = part.posted.copied_bytes - before;
+        self.copied_bytes += added;
+        out.posts.send(home, Item::FromPart(reader, result));
+    }
+}
+
+impl Shard {
+    pub(super) fn open_part(
+        &mut self,
+        owner: Owner,
+        opening: &Opening,
+        out: &mut Outbox,
+    ) -> Result<SubscriptionId, Refusal> {
+        let id = match opening {
+            Opening::Client(open) | Opening::Group(open) => self.delivery.open(open)?,
+            Opening::History(key, ranges) => self.delivery.open_part(key.clone(), ranges)?,
+        };
+        let (has_credit, drops_expired) = (opening.credit().is_some(), matches!(opening, Opening::Client(_)));
+        let Parts { table, by_owner, .. } = &mut self.parts;
+        table.resize_with(table.len().max(id.index() + 1), || None);
+        if let Some(place) = table.get_mut(id.index()) {
+            *place = Some(Part { id, owner, has_credit, drops_expired, is_paused: false, posted: Load::default() });
+        }
+        by_owner.insert(owner, id);
+        if owner.0 != self.config.shard {
+            out.woken_parts.push(id);
+        }
+        Ok(id)
+    }
+
+    pub(super) fn close_part(&mut self, id: SubscriptionId) {
+        let Some(part) = self.parts.table.get_mut(id.index()).and_then(Option::take) else {
+            unreachable!("{id:?} is closed twice")
+        };
+        self.parts.by_owner.remove(&part.owner);
+        self.parts.copied_bytes -= part.posted.copied_bytes;
+        self.delivery.close(id);
+    }
+
+    pub(crate) fn handle_to_part(
+        &mut self,
+        now_unix_ns: &dyn Fn() -> i64,
+        owner: Owner,
+        request: ToPart,
+        out: &mut Outbox,
+    ) {
+        let id = self.parts.by_owner.get(&owner).copied();
+        match (request, id) {
+            (ToPart::Open(opening), _) => {
+                if let Err(refusal) = self.open_part(owner, &opening, out) {
+                    out.posts.send(owner.0, Item::FromPart(owner.1, FromPart::Ended(refusal)));
+                }
+            }
+            (ToPart::Taken(load), Some(id)) => {
+                let Some(part) = self.parts.get_mut(id) else { unreachable!("{id:?} is closed") };
+                part.posted.bytes -= load.bytes;
+                part.posted.copied_bytes -= load.copied_bytes;
+                // A part below its window has posted everything already.
+                if part.posted.bytes + load.bytes >= WINDOW_BYTES {
+                    out.woken_parts.push(id);
+                }
+                self.parts.copied_bytes -= load.copied_bytes;
+            }
+            (ToPart::Pull(credit), Some(id)) => self.answer_pull(now_unix_ns, id, credit, out),
+            (ToPart::Close, Some(id)) => self.close_part(id),
+            // The shard has refused to open the part.
+            (ToPart::Taken(_) | ToPart::Pull(_) | ToPart::Close, None) => {}
+        }
+    }
+
+    /// Wakes this worker's subscriptions whose parts have something to read. Posts the frames of the other parts.
+    pub(crate) fn serve_woken_parts(&mut self, now_unix_ns: &dyn Fn() -> i64, out: &mut Outbox) {
+        let mut woken = std::mem::take(&mut out.woken_parts);
+        for id in woken.drain(..) {
+            match self.parts.get_mut(id).map(|part| part.owner) {
+                Some((home, reader)) if home == self.config.shard => out.wake.push(reader),
+                Some(_) => self.post_frames(now_unix_ns, id, out),
+                None => {}
+            }
+        }
+        out.woken_parts = woken;
+    }
+
+    fn post_frames(&mut self, now_unix_ns: &dyn Fn() -> i64, id: SubscriptionId, out: &mut Outbox) {
+        let copied_bytes_max = self.config.memory.share_bytes() / 16;
+        while let Some(part) = self.parts.get_mut(id).filter(|part| !part.is_paused && part.posted.bytes < WINDOW_BYTES)
+        {
+            let is_pulled = part.has_credit || self.parts.copied_bytes > copied_bytes_max;
+            let poll = if is_pulled { Poll::Yield } else { self.parts.poll(&mut self.delivery, id, None, now_unix_ns) };
+            let result = match poll {
+                Poll::Frame(frame) => FromPart::Frame(frame),
+                Poll::Pending => return,
+                // The way through the home lets the other work of this shard run.
+                Poll::Yield => FromPart::Ready,
+                Poll::Done => FromPart::Done,
+                Poll::Ended(refusal) => FromPart::Ended(refusal),
+            };
+            self.parts.post(id, result, out);
+        }
+    }
+
+    fn answer_pull(
+        &mut self,
+        now_unix_ns: &dyn Fn() -> i64,
+        id: SubscriptionId,
+        mut credit: Option<u64>,
+        out: &mut Outbox,
+    ) {
+        let mut load = Load::default();
+        let demand = loop {
+            match self.parts.poll(&mut self.delivery, id, credit, now_unix_ns) {
+                Poll::Frame(frame) => {
+                    load.add(&frame);
+                    credit = credit.map(|credit| credit - frame.cost());
+                    // The home reads no frame behind a milestone until the other parts have answered their pulls.
+                    let is_last = load.bytes >= PULL_BYTES || frame.content == Content::Milestone;
+                    self.parts.post(id, FromPart::Frame(frame), out);
+                    if is_last {
+                        break Demand::Any;
+                    }
+                }
+                Poll::Pending if credit == Some(0) && !self.delivery.has_caught_up(id) => break Demand::Credit,
+                Poll::Pending => break Demand::None,
+                Poll::Yield => break Demand::Any,
+                Poll::Done => {
+                    self.parts.post(id, FromPart::Done, out);
+                    break Demand::Any;
+                }
+                Poll::Ended(refusal) => return self.parts.post(id, FromPart::Ended(refusal), out),
+            }
+        };
+        self.parts.post(id, FromPart::Answered(demand), out);
+    }
+
+    /// Ends the subscriptions whose transports or queues hold evicted blocks, up to the block `through`.
+    pub(crate) fn cut_readers(&mut self, through: BlockSeq, out: &mut Outbox) {
+        for id in self.delivery.end_holders_of_evicted(through) {
+            match self.parts.get_mut(id).map(|part| part.owner) {
+                Some((home, reader)) if home == self.config.shard => {
+                    self.handle_from_part(home, reader, FromPart::Cut, out)
+                }
+                Some(_) => self.parts.post(id, FromPart::Cut, out),
+                None => unreachable!("{id:?} is no part of a subscription"),
+            }
+        }
+    }
+}
