@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
 START_SECONDS = 30
 CLUSTER = 3
+ONE_WORKER = ("--workers", "1")  # the default follows the cores, and a row must mean the same on every machine
 JETSTREAM_MEMORY = 4 << 30  # what the streams of a server may take; the bench's keeps 64 MiB
 
 NATS_CONFIG = """
@@ -187,6 +188,8 @@ def start_broky(broker: Broker, tools: Namespace) -> str:
     port, peer, free = free_ports(3)
     admin: int | None = free
     command = [tools.broky, "serve", "--listen", f"127.0.0.1:{port}", "--memory", tools.memory]
+    if "--workers" in tools.serve_help:
+        command += ONE_WORKER
     # Builds that cannot form a cluster know only the client's listener, and some do not know when they are ready.
     if "--peer-listen" in tools.serve_help:
         command += ["--peer-listen", f"127.0.0.1:{peer}"]
@@ -203,7 +206,7 @@ def start_broky_cluster(broker: Broker, tools: Namespace) -> str:
     ports, peers, admins = ports[:CLUSTER], ports[CLUSTER:2 * CLUSTER], ports[2 * CLUSTER:]
     join = ",".join(f"127.0.0.1:{peer}" for peer in peers)
     for number, (port, peer, admin) in enumerate(zip(ports, peers, admins), 1):
-        command = [tools.broky, "serve", "--name", f"n{number}", "--memory", tools.memory]
+        command = [tools.broky, "serve", "--name", f"n{number}", "--memory", tools.memory, *ONE_WORKER]
         command += ["--expect", str(CLUSTER), "--join", join, "--replicas", "3", "--min-isr", "2"]
         command += ["--listen", f"127.0.0.1:{port}", "--peer-listen", f"127.0.0.1:{peer}"]
         command += ["--admin-listen", f"127.0.0.1:{admin}"]
@@ -230,7 +233,7 @@ def start_nats_tls(broker: Broker, tools: Namespace) -> str:
 
 def start_broky_tls(broker: Broker, tools: Namespace) -> str:
     folder, (port, peer, admin) = make_certificates(broker, tools), free_ports(3)
-    command = [tools.broky, "serve", "--name", "n1", "--tls", folder, "--memory", tools.memory]
+    command = [tools.broky, "serve", "--name", "n1", "--tls", folder, "--memory", tools.memory, *ONE_WORKER]
     command += ["--listen", f"127.0.0.1:{port}", "--peer-listen", f"127.0.0.1:{peer}", "--admin-listen", f"127.0.0.1:{admin}"]
     broker.nodes.append(Node(command, port, admin))
     return "--server"
