@@ -9,6 +9,8 @@ import subprocess
 import sys
 import time
 from argparse import Namespace
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +18,8 @@ from brokers import Broker
 
 Report = dict[str, Any]  # what `broky bench --json` prints, or the figures of an idle cluster
 Reports = dict[str, list[Report]]  # by side
+# Watches a broker while the generator runs. Its figures are complete when the context ends.
+Observer = Callable[[Broker, Namespace], AbstractContextManager[Any]]
 
 QUIET_CORES = 0.15  # other work on the machine, in cores, below which a run is started
 ROUGH_CORES = 0.3  # other work while a run lasted above which its figure is called rough
@@ -59,7 +63,7 @@ class Disturbance:
         return round(max(self.read() - self.before, 0) / (time.monotonic() - self.begun), 2)
 
 
-def measure(kind: str, flags: list[str], options: Namespace) -> Report:
+def measure(kind: str, flags: list[str], options: Namespace, observer: Observer | None) -> Report:
     """One run against a fresh broker: the generator's report, with what the broker used."""
     wait_until_quiet(options.quiet_wait)
     with Broker(kind, options) as broker:
@@ -67,11 +71,14 @@ def measure(kind: str, flags: list[str], options: Namespace) -> Report:
         command = [options.bench, "bench", "--json", *broker.flags, *length, *flags]
         disturbance = Disturbance(broker)
         cpu_before = broker.cpu_seconds()
-        done = subprocess.run(command, capture_output=True, text=True, timeout=options.timeout, check=False)
+        with observer(broker, options) if observer else nullcontext() as observed:
+            done = subprocess.run(command, capture_output=True, text=True, timeout=options.timeout, check=False)
         try:
             report: Report = json.loads(done.stdout)
         except ValueError:
             raise RuntimeError(f"{' '.join(command)}: exit code {done.returncode}\n{done.stderr[-2000:]}") from None
+        if observer:
+            report["observed"] = observed
         report["other_cores"] = disturbance.cores()
         report["server_cpu_seconds"] = cpu_after = broker.cpu_seconds()
         deliveries = report["sent"] * report["parameters"]["subscribers"] - report["lost"]
@@ -83,13 +90,13 @@ def measure(kind: str, flags: list[str], options: Namespace) -> Report:
     return report
 
 
-def measure_undisturbed(kind: str, flags: list[str], options: Namespace) -> Report:
+def measure_undisturbed(kind: str, flags: list[str], options: Namespace, observer: Observer | None = None) -> Report:
     """A run that others did not disturb, if one is to be had."""
-    best = measure(kind, flags, options)
+    best = measure(kind, flags, options, observer)
     for _ in range(options.retries):
         if best["other_cores"] <= ROUGH_CORES or fault(best):
             break
-        report = measure(kind, flags, options)
+        report = measure(kind, flags, options, observer)
         if report["other_cores"] < best["other_cores"] or fault(report):
             best = report
     return best

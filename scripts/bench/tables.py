@@ -7,6 +7,8 @@ from typing import Any
 
 Result = dict[str, Any]  # a line of a table
 
+OUTCOMES = {"pass": "met", "MISS": "missed", "shown": "", "-": "not measured"}  # by verdict
+
 
 def show(metric: str, value: float | None) -> str:
     if value is None:
