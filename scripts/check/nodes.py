@@ -1,4 +1,4 @@
-"""Three nodes on this machine, for the checks that need a whole cluster."""
+"""Several nodes on this machine, for the checks that need a whole cluster."""
 
 from __future__ import annotations
 
@@ -34,20 +34,24 @@ def get(address: str, path: str) -> str | None:
 
 
 class Cluster:
-    """Nodes n1, n2 and n3, and other processes. Leaving its context ends them all."""
+    """Nodes n1, n2 and so on, and other processes. Leaving its context ends them all."""
 
-    def __init__(self, binary: str, port: int, *flags: str) -> None:
+    def __init__(self, binary: str, port: int, *flags: str, size: int = 3) -> None:
         self.binary = binary
         self.flags = flags
-        self.clients = [f"127.0.0.1:{port + 10 * n}" for n in range(3)]
-        self.peers = [f"127.0.0.1:{port + 10 * n + 1}" for n in range(3)]
-        self.admins = [f"127.0.0.1:{port + 10 * n + 2}" for n in range(3)]
+        self.clients = [f"127.0.0.1:{port + 10 * n}" for n in range(size)]
+        self.peers = [f"127.0.0.1:{port + 10 * n + 1}" for n in range(size)]
+        self.admins = [f"127.0.0.1:{port + 10 * n + 2}" for n in range(size)]
         self.nodes: list[subprocess.Popen[bytes]] = []
         self.others: list[subprocess.Popen[bytes]] = []
 
     def __enter__(self) -> Self:
-        self.nodes = [self.start(n) for n in range(3)]
-        wait_for("the cluster is ready", self.is_ready)
+        try:
+            self.nodes.extend(self.start(n) for n in range(len(self.peers)))
+            wait_for("the cluster is ready", self.is_ready)
+        except BaseException:
+            self.__exit__()
+            raise
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -57,9 +61,13 @@ class Cluster:
 
     def start(self, n: int, **options: Any) -> subprocess.Popen[bytes]:
         """Starts a node again, or for the first time."""
+        return subprocess.Popen(self.command(n), **{"stderr": subprocess.DEVNULL, **options})
+
+    def command(self, n: int) -> list[str]:
+        """The command line of a node."""
         listen = ["--listen", self.clients[n], "--peer-listen", self.peers[n], "--admin-listen", self.admins[n]]
-        command = [self.binary, "serve", "--name", f"n{n + 1}", "--expect", "3", "--join", ",".join(self.peers)]
-        return subprocess.Popen([*command, *listen, *self.flags], **{"stderr": subprocess.DEVNULL, **options})
+        cluster = ["--expect", str(len(self.peers)), "--join", ",".join(self.peers)]
+        return [self.binary, "serve", "--name", f"n{n + 1}", *cluster, *listen, *self.flags]
 
     def run(self, *command: str, **options: Any) -> subprocess.Popen[bytes]:
         """Starts a `broky` command that uses this cluster."""
