@@ -1,17 +1,19 @@
-//! Prints the tables of `docs/internals/placement.md`: how evenly placement spreads copies, and how many move on a
-//! join or leave.
+//! Prints the tables of `docs/internals/placement.md`: how evenly placement spreads copies, how many replica sets
+//! it uses, and how many copies move on a join, a leave or a regrouping.
 //!
-//! `cargo run --profile dist -p broky-ring --example placement`
+//! `cargo run -p broky-ring --example placement`
 
 #![expect(clippy::print_stdout, reason = "an example writes to its terminal")]
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use broky_proto::id::{NodeId, VBucketCount};
 use broky_ring::member::Zone;
 use broky_ring::placement::{Candidate, Placement, Share, placement, plan};
 use broky_ring::ring::{TokenRing, range_start};
+
+const REPLICAS: u8 = 3;
 
 fn candidates(nodes: u32, zones: u32) -> Vec<Candidate> {
     let zone = |node: u32| Zone(if zones == 0 { String::new() } else { format!("z{}", node % zones) });
@@ -54,8 +56,20 @@ fn moved(before: &[Placement], after: &[Placement]) -> (u64, u64) {
     })
 }
 
-/// For comparison: consistent hashing with bounded loads as in the paper, without a previous placement. It takes the
-/// first nodes clockwise from the vbucket that are less than 5 % above the mean.
+/// Two columns: the number of distinct node sets, and the follower sets per leader as `mean (max)`.
+fn sets(placements: &[Placement]) -> String {
+    let mut by_leader: BTreeMap<Option<NodeId>, BTreeSet<BTreeSet<NodeId>>> = BTreeMap::new();
+    for set in placements {
+        by_leader.entry(set.leader()).or_default().insert(set.0.iter().copied().collect());
+    }
+    let distinct: BTreeSet<_> = by_leader.values().flatten().collect();
+    let tenths = by_leader.values().map(BTreeSet::len).sum::<usize>() * 10 / by_leader.len();
+    let max = by_leader.values().map(BTreeSet::len).max().unwrap_or(0);
+    format!("{} | {}.{} ({max})", distinct.len(), tenths / 10, tenths % 10)
+}
+
+/// A scattered placement: consistent hashing with bounded loads as in the paper, without a previous placement. It takes
+/// the first nodes clockwise from the vbucket that are less than 5 % above the mean.
 fn memoryless(nodes: &[Candidate], vbuckets: VBucketCount, replicas: u8) -> Vec<Placement> {
     let replicas = usize::from(replicas).min(nodes.len());
     let total = vbuckets.len() * replicas;
@@ -85,70 +99,86 @@ fn ratio(moved: u64, ideal: u64) -> String {
     format!("{moved}/{ideal} = {}.{:02}", hundredths / 100, hundredths % 100)
 }
 
+/// The copies and leaders that move between two placements, against the share of one of `nodes` nodes.
+fn moves(before: &[Placement], after: &[Placement], nodes: u32) -> String {
+    let vbuckets = u64::try_from(before.len()).unwrap_or(0);
+    let (copies, leads) = moved(before, after);
+    let ideal = |each: u8| vbuckets * u64::from(each) / u64::from(nodes);
+    format!("{} | {}", ratio(copies, ideal(REPLICAS)), ratio(leads, ideal(1)))
+}
+
+/// Computes a placement, and measures the time.
 #[expect(clippy::disallowed_methods, reason = "an example may look at the clock")]
-fn row(nodes: u32, zones: u32, vbuckets: VBucketCount) {
-    const REPLICAS: u8 = 3;
-    let before = candidates(nodes, zones);
-    let after = candidates(nodes + 1, zones);
-    let copies = u64::from(vbuckets.get()) * u64::from(nodes.min(3));
-    let leads = u64::from(vbuckets.get());
-    let (small, large) = (u64::from(nodes), u64::from(nodes + 1));
-
+fn timed(nodes: &[Candidate], vbuckets: VBucketCount, previous: &[Placement]) -> (Vec<Placement>, String) {
     let start = Instant::now();
-    let founded = placement(&before, vbuckets, REPLICAS, &[]);
-    let took = start.elapsed();
-    let joined = placement(&after, vbuckets, REPLICAS, &founded);
-    // Remove one of the first nodes, not the one that just joined.
-    let rest: Vec<_> = before.iter().skip(1).cloned().collect();
-    let left = placement(&rest, vbuckets, REPLICAS, &founded);
-    let memoryless = [&before, &after].map(|nodes| memoryless(nodes, vbuckets, REPLICAS));
+    let placed = placement(nodes, vbuckets, REPLICAS, previous);
+    (placed, format!("{} ms", start.elapsed().as_micros().div_ceil(1000)))
+}
 
-    let (copy_loads, lead_loads) = loads(&founded, &before);
-    let (join_copies, join_leads) = moved(&founded, &joined);
-    let (leave_copies, leave_leads) = moved(&founded, &left);
-    let [first, second] = &memoryless;
-    let (memoryless_copies, _) = moved(first, second);
-    let (memoryless_loads, _) = loads(first, &before);
-    // If there were fewer nodes than copies, a joining node takes a copy of every vbucket.
-    let ideal_join = if nodes < 3 { leads } else { copies / large };
-    let ideal_leave = if nodes <= 3 { 0 } else { copies / small };
-    let zones = if zones == 0 { "none".to_owned() } else { zones.to_string() };
+/// One row: a cluster that has grown from `first` nodes, one node at a time. Then one node joins or leaves.
+fn row(first: u32, nodes: u32, zones: u32, vbuckets: VBucketCount) {
+    let (mut placed, mut took) = (Vec::new(), String::new());
+    for count in first..=nodes {
+        (placed, took) = timed(&candidates(count, zones), vbuckets, &placed);
+    }
+    let before = candidates(nodes, zones);
+    let (_, took_unchanged) = timed(&before, vbuckets, &placed);
+    let joined = placement(&candidates(nodes + 1, zones), vbuckets, REPLICAS, &placed);
+    let rest: Vec<_> = before.iter().skip(1).cloned().collect();
+    let left = placement(&rest, vbuckets, REPLICAS, &placed);
+    let (copy_loads, lead_loads) = loads(&placed, &before);
     println!(
-        "| {nodes} | {zones} | {} | {} | {} | {} | {} | {} | {} | {} | {} | {took:.1?} |",
+        "| {} | {} | {} | {} | {} | {} | {} | {} | {took} / {took_unchanged} |",
+        if first == nodes { nodes.to_string() } else { format!("{first} to {nodes}") },
+        if zones == 0 { "none".to_owned() } else { zones.to_string() },
         vbuckets.get(),
+        sets(&placed),
         spread(&copy_loads),
         spread(&lead_loads),
-        ratio(join_copies, ideal_join),
-        ratio(join_leads, leads / large),
-        ratio(leave_copies, ideal_leave),
-        if nodes == 1 { String::new() } else { ratio(leave_leads, leads / small) },
-        if zones == "none" { ratio(memoryless_copies, ideal_join) } else { String::new() },
-        if zones == "none" { spread(&memoryless_loads) } else { String::new() },
+        moves(&placed, &joined, nodes + 1),
+        if nodes <= 3 { "|".to_owned() } else { moves(&placed, &left, nodes) },
     );
 }
 
+/// One row: the regrouping of a scattered placement.
+fn regroup_row(nodes: u32, vbuckets: VBucketCount) {
+    let all = candidates(nodes, 0);
+    let before = memoryless(&all, vbuckets, REPLICAS);
+    let (after, took) = timed(&all, vbuckets, &before);
+    let percent = moved(&before, &after).0 * 100 / (u64::from(vbuckets.get()) * u64::from(REPLICAS));
+    println!("| {nodes} | {} | {} | {} | {percent} % | {took} |", vbuckets.get(), sets(&before), sets(&after));
+}
+
 fn main() {
+    let count = |count| VBucketCount::new(count).unwrap_or(VBucketCount::DEFAULT);
     println!(
-        "| nodes | zones | vbuckets | copies per node | leaders per node | join: copies moved/ideal | join: leaders | \
-         leave: copies | leave: leaders | memoryless: join | memoryless: copies per node | time |"
+        "| nodes | zones | vbuckets | sets | sets per leader | copies per node | leaders per node | join: copies | \
+         join: leaders | leave: copies | leave: leaders | time: changed / unchanged |"
     );
     println!("|---|---|---|---|---|---|---|---|---|---|---|---|");
-    let count = |count| VBucketCount::new(count).unwrap_or(VBucketCount::DEFAULT);
-    for (nodes, zones, vbuckets) in [
-        (1, 0, 1024),
-        (3, 0, 1024),
-        (4, 0, 1024),
-        (10, 0, 1024),
-        (100, 0, 1024),
-        (1000, 0, 1024),
-        (1000, 0, 16_384),
-        (9, 3, 1024),
-        (10, 3, 1024),
-        (10, 4, 1024),
-        (100, 5, 1024),
-        (1000, 10, 16_384),
-        (3, 0, 16_384),
+    for (first, nodes, zones, vbuckets) in [
+        (3, 3, 0, 1024),
+        (5, 5, 0, 1024),
+        (1, 5, 0, 1024),
+        (7, 7, 0, 1024),
+        (1, 7, 0, 1024),
+        (10, 10, 0, 1024),
+        (1, 10, 0, 1024),
+        (10, 10, 3, 1024),
+        (3, 10, 3, 1024),
+        (10, 10, 4, 1024),
+        (3, 10, 4, 1024),
+        (100, 100, 0, 1024),
+        (3, 100, 0, 1024),
+        (1000, 1000, 0, 1024),
+        (1000, 1000, 0, 16_384),
+        (1000, 1000, 10, 16_384),
     ] {
-        row(nodes, zones, count(vbuckets));
+        row(first, nodes, zones, count(vbuckets));
+    }
+    println!("\n| nodes | vbuckets | sets before | per leader | sets after | per leader | copies moved | time |");
+    println!("|---|---|---|---|---|---|---|---|");
+    for (nodes, vbuckets) in [(5, 1024), (7, 1024), (10, 1024), (100, 1024), (1000, 16_384)] {
+        regroup_row(nodes, count(vbuckets));
     }
 }

@@ -1,6 +1,9 @@
 //! The fixed input of one placement computation: the nodes, their zones and fair shares, and the token ring.
 
-use broky_proto::id::{NodeId, Token, VBucketCount, VBucketId};
+use std::cell::OnceCell;
+use std::ops::{Index, IndexMut};
+
+use broky_proto::id::{NodeId, VBucketCount, VBucketId};
 
 use super::Candidate;
 use super::share::{Share, ZoneRule, zone_rules};
@@ -11,6 +14,9 @@ use crate::ring::{TokenRing, distance, range_start, tokens_of};
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct Seat(pub(super) usize);
 
+/// One value for each node.
+pub(super) struct BySeat<T>(Vec<T>);
+
 /// The fixed input of one placement computation.
 pub(super) struct Field {
     pub(super) vbuckets: VBucketCount,
@@ -20,14 +26,14 @@ pub(super) struct Field {
     pub(super) lead_share: Share,
     seats: Vec<SeatInfo>,
     zones: Vec<ZoneRule>,
-    ring: TokenRing,
+    /// Built on first use: most calls change nothing, and need no ring.
+    ring: OnceCell<TokenRing>,
 }
 
 struct SeatInfo {
     node: NodeId,
     zone: usize,
     is_open: bool,
-    tokens: Vec<Token>,
 }
 
 impl Field {
@@ -45,14 +51,13 @@ impl Field {
             node: candidate.node,
             zone: names.binary_search(&&candidate.zone).unwrap_or_default(),
             is_open: candidate.is_open,
-            tokens: sorted(tokens_of(candidate.node).collect()),
         };
         Self {
             vbuckets,
             replicas,
             lead_share: Share::new(u64::from(vbuckets.get()), count(nodes.len())),
             zones: zone_rules(&sizes, u64::from(vbuckets.get()), count(replicas)),
-            ring: TokenRing::new(nodes.iter().map(|candidate| candidate.node)),
+            ring: OnceCell::new(),
             seats: nodes.iter().map(seat).collect(),
         }
     }
@@ -73,6 +78,14 @@ impl Field {
         self.seats.get(seat.0).is_some_and(|info| info.is_open)
     }
 
+    pub(super) fn open_seats(&self) -> impl Iterator<Item = Seat> + '_ {
+        self.seats().filter(|seat| self.is_open(*seat))
+    }
+
+    pub(super) fn is_all_open(&self) -> bool {
+        self.seats.iter().all(|info| info.is_open)
+    }
+
     /// The number of copies that this node should hold.
     pub(super) fn share(&self, seat: Seat) -> Share {
         self.zones.get(self.zone(seat)).map_or(Share::new(0, 1), |rule| rule.share)
@@ -80,15 +93,14 @@ impl Field {
 
     /// The nodes clockwise from the start of the vbucket's range. A node appears once for each of its tokens.
     pub(super) fn walk(&self, vbucket: VBucketId) -> impl Iterator<Item = Seat> + '_ {
-        self.ring.walk(range_start(vbucket, self.vbuckets)).filter_map(|node| self.seat_of(node))
+        let ring = self.ring.get_or_init(|| TokenRing::new(self.seats.iter().map(|info| info.node)));
+        ring.walk(range_start(vbucket, self.vbuckets)).filter_map(|node| self.seat_of(node))
     }
 
     /// The clockwise distance on the token ring from the start of a vbucket to the next token of the node `seat`.
     pub(super) fn distance(&self, vbucket: VBucketId, seat: Seat) -> u32 {
         let start = range_start(vbucket, self.vbuckets);
-        let Some(info) = self.seats.get(seat.0) else { return u32::MAX };
-        let next = info.tokens.partition_point(|token| *token < start);
-        info.tokens.get(next).or(info.tokens.first()).map_or(u32::MAX, |token| distance(start, *token))
+        self.node(seat).into_iter().flat_map(tokens_of).map(|token| distance(start, token)).min().unwrap_or(u32::MAX)
     }
 
     /// Whether the vbucket's next copy may go to the node `seat`. `held` lists the nodes that already have a copy.
@@ -106,7 +118,8 @@ impl Field {
         if before >= rule.at_most {
             return false;
         }
-        if before < rule.at_least {
+        // Either every zone has a minimum, or none has.
+        if before < rule.at_least || rule.at_least == 0 {
             return true;
         }
         let owed: u64 =
@@ -134,12 +147,34 @@ impl Field {
     }
 }
 
+impl<T> BySeat<T> {
+    pub(super) fn new(field: &Field, value: impl FnMut(Seat) -> T) -> Self {
+        Self(field.seats().map(value).collect())
+    }
+}
+
+impl<T> Index<Seat> for BySeat<T> {
+    type Output = T;
+
+    #[expect(clippy::indexing_slicing, reason = "all seats of one computation come from the same field")]
+    fn index(&self, seat: Seat) -> &T {
+        &self.0[seat.0]
+    }
+}
+
+impl<T> IndexMut<Seat> for BySeat<T> {
+    #[expect(clippy::indexing_slicing, reason = "all seats of one computation come from the same field")]
+    fn index_mut(&mut self, seat: Seat) -> &mut T {
+        &mut self.0[seat.0]
+    }
+}
+
 /// Converts a length to `u64`, the type in which placement counts copies.
 pub(super) fn count(len: usize) -> u64 {
     u64::try_from(len).unwrap_or(u64::MAX)
 }
 
-fn sorted(mut tokens: Vec<Token>) -> Vec<Token> {
-    tokens.sort_unstable();
-    tokens
+/// Converts a number of vbuckets to a length.
+pub(super) fn length(count: u64) -> usize {
+    usize::try_from(count).unwrap_or(usize::MAX)
 }

@@ -1,183 +1,158 @@
-//! Balances the number of copies per node. Nodes below their lower limit take copies from other nodes, and nodes above
-//! their upper limit give copies away. No other copy moves. A [`Seat`] identifies a node.
+//! Balances the number of copies per node, by shifting vbuckets between sets of the same leader. No leader changes.
 //!
-//! The limits of a node are 5 % below and above its fair share of copies. A node below its lower limit takes copies
-//! until it has its fair share. So a joining node ends with its full share, not with 95 % of it.
+//! A *shift* moves some or all vbuckets of a set to another set. That set is in use already, or differs in one
+//! follower. Each node outside its limits gets the shift that removes the most imbalance per copy moved. A shift that
+//! adds a set pays [`Draft::set_price`], and a shift that empties a set earns it.
 //!
-//! Each copy comes from the node that is farthest above its fair share at that moment, the *donor*. The donor prefers
-//! to give copies that the same placement computation assigned to it. Their data must be copied in any case, so moving
-//! them costs nothing extra. Among its other copies, the donor prefers vbuckets whose token range starts closest to the
-//! receiver on the ring.
+//! When no single shift helps, a [`chain`](super::chain) of shifts may. Only when both fail does a leader get more than
+//! [`SETS_PER_LEADER_MAX`] sets. Closed nodes take no part: they keep their copies and get no new ones.
 
 use std::cmp::Reverse;
-use std::collections::BinaryHeap;
 
-use broky_proto::id::VBucketId;
+use super::SETS_PER_LEADER_MAX;
+use super::draft::{Draft, ReplicaSet};
+use super::field::{Seat, count, length};
 
-use super::chain;
-use super::draft::Draft;
-use super::field::Seat;
+/// The most nodes with which one node tries a direct shift. The bound limits the time in large clusters.
+const PARTNERS_MAX: usize = 32;
+
+/// Moves `amount` vbuckets between two sets of one leader.
+#[derive(Clone)]
+pub(super) struct Shift {
+    pub(super) from: ReplicaSet,
+    pub(super) to: ReplicaSet,
+    pub(super) amount: u64,
+}
+
+/// Whether a node must take or give copies to get within its limits.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Need {
+    Take,
+    Give,
+}
+
+/// Whether shifts must respect the limits on the number and the size of a leader's sets.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum SetLimits {
+    Keep,
+    Ignore,
+}
+
+impl Need {
+    /// The giving and the taking node, when `seat` has this need and `partner` meets it.
+    pub(super) fn direct(self, seat: Seat, partner: Seat) -> (Seat, Seat) {
+        match self {
+            Self::Take => (partner, seat),
+            Self::Give => (seat, partner),
+        }
+    }
+}
 
 impl Draft<'_> {
-    /// Brings every node's number of copies close to its fair share, as far as zones allow.
+    /// Brings every open node's number of copies within its limits, as far as zones allow.
     pub(super) fn level(&mut self) {
-        // One move can make room for another, so repeat. Each move takes a copy from a node with too many to a node
-        // with room. So the total imbalance falls, and the loop ends.
-        while self.level_once() {}
+        // The loop ends, because each step lowers the sum of `imbalance` over all nodes.
+        while self.level_round(SetLimits::Keep) || self.level_round(SetLimits::Ignore) {}
     }
 
-    /// Runs one round over all nodes. Returns false when no copy moved.
-    fn level_once(&mut self) -> bool {
+    /// Runs one step for each node outside its limits, the farthest first. Returns whether a copy moved.
+    fn level_round(&mut self, limits: SetLimits) -> bool {
+        let beyond = |draft: &Self, seat: Seat| draft.field.share(seat).beyond_limits(draft.load(seat));
+        let mut seats: Vec<Seat> = self.field.open_seats().filter(|seat| beyond(self, *seat) > 0).collect();
+        seats.sort_by_key(|seat| Reverse(beyond(self, *seat)));
         let mut has_moved = false;
-        for seat in self.field.seats() {
-            if self.field.is_open(seat) && self.load(seat) < *self.limits(self.field.share(seat)).start() {
-                has_moved |= self.pull(seat);
+        for seat in seats {
+            if beyond(self, seat) == 0 {
+                continue;
             }
-        }
-        for seat in self.field.seats() {
-            while self.load(seat) > *self.limits(self.field.share(seat)).end() {
-                if !self.push_one(seat) && !self.push_along(seat) {
-                    break;
-                }
-                has_moved = true;
-            }
+            let need = if self.excess(seat) < 0 { Need::Take } else { Need::Give };
+            let partners = self.partners(seat, need);
+            let direct = self.best_shift(seat, need, &partners, limits).map(|shift| vec![shift]);
+            let Some(shifts) = direct.or_else(|| self.chain(seat, need, &partners, limits)) else { continue };
+            shifts.iter().for_each(|shift| self.shift(&shift.from, &shift.to, shift.amount));
+            has_moved = true;
         }
         has_moved
     }
 
-    /// Moves copies from nodes above their fair share to `to`, until `to` has its share. Returns whether a copy moved.
-    fn pull(&mut self, to: Seat) -> bool {
-        let before = self.load(to);
-        let goal = self.field.share(to).floor();
-        let mut exhausted: Vec<Seat> = Vec::new();
-        // The loop ends: each round brings `to` up to `goal`, or adds a donor to `exhausted`.
-        while self.load(to) < goal {
-            let quotas = self.quotas(to, goal - self.load(to), &exhausted);
-            if quotas.is_empty() {
-                break;
-            }
-            for (donor, quota) in quotas {
-                if self.take(donor, to, quota, goal) < quota {
-                    exhausted.push(donor);
-                }
+    /// The other open nodes. Those that can best meet the need of `seat` come first.
+    fn partners(&self, seat: Seat, need: Need) -> Vec<Seat> {
+        let mut partners: Vec<Seat> = self.field.open_seats().filter(|other| *other != seat).collect();
+        partners.sort_by_cached_key(|other| match need {
+            Need::Take => -self.excess(*other),
+            Need::Give => self.excess(*other),
+        });
+        partners
+    }
+
+    /// The best single shift that meets the need of `seat`. `None` when no shift lowers the imbalance.
+    fn best_shift(&self, seat: Seat, need: Need, partners: &[Seat], limits: SetLimits) -> Option<Shift> {
+        let shifts = partners.iter().map(|partner| {
+            let (giver, taker) = need.direct(seat, *partner);
+            self.shifts(giver, taker, limits)
+        });
+        let shifts = shifts.filter(|shifts| !shifts.is_empty()).take(PARTNERS_MAX).flatten();
+        shifts.filter_map(|shift| Some((self.merit(&shift)?, shift))).max_by_key(|(merit, _)| *merit).map(|(_, it)| it)
+    }
+
+    /// The shifts worth trying that move copies from `giver` to `taker`.
+    fn shifts(&self, giver: Seat, taker: Seat, limits: SetLimits) -> Vec<Shift> {
+        let field = self.field;
+        let (gives, takes) = (field.share(giver), field.share(taker));
+        let spare = |down_to: u64| self.load(giver).saturating_sub(down_to);
+        let room = |up_to: u64| up_to.saturating_sub(self.load(taker));
+        let to_means = spare(gives.floor()).min(room(takes.ceil()));
+        let to_limits = spare(gives.least()).min(room(takes.most())).min(spare(gives.most()).max(room(takes.least())));
+        let mut shifts = Vec::new();
+        for from in self.followed(giver).iter().filter(|set| !set.seats().contains(&taker)) {
+            let is_usable = |to: &&ReplicaSet| {
+                let mut changed = from.without(to.seats()).chain(to.without(from.seats()));
+                to.seats().contains(&taker) && !to.seats().contains(&giver) && changed.all(|seat| field.is_open(seat))
+            };
+            let in_use = self.sets_of(from.leader()).keys().filter(is_usable).take(SETS_PER_LEADER_MAX).cloned();
+            let size = count(self.vbuckets(from).len());
+            for to in from.replace(field, giver, taker).into_iter().chain(in_use) {
+                let mut amounts = vec![to_limits.min(size), to_means.min(size), size];
+                amounts.dedup();
+                amounts.retain(|amount| *amount > 0 && self.allows(from, &to, *amount, limits));
+                shifts.extend(amounts.into_iter().map(|amount| Shift { from: from.clone(), to: to.clone(), amount }));
             }
         }
-        let floor = |draft: &Self, seat: Seat| draft.field.share(seat).floor();
-        while self.load(to) < goal && self.chain_to(to, |draft, seat| draft.load(seat) > floor(draft, seat)) {}
-        self.load(to) > before
+        shifts
     }
 
-    /// Gives `to` one more copy through a chain of moves. For example, node A gives a copy to node B, and B gives
-    /// another copy to `to`. The chain starts at a node for which `has_spare` returns true. Returns false when no such
-    /// chain exists.
-    fn chain_to(&mut self, to: Seat, has_spare: impl Fn(&Self, Seat) -> bool) -> bool {
-        let seats = self.field.seats().count();
-        let Some(hops) = chain::shortest(seats, to, |seat| has_spare(self, seat), |next| self.givers(next)) else {
-            return false;
-        };
-        for (done, hop) in hops.iter().enumerate() {
-            if !self.field.can_replace(self.set(hop.vbucket), hop.from, hop.to) {
-                // An earlier move of this chain has changed the same vbucket, so this move is no longer allowed. That
-                // is rare, so undo the chain instead of searching for another one.
-                hops.iter().take(done).rev().for_each(|hop| self.replace(hop.vbucket, hop.to, hop.from));
-                return false;
-            }
-            self.replace(hop.vbucket, hop.from, hop.to);
+    /// Whether the limits allow to move `amount` vbuckets between the sets.
+    pub(super) fn allows(&self, from: &ReplicaSet, to: &ReplicaSet, amount: u64, limits: SetLimits) -> bool {
+        let leader = from.leader();
+        limits == SetLimits::Ignore
+            || (count(self.vbuckets(to).len()) + amount <= self.set_size_max(leader)
+                && (self.added_sets(from, to, amount) <= 0 || self.sets_of(leader).len() < SETS_PER_LEADER_MAX))
+    }
+
+    /// By how much the leader's number of sets changes when `amount` vbuckets move between the sets: -1, 0 or 1.
+    pub(super) fn added_sets(&self, from: &ReplicaSet, to: &ReplicaSet, amount: u64) -> i64 {
+        i64::from(self.vbuckets(to).is_empty()) - i64::from(count(self.vbuckets(from).len()) == amount)
+    }
+
+    /// The imbalance that the shift removes per copy moved, in thousandths. `None` when it removes none.
+    fn merit(&self, Shift { from, to, amount }: &Shift) -> Option<i64> {
+        let gain = |seat: Seat, after: u64| self.imbalance(seat, self.load(seat)) - self.imbalance(seat, after);
+        let given = from.without(to.seats()).map(|seat| gain(seat, self.load(seat) - amount));
+        let taken = to.without(from.seats()).map(|seat| gain(seat, self.load(seat) + amount));
+        let gain: i64 = given.chain(taken).sum();
+        if gain <= 0 {
+            return None;
         }
-        true
+        let mut costs: Vec<i64> = self.vbuckets(from).iter().map(|id| self.extra_cost(*id, from, to)).collect();
+        costs.sort_unstable();
+        let copies: i64 = costs.iter().take(length(*amount)).sum();
+        let sets = self.added_sets(from, to, *amount) * self.set_price().cast_signed();
+        Some(gain * 1000 / ((copies + sets).max(0) + 1))
     }
 
-    /// How many copies each node gives to `to`, which needs `need` copies. Each copy comes from the node that is
-    /// farthest above its fair share.
-    fn quotas(&self, to: Seat, need: u64, exhausted: &[Seat]) -> Vec<(Seat, u64)> {
-        let excess = |seat: Seat| self.load(seat).saturating_sub(self.field.share(seat).floor());
-        let mut donors: BinaryHeap<(u64, Reverse<Seat>)> = self
-            .field
-            .seats()
-            .filter(|seat| *seat != to && excess(*seat) > 0 && !exhausted.contains(seat))
-            .map(|seat| (excess(seat), Reverse(seat)))
-            .collect();
-        for _ in 0..need {
-            let Some((excess, donor)) = donors.pop() else { break };
-            if excess == 0 {
-                break;
-            }
-            donors.push((excess - 1, donor));
-        }
-        let quota = |(left, Reverse(seat)): (u64, Reverse<Seat>)| (seat, excess(seat) - left);
-        let mut quotas: Vec<_> = donors.into_iter().map(quota).filter(|(_, quota)| *quota > 0).collect();
-        quotas.sort_unstable();
-        quotas
-    }
-
-    /// Moves up to `quota` copies from `donor` to `to`, and returns their number. Some of the copies belong to vbuckets
-    /// that the donor leads, so that `to` also gets a fair share of leaderships.
-    fn take(&mut self, donor: Seat, to: Seat, quota: u64, goal: u64) -> u64 {
-        let lead_mean = self.field.lead_share.floor();
-        let lead_need = lead_mean.saturating_sub(self.lead_load(to));
-        let lead_spare = self.lead_load(donor).saturating_sub(lead_mean);
-        let need = goal.saturating_sub(self.load(to)).max(1);
-        let leads = (quota * lead_need).div_ceil(need).min(lead_spare).min(quota);
-        let (mut led, mut rest): (Vec<_>, Vec<_>) = self
-            .held(donor)
-            .iter()
-            .filter(|vbucket| self.field.can_replace(self.set(**vbucket), donor, to))
-            .map(|vbucket| (self.was_kept(*vbucket, donor), self.field.distance(*vbucket, to), *vbucket))
-            .partition(|(_, _, vbucket)| self.leader(*vbucket) == Some(donor));
-        led.sort_unstable();
-        rest.sort_unstable();
-        let leads = usize::try_from(leads).unwrap_or(usize::MAX).min(led.len());
-        let (first, last) = led.split_at_checked(leads).unwrap_or((&led, &[]));
-        let chosen: Vec<VBucketId> = first
-            .iter()
-            .chain(&rest)
-            .chain(last)
-            .map(|(_, _, vbucket)| *vbucket)
-            .take(usize::try_from(quota).unwrap_or(usize::MAX))
-            .collect();
-        for vbucket in &chosen {
-            self.replace(*vbucket, donor, to);
-        }
-        super::field::count(chosen.len())
-    }
-
-    /// The copies that `to` could receive, each with the node that could give it.
-    fn givers(&self, to: Seat) -> impl Iterator<Item = (VBucketId, Seat)> {
-        self.field.vbuckets.iter().flat_map(move |vbucket| {
-            let set = self.set(vbucket);
-            let can_give = move |from: &&Seat| self.field.can_replace(set, **from, to);
-            set.iter().filter(can_give).map(move |from| (vbucket, *from))
-        })
-    }
-
-    /// Moves one copy from `from` to another node. Of the nodes that may hold the copy, picks the one with the most
-    /// room. Returns false when there is no such node.
-    fn push_one(&mut self, from: Seat) -> bool {
-        let best = |to: Seat| {
-            self.held(from)
-                .iter()
-                .filter(|vbucket| self.field.can_replace(self.set(**vbucket), from, to))
-                .map(|vbucket| (self.was_kept(*vbucket, from), self.field.distance(*vbucket, to), *vbucket))
-                .min()
-        };
-        let chosen = self.receivers(from).into_iter().find_map(|to| best(to).map(|(_, _, vbucket)| (to, vbucket)));
-        let Some((to, vbucket)) = chosen else { return false };
-        self.replace(vbucket, from, to);
-        true
-    }
-
-    /// Takes one copy off `from` through a [`chain`] of moves that ends at a node with room. Returns false when no such
-    /// chain exists.
-    fn push_along(&mut self, from: Seat) -> bool {
-        self.receivers(from).into_iter().any(|to| self.chain_to(to, |_, seat| seat == from))
-    }
-
-    /// The nodes, other than `from`, that have room for one more copy. The node with the most room comes first.
-    fn receivers(&self, from: Seat) -> Vec<Seat> {
-        let room = |seat: &Seat| self.limits(self.field.share(*seat)).end().saturating_sub(self.load(*seat));
-        let can_take = |seat: &Seat| *seat != from && self.field.is_open(*seat) && room(seat) > 0;
-        let mut receivers: Vec<Seat> = self.field.seats().filter(can_take).collect();
-        receivers.sort_by_key(|seat| (Reverse(room(seat)), *seat));
-        receivers
+    /// How bad this load is for the node. A copy beyond the limits counts three times as much as one within them.
+    fn imbalance(&self, seat: Seat, load: u64) -> i64 {
+        let share = self.field.share(seat);
+        (share.beyond_mean(load) + 2 * share.beyond_limits(load)).cast_signed()
     }
 }

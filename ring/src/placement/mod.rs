@@ -1,26 +1,29 @@
 //! Placement: which nodes should hold each vbucket, and which of them should lead it.
 //!
-//! Three rules, the strongest first:
+//! Four rules, the strongest first:
 //! 1. The copies of a vbucket are on distinct nodes, spread as evenly as possible over as many zones as possible.
 //! 2. No node is more than 5 % above or below its fair share of copies, nor of leaders ([`Share`]).
-//! 3. Copies stay where they are. A copy that must move goes to the nearest suitable node clockwise on the token ring.
+//! 3. A leader has at most [`SETS_PER_LEADER_MAX`] *replica sets*: distinct sets of followers. A leader batches only
+//!    vbuckets of the same set into one block. Few sets also make it unlikely that simultaneous deaths hit all copies
+//!    of a vbucket (Cidon et al., "Copysets", 2013).
+//! 4. Copies and leaders stay where they are. Where there is a choice, a vbucket goes to the nearest leader clockwise
+//!    on the token ring.
 //!
-//! Because of rule 3, placement takes the previous placement as an input. When a node joins, hardly more copies move
-//! than it gets. When a node leaves, hardly more copies move than it held. `docs/internals/placement.md` has the
-//! measurements.
+//! Because of rule 4, placement takes the previous placement as an input. One *pass* over it chooses the leaders
+//! (`leaders`), gives each leader few sets (`group`), and balances the copies (`level`). `docs/internals/placement.md`
+//! has the measurements.
+//!
+//! A pass is a heuristic, and zones can make rule 3 impossible. So the result of a pass counts only if it breaks the
+//! rules less than its input. Passes repeat until one fails, or no rule is broken. A repeated call therefore changes
+//! nothing: it runs no pass, or the pass that has already failed.
 //!
 //! Every node computes the same result: the previous placement is part of the replicated state, all arithmetic uses
-//! integers, and iteration is by id. When the nodes have not changed, the result is the previous placement, so a
-//! repeated call never moves a copy.
-//!
-//! A rejected alternative is "Consistent Hashing with Bounded Loads" (Mirrokni et al., 2016), which ignores the
-//! previous placement. In that algorithm, a full node passes a copy on to the next node, where the copy displaces
-//! another one. So a join moves up to three times as many copies as the new node gets. That algorithm also has no lower
-//! limit, which leaves some nodes a third below the mean.
+//! integers, and iteration is by id.
 
 mod chain;
 mod draft;
 mod field;
+mod group;
 mod leaders;
 mod level;
 mod plan;
@@ -34,8 +37,13 @@ use crate::member::Zone;
 pub use plan::{VBucketMove, plan};
 pub use share::Share;
 
-use draft::Draft;
+use draft::{Draft, Flaws};
 use field::Field;
+
+/// The most distinct sets of followers that one leader has, unless zones and balance need more.
+///
+/// With a higher value, joins and leaves move fewer copies, but a leader's blocks get smaller.
+pub const SETS_PER_LEADER_MAX: usize = 3;
 
 /// The nodes that should hold one vbucket, in order of preference. The first is the preferred leader.
 #[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
@@ -75,12 +83,23 @@ pub struct Candidate {
 #[must_use]
 pub fn placement(nodes: &[Candidate], vbuckets: VBucketCount, replicas: u8, previous: &[Placement]) -> Vec<Placement> {
     let field = Field::new(nodes, vbuckets, replicas);
+    if field.replicas == 0 {
+        return vec![Placement::default(); vbuckets.len()];
+    }
     let mut draft = Draft::keep(&field, previous);
-    draft.fill();
-    draft.level();
-    draft.choose_leaders();
-    draft.level_leaders();
-    draft.finish()
+    let (mut best, mut flaws) = (draft.placements(), draft.flaws());
+    // The loop ends, because each round lowers `flaws`.
+    while flaws != Flaws::default() {
+        draft.choose_leaders();
+        draft.group();
+        draft.level();
+        if draft.flaws() >= flaws {
+            break;
+        }
+        (best, flaws) = (draft.placements(), draft.flaws());
+        draft = Draft::keep(&field, &best);
+    }
+    best
 }
 
 /// How many copies each node should hold. All nodes have the same share, unless spreading the copies over zones forces

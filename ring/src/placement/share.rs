@@ -47,6 +47,16 @@ impl Share {
     pub fn least(self) -> u64 {
         self.floor().min((self.things * 95).div_ceil(self.nodes * 100))
     }
+
+    /// How far `load` is below [`Share::least`] or above [`Share::most`].
+    pub(super) fn beyond_limits(self, load: u64) -> u64 {
+        self.least().saturating_sub(load) + load.saturating_sub(self.most())
+    }
+
+    /// How far `load` is below [`Share::floor`] or above [`Share::ceil`].
+    pub(super) fn beyond_mean(self, load: u64) -> u64 {
+        self.floor().saturating_sub(load) + load.saturating_sub(self.ceil())
+    }
 }
 
 /// The limits and the fair share of one zone.

@@ -10,7 +10,7 @@ use crate::command::{IsrChange, Step};
 use crate::lineage::lineage_base;
 use crate::map::Liveness;
 use crate::member::{Addresses, Member, Zone};
-use crate::placement::Placement;
+use crate::placement::{Placement, SETS_PER_LEADER_MAX};
 
 const VB: VBucketId = VBucketId(0);
 
@@ -462,4 +462,24 @@ fn planted_faults_are_found() {
     newer.map.vbuckets[0].epoch = lost.map.vbuckets[0].epoch;
     newer.map.vbuckets[0].leader = lost.map.vbuckets[0].leader;
     assert_eq!(newer.check_successor(&lost).unwrap_err().rule, "a new lineage has a new epoch");
+}
+
+#[test]
+fn scattered_cluster_regroups_through_ordinary_moves() {
+    let mut cluster = Cluster::of(&["a", "b", "c", "d", "e"], 32, Copies::DEFAULT);
+    let pairs = (1..5).flat_map(|first| (first + 1..5).map(move |second| [0, first, second]));
+    let sets = pairs.flat_map(|steps| (0..5).map(move |at| steps.map(|step| NodeId((at + step) % 5 + 1))));
+    let targets: Vec<_> = (0..32).map(VBucketId).zip(sets.cycle().map(|set| Placement(set.into()))).collect();
+    let sets_of_first = |cluster: &Cluster| {
+        let led = cluster.state.map().vbuckets().filter(|(_, vb)| vb.leader.is_some_and(|it| it.node == NodeId(1)));
+        led.map(|(_, vb)| vb.replicas.iter().copied().collect()).collect::<BTreeSet<BTreeSet<NodeId>>>().len()
+    };
+    // A closed node holds the regrouping back, until the copies are scattered.
+    cluster.fence(5);
+    cluster.apply(Command::Reassign { targets });
+    cluster.converge();
+    assert!(sets_of_first(&cluster) > SETS_PER_LEADER_MAX);
+    cluster.unfence(5);
+    cluster.converge();
+    assert!(sets_of_first(&cluster) <= SETS_PER_LEADER_MAX);
 }
