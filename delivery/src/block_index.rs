@@ -1,11 +1,11 @@
 //! An index from the offsets of one vbucket to the blocks of a feed, the list of committed blocks that readers follow.
 //!
 //! With many key_partitions, every block has messages of hundreds of vbuckets. One index entry for each block and
-//! vbucket would cost two cache misses per message. So an entry covers consecutive offsets in up to [`BLOCKS_MAX`]
-//! blocks. Most appends and evictions then change only the newest or the oldest entry. The index stores these two
-//! entries inline, which saves the cache misses.
+//! vbucket would cost two cache misses per message. So an entry covers consecutive offsets in all blocks of a *stretch*
+//! of the feed (`Blocks::stretch`). Most appends and evictions then change only the newest or the oldest entry. The
+//! index stores these two entries inline, which saves the cache misses.
 //!
-//! The price is an inexact search: the result can be up to [`BLOCKS_MAX`] blocks too early. A reader that starts there
+//! The price is an inexact search: the result can be up to one stretch too early. A reader that starts there
 //! still gets no duplicates, because it skips messages below its start offset in each vbucket. It needs that check
 //! anyway, since it has one feed position for many vbuckets.
 
@@ -13,9 +13,6 @@ use broky_proto::id::Offset;
 
 use crate::blocks::{BlockSeq, Run};
 use crate::chunked::Chunked;
-
-/// One entry covers at most this many consecutive blocks of the feed.
-const BLOCKS_MAX: u64 = 16;
 
 /// An entry of the index: the offsets from `first` to before `end`. They are in block `seq` or the blocks after it.
 #[derive(Clone, Copy, Debug)]
@@ -55,11 +52,11 @@ impl BlockIndex {
     /// From block `complete_since` on, the caller must have indexed every block of the vbucket. Before that block, the
     /// feed may hold unindexed blocks with second copies of indexed offsets, such as copies relayed by another node. If
     /// an entry spanned such a block, evicting the copy would remove the offsets from the index too early. So an entry
-    /// that begins before `complete_since` is never extended.
+    /// that begins before `complete_since` is never extended. The caller also starts a new stretch in this way.
     #[inline]
     pub(crate) fn append(&mut self, run: &Run, seq: BlockSeq, complete_since: BlockSeq) {
         let is_new_block = std::mem::replace(&mut self.latest, seq) < seq;
-        let is_near = |extent: &Extent| extent.seq >= complete_since && seq.0 < extent.seq.0 + BLOCKS_MAX;
+        let is_near = |extent: &Extent| extent.seq >= complete_since;
         match &mut self.newest {
             Some(newest) if is_new_block && run.count > 0 && newest.end == run.first && is_near(newest) => {
                 newest.end = run.end();
@@ -110,6 +107,8 @@ mod tests {
 
     use super::*;
 
+    const STRETCH: u64 = 16;
+
     proptest! {
         /// A `None` step evicts the oldest block. A `Some` step appends a range of offsets, and may first skip some
         /// blocks or an offset.
@@ -123,7 +122,7 @@ mod tests {
                 if let Some((blocks, skip, count)) = step {
                     let run = Run { vbucket: VBucketId(0), first: next.plus(skip / 11), count };
                     (next, tail) = (run.end(), BlockSeq(tail.0 + blocks).max(oldest));
-                    index.append(&run, tail, BlockSeq(0));
+                    index.append(&run, tail, BlockSeq(tail.0 / STRETCH * STRETCH));
                     runs.push_back((run, tail));
                 } else if let Some(&(_, seq)) = runs.front() {
                     while let Some((run, _)) = runs.pop_front_if(|(_, of)| *of == seq) {
@@ -134,7 +133,7 @@ mod tests {
                 prop_assert_eq!(index.first().map(|(first, _)| first), runs.front().map(|(run, _)| run.first));
                 for (run, seq) in &runs {
                     let found = index.search_from(run.first).unwrap();
-                    prop_assert!(oldest <= found && found <= *seq && seq.0 < found.0 + BLOCKS_MAX);
+                    prop_assert!(oldest <= found && found <= *seq && seq.0 < found.0 + STRETCH);
                 }
             }
         }

@@ -149,6 +149,9 @@ pub(crate) struct Blocks {
     /// No reader still has to read a block before this one. So the feed can evict earlier blocks without checking each
     /// reader. This bound never exceeds [`Blocks::tail`].
     pub(crate) behind_floor: BlockSeq,
+    /// The first block of the newest *stretch*: consecutive blocks that the index of a vbucket does not tell apart.
+    pub(crate) stretch: BlockSeq,
+    stretch_bytes: usize,
     /// Bytes of all blocks ever added.
     pub(crate) bytes_total: u64,
     /// Number of messages ever added, without those in blocks that readers do not see ([`Kind::Hidden`]).
@@ -160,6 +163,11 @@ pub(crate) struct Blocks {
 const GATHERED_BYTES_MAX: usize = 4 << 20;
 /// The feed caches the results of pattern matching for at most this many of its newest blocks.
 const MATCHED_BLOCKS_MAX: u64 = 256;
+
+/// A stretch ends after this many bytes or blocks. A reader that resumes may search one stretch in vain. With shorter
+/// stretches, the indexes need more memory and time.
+const STRETCH_BYTES_MAX: usize = 4 << 20;
+const STRETCH_BLOCKS_MAX: u64 = 256;
 
 impl Blocks {
     /// Whether the feed may hold entries other than visible blocks of this node's current logs. Examples are blocks
@@ -200,6 +208,10 @@ impl Blocks {
     pub(crate) fn push(&mut self, kind: Kind, block: Block, matches: Matches) {
         let seq = self.tail();
         self.bytes_total += block.framed.len() as u64;
+        self.stretch_bytes += block.framed.len();
+        if self.stretch_bytes >= STRETCH_BYTES_MAX || seq.0 - self.stretch.0 >= STRETCH_BLOCKS_MAX {
+            (self.stretch, self.stretch_bytes) = (seq.next(), 0);
+        }
         let messages_before = self.messages_total;
         if kind != Kind::Hidden {
             self.messages_total += u64::from(block.messages);

@@ -60,8 +60,8 @@ impl Feed {
         (slot.kind != Kind::Relayed).then_some(&slot.block)
     }
 
-    /// The block at which to start searching for `offset` in a vbucket's log. The offset is in this block, or a few
-    /// blocks later. For an evicted offset, the search starts at the log's oldest message. `None` if no block is at or
+    /// The block at which to start searching for `offset` in a vbucket's log. The offset is in this block, or up to
+    /// one stretch later. For an evicted offset, the search starts at the log's oldest message. `None` if no block is at or
     /// after the offset.
     #[must_use]
     pub fn search_from(&self, vbucket: VBucketId, offset: Offset) -> Option<BlockSeq> {
@@ -115,7 +115,7 @@ impl Feed {
     pub(crate) fn push(&mut self, kind: Kind, block: Block, matches: Matches) {
         let target = &mut self.blocks;
         for run in block.runs.iter() {
-            self.views.at_mut(run.vbucket).append(kind, run, target.tail());
+            self.views.at_mut(run.vbucket).append(kind, run, target.tail(), target.stretch);
         }
         target.push(kind, block, matches);
     }

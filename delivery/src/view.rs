@@ -195,15 +195,16 @@ impl View {
         }
     }
 
+    /// Records that block `seq` holds `run`. `stretch` is the first block that may share an entry of the index with it.
     #[inline]
-    pub(crate) fn append(&mut self, kind: Kind, run: &Run, seq: BlockSeq) {
+    pub(crate) fn append(&mut self, kind: Kind, run: &Run, seq: BlockSeq, stretch: BlockSeq) {
         if kind != Kind::Log {
             self.differs_until = seq.next();
         }
         // An index may merge several blocks into one entry, but only from block `complete_since` on. While `relayed`
         // exists, pass a future block, which turns merging off. `evict` compares the first blocks of `log` and
         // `relayed` to decide when to drop `relayed`. A merged entry knows its first block only approximately.
-        let complete_since = if self.relayed.is_some() { seq.next() } else { self.differs_until };
+        let complete_since = if self.relayed.is_some() { seq.next() } else { self.differs_until.max(stretch) };
         if kind != Kind::Relayed {
             self.log.append(run, seq, complete_since);
         }
@@ -336,13 +337,13 @@ mod tests {
     #[test]
     fn relayed_block_stays_visible_until_it_is_evicted() {
         let mut view = View { is_ready: true, ..View::default() };
-        view.append(Kind::Log, &run(0), BlockSeq(0));
-        view.append(Kind::Log, &run(1), BlockSeq(1));
+        view.append(Kind::Log, &run(0), BlockSeq(0), BlockSeq(0));
+        view.append(Kind::Log, &run(1), BlockSeq(1), BlockSeq(0));
         view.leave_log(true);
-        view.append(Kind::Hidden, &run(2), BlockSeq(2));
-        view.append(Kind::Relayed, &run(2), BlockSeq(3));
+        view.append(Kind::Hidden, &run(2), BlockSeq(2), BlockSeq(0));
+        view.append(Kind::Relayed, &run(2), BlockSeq(3), BlockSeq(0));
         view.return_to_log();
-        view.append(Kind::Log, &run(3), BlockSeq(4));
+        view.append(Kind::Log, &run(3), BlockSeq(4), BlockSeq(0));
         // Readers find offset 2 in block 3. Block 2 holds it too, but is hidden from them.
         for (block, offset, first) in [(0, 0, (1, 1)), (1, 1, (2, 3)), (2, 2, (2, 3)), (3, 2, (3, 4))] {
             view.evict(&run(offset), BlockSeq(block));
