@@ -10,6 +10,12 @@ use tokio::time::Instant;
 
 use crate::timing;
 
+/// The revision of this version's behaviour, which heartbeats carry. A raft leader uses a feature only when all nodes
+/// have reported its revision.
+///
+/// 1: subscribers miss no message when their node gives up a replica, so placement may regroup a cluster.
+pub(crate) const REVISION: u32 = 1;
+
 /// For each member, when the raft leader last heard it.
 #[derive(Debug, Default)]
 pub(crate) struct Heard(BTreeMap<Member, Life>);
@@ -25,6 +31,8 @@ struct Life {
     beats: u32,
     /// When this process saw that the member was fenced. `None` while the member counts as alive.
     fenced: Option<Instant>,
+    /// The [`REVISION`] of the member. 0 until a heartbeat reports it.
+    revision: u32,
 }
 
 /// How many heartbeats a fenced member must send before the leader declares it alive again.
@@ -32,7 +40,7 @@ const BEATS_TO_RETURN: u32 = 2;
 
 impl Life {
     fn new(heard: Instant) -> Self {
-        Self { heard, beat: None, beats: 0, fenced: None }
+        Self { heard, beat: None, beats: 0, fenced: None, revision: 0 }
     }
 }
 
@@ -42,6 +50,16 @@ impl Heard {
         life.heard = now;
         life.beat = Some(now);
         life.beats = life.beats.saturating_add(1);
+    }
+
+    pub(crate) fn note_revision(&mut self, member: Member, revision: u32) {
+        self.0.entry(member).and_modify(|life| life.revision = revision);
+    }
+
+    /// Whether every living node except `me` has reported this version's [`REVISION`], or a later one.
+    pub(crate) fn are_all_current(&self, map: &ClusterMap, me: Option<Member>) -> bool {
+        let mut others = map.nodes().filter_map(|(id, _)| map.alive(id)).filter(|member| Some(*member) != me);
+        others.all(|member| self.0.get(&member).is_some_and(|life| life.revision >= REVISION))
     }
 
     /// Backdates the start of a member's heartbeat timeout to `since`, so that it expires sooner. If the member has
@@ -169,6 +187,18 @@ mod tests {
         assert_eq!(heard.next_look(member(3), start + timing::SILENCE), start + timing::SILENCE + timing::WATCH);
         heard.0.get_mut(&member(2)).unwrap().fenced = Some(late);
         assert_eq!(heard.next_look(member(3), late), late + timing::WATCH);
+    }
+
+    #[tokio::test]
+    async fn cluster_is_current_only_when_every_other_node_has_reported_the_revision() {
+        let cluster = Cluster::new(Copies::DEFAULT, &["me", "new", "old"]);
+        let (map, me, mut heard) = (cluster.map(), Some(cluster.member("me")), Heard::default());
+        heard.follow(map, Instant::now());
+        heard.note_revision(cluster.member("new"), REVISION);
+        heard.note_revision(cluster.member("old"), 0);
+        assert!(!heard.are_all_current(map, me));
+        heard.note_revision(cluster.member("old"), REVISION);
+        assert!(heard.are_all_current(map, me));
     }
 
     #[tokio::test]

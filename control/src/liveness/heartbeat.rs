@@ -20,6 +20,7 @@ use tokio::time::Instant;
 
 use super::detector::second_opinions;
 use super::evidence::NoAnswer;
+use super::heard::REVISION;
 use crate::ids::pb_member;
 use crate::peer::links::{CallError, Use};
 use crate::raft::group::RaftGroup;
@@ -115,6 +116,7 @@ pub(crate) async fn beat(shared: &Arc<Shared>, group: &RaftGroup, me: Member, le
         map_version,
         refused: shared.evidence.unreachable(NoAnswer::Refused),
         silent: shared.evidence.unreachable(NoAnswer::Silent),
+        revision: REVISION,
     };
     let call = |mut client: crate::Client| async move { client.heartbeat(request).await };
     let response = shared.ask(&leader.address, timing::HEARTBEAT, call).await?;

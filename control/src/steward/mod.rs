@@ -62,8 +62,8 @@ struct Steward {
     /// An id that was never seen registered gets some time to register.
     registered: BTreeSet<RaftId>,
     /// The map version at which the steward last found nothing to move. The steward looks for moves again when the map
-    /// is newer.
-    settled: Option<MapVersion>,
+    /// is newer, or when the last node of an older version has been upgraded ([`Steward::situation`]).
+    settled: Option<(MapVersion, bool)>,
     /// The epoch of each vbucket, and when the steward noticed the change to this epoch. The time is `None` until the
     /// steward sees a change.
     epochs: BTreeMap<VBucketId, (Epoch, Option<Instant>)>,
@@ -95,7 +95,7 @@ impl Steward {
     /// mode).
     async fn rest(&mut self) {
         let is_done =
-            !self.group.is_leader() || self.settled == Some(self.version()) && matches!(self.next_step(), Next::Move);
+            !self.group.is_leader() || self.settled == Some(self.situation()) && matches!(self.next_step(), Next::Move);
         if is_done {
             self.shared.quiet.rest(timing::HEARTBEAT).await;
         } else {
@@ -180,12 +180,12 @@ impl Steward {
 
     /// Proposes the next moves of replicas and vbucket leaders. Returns whether the map has changed.
     async fn move_on(&mut self) -> Result<bool, ProposeError> {
-        let version = self.version();
-        if self.settled == Some(version) {
+        let situation @ (version, may_regroup) = self.situation();
+        if self.settled == Some(situation) {
             return Ok(false);
         }
         let unsettled = self.unsettled();
-        let limits = MoveLimits::for_vbuckets(self.epochs.len());
+        let limits = MoveLimits { may_regroup, ..MoveLimits::for_vbuckets(self.epochs.len()) };
         let moves = self.group.replicated.with(|machine| machine.state().next_moves_around(limits, &unsettled));
         for command in moves {
             self.group.write(Request::Command(command)).await?;
@@ -197,7 +197,7 @@ impl Steward {
             // There was nothing to move, or every move was rejected. So skip the planning until the map changes, unless
             // `unsettled` has entries. Those vbuckets have just changed their leader, and may change it again only
             // after a delay. No map change signals the end of that delay.
-            self.settled = unsettled.is_empty().then_some(version);
+            self.settled = unsettled.is_empty().then_some(situation);
             return Ok(false);
         }
         Ok(true)
@@ -221,6 +221,12 @@ impl Steward {
             }
         }
         unsettled
+    }
+
+    /// The facts on which the moves depend: the map's version, and whether all nodes run this version.
+    fn situation(&self) -> (MapVersion, bool) {
+        let map = self.group.replicated.map().borrow().clone();
+        (self.version(), self.shared.evidence.heard().are_all_current(&map, self.shared.node.me()))
     }
 
     fn version(&self) -> MapVersion {

@@ -204,6 +204,9 @@ pub struct HeartbeatRequest {
     /// Peers that do not answer.
     #[prost(message, repeated, tag = "4")]
     pub silent: ::prost::alloc::vec::Vec<Member>,
+    /// The revision of the sender's behaviour: 0 up to version 0.2.0, then 1.
+    #[prost(uint32, tag = "5")]
+    pub revision: u32,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HeartbeatResponse {

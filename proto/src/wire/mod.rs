@@ -24,4 +24,5 @@ pub use push::{Entry, Push, Rejected, scan_push};
 pub use reader::WireError;
 pub use stored::{
     Part, Stored, append_stored, delivered_messages, scan_delivery, stored_len, stored_len_max, stored_messages,
+    stored_position,
 };

@@ -78,6 +78,25 @@ pub fn append_stored(block: &mut BytesMut, message: &[u8], stored: &Stored) -> S
     Span { start: start as u32, len: body as u32 }
 }
 
+/// The vbucket and the offset of a message that [`append_stored`] has written. Reads only the message's last bytes, so
+/// it is faster than a scan. `None` when the message does not end with these two fields.
+#[inline]
+#[must_use]
+pub fn stored_position(message: &[u8]) -> Option<(VBucketId, Offset)> {
+    let (rest, offset) = message.split_last_chunk()?;
+    let vbucket = match *rest {
+        [.., TAG_VBUCKET, low @ 0..0x80, TAG_OFFSET] => u16::from(low),
+        [.., TAG_VBUCKET, low @ 0x80..=0xff, high @ 0..0x80, TAG_OFFSET] => {
+            u16::from(low & 0x7f) | u16::from(high) << 7
+        }
+        [.., TAG_VBUCKET, low @ 0x80..=0xff, middle @ 0x80..=0xff, high @ 0..4, TAG_OFFSET] => {
+            u16::from(low & 0x7f) | u16::from(middle & 0x7f) << 7 | u16::from(high) << 14
+        }
+        _ => return None,
+    };
+    Some((VBucketId(vbucket), Offset(u64::from_le_bytes(*offset))))
+}
+
 /// Appends a tag and up to eight bytes. `BYTES` is a constant, so that the compiler can copy without calling `memcpy`.
 #[inline(always)]
 #[expect(clippy::indexing_slicing, reason = "the callers pass at most eight bytes")]
@@ -195,6 +214,18 @@ pub fn scan_delivery<'a>(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn position_is_read_for_every_vbucket() {
+        for vbucket in (0..=u16::MAX).map(VBucketId) {
+            // The epoch and the offset have bytes that look like the tags.
+            let (epoch, offset) = (Epoch(TAG_VBUCKET.into()), Offset(u64::from_le_bytes([TAG_OFFSET; 8])));
+            let mut block = BytesMut::new();
+            let span = append_stored(&mut block, b"", &Stored { crc32: 1, ts_broker: 1, epoch, vbucket, offset });
+            assert_eq!(stored_position(span.of(&block)), Some((vbucket, offset)));
+        }
+        assert_eq!(stored_position(&[0; 30]), None);
+    }
 
     #[test]
     fn stored_len_equals_the_appended_length() {

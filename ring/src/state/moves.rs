@@ -8,7 +8,7 @@
 //! interrupted move does no harm. The proposer of a step may have seen an older state, so each step is checked again
 //! when it is applied.
 
-use broky_proto::id::{NodeId, VBucketId};
+use broky_proto::id::NodeId;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
@@ -129,10 +129,5 @@ impl ClusterState {
             return Err(MoveRefusal::Needed);
         }
         Ok(())
-    }
-
-    /// The vbuckets that `node` copies in order to become a replica.
-    pub(super) fn learning(&self, node: NodeId) -> impl Iterator<Item = VBucketId> {
-        self.map.vbuckets().filter(move |(_, vbucket)| vbucket.learners.contains(&node)).map(|(id, _)| id)
     }
 }

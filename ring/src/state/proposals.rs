@@ -8,63 +8,45 @@
 //! controller continues where the previous one stopped. An outdated proposal does no harm, because the state checks
 //! each step again when it applies the step.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use broky_proto::id::{NodeId, VBucketId};
+use broky_proto::id::{NodeId, VBucketCount, VBucketId};
 
 use super::ClusterState;
 use super::election::Tally;
 use crate::command::{BATCH_MAX, Command, Step};
 use crate::map::VBucket;
 use crate::member::Member;
-use crate::placement::{Candidate, Placement, placement};
+use crate::placement::{Candidate, Placement, is_balanced, placement};
 
 /// How many moves may run at the same time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct MoveLimits {
-    /// The most vbuckets that the whole cluster copies at the same time. Default 256.
+    /// The most vbuckets that the whole cluster copies at the same time. Default 4,096. It bounds the size of a change
+    /// of the map.
     ///
-    /// A higher value saves work, because one scan of a leader's blocks serves all vbuckets that it is copying to a
-    /// node. But a higher value needs more memory, because each moving vbucket has both its old and its new copy.
+    /// This number does not pace the copies: each leader paces them by bytes. A leader scans its blocks once for all
+    /// vbuckets that it copies to a node, so starting them together takes the least work.
     pub learners: usize,
-    /// The most vbuckets that the cluster copies to one node at the same time. Default 64. A higher value has the same
-    /// effects as for `learners`.
-    pub learners_per_node: usize,
-    /// The most new replicas that one proposal adds. Default 4. With a higher value, rebalancing ends sooner, but slows
-    /// pushes down more.
-    ///
-    /// A leader batches messages into one block only if their vbuckets have copies on the same nodes. A moving vbucket
-    /// has an extra copy, so its messages often need separate, small blocks, which cost more per message.
-    pub starts: usize,
-    /// The most vbuckets that one proposal gives a new leader. Default 4. With a higher value, more pushes wait for a
+    /// The most vbuckets that one proposal gives a new leader. Default 32. With a higher value, more pushes wait for a
     /// new leader at the same time.
     pub transfers: usize,
+    /// Whether a balanced placement may change, only to give its leaders fewer replica sets. Default: yes.
+    pub may_regroup: bool,
 }
 
 impl Default for MoveLimits {
     fn default() -> Self {
-        Self { learners: 256, learners_per_node: 64, starts: 4, transfers: 4 }
+        Self::for_vbuckets(VBucketCount::DEFAULT.len())
     }
 }
 
 impl MoveLimits {
-    /// The limits for a cluster with `count` vbuckets. `starts` and `transfers` are `count / 256`, but at least 1 and
-    /// at most their defaults. With fewer vbuckets, each has a larger part of the pushes and the data, so fewer should
-    /// move at once.
+    /// The limits for a cluster with `count` vbuckets. One proposal gives at most a 32nd of them a new leader.
     #[must_use]
     pub fn for_vbuckets(count: usize) -> Self {
-        let (most, share) = (Self::default(), count / 256);
-        Self { starts: share.clamp(1, most.starts), transfers: share.clamp(1, most.transfers), ..most }
+        Self { learners: BATCH_MAX, transfers: (count / 32).max(1), may_regroup: true }
     }
-}
-
-/// The limits for moves, and the moves that already count towards them.
-struct Budget {
-    limits: MoveLimits,
-    learners: usize,
-    learners_at: BTreeMap<NodeId, usize>,
-    starts: usize,
-    transfers: usize,
 }
 
 impl ClusterState {
@@ -83,7 +65,7 @@ impl ClusterState {
     /// again. No push would ever commit.
     #[must_use]
     pub fn next_moves_around(&self, limits: MoveLimits, unsettled: &BTreeSet<VBucketId>) -> Vec<Command> {
-        let targets = self.next_targets();
+        let targets = self.next_targets(limits.may_regroup);
         if !targets.is_empty() {
             return targets.chunks(BATCH_MAX).map(|targets| Command::Reassign { targets: targets.to_vec() }).collect();
         }
@@ -92,7 +74,7 @@ impl ClusterState {
     }
 
     /// Computes the placement for the current nodes. Returns the vbuckets whose wanted nodes (`target`) change.
-    fn next_targets(&self) -> Vec<(VBucketId, Placement)> {
+    fn next_targets(&self, may_regroup: bool) -> Vec<(VBucketId, Placement)> {
         let Some(vbuckets) = self.map.vbucket_count() else { return Vec::new() };
         let is_placed = self.map.vbuckets.iter().any(|vbucket| !vbucket.target.0.is_empty());
         if !is_placed && self.map.nodes.len() < usize::from(self.expect) {
@@ -108,6 +90,9 @@ impl ClusterState {
             return Vec::new();
         }
         let before: Vec<Placement> = self.map.vbuckets.iter().map(|vbucket| vbucket.target.clone()).collect();
+        if !may_regroup && is_balanced(&candidates, vbuckets, self.map.copies.replicas, &before) {
+            return Vec::new();
+        }
         let after = placement(&candidates, vbuckets, self.map.copies.replicas, &before);
         vbuckets
             .iter()
@@ -130,20 +115,21 @@ impl ClusterState {
             .collect()
     }
 
-    fn budget(&self, limits: MoveLimits) -> Budget {
+    /// The moves that may still start.
+    fn budget(&self, limits: MoveLimits) -> MoveLimits {
         // A new replica (a learner) on a dead node copies nothing, so it does not count towards `limits`.
-        let busy = |id: NodeId| self.map.alive(id).map(|_| (id, self.learning(id).count()));
-        let learners_at: BTreeMap<NodeId, usize> = self.map.nodes().filter_map(|(id, _)| busy(id)).collect();
-        Budget { limits, learners: learners_at.values().sum(), learners_at, starts: 0, transfers: 0 }
+        let learners = self.map.vbuckets.iter().flat_map(|vbucket| &vbucket.learners);
+        let running = learners.filter(|node| self.map.alive(**node).is_some()).count();
+        MoveLimits { learners: limits.learners.saturating_sub(running), ..limits }
     }
 
     /// The next step of a vbucket's reassignment. `None` when none is needed, or too many moves are running.
     fn next_step(
         &self,
-        (id, is_restless): (VBucketId, bool),
+        (id, is_unsettled): (VBucketId, bool),
         vbucket: &VBucket,
         tally: &Tally,
-        budget: &mut Budget,
+        budget: &mut MoveLimits,
     ) -> Option<Step> {
         let leader = vbucket.leader?;
         let stale = vbucket.learners.iter().copied().find(|node| !vbucket.target.contains(*node));
@@ -151,17 +137,17 @@ impl ClusterState {
             return Some(Step::Drop { vbucket: id, node });
         }
         let may_stay = !self.is_draining(leader.node) && vbucket.target.contains(leader.node);
-        if !(is_restless && may_stay)
+        if !(is_unsettled && may_stay)
             && let Some(to) = self.better_leader(vbucket, leader, tally)
-            && budget.take_transfer()
+            && take_one(&mut budget.transfers)
         {
             return Some(Step::TransferLeadership { vbucket: id, to });
         }
         let can = |step: &Step| self.check_step(vbucket, *step).is_ok();
         if !vbucket.learners.iter().any(|node| self.map.alive(*node).is_some()) {
             let mut missing = vbucket.target.0.iter().map(|node| Step::AddLearner { vbucket: id, node: *node });
-            if let Some(step @ Step::AddLearner { node, .. }) = missing.find(can) {
-                return budget.take_learner(node).then_some(step);
+            if let Some(step) = missing.find(can) {
+                return take_one(&mut budget.learners).then_some(step);
             }
         }
         // Drop old copies only when all live nodes that should hold the vbucket are in the ISR.
@@ -194,22 +180,9 @@ impl ClusterState {
     }
 }
 
-impl Budget {
-    fn take_transfer(&mut self) -> bool {
-        let is_free = self.transfers < self.limits.transfers;
-        self.transfers += usize::from(is_free);
-        is_free
-    }
-
-    fn take_learner(&mut self, node: NodeId) -> bool {
-        let at = self.learners_at.entry(node).or_default();
-        let limits = &self.limits;
-        let is_free = self.starts < limits.starts && self.learners < limits.learners && *at < limits.learners_per_node;
-        self.starts += usize::from(is_free);
-        self.learners += usize::from(is_free);
-        *at += usize::from(is_free);
-        is_free
-    }
+/// Takes one from a number of remaining moves. Returns false when none is left.
+fn take_one(left: &mut usize) -> bool {
+    left.checked_sub(1).map(|rest| *left = rest).is_some()
 }
 
 #[cfg(test)]
@@ -217,8 +190,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clusters_with_few_vbuckets_move_fewer_at_a_time() {
+    fn clusters_with_few_vbuckets_change_fewer_leaders_at_a_time() {
         let limits = [1, 64, 512, 1024, 32_768].map(MoveLimits::for_vbuckets);
-        assert_eq!(limits.map(|it| (it.starts, it.transfers)), [(1, 1), (1, 1), (2, 2), (4, 4), (4, 4)]);
+        assert_eq!(limits.map(|it| it.transfers), [1, 2, 16, 32, 1024]);
     }
 }

@@ -21,7 +21,7 @@ use broky_proto::data_v1::{Ack, Attach, Committed, Detached, Reading, Replicated
 use broky_proto::id::{Epoch, MapVersion, Member, Offset, ProducerId, Sequence, VBucketCount, VBucketId};
 use broky_proto::replicate::{PeerError, ReplicatedOrigin, ReplicatedRun, encode_to_leader, vbucket as vbucket_of};
 use broky_proto::vbucket_map::VBucketMap;
-use broky_proto::wire::{Fields, stored_messages};
+use broky_proto::wire::{stored_messages, stored_position};
 use broky_replication::{Following, ProducerState, Replica, Role, SequenceRun};
 use bytes::Bytes;
 use thiserror::Error;
@@ -451,12 +451,11 @@ fn merged(runs: &[ReplicatedRun]) -> Arc<[Run]> {
     merged.into()
 }
 
-/// Scans a block, and returns vbucket and offset of each message.
+/// The vbucket and the offset of each message of a block.
 fn offsets_of(block: &Block) -> Vec<(VBucketId, Offset)> {
-    let fields = stored_messages(block.encoded()).flatten().filter_map(|(_, message)| Fields::scan(message).ok());
-    fields
-        .filter_map(|fields| Some((u16::try_from(fields.vbucket).map(VBucketId).ok()?, Offset(fields.offset))))
-        .collect()
+    let mut offsets = Vec::with_capacity(block.encoded().len().min(block.messages as usize));
+    offsets.extend(stored_messages(block.encoded()).flatten().filter_map(|(_, message)| stored_position(message)));
+    offsets
 }
 
 fn producer_state(known: broky_proto::data_v1::ProducerState) -> Result<ProducerState, PeerError> {

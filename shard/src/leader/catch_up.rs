@@ -25,7 +25,9 @@ use broky_proto::time::Timestamp;
 use broky_proto::vbucket_map::VBucketMap;
 use broky_replication::{Attachment, Replica};
 use prost::Message as _;
+use rustc_hash::FxHashMap;
 
+use super::pace::work_of;
 use super::sessions::{Ends, Pass, Session, Stage, Turn};
 use super::{Leader, held, note_origins};
 use crate::commit::block::{PartBuilder, StoredMessage, add_origin, origins_of, stored_of};
@@ -37,9 +39,6 @@ const CHUNK_BYTES: usize = 256 << 10;
 /// Maximum size of unacknowledged catch-up data per follower: 1 MiB.
 const IN_FLIGHT_BYTES_MAX: usize = 1 << 20;
 
-/// The bytes that the catch-up rate limit charges for each message, in addition to its length. Reading, sending and
-/// storing a message takes about as long as copying this many bytes.
-const MESSAGE_WORK: usize = 512;
 /// The bytes that the catch-up rate limit charges for skipping a block that the follower does not need. The cost is
 /// low, because the leader checks only the block's offset ranges.
 const SKIPPED: usize = 64;
@@ -64,6 +63,8 @@ struct Chunk {
     part: PartBuilder,
     meta: Replicated,
     runs: Vec<ReplicatedRun>,
+    /// The index of each vbucket's newest entry in `runs`.
+    run_of: FxHashMap<VBucketId, usize>,
     origins: Vec<Origin>,
 }
 
@@ -98,9 +99,13 @@ impl Chunk {
     fn add(&mut self, stored: &StoredMessage<'_>, leader_epoch: Epoch) {
         self.part.add(stored);
         let (vbucket, epoch, first) = (stored.vbucket, stored.epoch, stored.offset);
-        match self.runs.iter_mut().rev().find(|run| run.vbucket == vbucket) {
+        let (at, next) = (self.run_of.entry(vbucket).or_insert(self.runs.len()), self.runs.len());
+        match self.runs.get_mut(*at) {
             Some(run) if run.epoch == epoch => run.count += 1,
-            Some(_) | None => self.runs.push(ReplicatedRun { vbucket, leader_epoch, epoch, first, count: 1 }),
+            Some(_) | None => {
+                *at = next;
+                self.runs.push(ReplicatedRun { vbucket, leader_epoch, epoch, first, count: 1 });
+            }
         }
     }
 }
@@ -273,11 +278,6 @@ fn is_current(feed: &Feed, (vbucket, stage): (VBucketId, Stage)) -> bool {
     }
 }
 
-/// The bytes that the catch-up rate limit charges for scanning a block and sending its messages.
-fn work_of(block: &Block) -> usize {
-    block.framed.len() + block.messages as usize * MESSAGE_WORK
-}
-
 /// Copies the follower's missing messages from `block` into `chunk`. Considers only vbuckets that are
 /// [`Stage::Behind`], and whose `turn` field equals `turn`. Returns whether the block had to be scanned.
 ///
@@ -312,7 +312,7 @@ fn collect(
 }
 
 fn send(session: &mut Session, id: SessionId, now: Timestamp, chunk: Chunk, out: &mut Outbox) {
-    let Chunk { part, mut meta, runs, origins } = chunk;
+    let Chunk { part, mut meta, runs, origins, .. } = chunk;
     let Some(block) = part.finish() else { return };
     runs.into_iter().for_each(|run| meta.push_run(run));
     note_origins(&mut meta, &origins);

@@ -48,18 +48,6 @@ pub const IDLE_PERIOD: Duration = Duration::from_secs(8);
 /// The shortest pause between two calls of [`crate::Shard::handle_tick`]. It applies, for example, while a follower is
 /// slow or out of sync.
 pub const TICK: Duration = Duration::from_millis(50);
-/// How many bytes a link may copy per [`TICK`] to a follower that catches up. Applies while one of the copied vbuckets
-/// is under-replicated: a replica is outside its ISR. Each message is charged its length plus 512 bytes
-/// (`MESSAGE_WORK`).
-///
-/// That allows about 400 MiB/s with messages of 1 KiB, or 140 MiB/s with messages of 128 B. Copying at this rate takes
-/// a third of a core, at both the leader and the follower. With half this limit, a restarted follower would need more
-/// than ten seconds for 512 MiB of small messages.
-const CATCH_UP_PER_TICK: usize = 32 << 20;
-/// How many bytes a link may copy per tick for rebalancing. This limit replaces [`CATCH_UP_PER_TICK`] while all
-/// existing replicas of the copied vbuckets are in sync. No redundancy is missing then, and faster copying would delay
-/// pushes.
-const MOVE_PER_TICK: usize = 1 << 20;
 
 /// A leader without a link to any other replica waits at least this long before it offers to resign. The wait gives new
 /// links time to open. It restarts when the vbucket's assignment changes, or when a dead or drained node returns.
@@ -86,14 +74,15 @@ impl Leader<'_> {
         if self.leading.followers.handle_tick(self.now, due) || was_idle {
             self.leading.sessions.values_mut().for_each(|session| session.restart_timeouts(self.now));
         }
+        self.leading.pace.handle_tick();
         self.note_absent_followers();
     }
 
     /// Does the periodic work on one link: renews its rate limit for catch-up, pings, and asks for log ends again.
     pub(crate) fn tick_session(&mut self, id: SessionId, is_idle: bool, out: &mut Outbox) {
-        let is_urgent = self.lacks_copies(id);
+        let allowance = self.leading.pace.allowance(self.lacks_copies(id));
         let session = self.leading.session_mut(id);
-        session.allowance = if is_urgent { CATCH_UP_PER_TICK } else { MOVE_PER_TICK };
+        session.allowance = allowance;
         session.has_sent_messages = false;
         if self.now.since(session.last_sent) >= if is_idle { IDLE_AFTER } else { PING_PERIOD } {
             self.ping(id, out);

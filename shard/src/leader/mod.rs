@@ -8,6 +8,7 @@
 mod catch_up;
 mod followers;
 mod isr;
+mod pace;
 mod sessions;
 mod values;
 
@@ -31,6 +32,7 @@ use self::followers::Followers;
 pub use self::followers::LAG_MAX;
 pub(crate) use self::isr::{IDLE_AFTER, PING_PERIOD};
 pub use self::isr::{IDLE_PERIOD, TICK};
+use self::pace::Pace;
 use self::sessions::{Ends, Session, Sessions, Stage, Turn};
 use crate::cluster_view::{Assignment, ClusterView};
 use crate::commit::block::{Part, origins_of, part_of};
@@ -53,6 +55,7 @@ pub(crate) struct Leading {
     sessions: Sessions,
     /// The leader's state about each follower. This state remains when the link to the follower closes.
     followers: Followers,
+    pace: Pace,
     /// When the shard last checked whether the vbuckets that it leads need more offsets. A leader reserves offsets in
     /// the cluster state before it assigns them to messages.
     extended_at: Timestamp,
@@ -314,6 +317,7 @@ impl Leader<'_> {
     /// Sends a sealed block to the followers of its replica set. A follower that is still catching up in a vbucket gets
     /// the block without that vbucket's messages.
     pub(crate) fn send_block(&mut self, set: SetId, sealed: &mut Sealed, out: &mut Outbox) {
+        self.leading.pace.note_block(&sealed.block);
         if self.leading.sessions.is_empty() || self.writers.nodes(set).is_empty() {
             return;
         }

@@ -10,7 +10,7 @@ fn fourth_node_gets_its_share_without_a_copy_too_few() {
     cluster.register("d");
     let before = cluster.index;
     for _ in 0..500 {
-        let moves = cluster.state.next_moves(MoveLimits { learners: 4, learners_per_node: 2, starts: 4, transfers: 2 });
+        let moves = cluster.state.next_moves(MoveLimits { learners: 2, transfers: 2, may_regroup: false });
         let is_idle = moves.is_empty();
         for command in moves {
             assert_accepted(&cluster.apply(command));
@@ -234,4 +234,24 @@ fn copies_move_to_new_zones() {
     }
     assert!(cluster.state.map().vbuckets().all(|(_, vb)| vb.replicas.contains(&NodeId(3)) && vb.isr.len() == 2));
     assert_eq!(cluster.state.map().node(NodeId(3)).unwrap().liveness, Liveness::Alive);
+}
+
+#[test]
+fn balanced_cluster_is_regrouped_only_when_that_is_allowed() {
+    let mut cluster = Cluster::three(64);
+    for name in ["d", "e", "f", "g", "h"] {
+        cluster.register(name);
+    }
+    // Each leader gets six pairs of followers, and each node gets the same number of copies.
+    let scattered = |at: u16| {
+        let (leader, round) = (u32::from(at % 8), u32::from(at / 8) % 6);
+        (VBucketId(at), Placement([0, 1 + round, 2 + round].map(|step| NodeId(1 + (leader + step) % 8)).into()))
+    };
+    cluster.apply(Command::Reassign { targets: (0..64).map(scattered).collect() });
+    assert!(cluster.state.map().vbuckets().all(|(id, vbucket)| vbucket.target == scattered(id.0).1));
+    let regroups = |may_regroup| {
+        let moves = cluster.state.next_moves(MoveLimits { may_regroup, ..MoveLimits::default() });
+        moves.iter().any(|command| matches!(command, Command::Reassign { .. }))
+    };
+    assert_eq!([regroups(false), regroups(true)], [false, true]);
 }
