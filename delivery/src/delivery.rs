@@ -185,6 +185,14 @@ impl Delivery {
         holders
     }
 
+    /// Records the oldest block that frames of a subscription share while they wait for its transport. A subscription
+    /// with such an evicted block counts as stalled in [`Delivery::end_holders_of_evicted`].
+    pub fn set_queued(&mut self, id: SubscriptionId, oldest: Option<BlockSeq>) {
+        if let Some(subscription) = self.readers.get_mut(id) {
+            subscription.transport.queued = oldest;
+        }
+    }
+
     /// Returns the next frame for a subscription, or the reason why there is none.
     pub fn poll(&mut self, id: SubscriptionId) -> Poll<Framed> {
         let Self { info, feed, interests, readers, fills, retained, stats, .. } = self;

@@ -100,13 +100,16 @@ pub(crate) fn holders_of_evicted(through: BlockSeq, feed: &Feed, readers: &Reade
     let mut holders: Vec<(bool, BlockSeq, SubscriptionId)> = Vec::new();
     for (id, subscription) in readers.iter() {
         let transport = &subscription.transport;
-        if let Some(seq) = transport.holds
-            && seq < oldest
-        {
+        let queued = transport.queued.map(|seq| (false, seq));
+        let held = queued
+            .into_iter()
+            .chain(transport.holds.map(|seq| (transport.is_waiting, seq)))
+            .find(|(_, seq)| *seq < oldest);
+        if let Some((is_waiting, seq)) = held {
             if transport.is_cut {
                 return Vec::new();
             }
-            holders.push((transport.is_waiting, seq, id));
+            holders.push((is_waiting, seq, id));
         }
     }
     holders.sort_unstable();

@@ -17,7 +17,7 @@ use broky_proto::vbucket_map::VBucketMap;
 use broky_proto::wire::{Fields, stored_messages};
 use bytes::Bytes;
 
-use crate::blocks::{Block, BlockSeq};
+use crate::blocks::{ArenaId, Block, BlockSeq, Slot};
 use crate::feed::{Feed, vbucket_of};
 use crate::fill::{Filled, Range};
 use crate::interest::Interest;
@@ -39,8 +39,8 @@ pub struct Framed {
     pub messages: u32,
     /// Number of messages that [`crate::Delivery::drop_expired`] has removed. They cost no credit.
     pub expired: u64,
-    /// Whether `bytes` has its own memory instead of a block's.
-    pub is_copy: bool,
+    /// The block whose memory `bytes` shares, and its arena. `None` when the frame has its own memory.
+    pub block: Option<(BlockSeq, ArenaId)>,
     /// Whether a message may have a time to live.
     pub(crate) may_expire: bool,
 }
@@ -59,7 +59,7 @@ pub enum Content {
 impl Framed {
     /// A frame with its own memory.
     pub(crate) fn copied(bytes: Bytes, content: Content, messages: u32) -> Self {
-        Self { bytes, content, messages, expired: 0, is_copy: true, may_expire: messages > 0 }
+        Self { bytes, content, messages, expired: 0, block: None, may_expire: messages > 0 }
     }
 
     /// The credit that the frame spends.
@@ -225,8 +225,15 @@ impl Reader<'_> {
             self.subscription.transport.holds = Some(seq);
         }
         let content = if gaps.is_empty() { Content::Messages } else { Content::Other };
-        let may_expire = self.feed.blocks.slot(seq).is_some_and(|slot| slot.block.has_ttl);
-        Framed { bytes, content, messages, expired: 0, is_copy, may_expire }
+        let Some(Slot { block, .. }) = self.feed.blocks.slot(seq) else { unreachable!("{seq:?} was just read") };
+        Framed {
+            bytes,
+            content,
+            messages,
+            expired: 0,
+            block: (!is_copy).then_some((seq, block.arena)),
+            may_expire: block.has_ttl,
+        }
     }
 
     /// Copies the small delivery `first` and the small deliveries after it into one frame. If no small delivery
@@ -254,7 +261,7 @@ impl Reader<'_> {
         // `take` may have recorded that the transport holds one of these blocks. Undo that: the transport gets a copy,
         // which keeps no block in memory.
         self.subscription.transport.holds = held;
-        Framed { bytes: frame::join(&parts), is_copy: true, ..first }
+        Framed { bytes: frame::join(&parts), block: None, ..first }
     }
 
     /// Returns the reader's next delivery, and moves the reader's position past it. Returns `None` if there is no

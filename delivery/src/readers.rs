@@ -86,7 +86,9 @@ impl Readers {
             heartbeats.since_cursors = heartbeats.since_cursors.saturating_add(1);
             let moved = bytes_total - heartbeats.cursors_at_bytes;
             let is_due = moved >= interval_bytes || heartbeats.since_cursors >= CURSORS_EVERY_HEARTBEATS;
-            if moved > 0 && is_due && !std::mem::replace(&mut heartbeats.is_due, true) {
+            heartbeats.is_due |= moved > 0 && is_due;
+            // No block wakes a reader that is overtaken, or whose end offsets only unwanted messages reach.
+            if heartbeats.is_due || !subscription.is_live() || subscription.resuming.is_some() {
                 wake.push(id_of(index, *generation));
             }
         }

@@ -172,6 +172,8 @@ pub(crate) struct Transport {
     /// The block of the latest delivery that shared the block's bytes instead of copying them. Until the transport has
     /// sent that delivery, it keeps the block in memory, even after eviction.
     pub(crate) holds: Option<BlockSeq>,
+    /// The oldest block that frames in the queue of another worker may share. The transport has not taken them.
+    pub(crate) queued: Option<BlockSeq>,
     /// Whether the last poll found nothing to send. The transport then has room, so the client is not slow.
     pub(crate) is_waiting: bool,
     /// Whether the shard has ended the subscription to free memory: its stalled transport still refers to evicted

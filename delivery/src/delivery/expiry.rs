@@ -41,7 +41,7 @@ impl Delivery {
         if let Some(credit) = self.readers.get_mut(id).and_then(|subscription| subscription.credit.as_mut()) {
             *credit = credit.saturating_add(expired);
         }
-        *frame = Framed { bytes: framed.into(), content: Content::Other, expired, is_copy: true, ..*frame };
+        *frame = Framed { bytes: framed.into(), content: Content::Other, expired, block: None, ..*frame };
     }
 }
 

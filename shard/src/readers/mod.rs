@@ -114,7 +114,7 @@ impl Load {
 
     fn add(&mut self, frame: &Framed) {
         self.bytes += Self::OVERHEAD_BYTES + frame.bytes.len();
-        self.copied_bytes += Self::OVERHEAD_BYTES + if frame.is_copy { frame.bytes.len() } else { 0 };
+        self.copied_bytes += Self::OVERHEAD_BYTES + if frame.block.is_none() { frame.bytes.len() } else { 0 };
     }
 }
 

@@ -4,14 +4,15 @@
 //! one hop between threads. The home reports the frames that its transport has taken. While the window is full, unread
 //! messages stay in the feed.
 //!
-//! In two cases, a part only announces that it is ready, and the home *pulls* the frames when its transport has room:
+//! In three cases, a part only announces that it is ready, and the home *pulls* the frames when its transport has room:
 //!
 //! - The subscription has a credit. Only the home knows how much of it the other parts have spent.
 //! - The posted frames of all parts hold too many copied bytes, which lie outside the memory budget.
+//! - The posted frames of the part lie in many arenas. Each small frame can keep a whole arena in memory.
 
 use std::collections::BTreeMap;
 
-use broky_delivery::{BlockSeq, Content, Delivery, Framed, Poll, SubscriptionId};
+use broky_delivery::{ArenaId, BlockSeq, Content, Delivery, Framed, Poll, SubscriptionId};
 use broky_proto::error::Refusal;
 
 use super::{Demand, FromPart, Load, Opening, ReaderId, ToPart};
@@ -25,6 +26,8 @@ use crate::shard::Shard;
 const WINDOW_BYTES: usize = 1 << 20;
 /// The answer to a pull ends after this many bytes: 256 KiB.
 const PULL_BYTES: usize = 256 << 10;
+/// A part stops posting when its posted frames lie in this many arenas.
+const ARENAS_MAX: usize = 8;
 
 /// A subscription of a node: its home, and its id there.
 pub(crate) type Owner = (ShardId, ReaderId);
@@ -39,6 +42,8 @@ struct Part {
     is_paused: bool,
     /// The posted frames that the transport has not taken.
     posted: Load,
+    /// The arenas of the frames that the part has posted since `posted` was last empty.
+    arenas: Vec<ArenaId>,
 }
 
 /// The parts of subscriptions at this shard.
@@ -82,11 +87,19 @@ impl Parts {
     }
 
     /// Posts a result of a part to its home.
-    fn post(&mut self, id: SubscriptionId, result: FromPart, out: &mut Outbox) {
+    fn post(&mut self, delivery: &mut Delivery, id: SubscriptionId, result: FromPart, out: &mut Outbox) {
         let Some(part) = self.get_mut(id) else { return };
         let ((home, reader), before) = (part.owner, part.posted.copied_bytes);
         match &result {
-            FromPart::Frame(frame) => part.posted.add(frame),
+            FromPart::Frame(frame) => {
+                part.posted.add(frame);
+                if let Some((seq, arena)) = frame.block.filter(|(_, arena)| !part.arenas.contains(arena)) {
+                    if part.arenas.is_empty() {
+                        delivery.set_queued(id, Some(seq));
+                    }
+                    part.arenas.push(arena);
+                }
+            }
             FromPart::Answered(demand) => part.is_paused = *demand == Demand::Any,
             FromPart::Ready | FromPart::Done | FromPart::Ended(_) | FromPart::Cut => part.is_paused = true,
         }
@@ -111,7 +124,15 @@ impl Shard {
         let Parts { table, by_owner, .. } = &mut self.parts;
         table.resize_with(table.len().max(id.index() + 1), || None);
         if let Some(place) = table.get_mut(id.index()) {
-            *place = Some(Part { id, owner, has_credit, drops_expired, is_paused: false, posted: Load::default() });
+            *place = Some(Part {
+                id,
+                owner,
+                has_credit,
+                drops_expired,
+                is_paused: false,
+                posted: Load::default(),
+                arenas: Vec::new(),
+            });
         }
         by_owner.insert(owner, id);
         if owner.0 != self.config.shard {
@@ -147,6 +168,10 @@ impl Shard {
                 let Some(part) = self.parts.get_mut(id) else { unreachable!("{id:?} is closed") };
                 part.posted.bytes -= load.bytes;
                 part.posted.copied_bytes -= load.copied_bytes;
+                if part.posted.bytes == 0 {
+                    part.arenas.clear();
+                    self.delivery.set_queued(id, None);
+                }
                 // A part below its window has posted everything already.
                 if part.posted.bytes + load.bytes >= WINDOW_BYTES {
                     out.woken_parts.push(id);
@@ -177,7 +202,8 @@ impl Shard {
         let copied_bytes_max = self.config.memory.share_bytes() / 16;
         while let Some(part) = self.parts.get_mut(id).filter(|part| !part.is_paused && part.posted.bytes < WINDOW_BYTES)
         {
-            let is_pulled = part.has_credit || self.parts.copied_bytes > copied_bytes_max;
+            let is_pulled =
+                part.has_credit || part.arenas.len() >= ARENAS_MAX || self.parts.copied_bytes > copied_bytes_max;
             let poll = if is_pulled { Poll::Yield } else { self.parts.poll(&mut self.delivery, id, None, now_unix_ns) };
             let result = match poll {
                 Poll::Frame(frame) => FromPart::Frame(frame),
@@ -187,7 +213,7 @@ impl Shard {
                 Poll::Done => FromPart::Done,
                 Poll::Ended(refusal) => FromPart::Ended(refusal),
             };
-            self.parts.post(id, result, out);
+            self.parts.post(&mut self.delivery, id, result, out);
         }
     }
 
@@ -206,8 +232,8 @@ impl Shard {
                     credit = credit.map(|credit| credit - frame.cost());
                     // The home reads no frame behind a milestone until the other parts have answered their pulls.
                     let is_last = load.bytes >= PULL_BYTES || frame.content == Content::Milestone;
-                    self.parts.post(id, FromPart::Frame(frame), out);
-                    if is_last {
+                    self.parts.post(&mut self.delivery, id, FromPart::Frame(frame), out);
+                    if is_last || self.parts.get_mut(id).is_some_and(|part| part.arenas.len() >= ARENAS_MAX) {
                         break Demand::Any;
                     }
                 }
@@ -215,13 +241,13 @@ impl Shard {
                 Poll::Pending => break Demand::None,
                 Poll::Yield => break Demand::Any,
                 Poll::Done => {
-                    self.parts.post(id, FromPart::Done, out);
+                    self.parts.post(&mut self.delivery, id, FromPart::Done, out);
                     break Demand::Any;
                 }
-                Poll::Ended(refusal) => return self.parts.post(id, FromPart::Ended(refusal), out),
+                Poll::Ended(refusal) => return self.parts.post(&mut self.delivery, id, FromPart::Ended(refusal), out),
             }
         };
-        self.parts.post(id, FromPart::Answered(demand), out);
+        self.parts.post(&mut self.delivery, id, FromPart::Answered(demand), out);
     }
 
     /// Ends the subscriptions whose transports or queues hold evicted blocks, up to the block `through`.
@@ -231,7 +257,7 @@ impl Shard {
                 Some((home, reader)) if home == self.config.shard => {
                     self.handle_from_part(home, reader, FromPart::Cut, out)
                 }
-                Some(_) => self.parts.post(id, FromPart::Cut, out),
+                Some(_) => self.parts.post(&mut self.delivery, id, FromPart::Cut, out),
                 None => unreachable!("{id:?} is no part of a subscription"),
             }
         }

@@ -193,3 +193,42 @@ fn one_worker_serves_the_history_of_all_shards() {
     let vbuckets: Vec<u32> = deliveries.iter().flat_map(|it| &it.messages).map(|message| message.vbucket).collect();
     assert_eq!((vbuckets, is_done), (vec![1, 1, 2, 2], true));
 }
+
+#[test]
+fn stalled_reader_of_rare_messages_holds_few_arenas() {
+    let (mut world, limit) = (world(2), 2 * MEMORY_BYTES);
+    world.open(0, open("rare", Start::Live(v1::Live {})));
+    for _ in 0..300 {
+        commit(&mut world, 1, vec![message(1, "rare", 300)]);
+        fill(&mut world, 1, 200_000);
+    }
+    assert_eq!(world.cut, []);
+    assert!(world.kept_bytes(1) >= limit * 2 / 3, "{} of {limit} bytes", world.kept_bytes(1));
+}
+
+#[test]
+fn readers_with_queued_frames_are_cut_before_idle_ones() {
+    let mut world = world(2);
+    let idle = world.open(0, open("once", Start::Live(v1::Live {})));
+    commit(&mut world, 1, vec![message(1, "once", 300)]);
+    while world.poll(idle, 1) {}
+    world.heartbeat(0);
+    for _ in 0..20 {
+        world.open(0, open("k", Start::Live(v1::Live {})));
+        fill(&mut world, 1, 1 << 20);
+    }
+    fill(&mut world, 1, 2 * MEMORY_BYTES);
+    assert!(!world.cut.is_empty() && !world.cut.contains(&idle), "{:?}", world.cut);
+}
+
+#[test]
+fn subscription_ends_when_an_unwanted_message_of_another_shard_reaches_its_end() {
+    let mut world = world(2);
+    let until = vec![v1::Cursor { vbucket: 1, offset: world.bounds(1).1 + 1, ..v1::Cursor::default() }];
+    let open = v1::Open { until, ..open("wanted", Start::Live(v1::Live {})) };
+    let id = world.act(0, |shard, out| shard.open_subscription(open, out)).unwrap();
+    assert!(!read(&mut world, id).1);
+    commit(&mut world, 1, vec![message(1, "other", 1)]);
+    world.heartbeat(1);
+    assert!(read(&mut world, id).1);
+}
