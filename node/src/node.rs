@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::num::NonZeroU16;
+use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, LazyLock, OnceLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -372,6 +373,7 @@ impl Shell {
         let (senders, receivers): (Vec<_>, Vec<_>) =
             (0..threads.max(shards.get())).map(|_| mpsc::unbounded_channel()).unzip();
         let inboxes = self.inboxes.get_or_init(|| senders);
+        let serving = Arc::new(AtomicUsize::new(inboxes.len()));
         let config = |shard| WorkerConfig {
             shard: ShardConfig {
                 shard: ShardId(shard),
@@ -383,6 +385,7 @@ impl Shell {
                 block_bytes_max: ShardConfig::BLOCK_BYTES_MAX_DEFAULT,
             },
             has_own_core,
+            serving: serving.clone(),
             in_transit: in_transit.clone(),
             message_bytes_max: self.config.message_bytes_max,
             inboxes: inboxes.clone(),

@@ -9,8 +9,8 @@ use broky_cluster_tests::wait::in_time;
 use broky_cluster_tests::with_one_and_three_workers;
 use broky_proto::v1::subscribe_request::Request;
 use broky_proto::v1::{
-    Delivery, ErrorCode, Message as Pushed, Open, PushRequest, PushResponse, SubscribeRequest, TopologyRequest,
-    TopologyResponse,
+    Delivery, ErrorCode, Message as Pushed, Open, OutcomeKind, PushRequest, PushResponse, SubscribeRequest,
+    TopologyRequest, TopologyResponse,
 };
 
 with_one_and_three_workers!(
@@ -81,8 +81,12 @@ async fn single_push_that_has_begun_is_served(workers: u16) {
     topology.next::<TopologyResponse>().await.unwrap();
     let stopping = tokio::spawn(node.stop());
     while topology.next_bytes().await.is_ok() {}
-    push.send_message(&PushRequest::default());
-    push.next::<PushResponse>().await.unwrap();
+    // The keys belong to all shards, so the push needs workers that have no call of their own.
+    let messages =
+        (0..100).map(|key| Pushed { key_partition: format!("k{key}").into(), ..Pushed::default() }).collect();
+    push.send_message(&PushRequest { messages, ..PushRequest::default() });
+    let outcomes = push.next::<PushResponse>().await.unwrap().outcomes;
+    assert!(outcomes.iter().all(|outcome| outcome.kind() == OutcomeKind::Committed), "{outcomes:?}");
     in_time("the node stops", stopping).await.unwrap();
 }
 

@@ -145,6 +145,15 @@ impl Worker {
         }
     }
 
+    /// Handles only the posts of other workers, while the node stops. Drops all other messages.
+    pub(super) async fn keep_taking_posts(self: &Rc<Self>, inbox: &mut mpsc::UnboundedReceiver<ToWorker>) {
+        while let Some(message) = inbox.recv().await {
+            if let ToWorker::Post(post) = message {
+                self.act(|shard, out| shard.handle_post(&now_unix_ns, post, out));
+            }
+        }
+    }
+
     fn logs(&self) -> Vec<HeldLog> {
         let shard = self.shard.read();
         let held = |vbucket| {

@@ -42,6 +42,7 @@ pub(super) fn found(state: &mut ClusterState, access: Access) -> Rc<Worker> {
     let config = WorkerConfig {
         shard: ShardConfig { shard: ShardId(0), shards: 1, me, cluster, vbuckets, memory, block_bytes_max },
         has_own_core: false,
+        serving: Arc::default(),
         in_transit: InTransit::new(Budget::SHARD_BYTES_MIN),
         message_bytes_max: 1 << 20,
         inboxes: vec![mpsc::unbounded_channel().0],

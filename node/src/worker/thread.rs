@@ -3,6 +3,7 @@
 use std::io;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use broky_net::tls::NodeTls;
@@ -27,6 +28,8 @@ pub(crate) struct WorkerConfig {
     pub has_own_core: bool,
     /// The requests that the node's workers hold.
     pub in_transit: InTransit,
+    /// The number of workers that may still have open calls. Each worker subtracts itself when the node stops.
+    pub serving: Arc<AtomicUsize>,
     /// The size limit of one message.
     pub message_bytes_max: usize,
     /// The inboxes of all workers, including this one.
@@ -88,11 +91,21 @@ async fn run(config: WorkerConfig, gateway: impl Gateway, mut inbox: mpsc::Unbou
     worker.clients.stop.stop();
     worker.end_groups();
     worker.end_subscriptions();
-    let _ = tokio::time::timeout(STOP_TIMEOUT, async {
-        while worker.clients.connections() > 0 {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    })
-    .await;
+    let ending = async {
+        until(|| worker.clients.connections() == 0).await;
+        config.serving.fetch_sub(1, Ordering::Relaxed);
+        // The open calls of other workers still need this worker's shard.
+        until(|| config.serving.load(Ordering::Relaxed) == 0).await;
+    };
+    tokio::select! {
+        _ = tokio::time::timeout(STOP_TIMEOUT, ending) => {}
+        () = worker.keep_taking_posts(&mut inbox) => {}
+    }
     tasks.iter().for_each(JoinHandle::abort);
+}
+
+async fn until(is_so: impl Fn() -> bool) {
+    while !is_so() {
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
 }
