@@ -267,7 +267,7 @@ async fn broken_requests_end_only_their_call(workers: u16) {
     assert_eq!(b.end().await.code, ErrorCode::ProtocolViolation);
     let mut b = Member::join(node.address(), join(2)).await;
     let _again = Member::join(node.address(), join(2)).await;
-    assert_eq!(b.end().await.code, ErrorCode::ProtocolViolation, "the member has another call");
+    assert_eq!(b.end().await.code, ErrorCode::NotReady, "the later join can be one that the member has given up");
     push(&client, 0..2).await;
     a.receive(1).await;
     a.leave().await;

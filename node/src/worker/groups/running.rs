@@ -116,8 +116,10 @@ impl Running {
         state.next_call = CallId(call.0 + 1);
         let earlier = state.members.insert(id, Connected { call, responses, next: Response::default() });
         if let Some(earlier) = earlier {
+            // The code must allow a retry. A join that the member has given up can arrive late through another node, and
+            // then replaces the call that the member uses.
             let reason = "the member has joined again on another call".to_owned();
-            earlier.responses.end(refusal(ErrorCode::ProtocolViolation, &self.name, reason));
+            earlier.responses.end(refusal(ErrorCode::NotReady, &self.name, reason));
         }
         self.changed.notify_one();
         Ok((id, call))
