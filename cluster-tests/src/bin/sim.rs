@@ -52,6 +52,9 @@ struct Args {
     /// Plant this bug in all simulated nodes, to test whether the judge finds it.
     #[arg(long, value_name = "BUG", value_parser = PossibleValuesParser::new(Bug::ALL.map(Bug::name)))]
     plant: Option<String>,
+    /// Run no seeds. Count the links, the control traffic and the relayed bytes of clusters with these numbers of nodes.
+    #[arg(long, value_name = "NODES,..", value_delimiter = ',', value_parser = clap::value_parser!(u64).range(1..=1000))]
+    census: Vec<u64>,
     /// Number of threads. Default: one per core.
     #[arg(long, value_name = "N")]
     jobs: Option<usize>,
@@ -71,6 +74,9 @@ enum Judge {
 
 fn main() -> ExitCode {
     let mut args = Args::parse();
+    if !args.census.is_empty() {
+        return print_census(&args.census);
+    }
     if args.judge != Judge::Rules || args.history.is_some() {
         // The simulator records no events of consumer groups, so the checker cannot judge groups. Turn groups off by
         // default. The user's own `--set groups=N` comes later in the list, and overrides this default.
@@ -218,4 +224,18 @@ impl Total {
         );
         println!("{}; at rest at most {:.1?} after the last fault", self.coverage, self.rest_max);
     }
+}
+
+/// Prints one line of counts for each size of a cluster.
+fn print_census(sizes: &[u64]) -> ExitCode {
+    for nodes in sizes {
+        match sim::census(*nodes) {
+            Ok(census) => println!("{nodes} nodes: {census:.2?}"),
+            Err(failure) => {
+                eprintln!("sim: {nodes} nodes: {}: {}", failure.rule, failure.words);
+                return ExitCode::FAILURE;
+            }
+        }
+    }
+    ExitCode::SUCCESS
 }

@@ -46,6 +46,8 @@ pub(super) struct Metadata {
     heard: BTreeMap<Member, Heard>,
     leaderless_until: Timestamp,
     boots: u64,
+    /// The number of heartbeats so far.
+    pub(super) beats: u64,
     /// The first violation of an invariant of the cluster state, as text.
     pub(super) broken: Option<String>,
     pub(super) decisions: u64,
@@ -62,6 +64,7 @@ impl Metadata {
             heard: BTreeMap::new(),
             leaderless_until: Timestamp::default(),
             boots: 0,
+            beats: 0,
             broken: None,
             decisions: 0,
             is_broadcast_due: false,
@@ -135,6 +138,7 @@ impl Metadata {
         let heard = self.heard.entry(member).or_insert(Heard { last: now, beats: 0, version });
         heard.last = heard.last.max(now);
         heard.beats += 1;
+        self.beats += 1;
         heard.version = heard.version.max(version);
     }
 

@@ -22,6 +22,7 @@
 
 #[cfg(test)]
 mod cases;
+mod census;
 mod checks;
 mod control;
 mod faults;
@@ -49,6 +50,7 @@ use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
+pub use self::census::{Census, census};
 pub use self::checks::{Coverage, GroupCoverage};
 pub use self::options::Options;
 pub use self::record::{judge, write};

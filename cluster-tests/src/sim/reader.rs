@@ -73,7 +73,6 @@ impl World {
     }
 
     /// Like [`World::add_final_reader`], but the reader first subscribes at this worker.
-    #[cfg(test)]
     pub(super) fn add_reader_at(&mut self, worker: WorkerId) -> usize {
         let at = self.add_final_reader();
         self.subscribe_at(at, worker);
