@@ -9,8 +9,7 @@ const NODES: usize = 4;
 const KEYS: usize = 16;
 const WORKERS: [&str; NODES] = ["2", "3", "4", "5"];
 
-/// Starts four nodes with two copies of each vbucket. Each has another value for `--workers`, but all of them must use
-/// the value of the node that founded the cluster.
+/// Starts four nodes with two copies of each vbucket. Each has another number of workers.
 fn start() -> Vec<ServedNode> {
     let peers = free(NODES);
     let join = peers.join(",");
@@ -47,7 +46,7 @@ fn every_node_gives_everything_once_and_in_order() {
     let nodes = start();
     let workers = |node: &ServedNode| status(&node.admin).unwrap()["workers"].as_u64().unwrap();
     let all_workers: Vec<_> = nodes.iter().map(workers).collect();
-    assert!((2..=5).contains(&all_workers[0]) && all_workers.iter().all(|of| *of == all_workers[0]), "{all_workers:?}");
+    assert_eq!(all_workers, [2, 3, 4, 5]);
     push(&nodes[0], &(0..40));
     let count = (2 * 40 * KEYS).to_string();
     let all: Vec<_> =

@@ -51,7 +51,7 @@ fn insecure_address_is_served_with_a_warning_if_that_is_wanted() {
 #[test]
 fn too_little_memory_is_refused() {
     assert_refused(&["--memory", "1MiB"], &["--memory"]);
-    assert_refused(&["--memory", "47MiB", "--workers", "3"], &["--memory", "3 worker"]);
+    assert_refused(&["--memory", "47MiB", "--shards", "3"], &["--memory", "3 shard"]);
 }
 
 #[test]

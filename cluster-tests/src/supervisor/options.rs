@@ -45,3 +45,10 @@ pub struct ClusterOptions {
     /// the proxy.
     pub proxy_seed: Option<u64>,
 }
+
+impl ClusterOptions {
+    /// The number of workers of the node with this index. With an empty list, each node has one worker.
+    pub(super) fn workers_of(&self, node: usize) -> u16 {
+        self.workers.iter().copied().cycle().nth(node).unwrap_or(1)
+    }
+}

@@ -49,7 +49,7 @@ impl Processes {
         flag("--join", join.join(","));
         flag("--vbuckets", self.options.vbuckets.to_string());
         flag("--memory", self.options.memory.clone());
-        flag("--workers", self.options.workers[at % self.options.workers.len()].to_string());
+        flag("--workers", self.options.workers_of(at).to_string());
         flag("--shards", self.options.shards.to_string());
         flag("--audit", audit.display().to_string());
         if let Some(advertised) = node.advertised {

@@ -86,6 +86,8 @@ async fn connections_that_come_and_go_leave_nothing(workers: u16) {
         });
         join_all(opened).await;
     }
-    victim.until("broky_delivery_interests", |interests| interests == 1.0).await;
+    // Only the subscription of the correct client is left. Each shard counts its interest.
+    let shards = f64::from(workers.div_ceil(2));
+    victim.until("broky_delivery_interests", |interests| (interests - shards).abs() < 0.5).await;
     victim.assert_unharmed().await;
 }

@@ -68,7 +68,7 @@ impl Project {
             let mut command = Command::new(first);
             command.args(rest).arg("--project-directory").arg(root);
             command.arg("--file").arg(root.join("docker-compose.yml")).arg("--file").arg(&file).args(arguments);
-            command.envs(environment(&name, binary, (&options.memory, options.workers[0]), ports));
+            command.envs(environment(&name, binary, (&options.memory, options.workers_of(0)), ports));
             command
         };
         let down = compose(&["down", "--volumes", "--remove-orphans", "--timeout", "0", "--rmi", "all"]);
