@@ -65,8 +65,8 @@ pub(crate) struct ServeArgs {
     /// End a consumer group after this time without members: `12h`, `7d`. Its position is then lost.
     #[arg(long, env = "BROKY_GROUP_IDLE", value_name = "TIME", default_value = "7d", value_parser = TIME)]
     pub group_idle: Duration,
-    /// Memory for messages. When it is full, the node evicts the oldest messages. At least 16MiB for each worker
-    /// thread. Default: 512MiB, or less when the machine or the container has too little.
+    /// Memory for messages. When it is full, the node evicts the oldest messages. At least 16MiB for each shard.
+    /// Default: 512MiB, or less when the machine or the container has too little.
     #[arg(long, env = "BROKY_MEMORY", value_name = "SIZE", value_parser = SIZE)]
     pub memory: Option<usize>,
     /// The longest message that the node accepts.

@@ -14,9 +14,10 @@ use crate::shell::units::{show_bytes, show_count};
 const NO_ACCESS: &str = "none";
 
 pub(super) fn show(out: &mut impl Write, status: &Status, facts: &[Facts]) -> Result<()> {
+    let shards = if status.shards > 0 { format!(", {} shard(s)", status.shards) } else { String::new() };
     writeln!(
         out,
-        "node           {} at {}, up {:.0} s, {} worker(s)",
+        "node           {} at {}, up {:.0} s, {} worker(s){shards}",
         status.name, status.address, status.uptime_seconds, status.workers
     )?;
     writeln!(out, "cluster        {}", status.cluster_id)?;
