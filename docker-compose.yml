@@ -43,6 +43,7 @@ x-environment: &environment
   BROKY_DATA_DIR: /data
   BROKY_MEMORY: ${BROKY_MEMORY:-256MiB}
   BROKY_WORKERS: ${BROKY_WORKERS:-}
+  BROKY_SHARDS: ${BROKY_SHARDS:-}
   # The network between the containers is theirs alone, and ports are published for this machine alone.
   BROKY_INSECURE: "true"
 

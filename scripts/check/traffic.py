@@ -97,11 +97,16 @@ class Reader:
     def __init__(self, client: Client) -> None:
         self.client = client
         self.counts: Counts = Counter()
+        self.may_skip = False  # whether missing messages are only counted
+        self.skipped = 0
 
     def missing(self, expected: Counts) -> Counts:
         """Checks the new lines, and returns the expected messages that have not arrived yet."""
         self.client.check()
         for key, payload in self.client.take():
+            if self.may_skip and int(payload) > self.counts[key]:
+                self.skipped += int(payload) - self.counts[key]
+                self.counts[key] = int(payload)
             assert payload == str(self.counts[key]), f"{self.client.name} got message {payload} of {key}, not {self.counts[key]}"
             self.counts[key] += 1
         return expected - self.counts
