@@ -15,6 +15,11 @@ fn one_seed_is_one_run() {
 }
 
 #[test]
+fn reader_sees_one_map_version_although_its_shards_have_several() {
+    assert_eq!(sim::run(&Options::of(3_200_015), How::default()).failure, None);
+}
+
+#[test]
 fn words_and_records_change_nothing() {
     let options = Options::of(3);
     let silent = sim::run_once(&options, How::default());

@@ -216,6 +216,12 @@ impl Delivery {
         self.readers.handle_heartbeat(self.feed.blocks.bytes_total, self.info.config.cursor_interval_bytes, wake);
     }
 
+    /// The version of the cluster map that [`Delivery::heartbeat`] reports.
+    #[must_use]
+    pub fn map_version(&self) -> MapVersion {
+        self.info.map_version
+    }
+
     /// A framed heartbeat without cursors.
     #[must_use]
     pub fn heartbeat(&self) -> Bytes {

@@ -27,7 +27,7 @@ pub struct DeliveryConfig {
 #[derive(Debug)]
 pub(crate) struct NodeInfo {
     pub(crate) config: DeliveryConfig,
-    map_version: MapVersion,
+    pub(crate) map_version: MapVersion,
     /// The framed heartbeat without cursors (positions of the reader).
     pub(crate) heartbeat: Bytes,
 }
@@ -41,12 +41,8 @@ impl NodeInfo {
 
     pub(crate) fn set_map_version(&mut self, version: MapVersion) {
         self.map_version = version;
-        self.heartbeat = self.heartbeat_with(Vec::new());
-    }
-
-    pub(crate) fn heartbeat_with(&self, cursors: Vec<v1::Cursor>) -> Bytes {
-        let heartbeat = Some(v1::Heartbeat { map_version: self.map_version.0 });
-        frame::encode(&v1::Delivery { cursors, heartbeat, ..v1::Delivery::default() })
+        let heartbeat = Some(v1::Heartbeat { map_version: version.0 });
+        self.heartbeat = frame::encode(&v1::Delivery { heartbeat, ..v1::Delivery::default() });
     }
 
     pub(crate) fn confirmation(&self, gaps: Vec<v1::Gap>, cursors: Vec<v1::Cursor>) -> Bytes {

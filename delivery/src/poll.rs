@@ -52,7 +52,9 @@ pub enum Content {
     Milestone,
     /// Only messages. [`frame::join`] can merge such frames.
     Messages,
-    /// Gaps, cursors, retained values, or messages from another node.
+    /// Only the reader's cursors. The caller sends them with a heartbeat.
+    Cursors,
+    /// Gaps, retained values, or messages from another node.
     Other,
 }
 
@@ -133,7 +135,7 @@ impl Reader<'_> {
             return Poll::Pending;
         }
         if let Some(frame) = self.cursors() {
-            return Poll::Frame(Framed::copied(frame, Content::Other, 0));
+            return Poll::Frame(Framed::copied(frame, Content::Cursors, 0));
         }
         match self.poll_fill() {
             Filled::Frame(frame) => return Poll::Frame(frame),
@@ -150,7 +152,7 @@ impl Reader<'_> {
         }
     }
 
-    /// A heartbeat with the reader's cursors, when they are due.
+    /// The reader's cursors, when they are due.
     fn cursors(&mut self) -> Option<Bytes> {
         let subscription = &mut *self.subscription;
         // Omit the cursors unless the reader is exactly at the end of the readable messages. The cursors name that end,
@@ -166,7 +168,8 @@ impl Reader<'_> {
         }
         subscription.heartbeats =
             Heartbeats { cursors_at_bytes: self.feed.blocks.bytes_total, ..Heartbeats::default() };
-        Some(self.info.heartbeat_with(self.feed.cursors(self.interest, |_, view| view.seen().end())))
+        let cursors = self.feed.cursors(self.interest, |_, view| view.seen().end());
+        Some(frame::encode(&v1::Delivery { cursors, ..v1::Delivery::default() }))
     }
 
     fn poll_feed(&mut self) -> Poll<Framed> {

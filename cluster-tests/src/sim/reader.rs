@@ -211,7 +211,9 @@ impl World {
 
     fn see_version(&mut self, at: usize, delivery: &Delivery) -> Result<(), Broken> {
         let this = &mut self.readers[at];
-        let version = delivery.heartbeat.as_ref().map(|it| MapVersion(it.map_version)).unwrap_or(this.version);
+        let confirmed = delivery.confirmed.as_ref().map(|it| it.map_version);
+        let version =
+            delivery.heartbeat.as_ref().map(|it| it.map_version).or(confirmed).map_or(this.version, MapVersion);
         let before = std::mem::replace(&mut this.version, version);
         if version < before {
             return Err(("monotonic views", format!("map {version} after {before}")));

@@ -4,6 +4,8 @@
 //! subscription: the confirmation, and the end of the retained values. Each part sends such a *milestone*, and then
 //! waits. When all parts wait, the home sends their milestones as one frame.
 //!
+//! Shards get a new cluster map at different times. So the reader sees only the home's version of the map.
+//!
 //! The home owns the credit. It lends the whole credit to one pull at a time, and gets the rest back with the answer.
 
 use std::collections::VecDeque;
@@ -11,6 +13,7 @@ use std::collections::VecDeque;
 use broky_delivery::{Content, Framed, JOINED_BYTES_MAX, Poll, SMALL_BYTES, SubscriptionId};
 use broky_proto::error::Refusal;
 use broky_proto::frame::{self, PREFIX_LEN};
+use broky_proto::id::MapVersion;
 use broky_proto::planted::Bug;
 use broky_proto::v1::{self, ErrorCode};
 use bytes::Bytes;
@@ -59,6 +62,8 @@ struct Source {
 pub(super) enum Step {
     /// Send a heartbeat without cursors.
     Heartbeat,
+    /// Send these framed cursors with a heartbeat.
+    Cursors(Bytes),
     Poll(Poll),
 }
 
@@ -92,9 +97,11 @@ impl Merge {
         }
     }
 
-    /// Returns the next frame. `poll_own` polls the part at this worker's shard with a credit.
+    /// Returns the next frame. `version` is that of this worker's cluster map. `poll_own` polls the part at this
+    /// worker's shard with a credit.
     pub(super) fn poll(
         &mut self,
+        version: MapVersion,
         mut poll_own: impl FnMut(SubscriptionId, Option<u64>) -> Poll<Framed>,
         posts: &mut Posts,
     ) -> Step {
@@ -109,7 +116,10 @@ impl Merge {
             match self.poll_source(at, &mut poll_own, posts) {
                 Poll::Frame(frame) => {
                     self.turn = if at + 1 == self.sources.len() { 0 } else { at + 1 };
-                    return Step::Poll(Poll::Frame(frame));
+                    return match frame.content {
+                        Content::Cursors => Step::Cursors(frame.bytes),
+                        Content::Milestone | Content::Messages | Content::Other => Step::Poll(Poll::Frame(frame.bytes)),
+                    };
                 }
                 Poll::Ended(refusal) => return Step::Poll(Poll::Ended(self.ended.insert(refusal).clone())),
                 Poll::Yield => has_yielded = true,
@@ -118,7 +128,7 @@ impl Merge {
         }
         // A deliberate bug that tests the simulator: the first part that is done ends the subscription.
         let is_early = Bug::DoneWithFirstPart.is_planted() && self.sources.iter().any(|source| source.is_done);
-        Step::Poll(if let Some(frame) = self.pass_milestone() {
+        Step::Poll(if let Some(frame) = self.pass_milestone(version) {
             Poll::Frame(frame)
         } else if is_early || self.sources.iter().all(|source| source.is_done) {
             Poll::Done
@@ -135,7 +145,7 @@ impl Merge {
         at: usize,
         poll_own: &mut impl FnMut(SubscriptionId, Option<u64>) -> Poll<Framed>,
         posts: &mut Posts,
-    ) -> Poll {
+    ) -> Poll<Framed> {
         let Some(source) = self.sources.get_mut(at) else { unreachable!("there is no source {at}") };
         // After a part's answer, the other parts get the credit first.
         let may_pull = self.pulled.is_none();
@@ -156,7 +166,7 @@ impl Merge {
             Poll::Frame(frame) => {
                 self.sent_messages += u64::from(frame.messages);
                 self.credit = self.credit.map(|credit| credit - frame.cost());
-                Poll::Frame(frame.bytes)
+                Poll::Frame(frame)
             }
             Poll::Pending => {
                 if may_pull && source.wants_pull(self.credit) {
@@ -176,12 +186,12 @@ impl Merge {
     }
 
     /// When all parts wait at a milestone, lets them continue, and returns their milestones as one frame.
-    fn pass_milestone(&mut self) -> Option<Bytes> {
+    fn pass_milestone(&mut self, version: MapVersion) -> Option<Bytes> {
         if self.sources.iter().any(|source| source.milestone.is_none()) {
             return None;
         }
         self.has_begun = true;
-        if let [source] = self.sources.as_mut_slice() {
+        if let [source @ Source { own: Some(_), .. }] = self.sources.as_mut_slice() {
             return source.milestone.take();
         }
         let mut whole = v1::Delivery::default();
@@ -190,6 +200,7 @@ impl Merge {
             let merged = whole.merge(frame.slice(PREFIX_LEN..));
             assert!(merged.is_ok(), "a shard has encoded an invalid milestone: {merged:?}");
         }
+        whole.confirmed.iter_mut().for_each(|confirmed| confirmed.map_version = version.0);
         whole.gaps.sort_by_key(|gap| gap.vbucket);
         whole.cursors.sort_unstable_by_key(|cursor| cursor.vbucket);
         Some(frame::encode(&whole))

@@ -17,6 +17,7 @@ use std::sync::Arc;
 
 use broky_delivery::{Framed, HEARTBEAT_SLOTS, InterestKey, Poll, Range, SubscriptionId};
 use broky_proto::error::Refusal;
+use broky_proto::frame;
 use broky_proto::id::VBucketId;
 use broky_proto::v1::{ErrorCode, Open};
 use slab::Slab;
@@ -200,8 +201,10 @@ impl Shard {
         let Some(merge) = readers.get_mut(id) else {
             return Poll::Ended(Refusal::new(ErrorCode::Unspecified, "the subscription is closed"));
         };
-        match merge.poll(|part, credit| parts.poll(delivery, part, credit, now_unix_ns), &mut out.posts) {
+        let version = delivery.map_version();
+        match merge.poll(version, |part, credit| parts.poll(delivery, part, credit, now_unix_ns), &mut out.posts) {
             Step::Heartbeat => Poll::Frame(delivery.heartbeat()),
+            Step::Cursors(cursors) => Poll::Frame(frame::join(&[cursors, delivery.heartbeat()])),
             Step::Poll(poll) => poll,
         }
     }
