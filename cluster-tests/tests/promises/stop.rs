@@ -38,6 +38,7 @@ async fn median(attempt: impl AsyncFn() -> Duration) -> Duration {
 /// Stops a node with open calls of all kinds, and checks that each one is notified. Returns the duration of the stop.
 async fn stop_with_open_calls(workers: u16) -> Duration {
     let node = TestNode::start(workers);
+    let _silent = std::net::TcpStream::connect(node.address()).unwrap();
     let mut connections = Vec::new();
     let mut calls = Vec::new();
     for _ in 0..workers {

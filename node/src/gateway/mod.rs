@@ -45,7 +45,14 @@ impl ClientPort {
 impl Gateway for ClientPort {
     async fn serve(self: Rc<Self>, connection: Connection, stream: TcpStream, mut permit: Permit) {
         let sniffed = pin!(sniff(stream, self.tls.as_deref(), &self.handshakes));
-        match permit.first_request(PREFACE_TIMEOUT, sniffed).await {
+        let stop = connection.stop_watch();
+        let sniffed = tokio::select! {
+            sniffed = permit.first_request(PREFACE_TIMEOUT, sniffed) => sniffed,
+            // A silent connection must not delay the stop, because the node's vbuckets wait for a new leader.
+            () = std::future::poll_fn(|cx| stop.poll(cx)) => return,
+        };
+        drop(stop);
+        match sniffed {
             Some(Sniffed::Http2(stream)) => {
                 connection.note_tls(stream.is_encrypted(), stream.client_name());
                 // `Box::pin` allocates the large HTTP/2 state only now that the preface has arrived. Without it, that

@@ -145,11 +145,14 @@ impl Worker {
         }
     }
 
-    /// Handles only the posts of other workers, while the node stops. Drops all other messages.
-    pub(super) async fn keep_taking_posts(self: &Rc<Self>, inbox: &mut mpsc::UnboundedReceiver<ToWorker>) {
+    /// Handles only the messages that open calls may wait for, while the node stops. Drops all other messages.
+    pub(super) async fn keep_serving_calls(self: &Rc<Self>, inbox: &mut mpsc::UnboundedReceiver<ToWorker>) {
         while let Some(message) = inbox.recv().await {
-            if let ToWorker::Post(post) = message {
-                self.act(|shard, out| shard.handle_post(&now_unix_ns, post, out));
+            match message {
+                ToWorker::Post(post) => self.act(|shard, out| shard.handle_post(&now_unix_ns, post, out)),
+                // A push that a former leader has rejected waits for the map with the new leader.
+                ToWorker::Map(map) => self.take_map(map),
+                _ => {}
             }
         }
     }

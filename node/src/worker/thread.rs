@@ -99,7 +99,7 @@ async fn run(config: WorkerConfig, gateway: impl Gateway, mut inbox: mpsc::Unbou
     };
     tokio::select! {
         _ = tokio::time::timeout(STOP_TIMEOUT, ending) => {}
-        () = worker.keep_taking_posts(&mut inbox) => {}
+        () = worker.keep_serving_calls(&mut inbox) => {}
     }
     tasks.iter().for_each(JoinHandle::abort);
 }
