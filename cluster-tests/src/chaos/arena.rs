@@ -184,6 +184,14 @@ impl Arena {
         Ok(most.map(|(at, _)| at).unwrap_or_default())
     }
 
+    /// For each vbucket, the indexes of the running nodes that should hold it. The preferred leader is the first.
+    pub async fn replica_sets(&self) -> Result<Vec<Vec<usize>>, HarnessError> {
+        let map = self.map().await?;
+        let index_of =
+            |id| Some(self.cluster.running().find(|(_, it)| map.node(id).is_some_and(|node| node.name == it.name))?.0);
+        Ok(map.vbuckets().map(|(_, vbucket)| vbucket.target.0.iter().copied().filter_map(index_of).collect()).collect())
+    }
+
     /// The index of the node that leads the raft group. If no node knows the raft leader, returns the index of a random
     /// running node.
     pub async fn raft_leader(&mut self) -> usize {

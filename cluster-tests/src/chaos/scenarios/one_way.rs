@@ -1,5 +1,5 @@
-//! In a cluster of five, the links between one node and two others pass data in one direction only. None of these three
-//! nodes is the raft leader, so all nodes still reach the raft leader.
+//! In a cluster of five, the links between a leader and its two followers pass data in one direction only. None of these
+//! three nodes is the raft leader, so all nodes still reach the raft leader.
 
 use std::time::Duration;
 
@@ -22,9 +22,13 @@ async fn run(arena: &mut Arena) -> Result<(), HarnessError> {
     let mut turn = 0;
     while arena.goes_on()? {
         let spared = arena.raft_leader().await;
-        let at = (spared + 1 + arena.below(4)) % 5;
-        let others: Vec<usize> = (0..5).filter(|other| *other != at && *other != spared).take(2).collect();
-        for other in others {
+        let mut sets = arena.replica_sets().await?;
+        sets.retain(|set| !set.contains(&spared));
+        let chosen = arena.below(sets.len());
+        let Some((&at, followers)) = sets.get(chosen).and_then(|set| set.split_first()) else {
+            return Err(HarnessError::answer("choose the links", "the raft leader has a copy of every vbucket"));
+        };
+        for &other in followers {
             if turn % 2 == 0 { arena.cut(at, other) } else { arena.cut(other, at) }
         }
         arena.pass_some(Duration::from_secs(8), Duration::from_secs(12)).await;
