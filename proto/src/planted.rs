@@ -41,8 +41,8 @@ pub enum Bug {
     RelayWithoutPosition,
     /// A frame from another shard overtakes the earlier frames that wait for the same subscriber.
     ReorderPart,
-    /// A subscription with end offsets ends when the first shard has sent its messages.
-    DoneWithFirstPart,
+    /// The confirmation of a subscription has only the gaps of its last shard.
+    GapsOfOnePart,
     /// A consumer group's stored progress marks messages as settled, although members still hold these messages.
     StoreBeforeSettled,
     /// A key_partition of a consumer group moves to another member while the previous member still holds messages.
@@ -68,7 +68,7 @@ impl Bug {
         Self::ResetOffsetAfterLoss,
         Self::RelayWithoutPosition,
         Self::ReorderPart,
-        Self::DoneWithFirstPart,
+        Self::GapsOfOnePart,
         Self::StoreBeforeSettled,
         Self::MoveHeldPartition,
     ];
@@ -88,7 +88,7 @@ impl Bug {
             Self::ResetOffsetAfterLoss => "reset-offset-after-loss",
             Self::RelayWithoutPosition => "relay-without-position",
             Self::ReorderPart => "reorder-part",
-            Self::DoneWithFirstPart => "done-with-first-part",
+            Self::GapsOfOnePart => "gaps-of-one-part",
             Self::StoreBeforeSettled => "store-before-settled",
             Self::MoveHeldPartition => "move-held-partition",
         }

@@ -126,11 +126,9 @@ impl Merge {
                 Poll::Pending | Poll::Done => {}
             }
         }
-        // A deliberate bug that tests the simulator: the first part that is done ends the subscription.
-        let is_early = Bug::DoneWithFirstPart.is_planted() && self.sources.iter().any(|source| source.is_done);
         Step::Poll(if let Some(frame) = self.pass_milestone(version) {
             Poll::Frame(frame)
-        } else if is_early || self.sources.iter().all(|source| source.is_done) {
+        } else if self.sources.iter().all(|source| source.is_done) {
             Poll::Done
         } else if has_yielded || had_pulled.is_some() && self.pulled.is_none() {
             // An answer has ended, so the credit is free for the next round.
@@ -196,6 +194,10 @@ impl Merge {
         }
         let mut whole = v1::Delivery::default();
         for frame in self.sources.iter_mut().filter_map(|source| source.milestone.take()) {
+            // A deliberate bug that tests the simulator: the gaps of the earlier parts are dropped.
+            if Bug::GapsOfOnePart.is_planted() {
+                whole.gaps.clear();
+            }
             // Protobuf appends the gaps and cursors. The other fields are equal, except for the map's version.
             let merged = whole.merge(frame.slice(PREFIX_LEN..));
             assert!(merged.is_ok(), "a shard has encoded an invalid milestone: {merged:?}");
