@@ -236,6 +236,13 @@ struct Shell {
     data_connections: mpsc::UnboundedReceiver<DataConnection>,
 }
 
+/// The control thread's ends of its channels to running workers.
+struct Channels {
+    map: watch::Receiver<Arc<ClusterMap>>,
+    told: watch::Sender<TopologyResponse>,
+    from_workers: mpsc::UnboundedReceiver<FromWorker>,
+}
+
 impl Shell {
     fn spawn(
         mut self,
@@ -256,9 +263,13 @@ impl Shell {
             let serving = tokio::spawn(admin::serve(admins, Arc::new(admin)));
             let _permissions = AbortOnDrop(tokio::spawn(access::keep_fresh(self.config.access.clone())));
             let _fresh = self.config.tls.clone().map(|tls| AbortOnDrop(tokio::spawn(keep_fresh(tls, address))));
-            let mut workers = Vec::new();
+            let (mut workers, mut channels) = (Vec::new(), None);
+            let running = async {
+                let Some((opened, _accepting)) = self.start(clients, report, &mut workers).await else { return };
+                self.serve(channels.insert(opened)).await;
+            };
             tokio::select! {
-                () = self.serve(clients, report, &mut workers) => {}
+                () = running => {}
                 // `Node::drop` sends this message. A dropped sender also stops the node.
                 _ = stopped => {}
             }
@@ -266,9 +277,19 @@ impl Shell {
             for inbox in self.inboxes.get().into_iter().flatten() {
                 let _ = inbox.send(ToWorker::Stop);
             }
-            // The workers end their open calls now. The control plane keeps running until the workers have ended.
-            let _ =
-                tokio::task::spawn_blocking(move || workers.into_iter().for_each(|worker| drop(worker.join()))).await;
+            // The workers end their open calls now. Pushes among them may need newer maps, so the control plane keeps
+            // serving the workers until they have ended.
+            let ended = tokio::task::spawn_blocking(move || workers.into_iter().for_each(|worker| drop(worker.join())));
+            let helping = async {
+                if let Some(channels) = &mut channels {
+                    self.serve(channels).await;
+                }
+                std::future::pending::<()>().await;
+            };
+            tokio::select! {
+                _ = ended => {}
+                () = helping => {}
+            }
             serving.abort();
             self.control.halt().await;
         };
@@ -279,33 +300,40 @@ impl Shell {
         Ok((stop, thread.map_err(|source| StartError::System { what: "the control thread", source })?))
     }
 
-    /// Waits for a cluster, starts the workers, and serves clients. Returns when the process cannot register in a
-    /// cluster, or when the workers cannot start.
-    async fn serve(
-        &mut self,
+    /// Waits for a cluster, starts the workers, and starts the task that accepts clients. Returns `None` when the process
+    /// cannot register in a cluster, or when the workers cannot start.
+    async fn start(
+        &self,
         clients: tokio::net::TcpListener,
         report: oneshot::Sender<Result<(), StartError>>,
         workers: &mut Vec<JoinHandle<()>>,
-    ) {
+    ) -> Option<(Channels, AbortOnDrop)> {
         let me = match self.control.registered().await {
             Ok(me) => me,
-            Err(end) => return drop(report.send(Err(StartError::Ended(end)))),
+            Err(end) => {
+                let _ = report.send(Err(StartError::Ended(end)));
+                return None;
+            }
         };
         let mut map = self.control.map();
         let is_placed = |map: &Arc<ClusterMap>| map.vbuckets().all(|(_, vbucket)| vbucket.leader.is_some());
         let _ = tokio::time::timeout(PLACEMENT_TIMEOUT, map.wait_for(is_placed)).await;
         let newest = map.borrow_and_update().clone();
         let told = watch::Sender::new(topology(&newest, self.config.message_bytes_max));
-        let (to_control, mut from_workers) = mpsc::unbounded_channel();
+        let (to_control, from_workers) = mpsc::unbounded_channel();
         let started = self.start_workers(me, &newest, &told, &to_control, workers);
         let has_started = started.is_ok();
         let _ = report.send(started);
         if !has_started {
-            return;
+            return None;
         }
         let inboxes = self.inboxes.get().into_iter().flatten().take(workers.len()).cloned().collect();
         let accepting = tokio::spawn(keep_accepting(clients, inboxes, self.client_port.clone()));
-        let _accepting = AbortOnDrop(accepting);
+        Some((Channels { map, told, from_workers }, AbortOnDrop(accepting)))
+    }
+
+    /// Passes maps and links to the workers, and carries out their requests. Returns when the control plane ends.
+    async fn serve(&mut self, Channels { map, told, from_workers }: &mut Channels) {
         loop {
             tokio::select! {
                 changed = map.changed() => {
