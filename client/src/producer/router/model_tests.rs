@@ -206,7 +206,8 @@ impl World {
             Next::Continue => {}
             Next::Wait => self.streams.get_mut(&slot.0).unwrap().wants_retry = true,
             Next::Leave => self.disconnect(slot, 0),
-            Next::Drained => self.move_home(slot),
+            // As in the driver, a drained stream always ends, even if a newer map makes the move unnecessary.
+            Next::Drained => self.reconnect(slot),
         }
     }
 
@@ -241,9 +242,13 @@ impl World {
         let Some(stream) = self.streams.get(&slot.0) else { return };
         let is_elsewhere = self.router.target(slot).is_some_and(|target| target != address(stream.node));
         if is_elsewhere && self.router.act(slot, Window::handle_drain) {
-            self.disconnect(slot, 0);
-            self.connect(slot, 0);
+            self.reconnect(slot);
         }
+    }
+
+    fn reconnect(&mut self, slot: Slot) {
+        self.disconnect(slot, 0);
+        self.connect(slot, 0);
     }
 
     fn kill(&mut self, node: usize, stored: usize) {
@@ -341,6 +346,18 @@ impl World {
         let summary = self.router.summary();
         assert_eq!(summary.committed + summary.rejected + summary.unknown, self.tickets.len() as u64);
     }
+}
+
+#[test]
+fn lane_that_loses_its_target_during_a_drain_sends_again() {
+    use Step::{Answer, Connect, Kill, Map, Move, Push, Send, Start, Store, Stray};
+    let mut world = World::new();
+    let pushes = [Kill(1, 0), Push(0), Map, Push(0), Push(0), Push(0), Push(1), Push(0), Connect(0, 0), Push(0), Map];
+    let maps = [Push(2), Map, Start(0), Push(0), Push(0), Map, Map, Map, Stray(0), Send(0), Store(0, Fate::Fine)];
+    let drain = [Answer(0), Kill(0, 0), Connect(0, 2), Send(0), Move(0), Map, Push(0), Push(0)];
+    pushes.into_iter().chain(maps).chain(drain).for_each(|step| world.step(step));
+    world.settle();
+    world.check();
 }
 
 proptest! {
