@@ -150,6 +150,27 @@ impl Retained {
             .map(|(offset, stored)| (*offset, stored))
     }
 
+    /// The values of a vbucket whose key_partition begins with `prefix`. Each item has the key_partition, the key, and
+    /// the message with its protobuf tag and length.
+    pub fn with_prefix<'a>(
+        &'a self,
+        vbucket: VBucketId,
+        prefix: &'a [u8],
+    ) -> impl Iterator<Item = (&'a [u8], &'a [u8], &'a Bytes)> {
+        self.vbuckets.at(vbucket).as_deref().into_iter().flat_map(move |values| {
+            let first = Identity { key_partition: Bytes::copy_from_slice(prefix), key: Bytes::new() };
+            let found = values.by_identity.range(first..).take_while(|(it, _)| it.key_partition.starts_with(prefix));
+            found.filter_map(|(it, offset)| Some((&*it.key_partition, &*it.key, values.by_offset.get(offset)?)))
+        })
+    }
+
+    /// The value of a key, with its protobuf tag and length.
+    #[must_use]
+    pub fn get(&self, vbucket: VBucketId, key_partition: Bytes, key: Bytes) -> Option<&Bytes> {
+        let values = self.vbuckets.at(vbucket).as_deref()?;
+        values.by_offset.get(values.by_identity.get(&Identity { key_partition, key })?)
+    }
+
     /// The memory that all retained values use, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {

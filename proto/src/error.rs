@@ -43,7 +43,7 @@ impl ErrorCode {
             | Self::ForeignCluster
             | Self::GroupMismatch => Status::FailedPrecondition,
             Self::NotEnoughReplicas | Self::NotLeader | Self::ShuttingDown | Self::NotReady => Status::Unavailable,
-            Self::Overloaded | Self::SlowSubscriber | Self::MemoryPressure | Self::RetainedFull => {
+            Self::Overloaded | Self::SlowSubscriber | Self::MemoryPressure | Self::RetainedFull | Self::BacklogFull => {
                 Status::ResourceExhausted
             }
             Self::PositionAhead => Status::OutOfRange,
@@ -66,6 +66,7 @@ impl ErrorCode {
             | Self::SlowSubscriber
             | Self::MemoryPressure
             | Self::TimedOut
+            | Self::BacklogFull
             | Self::NotReady => true,
             Self::Unspecified
             | Self::Malformed
@@ -122,7 +123,7 @@ mod tests {
 
     #[test]
     fn names_round_trip() {
-        for number in 0..=24 {
+        for number in 0..=25 {
             let code = ErrorCode::try_from(number).unwrap();
             assert_eq!(ErrorCode::from_name(code.name()), code);
         }

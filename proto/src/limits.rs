@@ -30,3 +30,5 @@ pub const COUNTED_GAP_MAX: u64 = 1 << 39;
 pub const NAME_BYTES_MAX: usize = 128;
 /// Length of a message's `uid` in bytes. The uid is a KSUID, a unique id that sorts by time.
 pub const UID_BYTES: usize = 20;
+/// A message counts towards the backlog of a consumer group with its stored size, plus this many bytes for its state.
+pub const BACKLOG_OVERHEAD_BYTES: usize = 160;

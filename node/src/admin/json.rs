@@ -189,3 +189,41 @@ pub struct Log {
     /// The high watermark.
     pub committed: u64,
 }
+
+/// The body of `POST /groups/NAME/create`, `/update` and `/seek`.
+#[derive(Default, Serialize, Deserialize, Debug)]
+#[serde(default, deny_unknown_fields)]
+pub struct GroupChange {
+    /// The patterns. An update without patterns keeps the present ones.
+    pub patterns: Vec<String>,
+    /// The key_partitions of a new group.
+    pub key_partitions: Vec<String>,
+    /// The names and values of the options to set.
+    pub options: std::collections::BTreeMap<String, String>,
+    /// The target of a seek.
+    pub to: Option<SeekTarget>,
+}
+
+/// Where a group continues after a seek.
+#[derive(Clone, Copy, PartialEq, Serialize, Deserialize, Debug)]
+#[serde(rename_all = "snake_case")]
+pub enum SeekTarget {
+    /// The oldest messages in the backlog and in the nodes' memory.
+    Earliest,
+    /// New messages.
+    Live,
+    /// The messages that were stored at most this many seconds ago.
+    SecondsAgo(f64),
+}
+
+/// The answer to a [`GroupChange`].
+#[derive(Default, Serialize, Deserialize, Debug)]
+#[serde(default)]
+pub struct GroupChanged {
+    /// The group's patterns as text. Bytes that are not UTF-8 are replaced.
+    pub patterns: Vec<String>,
+    /// The names and values of all options.
+    pub options: std::collections::BTreeMap<String, String>,
+    /// A remark for people. Usually empty.
+    pub note: String,
+}

@@ -291,7 +291,7 @@ pub struct Heartbeat {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ConsumeRequest {
-    #[prost(oneof = "consume_request::Request", tags = "1, 2, 3")]
+    #[prost(oneof = "consume_request::Request", tags = "1, 2, 3, 4")]
     pub request: ::core::option::Option<consume_request::Request>,
 }
 /// Nested message and enum types in `ConsumeRequest`.
@@ -305,20 +305,23 @@ pub mod consume_request {
         /// Allows this many more messages.
         #[prost(uint64, tag = "3")]
         Credit(u64),
+        #[prost(message, tag = "4")]
+        Change(super::GroupChange),
     }
 }
-/// The first member creates the group. Every later one must bring the same options, patterns and key_partitions.
+/// The first member creates the group. A later member accepts what it does not state. What it states must be the same as in
+/// the group, except the option `start`.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Join {
     /// 1 to 128 ASCII letters, digits, '.', '\_' and '-'.
     #[prost(string, tag = "1")]
     pub group: ::prost::alloc::string::String,
-    /// As in `Open`.
+    /// As in `Open`. Without patterns, the group must exist.
     #[prost(bytes = "bytes", repeated, tag = "2")]
     pub patterns: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
     #[prost(bytes = "bytes", repeated, tag = "3")]
     pub key_partitions: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
-    /// docs/groups.md lists the options. Missing ones have their defaults.
+    /// docs/groups.md lists the options. In a new group, missing ones have their defaults.
     #[prost(map = "string, string", tag = "4")]
     pub options: ::std::collections::HashMap<
         ::prost::alloc::string::String,
@@ -342,6 +345,64 @@ pub struct Join {
     /// Whether the member confirms gap notices in `Settle.gaps`. If not, a notice is lost when the connection breaks.
     #[prost(bool, tag = "10")]
     pub confirms_gaps: bool,
+    /// Whether the member connects again. It then accepts the group as it is now. If the group has lost its position, it is
+    /// created from this request, and starts with the oldest messages.
+    #[prost(bool, tag = "11")]
+    pub is_rejoin: bool,
+    /// With `is_rejoin`: the last `GroupDefinition.seeks` that the member has seen. After a newer seek, `held` has no effect.
+    #[prost(uint64, tag = "12")]
+    pub seeks: u64,
+    /// Nodes set this field, and ignore the value of a client.
+    #[prost(message, optional, tag = "13")]
+    pub rights: ::core::option::Option<Rights>,
+}
+/// The permissions of a user, as in the access file. The coordinator compares them with the group's definition.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Rights {
+    #[prost(string, repeated, tag = "1")]
+    pub subscribe: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(string, repeated, tag = "2")]
+    pub push: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GroupChange {
+    /// As in `Join`.
+    #[prost(string, tag = "1")]
+    pub group: ::prost::alloc::string::String,
+    #[prost(bytes = "bytes", repeated, tag = "2")]
+    pub patterns: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    #[prost(bytes = "bytes", repeated, tag = "3")]
+    pub key_partitions: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    #[prost(map = "string, string", tag = "4")]
+    pub options: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    #[prost(enumeration = "GroupAction", tag = "5")]
+    pub action: i32,
+    /// Unix nanoseconds.
+    #[prost(sfixed64, tag = "6")]
+    pub time: i64,
+    /// Nodes set this field, and ignore the value of a client.
+    #[prost(message, optional, tag = "7")]
+    pub rights: ::core::option::Option<Rights>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GroupDefinition {
+    #[prost(bytes = "bytes", repeated, tag = "1")]
+    pub patterns: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    #[prost(bytes = "bytes", repeated, tag = "2")]
+    pub key_partitions: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// All options, also those with their defaults.
+    #[prost(map = "string, string", tag = "3")]
+    pub options: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// The number of seeks so far. A seek ends the calls of the members. When a member joins again and finds another number,
+    /// it must forget its settlements, because the group delivers settled messages again.
+    #[prost(uint64, tag = "4")]
+    pub seeks: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HeldMessage {
@@ -398,6 +459,12 @@ pub struct ConsumeResponse {
     /// At least once a second.
     #[prost(message, optional, tag = "5")]
     pub heartbeat: ::core::option::Option<Heartbeat>,
+    /// In the first response, after each update, and in the response to a change. Older nodes omit it.
+    #[prost(message, optional, tag = "6")]
+    pub definition: ::core::option::Option<GroupDefinition>,
+    /// In the response to a change: a remark for people, such as that a seek reaches beyond the oldest message.
+    #[prost(string, tag = "7")]
+    pub note: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Joined {
@@ -407,7 +474,8 @@ pub struct Joined {
     /// 16 bytes.
     #[prost(bytes = "bytes", tag = "2")]
     pub cluster_id: ::prost::bytes::Bytes,
-    /// The lineage of the group's vbucket. When it changes, the group may have lost its position. Older nodes omit it.
+    /// The lineage of the group's vbucket plus `GroupDefinition.seeks`, modulo 2^64. When the lineage changes, the group may
+    /// have lost its position. Older nodes omit it.
     #[prost(uint64, optional, tag = "3")]
     pub lineage: ::core::option::Option<u64>,
 }
@@ -566,7 +634,7 @@ pub enum ErrorCode {
     SequenceForgotten = 19,
     /// Retained values use all memory that they may use. Remove some, or raise the node's memory limit.
     RetainedFull = 20,
-    /// The group has other options, or is in use by its only member.
+    /// The group has other options, is in use by its only member, or does not exist.
     GroupMismatch = 21,
     /// The vbucket has stored a later message of this producer, but not this one. It can never store this one, because that
     /// would break the order.
@@ -575,6 +643,8 @@ pub enum ErrorCode {
     Unauthenticated = 23,
     /// The user has no permission for this key, pattern or group.
     Denied = 24,
+    /// The message matches a group whose backlog is full, and which has `when_full` set to `reject`. The reason names the group.
+    BacklogFull = 25,
 }
 impl ErrorCode {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -608,6 +678,7 @@ impl ErrorCode {
             Self::SequenceTooLow => "ERROR_CODE_SEQUENCE_TOO_LOW",
             Self::Unauthenticated => "ERROR_CODE_UNAUTHENTICATED",
             Self::Denied => "ERROR_CODE_DENIED",
+            Self::BacklogFull => "ERROR_CODE_BACKLOG_FULL",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -638,6 +709,7 @@ impl ErrorCode {
             "ERROR_CODE_SEQUENCE_TOO_LOW" => Some(Self::SequenceTooLow),
             "ERROR_CODE_UNAUTHENTICATED" => Some(Self::Unauthenticated),
             "ERROR_CODE_DENIED" => Some(Self::Denied),
+            "ERROR_CODE_BACKLOG_FULL" => Some(Self::BacklogFull),
             _ => None,
         }
     }
@@ -702,6 +774,49 @@ impl GapReason {
             "GAP_REASON_SLOW" => Some(Self::Slow),
             "GAP_REASON_EVICTED" => Some(Self::Evicted),
             "GAP_REASON_LOST" => Some(Self::Lost),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum GroupAction {
+    Unspecified = 0,
+    /// Creates the group. Succeeds without effect if the group exists, and has the stated patterns and options.
+    Create = 1,
+    /// Replaces the stated options, and the patterns if there are any. The group keeps its backlog.
+    Update = 2,
+    /// Continues with the oldest messages in the backlog and in the nodes' memory.
+    SeekEarliest = 3,
+    /// Drops the backlog, and continues with new messages.
+    SeekLive = 4,
+    /// Continues with the messages that were stored at `GroupChange.time` or later.
+    SeekTime = 5,
+}
+impl GroupAction {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "GROUP_ACTION_UNSPECIFIED",
+            Self::Create => "GROUP_ACTION_CREATE",
+            Self::Update => "GROUP_ACTION_UPDATE",
+            Self::SeekEarliest => "GROUP_ACTION_SEEK_EARLIEST",
+            Self::SeekLive => "GROUP_ACTION_SEEK_LIVE",
+            Self::SeekTime => "GROUP_ACTION_SEEK_TIME",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "GROUP_ACTION_UNSPECIFIED" => Some(Self::Unspecified),
+            "GROUP_ACTION_CREATE" => Some(Self::Create),
+            "GROUP_ACTION_UPDATE" => Some(Self::Update),
+            "GROUP_ACTION_SEEK_EARLIEST" => Some(Self::SeekEarliest),
+            "GROUP_ACTION_SEEK_LIVE" => Some(Self::SeekLive),
+            "GROUP_ACTION_SEEK_TIME" => Some(Self::SeekTime),
             _ => None,
         }
     }

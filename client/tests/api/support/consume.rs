@@ -149,7 +149,7 @@ impl Coordinator {
 
     fn handle_request(&mut self, member: MemberId, request: Request) {
         match request {
-            Request::Join(_) => panic!("a second join"),
+            Request::Join(_) | Request::Change(_) => panic!("{request:?} after the join"),
             Request::Credit(credit) => self.group.grant(member, credit),
             Request::Settle(settle) => {
                 let from = Session { member, epoch: Epoch(settle.epoch) };

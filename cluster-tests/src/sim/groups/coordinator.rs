@@ -221,7 +221,7 @@ impl World {
             match request {
                 Request::Settle(settle) => running.settle(now, member, settle),
                 Request::Credit(credit) => running.group.grant(member, credit),
-                Request::Join(_) => {}
+                Request::Join(_) | Request::Change(_) => {}
             }
         }
         self.give_turn(at, group, Duration::ZERO);

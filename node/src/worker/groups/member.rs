@@ -68,7 +68,7 @@ impl Seat {
                 self.group.change(|group| group.grant(self.id, credit));
                 Ok(ControlFlow::Continue(()))
             }
-            Some(Request::Join(_)) => Err(self.violation("the member has joined already")),
+            Some(Request::Join(_) | Request::Change(_)) => Err(self.violation("the member has joined already")),
             None => Err(self.violation("a request holds nothing")),
         }
     }
@@ -114,7 +114,7 @@ impl MemberCall {
     pub(crate) fn decode_join(request: Bytes) -> Result<Join, Refusal> {
         match decode(request)? {
             Some(Request::Join(join)) => Ok(join),
-            Some(Request::Settle(_) | Request::Credit(_)) | None => {
+            Some(Request::Settle(_) | Request::Credit(_) | Request::Change(_)) | None => {
                 Err(Refusal::new(ErrorCode::ProtocolViolation, "the first request must be `join`"))
             }
         }

@@ -13,7 +13,7 @@ use crate::worker::Worker;
 const PATTERNS_SHOWN: usize = 16;
 
 /// The state of a consumer group, for operators. The counters begin at 0 when the group starts at this node.
-#[derive(Default, Serialize, Deserialize, Debug)]
+#[derive(Clone, Default, Serialize, Deserialize, Debug)]
 #[serde(default)]
 pub struct GroupReport {
     /// The name of the group.
@@ -51,10 +51,26 @@ pub struct GroupReport {
     pub uncounted_gaps: u64,
     /// The numbers of acks and nacks that the group ignored, by cause.
     pub ignored_acks: BTreeMap<String, u64>,
+    /// The number of unsettled messages that the group holds, including those that members hold.
+    pub backlog_messages: u64,
+    /// The size of these messages, as `backlog_max` counts it.
+    pub backlog_bytes: u64,
+    /// The present limit of the backlog: `backlog_max`, or less while the nodes lack room.
+    pub backlog_max_bytes: u64,
+    /// The age of the oldest unsettled message. 0 when there is none.
+    pub oldest_seconds: f64,
+    /// Messages that wait for the end of a nack's delay. `lag_messages` includes them.
+    pub delayed_messages: u64,
+    /// Messages that the group has read from the log.
+    pub received_messages: u64,
+    /// Whether the group makes the nodes reject pushes, because its backlog is full.
+    pub is_rejecting: bool,
+    /// What keeps the group from working normally. Each text names the cause and the cure.
+    pub problems: Vec<String>,
 }
 
 /// A member of a consumer group, for operators.
-#[derive(Serialize, Deserialize, Debug)]
+#[derive(Clone, Serialize, Deserialize, Debug)]
 pub struct MemberReport {
     /// The name that the client gave, or else its `user-agent`.
     pub name: String,
@@ -105,6 +121,8 @@ fn report(name: String, group: &Group, unread_messages: u64) -> GroupReport {
     let waiting_messages = stats.messages_held.saturating_sub(outstanding_messages) as u64;
     GroupReport {
         is_running: true,
+        backlog_messages: stats.messages_held as u64,
+        backlog_bytes: stats.message_bytes_held as u64,
         members,
         lag_messages: Some(unread_messages + waiting_messages + stats.messages_postponed),
         outstanding_messages,
