@@ -145,6 +145,10 @@ pub struct NodeOverview {
     pub history: Vec<(f64, u64, u64)>,
     /// The occasions on which a subscriber of the node missed messages, oldest first.
     pub events: Vec<Event>,
+    /// The node's other events, oldest first. They have their own field, because a node of version 0.2.0 rejects the
+    /// whole report when `events` has a kind that it does not know.
+    #[serde(deserialize_with = "super::report::events::known_events")]
+    pub more_events: Vec<Event>,
 }
 
 /// `GET /explain`: where the messages of a key go.

@@ -15,7 +15,7 @@ use broky_proto::id::{Epoch, Member, Token};
 use broky_proto::v1::{Message, PushRequest};
 use broky_ring::map::{ClusterMap, Liveness};
 use prost::Message as _;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use super::unix_seconds;
 use crate::admin::Admin;
@@ -59,6 +59,8 @@ pub(crate) enum Kind {
     LeaderLost { vbuckets: usize },
     /// A subscriber of the node missed messages, and got a gap notice instead.
     SubscriberMissed { subscriber: String, messages: u64 },
+    /// A group that the node coordinated had no member for `--group-idle`. Its waiting jobs are dropped.
+    GroupEnded { group: String, jobs: u64 },
 }
 
 impl Kind {
@@ -72,6 +74,7 @@ impl Kind {
             Self::LeaderChanged { .. } => "leader-changed",
             Self::LeaderLost { .. } => "leader-lost",
             Self::SubscriberMissed { .. } => "subscriber-missed",
+            Self::GroupEnded { .. } => "group-ended",
         }
     }
 }
@@ -85,7 +88,12 @@ impl Event {
     /// Whether every node derives this event from the cluster map. If not, only the node where the event happened knows
     /// it.
     pub(crate) fn is_of_cluster(&self) -> bool {
-        !matches!(self.kind, Kind::SubscriberMissed { .. })
+        !matches!(self.kind, Kind::SubscriberMissed { .. } | Kind::GroupEnded { .. })
+    }
+
+    /// Whether a node of version 0.2.0 can read this event in the report of another node.
+    pub(crate) fn is_known_to_all_releases(&self) -> bool {
+        matches!(self.kind, Kind::SubscriberMissed { .. })
     }
 
     /// The push request that publishes the event as a message. Its producer id is a hash of the event's id, and its
@@ -107,6 +115,27 @@ impl Event {
             sequence: 1,
             ..PushRequest::default()
         }
+    }
+}
+
+/// Reads a list of events, and skips the kinds that only a newer release knows.
+pub(crate) fn known_events<'de, D: Deserializer<'de>>(list: D) -> Result<Vec<Event>, D::Error> {
+    let all = Vec::<serde_json::Value>::deserialize(list)?;
+    Ok(all.into_iter().filter_map(|event| serde_json::from_value(event).ok()).collect())
+}
+
+impl Admin {
+    /// Notes and publishes that a group has ended for lack of members, while `jobs` messages waited for it.
+    #[expect(dead_code, reason = "no worker reports the end of a group yet")]
+    pub(crate) fn announce_group_ended(&self, group: &str, jobs: u64) {
+        self.announce(Kind::GroupEnded { group: group.to_owned(), jobs });
+    }
+
+    /// Notes and publishes an event that only this node knows.
+    pub(super) fn announce(&self, kind: Kind) {
+        let event = Event::new(&self.name, kind);
+        publish(self, &event);
+        self.journal.note(event);
     }
 }
 
@@ -165,7 +194,7 @@ pub(crate) fn between(old: &ClusterMap, new: &ClusterMap) -> Vec<Event> {
 }
 
 /// Publishes an event as a message.
-pub(crate) fn publish(admin: &Admin, event: &Event) {
+fn publish(admin: &Admin, event: &Event) {
     if admin.config.publishes_events
         && let Some(inbox) = admin.inboxes.get().and_then(|inboxes| inboxes.first())
     {
@@ -270,6 +299,15 @@ mod tests {
         let one_by_one = ids(maps.windows(2).flat_map(|maps| between(&maps[0], &maps[1])).collect());
         assert_eq!(one_by_one.len(), 3, "{one_by_one:?}");
         assert_eq!(ids(between(&maps[0], &maps[maps.len() - 1])), one_by_one);
+    }
+
+    #[test]
+    fn report_with_an_unknown_kind_of_event_is_readable() {
+        let ended = Event::new("a", Kind::GroupEnded { group: "mail".to_owned(), jobs: 50 });
+        let unknown = serde_json::json!({"event": "unheard-of", "id": "1", "time": 1.0, "node": "a"});
+        let report = serde_json::json!({"more_events": [unknown, ended]});
+        let report: crate::admin::json::NodeOverview = serde_json::from_value(report).unwrap();
+        assert_eq!(report.more_events.into_iter().map(|event| event.kind).collect::<Vec<_>>(), [ended.kind]);
     }
 
     #[test]

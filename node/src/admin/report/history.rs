@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use broky_control::rest;
 use broky_shard::ReaderId;
 
-use super::events::{self, Event, Kind};
+use super::events::Kind;
 use crate::admin::{Admin, ask};
 use crate::worker::ToWorker;
 
@@ -70,10 +70,7 @@ impl Admin {
         for (id, reader) in missed {
             let news = reader.missed_messages.saturating_sub(known.get(&id).copied().unwrap_or_default());
             if news > 0 {
-                let kind = Kind::SubscriberMissed { subscriber: reader.who(), messages: news };
-                let event = Event::new(&self.name, kind);
-                events::publish(self, &event);
-                self.journal.note(event);
+                self.announce(Kind::SubscriberMissed { subscriber: reader.who(), messages: news });
             }
             now.insert(id, reader.missed_messages);
         }

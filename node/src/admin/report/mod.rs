@@ -64,7 +64,7 @@ pub(crate) struct Journal {
     pub(crate) history: Mutex<History>,
     /// Events that this node saw in its cluster maps, such as the death of a node or a change of leaders.
     cluster: Mutex<VecDeque<Event>>,
-    /// The occasions on which a subscriber of this node missed messages.
+    /// Events that only this node knows: a subscriber missed messages, or a group ended.
     own: Mutex<VecDeque<Event>>,
 }
 
@@ -115,6 +115,8 @@ impl Admin {
         let mut slowest = if lag.messages_max > 0 { self.readers(None).await? } else { Vec::new() };
         slowest.sort_by_key(|reader| std::cmp::Reverse(reader.lag_messages));
         slowest.truncate(SLOWEST_MAX);
+        let (events, more_events) =
+            Journal::events(&self.journal.own).into_iter().partition(Event::is_known_to_all_releases);
         Some(NodeOverview {
             uptime_seconds: self.started.elapsed().as_secs_f64(),
             pushed_messages: sum(|w| w.shard.pushed_messages),
@@ -128,7 +130,8 @@ impl Admin {
             lag_seconds_max: lag.seconds_max,
             slowest,
             history: self.journal.history.lock().unwrap_or_else(PoisonError::into_inner).points(),
-            events: Journal::events(&self.journal.own),
+            events,
+            more_events,
         })
     }
 
@@ -202,6 +205,7 @@ impl Admin {
         for (name, mut report) in self.ask_all::<NodeOverview>(&Question::Overview).await {
             if let Some(report) = &mut report {
                 events.append(&mut report.events);
+                events.append(&mut report.more_events);
                 slowest.extend(report.slowest.drain(..).map(|report| OnNode { node: name.clone(), report }));
             }
             nodes.push(NodeAnswer { name, answers: report.is_some(), report });
