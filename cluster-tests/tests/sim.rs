@@ -33,7 +33,7 @@ fn words_and_records_change_nothing() {
 #[test]
 fn everything_that_can_happen_does_and_breaks_no_rule() {
     let mut all = Coverage::default();
-    for seed in 100..160 {
+    for seed in 122..182 {
         // The simulator records no events of consumer groups, so the checker judges runs without groups.
         let is_recorded = seed % 2 == 0;
         let options = Options::of(seed);

@@ -15,6 +15,7 @@ mod expiry;
 mod open;
 mod progress;
 
+use broky_proto::data_v1::News;
 use broky_proto::error::Refusal;
 use broky_proto::id::{MapVersion, VBucketId};
 use broky_proto::v1::ErrorCode;
@@ -29,6 +30,7 @@ use crate::feed::Feed;
 use crate::fill::{Filling, Range};
 use crate::interest::{Interests, Want, WantId};
 use crate::matching::{Matcher, Matches};
+use crate::news::{Sources, has_news};
 use crate::node_info::{DeliveryConfig, NodeInfo};
 use crate::poll::{Framed, Poll, Reader};
 use crate::readers::Readers;
@@ -46,6 +48,9 @@ pub struct Delivery {
     interests: Interests,
     matcher: Matcher,
     readers: Readers,
+    sources: Sources,
+    /// The value of `Blocks::bytes_total` when the shard last reported news because of the number of new bytes.
+    hurried_at_bytes: u64,
     /// Unsent requests for *history*: messages that other nodes stored before a subscription opened. The caller takes
     /// the requests with [`Delivery::take_fills`], and sends them to those nodes.
     fills: Vec<(SubscriptionId, Vec<(VBucketId, Range)>)>,
@@ -63,6 +68,8 @@ impl Delivery {
             interests: Interests::new(config.vbuckets),
             matcher: Matcher::default(),
             readers: Readers::default(),
+            sources: Sources::default(),
+            hurried_at_bytes: 0,
             fills: Vec::new(),
             relays: Relays::default(),
             retained: Retained::new(config.vbuckets),
@@ -95,8 +102,8 @@ impl Delivery {
 
     /// The handler that relays messages from this shard to other nodes, for their subscribers.
     pub fn relays(&mut self) -> RelayHandler<'_> {
-        let Self { relays, feed, interests, stats, .. } = self;
-        RelayHandler { relays, feed, interests, stats }
+        let Self { relays, feed, interests, stats, info, .. } = self;
+        RelayHandler { relays, feed, interests, stats, cursor_interval_bytes: info.config.cursor_interval_bytes }
     }
 
     /// Whether this shard relays messages to another node.
@@ -150,9 +157,33 @@ impl Delivery {
             Kind::Hidden => self.relays.note_block(seq, &block, None),
             Kind::Relayed => {}
         }
+        let is_news = !self.sources.is_empty() && kind != Kind::Hidden && has_news(&block);
         self.feed.push(kind, block, matches);
+        let bytes_total = self.feed.blocks.bytes_total;
+        if is_news {
+            self.sources.note_news(bytes_total);
+        }
+        // A flood can replace the whole feed between two heartbeats.
+        if bytes_total - self.hurried_at_bytes >= self.info.config.cursor_interval_bytes {
+            self.hurried_at_bytes = bytes_total;
+            self.sources.tell(None, &mut self.readers, wake);
+            self.relays().pass_news(News::Urgent);
+        }
         if kind == Kind::Hidden {
             self.begin_waiting(wake);
+        }
+    }
+
+    /// Handles a leader's report on the offsets that it has skipped in relayed vbuckets. Consumer groups get their
+    /// cursors after news: with the next heartbeat, or at once when the news is urgent.
+    pub fn handle_news(&mut self, news: News, wake: &mut Vec<SubscriptionId>) {
+        match news {
+            News::Unspecified | News::None => {}
+            News::Some => self.sources.note_news(self.feed.blocks.bytes_total),
+            News::Urgent => {
+                self.sources.note_news(self.feed.blocks.bytes_total);
+                self.sources.tell(None, &mut self.readers, wake);
+            }
         }
     }
 
@@ -213,7 +244,12 @@ impl Delivery {
     /// Counts a heartbeat period for one share of the subscriptions, and adds the readers whose cursors are due to
     /// `wake`. It takes [`crate::HEARTBEAT_SLOTS`] calls to reach all subscriptions.
     pub fn handle_heartbeat(&mut self, wake: &mut Vec<SubscriptionId>) {
-        self.readers.handle_heartbeat(self.feed.blocks.bytes_total, self.info.config.cursor_interval_bytes, wake);
+        let (bytes_total, interval_bytes) = (self.feed.blocks.bytes_total, self.info.config.cursor_interval_bytes);
+        let slot = self.readers.handle_heartbeat(bytes_total, interval_bytes, wake);
+        if slot == 0 && self.sources.quiet_bytes(bytes_total) >= interval_bytes {
+            self.sources.note_news(bytes_total);
+        }
+        self.sources.tell(Some(slot), &mut self.readers, wake);
     }
 
     /// The version of the cluster map that [`Delivery::heartbeat`] reports.
@@ -231,6 +267,7 @@ impl Delivery {
     /// Removes a subscription. Call it when the client unsubscribes, and after [`Poll::Done`] or [`Poll::Ended`].
     pub fn close(&mut self, id: SubscriptionId) {
         let Some(subscription) = self.readers.remove(id) else { return };
+        self.sources.remove(id);
         let interest = self.interests.at_mut(subscription.interest);
         if let Position::Live { at } = subscription.position
             && let Some(moved) = interest.leave_live(at).and_then(|moved| self.readers.get_mut(moved))

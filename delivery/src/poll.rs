@@ -148,6 +148,10 @@ impl Reader<'_> {
         }
         match self.poll_feed() {
             Poll::Pending if self.subscription.is_done => Poll::Done,
+            Poll::Pending => match self.cursors() {
+                Some(frame) => Poll::Frame(Framed::copied(frame, Content::Cursors, 0)),
+                None => Poll::Pending,
+            },
             poll => poll,
         }
     }
@@ -158,7 +162,9 @@ impl Reader<'_> {
         // Omit the cursors unless the reader is exactly at the end of the readable messages. The cursors name that end,
         // and the client resumes from them. After a reconnect, a reader that is behind would skip messages. A reader
         // that has already read further at another node would get duplicates.
-        if !std::mem::take(&mut subscription.heartbeats.is_due)
+        let is_due = subscription.heartbeats.is_due;
+        subscription.heartbeats.is_due &= subscription.is_source;
+        if !is_due
             || !subscription.is_live()
             || subscription.is_done
             || subscription.resuming.is_some()

@@ -77,7 +77,13 @@ impl Readers {
 
     /// Counts a heartbeat period for one slot of the subscriptions, and wakes those whose cursors are due. The cursors
     /// are due after `interval_bytes` of new blocks, or after [`CURSORS_EVERY_HEARTBEATS`] periods with any new block.
-    pub(crate) fn handle_heartbeat(&mut self, bytes_total: u64, interval_bytes: u64, wake: &mut Vec<SubscriptionId>) {
+    /// Returns the slot.
+    pub(crate) fn handle_heartbeat(
+        &mut self,
+        bytes_total: u64,
+        interval_bytes: u64,
+        wake: &mut Vec<SubscriptionId>,
+    ) -> usize {
         let slot = self.heartbeat_slot;
         self.heartbeat_slot = (slot + 1) % HEARTBEAT_SLOTS;
         for index in (slot..self.table.capacity()).step_by(HEARTBEAT_SLOTS) {
@@ -86,12 +92,13 @@ impl Readers {
             heartbeats.since_cursors = heartbeats.since_cursors.saturating_add(1);
             let moved = bytes_total - heartbeats.cursors_at_bytes;
             let is_due = moved >= interval_bytes || heartbeats.since_cursors >= CURSORS_EVERY_HEARTBEATS;
-            heartbeats.is_due |= moved > 0 && is_due;
+            heartbeats.is_due |= moved > 0 && is_due && !subscription.is_source;
             // No block wakes a reader that is overtaken, or whose end offsets only unwanted messages reach.
             if heartbeats.is_due || !subscription.is_live() || subscription.resuming.is_some() {
                 wake.push(id_of(index, *generation));
             }
         }
+        slot
     }
 
     /// Ends the selected subscriptions with the same refusal, and adds their readers to `wake`.

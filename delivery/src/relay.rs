@@ -10,6 +10,7 @@
 
 use std::collections::VecDeque;
 
+use broky_proto::data_v1::News;
 use broky_proto::id::{Lineage, Offset, VBucketId};
 use broky_proto::relay::Span;
 use broky_proto::v1::{self, GapReason};
@@ -23,6 +24,7 @@ use crate::blocks::{Block, BlockSeq, Slot};
 use crate::feed::{Feed, gap};
 use crate::interest::{Interest, InterestId, InterestKey, Interests};
 use crate::matching::{Found, Matches, frame_pieces, pieces_of};
+use crate::news::has_news;
 use crate::poll::SCAN_BYTES_MAX;
 use crate::stats::DeliveryStats;
 use crate::view::{History, Kind};
@@ -50,8 +52,9 @@ pub enum Relayed {
     /// Confirms a new interest: from now on, the relay receives the matching messages. The first field is the relay's
     /// id for the interest. The second lists offsets to skip, as in [`Relayed::Passed`].
     Wanted(u64, Vec<Span>),
-    /// Tells the relay to skip these offsets, because they hold no message that the relay wants.
-    Passed(Vec<Span>),
+    /// Tells the relay to skip these offsets, because they hold no message that the relay wants. The second field says
+    /// whether consumer groups at the relay need new cursors for the offsets since the previous such frame.
+    Passed(Vec<Span>, News),
     /// Confirms the relay's request for a vbucket: from now on, the relay receives the vbucket's messages.
     Watching {
         /// The vbucket.
@@ -88,6 +91,10 @@ struct Relay {
     next: BlockSeq,
     control: VecDeque<Relayed>,
     is_waiting: bool,
+    /// Whether the relay has advanced past news ([`crate::news`]) since its last [`Relayed::Passed`].
+    has_news: bool,
+    /// The value of `Blocks::bytes_total` at the latest [`Relayed::Passed`] with news.
+    news_at_bytes: u64,
 }
 
 /// All relays: other nodes that read messages here for their own clients.
@@ -150,6 +157,7 @@ pub struct RelayHandler<'a> {
     pub(crate) feed: &'a Feed,
     pub(crate) interests: &'a mut Interests,
     pub(crate) stats: &'a mut DeliveryStats,
+    pub(crate) cursor_interval_bytes: u64,
 }
 
 impl RelayHandler<'_> {
@@ -162,6 +170,8 @@ impl RelayHandler<'_> {
             next: self.feed.tail(),
             control: VecDeque::new(),
             is_waiting: false,
+            has_news: false,
+            news_at_bytes: self.feed.blocks.bytes_total,
         }))
     }
 
@@ -241,12 +251,21 @@ impl RelayHandler<'_> {
     pub fn pass(&mut self) {
         for (at, relay) in &mut self.relays.table {
             let passed = relay.pass();
-            if !passed.is_empty() {
-                relay.control.push_back(Relayed::Passed(passed));
-                if std::mem::take(&mut relay.is_waiting) {
-                    self.relays.woken.push(RelayId(at));
-                }
+            let quiet_bytes = self.feed.blocks.bytes_total - relay.news_at_bytes;
+            relay.has_news |= !passed.is_empty() && quiet_bytes >= self.cursor_interval_bytes;
+            if relay.has_news || !passed.is_empty() {
+                let frame = relay.report(passed, News::Some, self.feed);
+                relay.queue(RelayId(at), frame, &mut self.relays.woken);
             }
+        }
+    }
+
+    /// Like [`RelayHandler::pass`], but only for the relays that have advanced past news. They get `news`.
+    pub fn pass_news(&mut self, news: News) {
+        for (at, relay) in self.relays.table.iter_mut().filter(|(_, relay)| relay.has_news) {
+            let passed = relay.pass();
+            let frame = relay.report(passed, news, self.feed);
+            relay.queue(RelayId(at), frame, &mut self.relays.woken);
         }
     }
 
@@ -280,6 +299,23 @@ enum Wanted {
 }
 
 impl Relay {
+    /// Queues a frame, and adds the relay to `woken` if it waits.
+    fn queue(&mut self, id: RelayId, frame: Relayed, woken: &mut Vec<RelayId>) {
+        self.control.push_back(frame);
+        if std::mem::take(&mut self.is_waiting) {
+            woken.push(id);
+        }
+    }
+
+    /// The frame for the skipped offsets `passed`. It carries `news` if the relay has unreported news.
+    fn report(&mut self, passed: Vec<Span>, news: News, feed: &Feed) -> Relayed {
+        if !std::mem::take(&mut self.has_news) {
+            return Relayed::Passed(passed, News::None);
+        }
+        self.news_at_bytes = feed.blocks.bytes_total;
+        Relayed::Passed(passed, news)
+    }
+
     /// Whether a message of a block matches one of the relay's interests.
     fn asks_for(&self, matches: &Matches) -> bool {
         matches.interests().any(|interest| self.asked.contains(&interest))
@@ -328,7 +364,8 @@ impl Relay {
             }
             if looked > SCAN_BYTES_MAX {
                 // Interrupt this long scan, so that other readers do not wait. The frame reports the skipped offsets.
-                return Some(Relayed::Passed(self.pass()));
+                let passed = self.pass();
+                return Some(self.report(passed, News::Some, feed));
             }
         }
     }
@@ -425,6 +462,7 @@ impl Relay {
     /// Set `is_reported` when the relay gets a frame for this block. The result then lists the offsets that the frame
     /// must report, including earlier offsets that were skipped without a report. Otherwise the result is empty.
     fn advance_past(&mut self, block: &Block, is_reported: bool) -> Vec<Span> {
+        self.has_news = self.has_news || has_news(block);
         let mut spans = Vec::new();
         for run in block.runs.iter() {
             let watched = self.watched.at_mut(run.vbucket).as_mut();

@@ -9,15 +9,18 @@
 //! Expired values are freed when new values arrive, and when the caller asks for it ([`Retained::expire`]).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use broky_proto::id::{Epoch, Offset, VBucketCount, VBucketId};
 use broky_proto::vbucket_map::VBucketMap;
-use broky_proto::wire::{Fields, Stored, stored_len};
+use broky_proto::wire::{Fields, Stored, stored_len, stored_len_max};
 use bytes::Bytes;
 
 use crate::delivery::expires_at;
 use crate::interest::effective_partition;
 use crate::matching::scan_stored;
+use crate::records::is_record;
+use crate::tally::{Quota, Tally};
 
 /// Memory of a retained value in addition to its message: two table entries, and the header of its allocation.
 const VALUE_OVERHEAD_BYTES: usize = 240;
@@ -44,7 +47,7 @@ pub struct Retained {
     vbuckets: VBucketMap<Option<Box<Values>>>,
     /// The values with a time to live, ordered by their expiry in Unix nanoseconds.
     by_expiry: BTreeSet<(i64, VBucketId, Offset)>,
-    bytes: usize,
+    tally: Tally,
 }
 
 impl Identity {
@@ -56,7 +59,7 @@ impl Identity {
 
 impl Retained {
     pub(crate) fn new(vbuckets: VBucketCount) -> Self {
-        Self { vbuckets: VBucketMap::new(vbuckets, |_| None), by_expiry: BTreeSet::new(), bytes: 0 }
+        Self { vbuckets: VBucketMap::new(vbuckets, |_| None), by_expiry: BTreeSet::new(), tally: Tally::default() }
     }
 
     /// Sets the retained value of a key. `stored` is a committed message that has the `retain` flag, including its
@@ -71,7 +74,7 @@ impl Retained {
         }
         self.expire(fields.ts_broker);
         if fields.payload.len > 0 {
-            self.bytes += stored.len() + VALUE_OVERHEAD_BYTES;
+            self.tally.add(message, &fields, stored.len() + VALUE_OVERHEAD_BYTES);
             self.by_expiry.extend(expires_at(&fields).map(|at| (at, vbucket, offset)));
             let values = self.values_mut(vbucket);
             values.by_identity.insert(identity, offset);
@@ -96,18 +99,21 @@ impl Retained {
         self.by_expiry.first().map(|(at, ..)| *at)
     }
 
-    /// Whether a pushed message would replace a retained value of at least the same size. Such a message needs no
-    /// additional memory.
+    /// The additional memory that the value of a pushed message would need, in bytes. It is zero when the message
+    /// replaces a value of at least the same size.
     #[must_use]
-    pub fn fits_in_place(&self, vbucket: VBucketId, message: &[u8], fields: &Fields) -> bool {
-        let Some(values) = self.vbuckets.at(vbucket) else { return false };
-        let known = values.by_identity.get(&Identity::of(message, fields, Bytes::copy_from_slice));
-        let Some(old) = known.and_then(|offset| values.by_offset.get(offset)) else { return false };
+    pub fn growth(&self, vbucket: VBucketId, message: &[u8], fields: &Fields) -> usize {
+        let keep = |part| Bytes::copy_from_slice(part);
+        let Some(old) = self.get(vbucket, keep(effective_partition(message, fields)), keep(fields.key.of(message)))
+        else {
+            return stored_len_max(message.len()) + VALUE_OVERHEAD_BYTES;
+        };
         // `old` includes the broker-assigned fields, so compute the size that the new message will have with them. The
         // zeros are placeholders for fields of fixed size. The size of the epoch varies, but the new epoch is unknown
         // here, so assume that of `old`.
         let epoch = Epoch(scan_stored(old).map_or(0, |(_, fields)| fields.epoch));
-        stored_len(message.len(), &Stored { crc32: 0, ts_broker: 0, epoch, vbucket, offset: Offset::ZERO }) <= old.len()
+        let stored = Stored { crc32: 0, ts_broker: 0, epoch, vbucket, offset: Offset::ZERO };
+        stored_len(message.len(), &stored).saturating_sub(old.len())
     }
 
     /// Forgets the values of a vbucket.
@@ -123,12 +129,12 @@ impl Retained {
     }
 
     /// Cleans up after a value was removed from `by_offset`: removes the value from the other indexes, and subtracts
-    /// its size from `bytes`.
+    /// its size from the sums.
     fn release(&mut self, vbucket: VBucketId, stored: &Bytes) {
-        self.bytes -= stored.len() + VALUE_OVERHEAD_BYTES;
         let Some((message, fields)) = scan_stored(stored) else {
             unreachable!("`take` kept a value of vbucket {vbucket} that it could not scan")
         };
+        self.tally.subtract(message, &fields, stored.len() + VALUE_OVERHEAD_BYTES);
         if let Some(values) = self.vbuckets.at_mut(vbucket) {
             values.by_identity.remove(&Identity::of(message, &fields, |part| stored.slice_ref(part)));
         }
@@ -171,10 +177,44 @@ impl Retained {
         values.by_offset.get(values.by_identity.get(&Identity { key_partition, key })?)
     }
 
-    /// The memory that all retained values use, in bytes.
+    /// The memory that all retained values use, including the records of groups, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        self.bytes
+        self.tally.value_bytes + self.tally.record_bytes
+    }
+
+    /// The memory of the values that are no records of groups, in bytes.
+    #[must_use]
+    pub fn value_bytes(&self) -> usize {
+        self.tally.value_bytes
+    }
+
+    /// The memory of the records of groups, in bytes.
+    #[must_use]
+    pub fn record_bytes(&self) -> usize {
+        self.tally.record_bytes
+    }
+
+    /// Number of groups that have a record with saved jobs.
+    #[must_use]
+    pub fn backlogs(&self) -> usize {
+        self.tally.backlogs.len()
+    }
+
+    /// The limits of users, in which this shard counts its values.
+    #[must_use]
+    pub fn quotas(&self) -> &[Arc<Quota>] {
+        &self.tally.quotas
+    }
+
+    /// Replaces the limits of users. Takes O(values) when a quota is added or removed.
+    pub fn set_quotas(&mut self, quotas: Vec<Arc<Quota>>) {
+        let stored = self.vbuckets.values().flatten().flat_map(|values| values.by_offset.values());
+        let values = stored.filter_map(|stored| {
+            let (message, fields) = scan_stored(stored).filter(|(message, fields)| !is_record(message, fields))?;
+            Some((fields.key.of(message), stored.len() + VALUE_OVERHEAD_BYTES))
+        });
+        self.tally.set_quotas(quotas, values);
     }
 }
 

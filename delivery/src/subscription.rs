@@ -134,6 +134,8 @@ pub(crate) struct Subscription {
     pub(crate) interest: InterestId,
     /// Whether the subscriber is a client of this node. False for another node that fetches older messages.
     pub(crate) is_local: bool,
+    /// Whether the subscriber is a consumer group, which gets its cursors by other rules ([`crate::news`]).
+    pub(crate) is_source: bool,
     /// The client's request, while the subscription waits to begin.
     pub(crate) opening: Option<Box<Open>>,
     /// Older messages from other nodes, and retained values. The reader gets them before it reads the feed.

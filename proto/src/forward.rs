@@ -12,7 +12,7 @@ use thiserror::Error;
 
 use crate::data_v1::{Forward, Forwarded};
 use crate::error::Refusal;
-use crate::id::Epoch;
+use crate::id::{Epoch, UserId};
 use crate::v1::PushRequest;
 use crate::wire::{Push, scan_push};
 
@@ -63,7 +63,7 @@ pub fn encode(part: u64, request: &[u8], push: &Push) -> Bytes {
     let _ = options.encode(&mut encoded);
     let indices = push.entries.iter().map(|entry| entry.index).collect();
     let epochs = push.epochs.iter().map(|epoch| epoch.0).collect();
-    crate::frame::encode(&Forward { part, push: encoded.freeze(), indices, epochs })
+    crate::frame::encode(&Forward { part, push: encoded.freeze(), indices, epochs, user: push.user.0 })
 }
 
 /// Decodes a frame from [`encode`]. Returns three values:
@@ -91,6 +91,7 @@ pub fn decode(bytes: Bytes) -> Result<(u64, Bytes, Push), ForwardError> {
         entry.index = *index;
     }
     push.epochs = forward.epochs.into_iter().map(Epoch).collect();
+    push.user = UserId(forward.user);
     Ok((forward.part, forward.push, push))
 }
 
@@ -109,6 +110,12 @@ mod tests {
     use super::*;
     use crate::frame::Deframer;
     use crate::v1::{Acks, Message};
+
+    #[test]
+    fn forwarded_push_keeps_its_user() {
+        let framed = encode(1, &[], &Push { user: UserId(9), ..Push::default() });
+        assert_eq!(decode(framed.slice(crate::frame::PREFIX_LEN..)).unwrap().2.user, UserId(9));
+    }
 
     proptest! {
         #[test]
@@ -151,7 +158,7 @@ mod tests {
     fn wrong_number_of_indices_is_rejected() {
         let request = PushRequest { messages: vec![Message::default()], ..PushRequest::default() }.encode_to_vec();
         for indices in [vec![], vec![1, 2]] {
-            let forward = Forward { part: 1, push: request.clone().into(), indices, epochs: Vec::new() };
+            let forward = Forward { part: 1, push: request.clone().into(), indices, ..Forward::default() };
             assert_eq!(decode(forward.encode_to_vec().into()), Err(ForwardError::Indices));
         }
     }

@@ -217,6 +217,10 @@ impl fmt::Debug for ClusterId {
     }
 }
 
+/// Identifies a user of the access file between nodes: a hash of the user's name. Zero stands for no user.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub struct UserId(pub u64);
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -304,6 +304,12 @@ impl Replica {
         }
     }
 
+    /// Records that the shard rejected a new message for good, without calling [`Replica::append`]. No retry will
+    /// arrive, so the producer's later messages do not wait for one.
+    pub fn dismiss(&mut self, message: Numbered) {
+        self.dedup.came_again(message);
+    }
+
     /// Records that this shard rejected a message before the replica became the leader. The sender will retry the
     /// message. Until then, later messages of the same producer are rejected.
     pub fn refused_before(&mut self, message: Numbered) {

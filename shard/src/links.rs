@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use broky_proto::data_v1::{Begin, Detached, Reading, Values, to_follower, to_leader};
+use broky_proto::data_v1::{Begin, Detached, News, Reading, Values, to_follower, to_leader};
 use broky_proto::id::{Epoch, Member};
 use broky_proto::replicate::{PeerError, vbucket as vbucket_of};
 use broky_proto::time::Timestamp;
@@ -19,6 +19,9 @@ use crate::shard::Shard;
 /// subscription at the other node matches. With the report, the subscribers' positions advance even when they receive
 /// no message.
 const PASS_PERIOD: Duration = Duration::from_secs(1);
+/// When skipped offsets hold news, consumer groups at the other node must store their positions soon. So each tick
+/// reports them, but at most once in this period.
+const NEWS_PERIOD: Duration = Duration::from_millis(80);
 /// Maximum number of loop iterations in one call of [`Shard::catch_up`]. The next acknowledgement or tick continues the
 /// work.
 const STEPS_MAX: usize = 16;
@@ -268,8 +271,12 @@ impl Shard {
         if self.now.since(self.periodic.passed_at) >= PASS_PERIOD {
             self.periodic.passed_at = self.now;
             self.delivery.relays().pass();
-            self.wake_relays(out);
         }
+        if self.now.since(self.periodic.passed_news_at) >= NEWS_PERIOD {
+            self.periodic.passed_news_at = self.now;
+            self.delivery.relays().pass_news(News::Some);
+        }
+        self.wake_relays(out);
         self.periodic.is_idle = is_idle && self.leading.is_acknowledged();
     }
 

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use broky_delivery::Kind;
+use broky_delivery::{Kind, Quota};
 use broky_proto::id::VBucketId;
 use broky_proto::planted::Bug;
 use broky_proto::wire::{self, Push};
@@ -17,6 +17,7 @@ use crate::commit::pending::Progress;
 use crate::memory::cost;
 use crate::outbox::{Outbox, Reply, Ticket};
 use crate::shard::Shard;
+use crate::store::gates::{Gate, Gates};
 use crate::store::open_block::Sealed;
 use crate::store::writers::SetId;
 use crate::store::{Storing, ValueLimit, room_needed};
@@ -69,20 +70,30 @@ impl Shard {
         self.store().room_by_set(push).try_for_each(|(set, need)| self.make_room(set, need, out))
     }
 
-    /// The slow path: stores consecutive messages of a vbucket individually. It handles duplicates, rejections and a
-    /// full block.
+    /// The slow path: stores consecutive messages of a vbucket individually. It handles duplicates, rejections, gates
+    /// and a full block.
     #[cold]
     fn store_each(&mut self, storing: &mut Storing<'_>, run: &[wire::Entry], vbucket: VBucketId, out: &mut Outbox) {
-        let (set, lacks_room) = (self.writers.set_of(vbucket), self.store().lacks_room_for_values(storing));
+        let (set, checks_values) = (self.writers.set_of(vbucket), self.store().may_exceed_values(storing));
         for entry in run {
-            if lacks_room && self.store().refuse_value(storing, entry) {
-                continue;
-            }
+            let Some(charges) = self.store().admit(storing, entry, vbucket, checks_values) else { continue };
             if self.store().is_full_for(set, entry) {
                 self.flush(out);
             }
-            self.store().store(storing, entry, vbucket, set);
+            self.store().store(storing, entry, vbucket, charges);
         }
+    }
+
+    /// Replaces the gates of the groups that reject pushes while their backlog is full. All shards of a node get the
+    /// same gates. Takes O(patterns and key_partitions of all gates).
+    pub fn set_gates(&mut self, gates: Vec<Arc<Gate>>) {
+        self.gates = Gates::new(gates);
+    }
+
+    /// Replaces the users' limits for retained values. All shards of a node get the same quotas. Takes O(retained
+    /// values) when a quota is added or removed.
+    pub fn set_quotas(&mut self, quotas: Vec<Arc<Quota>>) {
+        self.delivery.retained_mut().set_quotas(quotas);
     }
 
     /// Seals the open blocks, sends them to followers, and delivers all committed messages.
@@ -132,6 +143,7 @@ impl Shard {
         for arena in self.pending.take_gone() {
             self.memory.arenas.note_gone(arena);
         }
+        self.reserved.release(&self.replicas);
         self.replies.take_done(&mut out.replies);
         self.publish_usage();
         self.leader().send_notices(out);
@@ -208,6 +220,7 @@ impl Shard {
     pub(crate) fn drop_values(&mut self, vbucket: VBucketId, out: &mut Outbox) {
         self.from_leaders.stop_awaiting_values(vbucket);
         self.delivery.drop_retained(vbucket, &mut out.woken_parts);
+        self.publish_usage();
     }
 
     /// Acts on opened and closed subscriptions. Notifies the relaying leaders of the added and removed interests

@@ -19,7 +19,9 @@ use crate::readers::{Parts, Readers};
 use crate::relay::upstream::Upstreams;
 use crate::store::Store;
 use crate::store::early::EarlyRejections;
+use crate::store::gates::Gates;
 use crate::store::replies::Replies;
+use crate::store::reserved::Reserved;
 use crate::store::writers::Writers;
 
 /// Counters of a shard since its start.
@@ -36,6 +38,8 @@ pub struct ShardStats {
     pub duplicate_messages: u64,
     /// Pushed messages that this shard rejected.
     pub rejected_messages: u64,
+    /// The part of `rejected_messages` that a group's [`crate::Gate`] rejected, because the group's backlog was full.
+    pub backlog_full_messages: u64,
     /// Blocks that this shard has committed, as leader or follower. A block that commits in parts adds one per part.
     pub blocks: u64,
     /// Bytes of the committed blocks that `blocks` counts.
@@ -65,6 +69,8 @@ pub struct Shard {
     pub(crate) memory: Memory,
     pub(crate) leading: Leading,
     pub(crate) early: EarlyRejections,
+    pub(crate) gates: Gates,
+    pub(crate) reserved: Reserved,
     pub(crate) from_leaders: FromLeaders,
     pub(crate) upstreams: Upstreams,
     pub(crate) periodic: Periodic,
@@ -76,6 +82,8 @@ pub struct Shard {
 pub(crate) struct Periodic {
     /// When the shard last reported its current offsets to the nodes to which it relays messages.
     pub(crate) passed_at: Timestamp,
+    /// Like `passed_at`, for the reports of news.
+    pub(crate) passed_news_at: Timestamp,
     /// The time of the latest tick that found work on the links to other nodes. Pings do not count as work.
     pub(crate) busy_at: Timestamp,
     /// Whether the latest tick found the shard idle, with all frames acknowledged.
@@ -108,6 +116,8 @@ impl Shard {
             memory: Memory::new(&config),
             leading: Leading::default(),
             early: EarlyRejections::default(),
+            gates: Gates::new(Vec::new()),
+            reserved: Reserved::default(),
             from_leaders: FromLeaders::default(),
             upstreams: Upstreams::new(vbuckets),
             periodic: Periodic::default(),
@@ -128,6 +138,9 @@ impl Shard {
             pending: &mut self.pending,
             replies: &mut self.replies,
             early: &mut self.early,
+            gates: &mut self.gates,
+            reserved: &mut self.reserved,
+            group_heap_bytes: self.memory.group_heap_bytes,
             stats: &mut self.stats,
         }
     }

@@ -39,7 +39,7 @@ async fn link(node: &TestNode, serial: u64) -> (Connection, Call) {
 fn part(sequence: u64) -> Forward {
     let messages = vec![Message { key: "k".into(), ..Message::default() }];
     let push = PushRequest { messages, producer_id: 3, sequence, ..PushRequest::default() };
-    Forward { part: sequence, push: push.encode_to_vec().into(), indices: vec![0], epochs: Vec::new() }
+    Forward { part: sequence, push: push.encode_to_vec().into(), indices: vec![0], ..Forward::default() }
 }
 
 async fn forward(call: &mut Call, sequence: u64) {

@@ -294,10 +294,8 @@ async fn progress_is_stored_also_when_retained_values_are_full(workers: u16) {
     let is_stored =
         |report: &Value| report["groups"][0]["acked_messages"] == 100 && report["groups"][0]["is_stored"] == true;
     until("the progress is stored", groups, is_stored).await;
-    let refused = Member::try_join(node.address(), Join { group: "workers-2".into(), ..join(1) }).await;
-    if workers == 1 {
-        assert_eq!(refused.err().unwrap().code, ErrorCode::RetainedFull);
-    }
+    // The records of a new group have their own room too.
+    Member::join(node.address(), Join { group: "workers-2".into(), ..join(1) }).await.leave().await;
     a.leave().await;
     end(client, node).await;
 }

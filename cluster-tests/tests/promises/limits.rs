@@ -1,4 +1,4 @@
-//! The limits of a user: connections, and pushed bytes per second.
+//! The limits of a user: connections, pushed bytes per second, and retained values.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -98,5 +98,43 @@ async fn user_pushes_no_faster_than_its_rate_and_loses_nothing() {
     // At 1 MiB/s, the user's 2 MiB take 2 s. Subtract 0.1 s for the allowed burst. Subtract 0.25 s, because the node
     // does not pause after the last 128 KiB of each of the two connections. So the pushes take at least 1.6 s.
     assert!(started.elapsed() >= Duration::from_millis(1_600), "{:?}", started.elapsed());
+    guarded.stop().await;
+}
+
+/// Pushes a retained value as a user, and returns its outcome.
+async fn retain(guarded: &Guarded, user: &str, key: String, payload_bytes: usize) -> v1::Outcome {
+    let mut connection = Connection::open(guarded.node.address()).await;
+    let mut call = begin(&mut connection, "Push", Some(user)).await;
+    let payload = vec![0; payload_bytes].into();
+    let message = v1::Message { key: key.into(), payload, retain: true, ..v1::Message::default() };
+    call.send_message(&v1::PushRequest { messages: vec![message], ..v1::PushRequest::default() });
+    call.half_close();
+    call.next::<v1::PushResponse>().await.unwrap().outcomes.remove(0)
+}
+
+#[tokio::test]
+async fn retained_max_limits_only_its_user_and_follows_the_file() {
+    let text = |max: &str| format!("[users.feed]\npush = [\"a*\"]\n{max}\n[users.other]\npush = [\"*\"]\n");
+    let guarded = Guarded::start("retained", &text("retained_max = \"100KiB\""));
+    for number in 0..10 {
+        assert_eq!(retain(&guarded, "feed", format!("a{number}"), 9_900).await.kind(), OutcomeKind::Committed);
+    }
+    let refused = retain(&guarded, "feed", "a10".into(), 9_900).await;
+    assert_eq!(refused.code(), ErrorCode::RetainedFull);
+    assert!(refused.reason.contains("of feed") && refused.reason.contains("retained_max"), "{refused:?}");
+    let metrics = guarded.node.metrics().await;
+    assert_eq!(metrics.get(r#"broky_retained_user_max_bytes{user="feed"}"#), 102_400.0);
+    assert!((99_000.0..102_400.0).contains(&metrics.get(r#"broky_retained_user_bytes{user="feed"}"#)));
+    for (user, key) in [("other", "a11"), ("feed", "a0")] {
+        assert_eq!(retain(&guarded, user, key.into(), 9_900).await.kind(), OutcomeKind::Committed, "{user}");
+    }
+
+    write_access(&guarded.file, &text("retained_max = \"200KiB\""));
+    let again = async || retain(&guarded, "feed", "a10".into(), 9_900).await.kind();
+    until("the new limit applies", again, |kind| *kind == OutcomeKind::Committed).await;
+    guarded
+        .node
+        .until(r#"broky_retained_user_bytes{user="feed"}"#, |bytes| (118_800.0..123_000.0).contains(&bytes))
+        .await;
     guarded.stop().await;
 }

@@ -44,6 +44,25 @@ impl Delivery {
         Ok(id)
     }
 
+    /// Like [`Delivery::open`], for a consumer group. The group gets its cursors soon after every message that is no
+    /// progress record of a group. If the group starts in the past, it also gets them when it has caught up.
+    ///
+    /// # Errors
+    /// See [`Delivery::open`].
+    pub fn open_source(&mut self, open: &v1::Open) -> Result<SubscriptionId, Refusal> {
+        let id = self.open(open)?;
+        if self.sources.is_empty() {
+            // Without sources, no block was checked for news. So count the quiet bytes from here.
+            self.sources.note_news(self.feed.blocks.bytes_total);
+        }
+        self.sources.insert(id);
+        let subscription = self.readers.at_mut(id);
+        let start = open.start.as_ref().and_then(|start| start.start.as_ref());
+        subscription.is_source = true;
+        subscription.heartbeats.is_due = !matches!(start, None | Some(Start::Live(_)));
+        Ok(id)
+    }
+
     /// Opens a subscription that sends past messages to another node, for a subscriber at that node. The subscription
     /// ends after the offsets in `ranges`. The first frame carries gaps and start positions. Messages follow, then
     /// [`crate::Poll::Done`]. Ignores the ranges of other shards.

@@ -41,6 +41,13 @@ impl Delivery {
         Some(ReaderProgress { missed_messages: subscription.progress.missed_messages, unread_messages, unread_since })
     }
 
+    /// Time when the oldest message of this shard's logs was stored, in Unix nanoseconds. `None` when they are empty.
+    #[must_use]
+    pub fn oldest_stored_at(&self) -> Option<i64> {
+        let mut blocks = (self.feed.oldest().0..self.feed.tail().0).map(BlockSeq);
+        blocks.find(|seq| self.feed.block(*seq).is_some()).and_then(|seq| self.feed.blocks.stored_at(seq))
+    }
+
     /// Whether a subscription has received everything, so that it wakes for its next message.
     #[must_use]
     pub fn has_caught_up(&self, id: SubscriptionId) -> bool {

@@ -134,8 +134,9 @@ impl Feed {
                     spans.iter().for_each(|span| self.delivery.view_mut(span.vbucket).pass_relayed_to(span.end));
                     self.delivery.confirm_want(WantId(name), &mut wake);
                 }
-                Relayed::Passed(spans) => {
+                Relayed::Passed(spans, news) => {
                     spans.iter().for_each(|span| self.delivery.view_mut(span.vbucket).pass_relayed_to(span.end));
+                    self.delivery.handle_news(news, &mut wake);
                 }
                 Relayed::Left(vbucket, _) => self.delivery.view_mut(vbucket).pause_relayed(),
             }

@@ -7,6 +7,7 @@
 //! Without a file, a client with a certificate of the cluster's CA may do everything, and so may every client of a port
 //! without TLS.
 
+mod jobs;
 mod limit;
 mod permission;
 mod rules;
@@ -17,13 +18,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
+use broky_delivery::Quota;
 use broky_net::log_limit::LogLimit;
 use broky_proto::error::Refusal;
-use broky_proto::v1::{ErrorCode, Join};
+use broky_proto::v1::{ErrorCode, Join, Rights};
 use bytes::Bytes;
 use http::{HeaderMap, header};
 
 pub(crate) use limit::{CountedConnection, Meter};
+use permission::Permission;
 pub use rules::AccessError;
 pub(crate) use rules::User;
 use rules::{Rules, TokenHash};
@@ -131,8 +134,7 @@ impl Access {
     /// Checks that a user may subscribe to all these patterns.
     pub fn check_patterns(&self, user: &User, patterns: &[Bytes]) -> Result<(), Refusal> {
         let Some(pattern) = user.forbidden_pattern(patterns) else { return Ok(()) };
-        let pattern = pattern.escape_ascii().to_string();
-        Err(self.deny(user, "subscribe", format!("{} may not subscribe to {pattern:?}", user.name)))
+        Err(self.deny(user, "subscribe", may_not_subscribe(&user.name, pattern)))
     }
 
     /// Checks that a user may join a group with these patterns and options.
@@ -166,6 +168,11 @@ impl Access {
         })
     }
 
+    /// The users' limits for retained values.
+    pub(crate) fn quotas(&self) -> Vec<Arc<Quota>> {
+        self.rules().quotas()
+    }
+
     /// Whether the permissions come from a file, which the node may reload.
     pub fn can_change(&self) -> bool {
         self.file.is_some()
@@ -195,6 +202,31 @@ impl Access {
         let mut current = self.rules.write().unwrap_or_else(PoisonError::into_inner);
         *current = (current.0 + 1, Arc::new(rules));
     }
+}
+
+/// Checks that a user with these rights may subscribe to all patterns of a group, and may push its dead letters. An
+/// empty `dead_letter_key` needs no right.
+///
+/// # Errors
+/// The text names the first missing right.
+#[cfg_attr(not(test), expect(dead_code, reason = "coordinators do not check rights yet"))]
+pub(crate) fn check_rights(rights: &Rights, patterns: &[Bytes], dead_letter_key: &str) -> Result<(), String> {
+    let (subscribe, push) = (Permission::parse(&rights.subscribe)?, Permission::parse(&rights.push)?);
+    if let Some(pattern) = patterns.iter().find(|pattern| !subscribe.allows_pattern(pattern)) {
+        return Err(may_not_subscribe("this user", pattern));
+    }
+    if !dead_letter_key.is_empty() && !push.allows_push(dead_letter_key.as_bytes()) {
+        return Err(format!("this user may not push dead letters to {dead_letter_key:?}"));
+    }
+    Ok(())
+}
+
+fn may_not_subscribe(user: &str, pattern: &[u8]) -> String {
+    let cure = match jobs::can_match_jobs(pattern) {
+        true => ": it can match the saved jobs of groups, so it needs subscribe = [\"*\", \"!system/*\"]",
+        false => "",
+    };
+    format!("{user} may not subscribe to {:?}{cure}", pattern.escape_ascii().to_string())
 }
 
 /// Reads the permissions again whenever their file changes. Never returns.
@@ -252,6 +284,36 @@ mod tests {
         let reloaded = tokio::time::timeout(PERIOD * 30, reloaded).await;
         std::fs::remove_file(file).unwrap();
         assert!(reloaded.is_ok(), "the old permissions stay");
+    }
+
+    #[test]
+    fn rights_allow_the_same_patterns_and_dead_letters_as_their_user() {
+        let text = "[users.a]\ncertificate = 'a'\nsubscribe = ['jobs.*', 'x']\npush = ['dead']\n\
+                    [users.root]\ncertificate = 'root'\nadmin = true\n";
+        let rules = Rules::parse(text, &Rules::default()).unwrap();
+        let check = |user: &str, pattern: &'static str, key| {
+            let rights = rules.identify(&Credential::Certificate(user.to_owned())).unwrap().rights();
+            check_rights(&rights, &["x".into(), pattern.into()], key)
+        };
+        assert_eq!([check("a", "jobs.a*", "dead"), check("a", "x", "")], [Ok(()), Ok(())]);
+        assert_eq!(check("a", "x*", "dead").unwrap_err(), "this user may not subscribe to \"x*\"");
+        assert_eq!(check("a", "x", "dead.x").unwrap_err(), "this user may not push dead letters to \"dead.x\"");
+        assert_eq!(check("root", "!system*", "any"), Ok(()));
+        assert!(check_rights(&Rights::default(), &["x".into()], "").is_err());
+    }
+
+    #[test]
+    fn retained_max_needs_a_size_and_keeps_its_quota_while_unchanged() {
+        let parse = |push: &str, max: &str, earlier: &Rules| {
+            Rules::parse(&format!("[users.a]\ncertificate = 'a'\npush = ['{push}']\nretained_max = {max}\n"), earlier)
+        };
+        let first = parse("a", "'1MiB'", &Rules::default()).unwrap();
+        let is_kept = |push, max| Arc::ptr_eq(&parse(push, max, &first).unwrap().quotas()[0], &first.quotas()[0]);
+        assert_eq!([is_kept("a", "'1MiB'"), is_kept("b", "'1MiB'"), is_kept("a", "'2MiB'")], [true, false, false]);
+        for wrong in ["'much'", "10", "'-1'"] {
+            let error = parse("a", wrong, &first).unwrap_err();
+            assert!(error.starts_with("users.a: retained_max must be a size"), "{error}");
+        }
     }
 
     #[test]

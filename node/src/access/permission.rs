@@ -1,7 +1,9 @@
 //! Permissions for message keys and consumer group names. Each entry is an exact value, or a prefix followed by `*`.
 
-use broky_delivery::is_system_key;
+use broky_delivery::{RECORD_PREFIX, is_system_key};
 use broky_proto::SYSTEM_PREFIX;
+
+use super::jobs::can_match_jobs;
 
 /// The prefix of reply keys, on which a client receives the replies to its requests. Subscribing to one exact reply key
 /// needs no permission.
@@ -40,6 +42,15 @@ impl Permission {
         Self(vec![Entry::Prefix(Vec::new()), Entry::Prefix(SYSTEM_PREFIX.into())])
     }
 
+    /// The entries, as in the access file.
+    pub(crate) fn to_texts(&self) -> Vec<String> {
+        let text = |entry: &Entry| match entry {
+            Entry::Exact(exact) => String::from_utf8_lossy(exact).into_owned(),
+            Entry::Prefix(prefix) => format!("{}*", String::from_utf8_lossy(prefix)),
+        };
+        self.0.iter().map(text).collect()
+    }
+
     /// Whether this permission allows all keys, so that the caller need not check single keys.
     #[inline]
     pub(crate) fn is_all(&self) -> bool {
@@ -60,8 +71,19 @@ impl Permission {
         })
     }
 
-    /// Whether this permission allows every key that the subscription pattern can match.
+    /// Whether this permission allows a push to a key. A forged record would let a group read or deliver any key, so
+    /// the keys of records need the permission for all keys.
+    #[inline]
+    pub(crate) fn allows_push(&self, key: &[u8]) -> bool {
+        if key.starts_with(RECORD_PREFIX) { self.is_all() } else { self.allows(key) }
+    }
+
+    /// Whether this permission allows every key that the subscription pattern can match. The saved jobs of groups hold
+    /// messages with any key, so they need the permission for all keys.
     pub(crate) fn allows_pattern(&self, pattern: &[u8]) -> bool {
+        if can_match_jobs(pattern) {
+            return self.is_all();
+        }
         let (literal, has_wildcard) = literal_prefix(pattern);
         if !has_wildcard {
             return literal.starts_with(INBOX) || self.allows(&literal);
@@ -84,7 +106,7 @@ fn covers(prefix: &[u8], key: &[u8]) -> bool {
 
 /// Returns the unescaped text before a pattern's first wildcard, and whether the pattern has a wildcard. For example,
 /// `log.*` gives `("log.", true)`.
-fn literal_prefix(pattern: &[u8]) -> (Vec<u8>, bool) {
+pub(super) fn literal_prefix(pattern: &[u8]) -> (Vec<u8>, bool) {
     let (mut literal, mut rest) = (Vec::with_capacity(pattern.len()), pattern);
     loop {
         rest = match rest {
@@ -141,6 +163,17 @@ mod tests {
         assert!(none.allows_pattern(b"!system/inbox/123") && !none.allows(b"!system/inbox/123"));
         assert!(permission(&["!system/inbox/*"]).allows(b"!system/inbox/123"));
         assert!(!none.allows_pattern(b"!system/inbox/*") && !permission(&["*"]).allows_pattern(b"!system/inbox/1*"));
+    }
+
+    #[test]
+    fn saved_jobs_and_pushes_of_records_need_the_permission_for_all_keys() {
+        for entries in [&["!system/group/*"][..], &["!system*"], &["*", "!system/group/*"]] {
+            let some = permission(entries);
+            assert!(!some.allows_pattern(b"!system/group/*") && !some.allows_pattern(b"!system/group/g/jobs/1"));
+            assert!(some.allows_pattern(b"!system/group/*/roster") && !some.allows_push(b"!system/group/g/roster"));
+        }
+        let all = Permission::all();
+        assert!(all.allows_pattern(b"!system/group/*") && all.allows_push(b"!system/group/g/jobs/1"));
     }
 
     #[test]

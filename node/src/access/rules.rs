@@ -6,9 +6,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use broky_delivery::Quota;
 use broky_net::log_limit::LogLimit;
 use broky_net::tls::sha256;
-use broky_proto::v1::ErrorCode;
+use broky_proto::id::UserId;
+use broky_proto::units::parse_bytes;
+use broky_proto::v1::{ErrorCode, Rights};
 use broky_proto::wire::{Push, Rejected};
 use serde::Deserialize;
 use thiserror::Error;
@@ -77,6 +80,8 @@ impl TokenHash {
 pub struct User {
     /// The name for logs and errors.
     pub name: String,
+    /// Identifies the user to the leaders that apply its limit for retained values. Zero without an access file.
+    pub id: UserId,
     push: Permission,
     subscribe: Permission,
     groups: Permission,
@@ -119,7 +124,7 @@ impl User {
             let key = entry.key.of(entry.message.of(request));
             let is_allowed = match last {
                 Some((known, is_allowed)) if known == key => is_allowed,
-                _ => self.push.allows(key),
+                _ => self.push.allows_push(key),
             };
             last = Some((key, is_allowed));
             if !is_allowed {
@@ -142,7 +147,12 @@ impl User {
 
     /// Whether the user may push messages with this key.
     pub fn may_push(&self, key: &[u8]) -> bool {
-        self.push.allows(key)
+        self.push.allows_push(key)
+    }
+
+    /// The user's permissions for keys, for the coordinator of a group ([`super::check_rights`]).
+    pub fn rights(&self) -> Rights {
+        Rights { subscribe: self.subscribe.to_texts(), push: self.push.to_texts() }
     }
 
     /// Whether the user may join the consumer group with this name.
@@ -167,6 +177,8 @@ pub(crate) struct Rules {
     /// Each user with a limit has a [`Meter`], which counts connections and pushed bytes. The key is the name of the
     /// user's TOML table in the access file.
     meters: HashMap<String, Arc<Meter>>,
+    /// The limits for retained values, each with the keys that it counts.
+    quotas: Vec<(Arc<Quota>, Permission)>,
 }
 
 #[derive(Deserialize)]
@@ -191,16 +203,20 @@ struct Entry {
     #[serde(default)]
     admin: bool,
     limit: Option<toml::Value>,
+    retained_max: Option<toml::Value>,
 }
 
 impl Entry {
-    fn user(&self, name: &str, meter: Option<Arc<Meter>>) -> Result<User, String> {
+    /// `table` names the user's section of the access file.
+    fn user(&self, table: &str, name: &str, meter: Option<Arc<Meter>>) -> Result<User, String> {
+        let id = UserId(sha256(table.as_bytes()).first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes)));
         if self.admin {
-            return Ok(User { meter, ..User::all_powerful(name) });
+            return Ok(User { id, meter, ..User::all_powerful(name) });
         }
         let permission = |list: &[String], of: &str| Permission::parse(list).map_err(|error| format!("{of}: {error}"));
         Ok(User {
             name: name.to_owned(),
+            id,
             push: permission(&self.push, "push")?,
             subscribe: permission(&self.subscribe, "subscribe")?,
             groups: permission(&self.groups, "groups")?,
@@ -225,7 +241,7 @@ impl Rules {
         Self::parse(&text, earlier).map_err(|reason| AccessError::Content { path: path.to_owned(), reason })
     }
 
-    fn parse(text: &str, earlier: &Self) -> Result<Self, String> {
+    pub(super) fn parse(text: &str, earlier: &Self) -> Result<Self, String> {
         Self::build(text, earlier).map_err(|reason| without_secrets(&reason))
     }
 
@@ -244,7 +260,8 @@ impl Rules {
             let table = format!("users.{name}");
             let wrong = |reason: &str| format!("{table}: {reason}");
             let meter = rules.meter(&table, entry, earlier)?;
-            let user = Arc::new(entry.user(name, meter).map_err(|error| wrong(&error))?);
+            let user = Arc::new(entry.user(&table, name, meter).map_err(|error| wrong(&error))?);
+            rules.add_quota(name, &user, entry, earlier).map_err(wrong)?;
             if entry.token.is_none() && entry.certificate.is_none() {
                 return Err(wrong("this user has neither a token nor a certificate"));
             }
@@ -266,8 +283,9 @@ impl Rules {
                 return Err("anonymous: this table has permissions only, and never admin".to_owned());
             }
             let meter = rules.meter("anonymous", entry, earlier)?;
-            let user = entry.user("a client without an identity", meter);
+            let user = entry.user("anonymous", "a client without an identity", meter);
             let user = user.map_err(|error| format!("anonymous: {error}"))?;
+            rules.add_quota("[anonymous]", &user, entry, earlier).map_err(|error| format!("anonymous: {error}"))?;
             rules.anonymous = Some(Arc::new(user));
         }
         Ok(rules)
@@ -283,6 +301,27 @@ impl Rules {
         let meter = known.unwrap_or_else(|| Arc::new(Meter::new(limit)));
         self.meters.insert(table.to_owned(), meter.clone());
         Ok(Some(meter))
+    }
+
+    /// Adds the user's limit for retained values, if it has one. Reuses an unchanged quota from `earlier`, the rules
+    /// before the reload, so that the shards need not count its values again.
+    fn add_quota(&mut self, name: &str, user: &User, entry: &Entry, earlier: &Self) -> Result<(), &'static str> {
+        let Some(value) = &entry.retained_max else { return Ok(()) };
+        let bytes_max = value.as_str().and_then(|size| parse_bytes(size.trim()).ok());
+        let bytes_max = bytes_max.ok_or("retained_max must be a size, such as \"10MiB\"")?;
+        let mut known = earlier.quotas.iter();
+        let known = known.find(|(it, keys)| (it.user, it.bytes_max, keys) == (user.id, bytes_max, &user.push));
+        self.quotas.push(known.cloned().unwrap_or_else(|| {
+            let keys = user.push.clone();
+            let quota = Quota::new(user.id, name.to_owned(), bytes_max, move |key| keys.allows(key));
+            (Arc::new(quota), user.push.clone())
+        }));
+        Ok(())
+    }
+
+    /// The users' limits for retained values.
+    pub(crate) fn quotas(&self) -> Vec<Arc<Quota>> {
+        self.quotas.iter().map(|(quota, _)| quota.clone()).collect()
     }
 
     /// The user with these credentials. The error says why there is none, and is the same for all wrong tokens.

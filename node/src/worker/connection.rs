@@ -137,14 +137,17 @@ impl Clients {
 }
 
 impl Worker {
-    /// Closes the connections of removed or changed users after each reload of the access file.
+    /// Closes the connections of removed or changed users after each reload of the access file. Passes the users'
+    /// limits for retained values to the shard.
     pub(super) async fn keep_checking_users(self: Rc<Self>) {
         let mut version = self.clients.access.version();
+        self.shard.write().set_quotas(self.clients.access.quotas());
         while self.clients.access.can_change() {
             tokio::time::sleep(USERS_PERIOD).await;
             let newest = self.clients.access.version();
             if std::mem::replace(&mut version, newest) != newest {
                 self.clients.cut_changed_users();
+                self.shard.write().set_quotas(self.clients.access.quotas());
             }
         }
     }

@@ -105,6 +105,18 @@ pub(crate) struct WorkerStats {
     pub latencies: Latencies,
     /// The number of messages above the high watermark, summed over the vbuckets that this worker leads.
     pub uncommitted_messages: u64,
+    /// When the oldest message in this shard's logs was stored, in Unix nanoseconds. `None` when the logs are empty.
+    #[expect(dead_code, reason = "no view shows it yet")]
+    pub oldest_stored_at: Option<i64>,
+    /// The memory of this shard's retained values, without the records of groups.
+    #[expect(dead_code, reason = "no view shows it yet")]
+    pub retained_bytes: usize,
+    /// The limit for the sum of `retained_bytes` over the node. Every worker reports the same number.
+    #[expect(dead_code, reason = "no view shows it yet")]
+    pub retained_max_bytes: usize,
+    /// The memory of this shard's groups: their records, and the heap of their coordinators.
+    #[expect(dead_code, reason = "no view shows it yet")]
+    pub group_bytes: usize,
 }
 
 impl Worker {
@@ -186,6 +198,10 @@ impl Worker {
             lag,
             latencies: self.pushes.timer.latencies(),
             uncommitted_messages: shard.uncommitted_messages(),
+            oldest_stored_at: shard.delivery().oldest_stored_at(),
+            retained_bytes: shard.delivery().retained().value_bytes(),
+            retained_max_bytes: shard.config().memory.retained_bytes_max(),
+            group_bytes: shard.group_bytes(),
         }
     }
 }

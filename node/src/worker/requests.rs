@@ -120,6 +120,9 @@ impl Worker {
         let mut push = scan(&request, self.pushes.message_bytes_max)?;
         let forbidden = user.reject_forbidden(&request, &mut push);
         self.clients.access.note_denied(user, forbidden, "push");
+        if push.has_retained {
+            push.user = user.id;
+        }
         Ok(self.push_scanned(request, push))
     }
 

@@ -272,6 +272,9 @@ pub struct Forward {
     /// For each message: the leader epoch in which it has to be stored. In any other epoch, the receiver rejects it.
     #[prost(uint64, repeated, tag = "4")]
     pub epochs: ::prost::alloc::vec::Vec<u64>,
+    /// Identifies the user that pushes retained values, so that the receiver can apply the user's limit. 0 for none.
+    #[prost(fixed64, tag = "5")]
+    pub user: u64,
 }
 /// Their outcomes: all are stored as required, except for the exceptions.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -296,6 +299,7 @@ pub struct ForwardException {
     /// A broky.v1.ErrorCode.
     #[prost(int32, tag = "3")]
     pub code: i32,
+    /// With ERROR_CODE_BACKLOG_FULL, an empty reason repeats the previous reason with this code.
     #[prost(string, tag = "4")]
     pub reason: ::prost::alloc::string::String,
 }
@@ -438,10 +442,14 @@ pub struct Wanted {
     #[prost(message, optional, tag = "2")]
     pub passed: ::core::option::Option<Spans>,
 }
+/// These ranges have no matching message.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Passed {
     #[prost(message, optional, tag = "1")]
     pub spans: ::core::option::Option<Spans>,
+    /// Concerns all offsets since the previous Passed, also those in other frames.
+    #[prost(enumeration = "News", tag = "2")]
+    pub news: i32,
 }
 /// After this, the relay gets the messages of a vbucket.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -513,4 +521,40 @@ pub struct HistoryRange {
     /// Only the retained values from before `to`, instead of messages.
     #[prost(bool, tag = "6")]
     pub is_latest: bool,
+}
+/// Whether consumer groups at the relay must store new positions. News is every message except the progress records of
+/// groups.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum News {
+    /// The owner has version 0.2.0.
+    Unspecified = 0,
+    None = 1,
+    Some = 2,
+    /// The owner gets so many bytes that it may evict these offsets soon.
+    Urgent = 3,
+}
+impl News {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "NEWS_UNSPECIFIED",
+            Self::None => "NEWS_NONE",
+            Self::Some => "NEWS_SOME",
+            Self::Urgent => "NEWS_URGENT",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "NEWS_UNSPECIFIED" => Some(Self::Unspecified),
+            "NEWS_NONE" => Some(Self::None),
+            "NEWS_SOME" => Some(Self::Some),
+            "NEWS_URGENT" => Some(Self::Urgent),
+            _ => None,
+        }
+    }
 }

@@ -2,7 +2,7 @@
 
 use super::message::{Fields, Span};
 use super::reader::{FIXED32, FIXED64, LEN, Reader, VARINT, WireError, expect_type};
-use crate::id::{Epoch, Numbered, ProducerEpoch, ProducerId, Sequence, Token};
+use crate::id::{Epoch, Numbered, ProducerEpoch, ProducerId, Sequence, Token, UserId};
 use crate::limits::{BATCH_BYTES_MAX, BATCH_MESSAGES_MAX, KEY_BYTES_MAX};
 use crate::v1::{Acks, ErrorCode};
 
@@ -56,6 +56,8 @@ pub struct Push {
     pub has_retained: bool,
     /// Whether any message of the request has a time to live.
     pub has_ttl: bool,
+    /// The user that pushes the retained values of the request. The scan leaves it zero, and the receiving node sets it.
+    pub user: UserId,
 }
 
 /// Scans an encoded `PushRequest`. When a message is malformed, longer than `message_bytes_max`, or has too long a key,

@@ -14,6 +14,7 @@ use broky_delivery::{ArenaId, Run};
 use broky_proto::id::{Offset, VBucketId};
 
 use super::block::{Part, entries_of, origins_of, part_of};
+use crate::store::kept::Kept;
 use crate::store::open_block::{Sealed, Waiter};
 
 /// How much of a block is committed.
@@ -148,12 +149,13 @@ impl Pending {
 /// Splits a block into `(taken, rest)`. `taken` has the messages for which `takes` returns true. An empty part is
 /// `None`. Replies that waited for the block now wait for `rest`, or for `taken` if there is no rest.
 fn split(sealed: Sealed, takes: impl Fn(VBucketId, Offset) -> bool) -> (Option<Sealed>, Option<Sealed>) {
-    let Sealed { block, entries: _, origins, waiting, sent } = sealed;
+    let Sealed { block, entries: _, kept: _, origins, waiting, sent } = sealed;
     let taken = part_of(&block, &takes);
     let rest = part_of(&block, |vbucket, offset| !takes(vbucket, offset));
     let sealed = |part: Part, waiting| Sealed {
         entries: entries_of(&part.block),
         origins: origins_of(&origins, &part.numbers),
+        kept: Kept::of(&part.block),
         block: part.block,
         waiting,
         // Forget which frames carried the original block to the followers. The leader normally announces a commit as

@@ -33,6 +33,7 @@ use crate::memory::arena::Arenas;
 use crate::memory::producers::ProducerCounts;
 use crate::outbox::{Frame, InboundId, Outbox};
 use crate::shard::ShardStats;
+use crate::store::kept::Kept;
 use crate::store::open_block::{Origin, Sealed};
 
 /// Why the follower closes a link from a leader. The follower keeps the messages that it has already stored, and the
@@ -246,6 +247,7 @@ impl Follower<'_> {
         }
         self.stats.replicated_messages += u64::from(stored.messages);
         self.pending.push(Sealed {
+            kept: Kept::of(&stored),
             block: stored,
             entries: Vec::new(),
             origins,

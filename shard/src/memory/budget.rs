@@ -43,6 +43,8 @@ struct Account {
     spare_bytes: AtomicUsize,
     pinned_bytes: AtomicUsize,
     value_bytes: AtomicUsize,
+    group_bytes: AtomicUsize,
+    backlogs: AtomicUsize,
     /// 0 stands for `None`.
     oldest: AtomicU64,
 }
@@ -60,10 +62,19 @@ pub(crate) struct Usage {
     pub(crate) spare_bytes: usize,
     /// Arenas of evicted blocks that transports may hold.
     pub(crate) pinned_bytes: usize,
-    /// Retained values, and uncommitted blocks with such values.
+    /// Retained values without the records of groups, including uncommitted values.
     pub(crate) value_bytes: usize,
     /// The oldest arena that eviction can free.
     pub(crate) oldest: Option<Stamp>,
+}
+
+/// The memory of consumer groups.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub struct GroupUsage {
+    /// The committed records of groups, also copies, and the heap of the coordinators.
+    pub bytes: usize,
+    /// Number of groups that have a record with saved jobs.
+    pub backlogs: usize,
 }
 
 impl Budget {
@@ -93,6 +104,24 @@ impl Budget {
     #[must_use]
     pub fn share_bytes(&self) -> usize {
         self.limit_bytes / self.accounts.len()
+    }
+
+    /// The memory that the retained values of clients may use: a quarter of the limit, in bytes.
+    #[must_use]
+    pub fn retained_bytes_max(&self) -> usize {
+        self.limit_bytes / 4
+    }
+
+    /// The memory that the records and backlogs of all groups share: a third of the limit, in bytes.
+    #[must_use]
+    pub fn backlog_share_bytes(&self) -> usize {
+        self.limit_bytes / 3
+    }
+
+    /// Above this memory of groups, the node accepts no new group: half of the limit, in bytes. It exceeds the share
+    /// of backlogs, so that full backlogs leave room for a new group.
+    pub(crate) fn group_bytes_max(&self) -> usize {
+        self.limit_bytes / 2
     }
 
     /// The memory above which shards evict blocks. With several shards, an eighth of the limit is the reserve.
@@ -136,6 +165,27 @@ impl Budget {
         if account.oldest.load(Relaxed) != oldest {
             account.oldest.store(oldest, Relaxed);
         }
+    }
+
+    /// Updates the memory of groups in the account of a shard.
+    pub(crate) fn publish_groups(&self, shard: ShardId, usage: GroupUsage) {
+        let Some(account) = self.accounts.get(usize::from(shard.0)) else { return };
+        for (counter, value) in
+            [(&account.group_bytes, usage.bytes.next_multiple_of(GRAIN_BYTES)), (&account.backlogs, usage.backlogs)]
+        {
+            if counter.load(Relaxed) != value {
+                counter.store(value, Relaxed);
+            }
+        }
+    }
+
+    /// The memory of groups at the whole node, when the shard `me` has `own`.
+    pub(crate) fn group_usage(&self, me: ShardId, own: GroupUsage) -> GroupUsage {
+        let others = (0..).map(ShardId).zip(self.accounts.iter()).filter(|(shard, _)| *shard != me);
+        others.fold(own, |sum, (_, account)| GroupUsage {
+            bytes: sum.bytes + account.group_bytes.load(Relaxed),
+            backlogs: sum.backlogs + account.backlogs.load(Relaxed),
+        })
     }
 
     /// The memory of each shard except `me`.

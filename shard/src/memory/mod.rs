@@ -1,8 +1,8 @@
 //! The memory of a shard: when it evicts blocks, and when it disconnects stalled readers.
 //!
 //! All shards of a node share one [`Budget`](budget::Budget). It covers the arenas (buffers that hold the blocks), the
-//! overhead of each block, the retained values, and the remembered producers. Retained values may take a quarter of the
-//! budget, and producers an eighth.
+//! overhead of each block, the retained values, the consumer groups, and the remembered producers. Retained values may
+//! take a quarter of the budget, and producers an eighth. The records and backlogs of groups have a share of their own.
 //!
 //! When the node's memory is full, the oldest blocks of the node go first. If another shard has them, this shard takes
 //! its new arena from the reserve, and asks that shard to evict. When the reserve is used up too, this shard evicts its
@@ -24,7 +24,7 @@ use broky_replication::Replica;
 use bytes::{BufMut, Bytes, BytesMut};
 
 use self::arena::Arenas;
-use self::budget::Usage;
+use self::budget::{GroupUsage, Usage};
 use self::producers::ProducerCounts;
 use crate::commit::block::APART;
 use crate::config::ShardConfig;
@@ -50,6 +50,8 @@ pub(crate) struct Memory {
     pub(crate) producers: ProducerCounts,
     /// Whether uncommitted blocks may hold retained values.
     pub(crate) has_pending_values: bool,
+    /// The heap that the coordinators of this worker use.
+    pub(crate) group_heap_bytes: usize,
 }
 
 impl Memory {
@@ -60,12 +62,13 @@ impl Memory {
             received: Received::default(),
             producers: ProducerCounts::new(config.vbuckets, config.memory.share_bytes()),
             has_pending_values: false,
+            group_heap_bytes: 0,
         }
     }
 
     /// Bytes in use that count towards the budget, without the retained values.
     fn used(&self) -> usize {
-        self.arenas.bytes() + self.overhead_bytes + self.producers.bytes()
+        self.arenas.bytes() + self.overhead_bytes + self.producers.bytes() + self.group_heap_bytes
     }
 }
 
@@ -81,6 +84,42 @@ impl Shard {
     #[must_use]
     pub fn memory_used(&self) -> usize {
         self.memory.used() + self.delivery.retained().bytes()
+    }
+
+    /// Sets the heap that the coordinators of this worker use, in bytes. It counts towards the budget, so the node
+    /// evicts old messages for it.
+    pub fn set_group_bytes(&mut self, bytes: usize, out: &mut Outbox) {
+        let has_grown = bytes > std::mem::replace(&mut self.memory.group_heap_bytes, bytes);
+        self.publish_usage();
+        if has_grown {
+            self.enforce_budget(out);
+            self.ask_for_group_room(out);
+        }
+    }
+
+    /// Asks other shards to evict when groups have filled the memory. Unlike blocks, a backlog opens no arena that
+    /// would trigger this request.
+    fn ask_for_group_room(&mut self, out: &mut Outbox) {
+        let ShardConfig { memory, shard, .. } = &self.config;
+        if memory.sum_of_others(*shard).used_bytes + self.memory_used() > memory.target_bytes() + memory.arena_bytes() {
+            self.ask_to_trim(true, out);
+        }
+    }
+
+    /// The memory of this shard's groups: their records, and the heap of their coordinators, in bytes.
+    #[must_use]
+    pub fn group_bytes(&self) -> usize {
+        self.delivery.retained().record_bytes() + self.memory.group_heap_bytes
+    }
+
+    /// The memory of groups at all shards of the node. Takes O(shards).
+    #[must_use]
+    pub fn group_usage(&self) -> GroupUsage {
+        self.config.memory.group_usage(self.config.shard, self.own_group_usage())
+    }
+
+    fn own_group_usage(&self) -> GroupUsage {
+        GroupUsage { bytes: self.group_bytes(), backlogs: self.delivery.retained().backlogs() }
     }
 
     /// Makes room for `need` bytes in the open block of a replica set. If the bytes do not fit into the block or into
@@ -147,17 +186,18 @@ impl Shard {
 
     /// Updates this shard's account in the node's budget.
     pub(crate) fn publish_usage(&mut self) {
+        self.config.memory.publish_groups(self.config.shard, self.own_group_usage());
         if self.config.shards == 1 {
             return;
         }
-        let pending_bytes = if self.memory.has_pending_values { self.store().pending_value_bytes() } else { 0 };
+        let pending_bytes = if self.memory.has_pending_values { self.store().uncommitted().value_bytes } else { 0 };
         self.memory.has_pending_values = pending_bytes > 0;
         let arenas = &self.memory.arenas;
         let usage = Usage {
             used_bytes: self.memory_used(),
             spare_bytes: arenas.spare_bytes(None),
             pinned_bytes: arenas.pinned_bytes(),
-            value_bytes: self.delivery.retained().bytes() + pending_bytes,
+            value_bytes: self.delivery.retained().value_bytes() + pending_bytes,
             oldest: arenas.oldest_closed(),
         };
         self.config.memory.publish(self.config.shard, usage);

@@ -159,7 +159,8 @@ impl Shard {
         self.open_reader(Opening::Client(open), vbuckets, out)
     }
 
-    /// Like [`Shard::open_subscription`], for a consumer group. Its frames include expired messages.
+    /// Like [`Shard::open_subscription`], for a consumer group. Its frames include expired messages, and it gets
+    /// its cursors sooner ([`broky_delivery::Delivery::open_source`]).
     ///
     /// # Errors
     /// See [`Shard::open_subscription`].

@@ -117,7 +117,8 @@ impl Shard {
         out: &mut Outbox,
     ) -> Result<SubscriptionId, Refusal> {
         let id = match opening {
-            Opening::Client(open) | Opening::Group(open) => self.delivery.open(open)?,
+            Opening::Client(open) => self.delivery.open(open)?,
+            Opening::Group(open) => self.delivery.open_source(open)?,
             Opening::History(key, ranges) => self.delivery.open_part(key.clone(), ranges)?,
         };
         let (has_credit, drops_expired) = (opening.credit().is_some(), matches!(opening, Opening::Client(_)));

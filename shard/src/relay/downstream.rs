@@ -117,7 +117,9 @@ fn frame_of(relayed: Relayed) -> Frame {
         Relayed::Wanted(interest, passed) => {
             to_relay::Frame::Wanted(Wanted { interest, passed: Some(spans_of(&passed)) })
         }
-        Relayed::Passed(spans) => to_relay::Frame::Passed(Passed { spans: Some(spans_of(&spans)) }),
+        Relayed::Passed(spans, news) => {
+            to_relay::Frame::Passed(Passed { spans: Some(spans_of(&spans)), news: news.into() })
+        }
         Relayed::Watching { vbucket, watch, history, next, gaps } => {
             let gap = |gap: broky_proto::v1::Gap| RelayedGap {
                 lineage: gap.lineage,

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use broky_delivery::{Block, History, InterestKey, Kind, Run, Want, WantId};
 use broky_proto::data_v1::{
-    self, RelayedBlock, Spans, Unwant, Unwatch, Watch, WatchVBucket, Watching, to_owner, to_relay,
+    self, News, Passed, RelayedBlock, Spans, Unwant, Unwatch, Watch, WatchVBucket, Watching, to_owner, to_relay,
 };
 use broky_proto::id::{Epoch, Lineage, Member, Offset, VBucketCount, VBucketId};
 use broky_proto::planted::Bug;
@@ -36,6 +36,9 @@ use crate::shard::Shard;
 /// When no node relays a needed vbucket for this long, the shard ends the subscriptions to that vbucket. Their clients
 /// then try another node.
 const PATIENCE: Duration = Duration::from_secs(10);
+/// A leader of version 0.2.0 does not say whether skipped offsets hold news for consumer groups. This many skipped
+/// offsets of one vbucket count as news. The progress records that answer one piece of news are far fewer.
+const NEWS_OFFSETS: u64 = 1_024;
 
 /// The state of a *watch*: a request to a vbucket's leader to relay its messages to this shard. The fields are the link
 /// to the leader and the id of the watch.
@@ -93,6 +96,8 @@ pub(crate) struct Upstreams {
     /// Per vbucket: since when readers have waited for it. Readers wait while no node relays the vbucket and this node
     /// has no in-sync copy. `None` while no reader waits.
     missing_since: VBucketMap<Option<Timestamp>>,
+    /// Per vbucket: the skipped offsets that have not counted as news yet ([`NEWS_OFFSETS`]).
+    unrated: VBucketMap<u64>,
     /// Whether a subscription waits for a vbucket that this node can neither read locally nor from its leader.
     pub(crate) lacks_vbuckets: bool,
     pub(crate) histories: Histories,
@@ -109,6 +114,7 @@ impl Upstreams {
             narrow: VBucketMap::new(vbuckets, |_| 0),
             sources: VBucketMap::new(vbuckets, |_| Source::None),
             missing_since: VBucketMap::new(vbuckets, |_| None),
+            unrated: VBucketMap::new(vbuckets, |_| 0),
             lacks_vbuckets: false,
             histories: Histories::default(),
         }
@@ -127,6 +133,19 @@ impl Upstreams {
     /// Whether a subscription at this node can match messages of the vbucket.
     pub(crate) fn wants(&self, vbucket: VBucketId) -> bool {
         self.wide > 0 || *self.narrow.at(vbucket) > 0
+    }
+
+    /// Estimates the news in offsets that a leader of version 0.2.0 has skipped.
+    fn rate(&mut self, spans: &[Span]) -> News {
+        let mut news = News::None;
+        for Span { vbucket, first, end } in spans {
+            let unrated = self.unrated.at_mut(*vbucket);
+            *unrated = unrated.saturating_add(end.since(*first));
+            if *unrated >= NEWS_OFFSETS {
+                (*unrated, news) = (0, News::Some);
+            }
+        }
+        news
     }
 
     fn count(&mut self, key: &InterestKey, vbuckets: VBucketCount, is_more: bool) {
@@ -347,7 +366,7 @@ impl Shard {
                     self.leave_source(vbucket);
                 }
             }
-            to_relay::Frame::Passed(passed) => self.pass(id, &passed.spans.unwrap_or_default())?,
+            to_relay::Frame::Passed(passed) => self.take_passed(id, passed, out)?,
         }
         Ok(())
     }
@@ -387,6 +406,15 @@ impl Shard {
         }
         let is_all = spans.len() == all;
         Ok((spans, is_all))
+    }
+
+    fn take_passed(&mut self, id: UpstreamId, passed: Passed, out: &mut Outbox) -> Result<(), PeerError> {
+        let news = passed.news();
+        let (spans, _) = self.attached_spans(id, &passed.spans.unwrap_or_default())?;
+        let news = if news == News::Unspecified { self.upstreams.rate(&spans) } else { news };
+        self.skip_spans(spans);
+        self.delivery.handle_news(news, &mut out.woken_parts);
+        Ok(())
     }
 
     fn pass(&mut self, id: UpstreamId, spans: &Spans) -> Result<(), PeerError> {
@@ -452,5 +480,6 @@ impl Shard {
         self.memory.arenas.note_delivered(block.arena, self.delivery.feed().tail());
         let entries = if self.delivery.needs_entries(&block) { entries_of(&block) } else { Vec::new() };
         self.delivery.handle_block(Kind::Relayed, block, &entries, &mut out.woken_parts);
+        self.wake_relays(out);
     }
 }

@@ -9,6 +9,7 @@ use broky_ring::lineage::lineage_base;
 use crate::commit::block::{Part, PartBuilder, part_of, stored_of};
 use crate::outbox::Outbox;
 use crate::shard::Shard;
+use crate::store::kept::Kept;
 use crate::store::open_block::Sealed;
 
 /// When readers switch from relayed messages to this node's log, the shard copies the messages that they lack into new
@@ -113,6 +114,7 @@ impl Shard {
             block,
             entries: Vec::new(),
             origins: Vec::new(),
+            kept: Kept::default(),
             waiting: Vec::new(),
             sent: Vec::new(),
         };

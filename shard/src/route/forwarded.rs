@@ -1,22 +1,29 @@
 //! Converts the outcomes of forwarded pushes to and from the format that nodes exchange.
+//!
+//! A full backlog can reject all messages of many requests. So the answer states such a reason only when it changes.
 
 use broky_proto::data_v1::{ForwardException, ForwardPosition, Forwarded};
 use broky_proto::v1::{ErrorCode, OutcomeKind, Position};
 
 use super::router::PartId;
 use crate::store::outcome::{Exception, ExceptionKind, PartOutcome};
+use crate::store::reason::Reason;
 
 impl PartOutcome {
     /// Converts an outcome to the answer for the node that forwarded the messages. `part` is the number by which that
     /// node knows the messages.
     #[must_use]
-    pub fn into_forwarded(self, part: u64) -> Forwarded {
+    pub fn into_forwarded(mut self, part: u64) -> Forwarded {
+        self.exceptions.sort_unstable_by_key(|exception| exception.index);
+        let mut full = Reason::Fixed("");
         let exception = |Exception { index, kind }| {
             let (kind, code, reason) = match kind {
-                ExceptionKind::Duplicate => (OutcomeKind::Committed, ErrorCode::Unspecified, String::new()),
+                ExceptionKind::Duplicate => (OutcomeKind::Committed, ErrorCode::Unspecified, Reason::Fixed("")),
                 ExceptionKind::Rejected { code, reason } => (OutcomeKind::Rejected, code, reason),
                 ExceptionKind::Unknown { code, reason } => (OutcomeKind::Unknown, code, reason),
             };
+            let is_repeated = code == ErrorCode::BacklogFull && std::mem::replace(&mut full, reason.clone()) == reason;
+            let reason = if is_repeated { String::new() } else { reason.to_string() };
             ForwardException { index, kind: kind.into(), code: code.into(), reason }
         };
         let position = |it: Position| ForwardPosition {
@@ -27,11 +34,9 @@ impl PartOutcome {
             epoch: it.epoch,
             offset: it.offset,
         };
-        let mut exceptions: Vec<ForwardException> = self.exceptions.into_iter().map(exception).collect();
-        exceptions.sort_unstable_by_key(|exception| exception.index);
         Forwarded {
             part,
-            exceptions,
+            exceptions: self.exceptions.into_iter().map(exception).collect(),
             positions: self.positions.into_iter().map(position).collect(),
             messages: self.messages,
         }
@@ -40,12 +45,22 @@ impl PartOutcome {
     /// Decodes the leader's answer for messages that this node forwarded. An unrecognised outcome becomes `unknown`.
     #[must_use]
     pub fn of_forwarded(answer: Forwarded) -> (PartId, Self) {
+        let mut full = Reason::Fixed("");
         let exception = |it: ForwardException| {
             let code = ErrorCode::try_from(it.code).unwrap_or_default();
+            let reason = match (code == ErrorCode::BacklogFull, it.reason.is_empty()) {
+                (true, true) => full.clone(),
+                (true, false) => {
+                    full = it.reason.into();
+                    full.clone()
+                }
+                (false, true) => Reason::Fixed(""),
+                (false, false) => it.reason.into(),
+            };
             let kind = match OutcomeKind::try_from(it.kind).unwrap_or_default() {
                 OutcomeKind::Committed => ExceptionKind::Duplicate,
-                OutcomeKind::Rejected => ExceptionKind::Rejected { code, reason: it.reason },
-                OutcomeKind::Unknown | OutcomeKind::Unspecified => ExceptionKind::Unknown { code, reason: it.reason },
+                OutcomeKind::Rejected => ExceptionKind::Rejected { code, reason },
+                OutcomeKind::Unknown | OutcomeKind::Unspecified => ExceptionKind::Unknown { code, reason },
             };
             Exception { index: it.index, kind }
         };

@@ -206,7 +206,7 @@ impl Router {
     /// Rejects a whole request as `Overloaded`. Until the producer retries the request, the router also rejects the
     /// producer's later messages for the same vbuckets.
     pub fn refuse(&mut self, ticket: Ticket, push: Push, reason: &str, out: &mut Routed) {
-        let kind = ExceptionKind::Rejected { code: ErrorCode::Overloaded, reason: reason.to_owned() };
+        let kind = ExceptionKind::Rejected { code: ErrorCode::Overloaded, reason: reason.to_owned().into() };
         let exceptions: Vec<Exception> =
             push.entries.iter().map(|entry| Exception { index: entry.index, kind: kind.clone() }).collect();
         self.arrivals += 1;
@@ -473,15 +473,15 @@ fn is_misdirected(kind: &ExceptionKind) -> bool {
 /// Changes a rejection to `unknown`: an earlier attempt may have stored the message.
 fn doubt(exception: &mut Exception) {
     if let ExceptionKind::Rejected { code, reason } = &mut exception.kind {
-        let (code, reason) = (*code, std::mem::take(reason));
+        let (code, reason) = (*code, reason.clone());
         exception.kind = ExceptionKind::Unknown { code, reason };
     }
 }
 
 /// The final outcome of messages that the router does not resend: `unknown` if a leader may have stored them, otherwise
 /// rejected.
-fn end(batch: &Batch, is_in_doubt: bool, reason: &str) -> Reply {
-    let (code, reason) = (ErrorCode::NotLeader, reason.to_owned());
+fn end(batch: &Batch, is_in_doubt: bool, reason: &'static str) -> Reply {
+    let (code, reason) = (ErrorCode::NotLeader, reason.into());
     let kind = match is_in_doubt {
         true => ExceptionKind::Unknown { code, reason },
         false => ExceptionKind::Rejected { code, reason },

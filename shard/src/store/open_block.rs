@@ -4,9 +4,10 @@ use broky_delivery::{ArenaId, Block, Entry, Run};
 use broky_proto::frame::{PREFIX_LEN, prefix};
 use broky_proto::id::{Epoch, Offset, ProducerId, Sequence, VBucketCount, VBucketId};
 use broky_proto::vbucket_map::VBucketMap;
-use broky_proto::wire::{self, Stored, append_stored};
+use broky_proto::wire::{self, Stored, append_stored, stored_len_max};
 use bytes::{BufMut, BytesMut};
 
+use super::kept::Kept;
 use super::replies::ReplyKey;
 use crate::commit::block::add_origin;
 use crate::outbox::SessionId;
@@ -65,6 +66,8 @@ pub(crate) struct Sealed {
     /// the entries of such a block later, and only if delivery needs them.
     pub(crate) entries: Vec<Entry>,
     pub(crate) origins: Vec<Origin>,
+    /// The retained values and records in the block. They count towards their limits while the block is pending.
+    pub(crate) kept: Kept,
     /// Replies that wait until the block is committed.
     pub(crate) waiting: Vec<Waiter>,
     /// The links on which the leader sent this block to followers, each with the sequence number of the frame that
@@ -83,7 +86,8 @@ pub(crate) struct OpenBlock {
     run_of: VBucketMap<u32>,
     has_system: bool,
     /// Whether a message in the block may set or remove a retained value.
-    pub(crate) has_retained: bool,
+    has_retained: bool,
+    pub(crate) kept: Kept,
     /// Whether a message in the block has a time to live.
     pub(crate) has_ttl: bool,
     arena: ArenaId,
@@ -106,6 +110,7 @@ impl OpenBlock {
             run_of: VBucketMap::new(vbuckets, |_| 0),
             has_system: false,
             has_retained: false,
+            kept: Kept::default(),
             has_ttl: false,
             waiting: Vec::new(),
         }
@@ -181,6 +186,16 @@ impl OpenBlock {
         }
     }
 
+    /// Records that these appended messages may have `retain`.
+    #[inline(never)]
+    pub(crate) fn note_retained(&mut self, request: &[u8], run: &[wire::Entry]) {
+        self.has_retained = true;
+        for entry in run {
+            let message = entry.message.of(request);
+            self.kept.add(entry.key.of(message), message, stored_len_max(message.len()));
+        }
+    }
+
     #[inline]
     fn count(&mut self, vbucket: VBucketId, first: Offset, count: u32) {
         let run_of = self.run_of.at_mut(vbucket);
@@ -221,6 +236,7 @@ impl OpenBlock {
             block,
             entries: std::mem::take(&mut self.entries),
             origins: self.origins.as_mut().map(std::mem::take).unwrap_or_default(),
+            kept: std::mem::take(&mut self.kept),
             waiting: std::mem::take(&mut self.waiting),
             sent: Vec::new(),
         })

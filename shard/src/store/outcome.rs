@@ -9,6 +9,8 @@ use broky_proto::v1::{self, ErrorCode, OutcomeKind};
 use broky_proto::wire::{Push, Rejected};
 use broky_replication::Append;
 
+use super::reason::Reason;
+
 /// An outcome other than a plain commit.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ExceptionKind {
@@ -19,14 +21,14 @@ pub enum ExceptionKind {
         /// The reason, as a stable code for programs.
         code: ErrorCode,
         /// The reason, as text for people.
-        reason: String,
+        reason: Reason,
     },
     /// It is unknown whether the message is stored.
     Unknown {
         /// The reason, as a stable code for programs.
         code: ErrorCode,
         /// The reason, as text for people.
-        reason: String,
+        reason: Reason,
     },
 }
 
@@ -52,7 +54,7 @@ pub struct PartOutcome {
 
 /// The outcome of a message that the replica did not append, such as a duplicate. `None` for an appended message.
 pub(crate) fn exception(index: u32, append: Append) -> Option<Exception> {
-    let rejected = |code, reason: &str| ExceptionKind::Rejected { code, reason: reason.to_owned() };
+    let rejected = |code, reason| ExceptionKind::Rejected { code, reason: Reason::Fixed(reason) };
     let kind = match append {
         Append::Stored(_) => return None,
         Append::Duplicate(_) => ExceptionKind::Duplicate,
@@ -63,7 +65,7 @@ pub(crate) fn exception(index: u32, append: Append) -> Option<Exception> {
             rejected(ErrorCode::SequenceTooLow, "a later message of this producer is already stored, but not this one")
         }
         Append::Forgotten => {
-            let reason = "the sequence is lower than the known ones of its producer".to_owned();
+            let reason = "the sequence is lower than the known ones of its producer".into();
             ExceptionKind::Unknown { code: ErrorCode::SequenceForgotten, reason }
         }
         Append::NotEnoughReplicas => rejected(ErrorCode::NotEnoughReplicas, "fewer in-sync replicas than min_isr"),
@@ -88,7 +90,7 @@ impl Collector {
     pub fn new(push: &Push) -> Self {
         let exceptions = push.rejected.iter().map(|Rejected { index, code, reason }| Exception {
             index: *index,
-            kind: ExceptionKind::Rejected { code: *code, reason: reason.clone() },
+            kind: ExceptionKind::Rejected { code: *code, reason: reason.clone().into() },
         });
         Self {
             messages: u32::try_from(push.messages()).unwrap_or(u32::MAX),
@@ -168,33 +170,21 @@ fn push_committed(outcomes: &mut Vec<v1::Outcome>, first: u32, end: u32) {
 }
 
 fn push_exception(outcomes: &mut Vec<v1::Outcome>, Exception { index, kind }: Exception) {
-    let mut next = v1::Outcome { first: index, count: 1, ..v1::Outcome::default() };
-    match kind {
-        ExceptionKind::Duplicate => {
-            next.kind = OutcomeKind::Committed.into();
-            next.duplicate = true;
-        }
-        ExceptionKind::Rejected { code, reason } => {
-            next.kind = OutcomeKind::Rejected.into();
-            (next.retry, next.code, next.reason) = (code.is_retryable(), code.into(), reason);
-        }
-        ExceptionKind::Unknown { code, reason } => {
-            next.kind = OutcomeKind::Unknown.into();
-            (next.retry, next.code, next.reason) = (code.is_retryable(), code.into(), reason);
-        }
-    }
+    let (outcome, code, reason) = match &kind {
+        ExceptionKind::Duplicate => (OutcomeKind::Committed, ErrorCode::Unspecified, ""),
+        ExceptionKind::Rejected { code, reason } => (OutcomeKind::Rejected, *code, &**reason),
+        ExceptionKind::Unknown { code, reason } => (OutcomeKind::Unknown, *code, &**reason),
+    };
+    let duplicate = outcome == OutcomeKind::Committed;
     if let Some(last) = outcomes.last_mut()
-        && last.first + last.count == next.first
-        && same_but_for_place(last, &next)
+        && last.first + last.count == index
+        && (last.kind(), last.code(), last.duplicate, last.reason.as_str()) == (outcome, code, duplicate, reason)
     {
         last.count += 1;
-    } else {
-        outcomes.push(next);
+        return;
     }
-}
-
-fn same_but_for_place(a: &v1::Outcome, b: &v1::Outcome) -> bool {
-    (a.kind, a.code, a.retry, a.duplicate) == (b.kind, b.code, b.retry, b.duplicate) && a.reason == b.reason
+    let (kind, retry, code, reason) = (outcome.into(), code.is_retryable(), code.into(), reason.to_owned());
+    outcomes.push(v1::Outcome { first: index, count: 1, kind, retry, code, reason, duplicate });
 }
 
 #[cfg(test)]
@@ -226,7 +216,7 @@ mod tests {
 
     #[test]
     fn only_committed_messages_have_a_position() {
-        let kind = ExceptionKind::Unknown { code: ErrorCode::NotLeader, reason: String::new() };
+        let kind = ExceptionKind::Unknown { code: ErrorCode::NotLeader, reason: "".into() };
         let exceptions = vec![Exception { index: 2, kind }];
         let positions = vec![v1::Position { first: 0, count: 5, offset: 10, ..v1::Position::default() }];
         let collector = Collector { messages: 5, missing: 0, exceptions, positions };

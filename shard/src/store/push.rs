@@ -8,13 +8,17 @@ use broky_proto::id::{Epoch, Offset, VBucketCount, VBucketId};
 use broky_proto::limits::DELIVERY_BYTES_MAX;
 use broky_proto::v1::{self, Acks, ErrorCode};
 use broky_proto::vbucket_map::VBucketMap;
-use broky_proto::wire::{self, Fields, Push, stored_len_max};
+use broky_proto::wire::{self, Push, stored_len_max};
 use broky_replication::{Append, Replica};
 
+use super::admit::Charges;
 use super::early::EarlyRejections;
+use super::gates::Gates;
 use super::open_block::{OpenBlock, Source, StoredAt, Waiter};
 use super::outcome::{Exception, ExceptionKind, PartOutcome, exception};
+use super::reason::Reason;
 use super::replies::{Replies, ReplyKey};
+use super::reserved::Reserved;
 use super::writers::{SetId, Writers};
 use crate::cluster_view::ClusterView;
 use crate::commit::pending::Pending;
@@ -25,20 +29,24 @@ use crate::shard::ShardStats;
 /// The state of one push request while the shard stores its messages.
 pub(crate) struct Storing<'a> {
     now_unix_ns: i64,
-    request: &'a [u8],
-    push: &'a Push,
+    pub(super) request: &'a [u8],
+    pub(super) push: &'a Push,
     /// The messages at which [`Store::store_runs`] continues.
     rest: &'a [wire::Entry],
     /// The reply that waits for the request's blocks; `None` when the producer does not wait for the commit.
     reply: Option<ReplyKey>,
-    value_limit: ValueLimit,
-    outcome: PartOutcome,
+    pub(super) value_limit: ValueLimit,
+    /// Whether the gate of a group wants a message of the request.
+    pub(super) is_gated: bool,
+    /// Whether the request is gated, or has retained values. Other requests need no check of single messages.
+    pub(super) has_limits: bool,
+    pub(super) outcome: PartOutcome,
 }
 
-/// Whether the limit for the memory of retained values applies to a request.
+/// Whether the limits for the memory of retained values and of groups apply to a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ValueLimit {
-    /// The shard rejects retained values that would exceed the memory limit.
+    /// The shard rejects retained values and records that would exceed their memory limit.
     Enforced,
     /// The shard stores retained values even beyond the limit. The node uses this for the state of existing consumer
     /// groups, which must not be rejected.
@@ -55,6 +63,10 @@ pub(crate) struct Store<'a> {
     pub(crate) pending: &'a mut Pending,
     pub(crate) replies: &'a mut Replies,
     pub(crate) early: &'a mut EarlyRejections,
+    pub(crate) gates: &'a mut Gates,
+    pub(crate) reserved: &'a mut Reserved,
+    /// The heap that the coordinators of this worker use.
+    pub(crate) group_heap_bytes: usize,
     pub(crate) stats: &'a mut ShardStats,
 }
 
@@ -74,7 +86,9 @@ impl Store<'_> {
             Acks::Leader | Acks::None => None,
         };
         let (rest, outcome) = (push.entries.as_slice(), PartOutcome::default());
-        Storing { now_unix_ns, request, push, rest, reply, value_limit, outcome }
+        let is_gated = self.gates.want_any(request, rest);
+        let has_limits = is_gated || push.has_retained;
+        Storing { now_unix_ns, request, push, rest, reply, value_limit, is_gated, has_limits, outcome }
     }
 
     /// Stores the remaining messages of a request, run by run. Stops at a run that needs the slow path, and returns
@@ -90,7 +104,7 @@ impl Store<'_> {
             storing.outcome.messages += u32::try_from(run.len()).unwrap_or(u32::MAX);
             if let Some(epoch) = push.epochs.get(at).filter(|epoch| !self.leads_in(vbucket, **epoch)) {
                 self.reject_run(storing, run, *epoch, vbucket);
-            } else if self.lacks_room_for_values(storing) || !self.store_run(storing, run, vbucket) {
+            } else if self.needs_checks(storing, run) || !self.store_run(storing, run, vbucket) {
                 storing.rest = rest;
                 return Some((vbucket, run));
             }
@@ -118,61 +132,10 @@ impl Store<'_> {
         }
     }
 
-    /// Whether the request may contain retained values for which there is no room.
-    #[inline]
-    pub(crate) fn lacks_room_for_values(&self, storing: &Storing<'_>) -> bool {
-        storing.push.has_retained
-            && storing.value_limit == ValueLimit::Enforced
-            && !self.has_room_for_values(storing.request.len())
-    }
-
     /// Whether the open block of a replica set must be sealed before it can take this message.
     pub(crate) fn is_full_for(&mut self, set: SetId, entry: &wire::Entry) -> bool {
         let open = self.writers.open(set);
         !fits(std::slice::from_ref(entry), open) && !open.is_empty()
-    }
-
-    /// Checks a message against the memory limit for retained values. Rejects the message and returns true if it
-    /// has a retained value that does not fit.
-    pub(crate) fn refuse_value(&mut self, storing: &mut Storing<'_>, entry: &wire::Entry) -> bool {
-        let Storing { request, push, .. } = *storing;
-        let (message, vbucket) = (entry.message.of(request), self.config.vbuckets.vbucket_of(entry.token));
-        let Some(fields) = Fields::scan(message).ok().filter(|fields| fields.retain && fields.payload.len > 0) else {
-            return false;
-        };
-        if self.has_room_for_values(message.len()) || self.retained.fits_in_place(vbucket, message, &fields) {
-            return false;
-        }
-        if let (Some(replica), Some(message)) = (self.replicas.at_mut(vbucket), push.message_of(entry.index)) {
-            replica.refuse(message);
-        }
-        self.stats.rejected_messages += 1;
-        let (used, max) = (self.retained.bytes() + self.values_of_others(), self.retained_bytes_max());
-        let reason = format!("retained values use {used} of {max} bytes, and the message does not fit");
-        let kind = ExceptionKind::Rejected { code: ErrorCode::RetainedFull, reason };
-        storing.outcome.exceptions.push(Exception { index: entry.index, kind });
-        true
-    }
-
-    /// Whether `bytes` more bytes fit into the node's memory limit for retained values.
-    fn has_room_for_values(&self, bytes: usize) -> bool {
-        self.retained.bytes() + self.pending_value_bytes() + self.values_of_others() + bytes
-            <= self.retained_bytes_max()
-    }
-
-    /// The memory of uncommitted retained values. It is overestimated as the size of the blocks that contain them.
-    pub(crate) fn pending_value_bytes(&self) -> usize {
-        let pending = self.pending.iter().filter(|sealed| sealed.block.has_retained);
-        pending.map(|sealed| sealed.block.framed.len()).sum::<usize>() + self.writers.retained_bytes()
-    }
-
-    fn values_of_others(&self) -> usize {
-        self.config.memory.sum_of_others(self.config.shard).value_bytes
-    }
-
-    /// Bytes that the retained values of the node may use: a quarter of the memory budget.
-    fn retained_bytes_max(&self) -> usize {
-        self.config.memory.limit_bytes() / 4
     }
 
     /// Remembers a rejected message if it was sent for a leader `epoch` that this shard's cluster map does not have
@@ -227,8 +190,15 @@ impl Store<'_> {
         false
     }
 
-    /// Stores one message, or records why it is not stored.
-    pub(crate) fn store(&mut self, storing: &mut Storing<'_>, entry: &wire::Entry, vbucket: VBucketId, set: SetId) {
+    /// Stores one message that [`Store::admit`] has admitted, or records why it is not stored.
+    pub(crate) fn store(
+        &mut self,
+        storing: &mut Storing<'_>,
+        entry: &wire::Entry,
+        vbucket: VBucketId,
+        charges: Charges,
+    ) {
+        let set = self.writers.set_of(vbucket);
         let Storing { push, outcome, .. } = storing;
         let Some(replica) = self.replicas.at_mut(vbucket) else {
             outcome.exceptions.extend(exception(entry.index, Append::NotLeader));
@@ -242,6 +212,7 @@ impl Store<'_> {
                 let (run, open) = (std::slice::from_ref(entry), self.writers.open(set));
                 storing.write(run, (vbucket, offset), replica, open, self.replies);
                 self.stats.pushed_messages += 1;
+                self.charge(storing.request, entry, (vbucket, offset), charges);
             }
             Append::Duplicate(offset) => {
                 if let Some(offset) = offset.filter(|_| push.want_positions) {
@@ -289,7 +260,7 @@ impl Store<'_> {
                 replica.refuse(message);
             }
             self.stats.rejected_messages += 1;
-            let kind = ExceptionKind::Rejected { code: ErrorCode::Overloaded, reason: reason.to_string() };
+            let kind = ExceptionKind::Rejected { code: ErrorCode::Overloaded, reason: Reason::Shared(reason.clone()) };
             exceptions.push(Exception { index: entry.index, kind });
         }
         let messages = u32::try_from(exceptions.len()).unwrap_or(u32::MAX);
@@ -324,7 +295,9 @@ impl Storing<'_> {
         let sequence = push.sequence.plus(u64::from(first.index));
         let source = Source { producer: push.producer, sequence, index: first.index, reply };
         open.append(self.request, run, StoredAt { ts_broker, epoch: replica.epoch(), vbucket, offset }, source);
-        open.has_retained |= push.has_retained;
+        if push.has_retained {
+            open.note_retained(self.request, run);
+        }
         open.has_ttl |= push.has_ttl;
     }
 }
@@ -336,7 +309,7 @@ impl Storing<'_> {
 /// `NotLeader`, that node would resend the message itself. This shard has no record of the message, so it could store
 /// the producer's later messages before the resend arrives.
 fn forgotten(entry: &wire::Entry) -> Exception {
-    let reason = "the node does not lead yet, and has rejected too many messages to remember them".to_owned();
+    let reason = "the node does not lead yet, and has rejected too many messages to remember them".into();
     Exception { index: entry.index, kind: ExceptionKind::Rejected { code: ErrorCode::Overloaded, reason } }
 }
 

@@ -73,7 +73,7 @@ impl Replies {
     pub(crate) fn lose(&mut self, key: ReplyKey, first: u32, count: u32) {
         let held = self.at_mut(key);
         let reason = "the vbucket's leader changed before the message was committed";
-        let kind = ExceptionKind::Unknown { code: ErrorCode::NotLeader, reason: reason.to_owned() };
+        let kind = ExceptionKind::Unknown { code: ErrorCode::NotLeader, reason: reason.into() };
         let lost = first..first.saturating_add(count);
         // Replace any earlier outcome of these messages, such as `duplicate`. A producer treats `duplicate` as
         // committed. But the original message may still be uncommitted, and the new leader may lack it.

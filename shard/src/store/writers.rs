@@ -8,6 +8,7 @@ use broky_delivery::{ArenaId, Entry};
 use broky_proto::id::{NodeId, VBucketCount, VBucketId};
 use broky_proto::vbucket_map::VBucketMap;
 
+use super::kept::Kept;
 use super::open_block::OpenBlock;
 
 /// Identifies a replica set: the nodes that hold copies of a vbucket.
@@ -102,10 +103,9 @@ impl Writers {
         &mut self.writers[usize::from(set.0)].open
     }
 
-    /// Total size in bytes of the open blocks that may set or remove a retained value.
-    pub(crate) fn retained_bytes(&self) -> usize {
-        let open = self.writers.iter().map(|writer| &writer.open);
-        open.filter(|open| open.has_retained).map(OpenBlock::len).sum()
+    /// The retained values and records in each open block.
+    pub(crate) fn kept(&self) -> impl Iterator<Item = Kept> {
+        self.writers.iter().map(|writer| writer.open.kept)
     }
 
     pub(crate) fn is_empty(&self) -> bool {

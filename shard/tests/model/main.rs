@@ -9,11 +9,15 @@
 
 mod across;
 mod cluster;
+mod cursors;
+mod gates;
 mod log;
 mod memory;
 mod model;
 mod outcomes;
+mod pair;
 mod reader;
+mod room;
 mod router;
 mod steps;
 mod world;

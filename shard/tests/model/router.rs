@@ -34,7 +34,7 @@ fn push(router: &mut Router, sequence: u64, out: &mut Routed) {
 
 /// Makes the target of a part reject its only message, because it does not lead.
 fn reject(router: &mut Router, part: u64, out: &mut Routed) {
-    let kind = ExceptionKind::Rejected { code: ErrorCode::NotLeader, reason: String::new() };
+    let kind = ExceptionKind::Rejected { code: ErrorCode::NotLeader, reason: "".into() };
     let outcome = PartOutcome { messages: 1, exceptions: vec![Exception { index: 0, kind }], positions: Vec::new() };
     router.handle_outcome(NOW, PartId(part), outcome, out);
 }

@@ -237,6 +237,14 @@ fn record_process(admin: &Admin) {
     counter("broky_access_denied_total", denied).help(
         "Messages and calls that the permissions or limits of a user do not allow. Rising: the log names the user.",
     );
+    for quota in admin.config.access.quotas() {
+        labelled(Kind::Gauge, "broky_retained_user_bytes", ("user", &quota.name), quota.used_bytes() as u64).help(
+            "Retained values under the keys that a user with retained_max may push. Near the limit: remove values, \
+             or raise retained_max.",
+        );
+        labelled(Kind::Gauge, "broky_retained_user_max_bytes", ("user", &quota.name), quota.bytes_max as u64)
+            .help("The retained_max of a user in the access file.");
+    }
     labelled(Kind::Gauge, "broky_build_info", ("version", env!("CARGO_PKG_VERSION")), 1)
         .help("Always 1; the labels name the version.");
     gauge("broky_memory_max_bytes", admin.config.memory_bytes as u64).help("The memory budget.");

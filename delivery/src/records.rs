@@ -1,0 +1,33 @@
+//! Recognises the *records* of consumer groups: the retained values in which a group stores its state.
+//!
+//! A record has the key `!system/group/NAME/...` and the key_partition `!system/group/NAME`. Both must have the prefix.
+//! Permissions cover only keys, so any user could claim the room of records with the key_partition alone.
+
+use broky_proto::wire::Fields;
+
+use crate::interest::effective_partition;
+
+/// The keys and key_partitions of all records begin with this text.
+pub const RECORD_PREFIX: &[u8] = b"!system/group/";
+
+/// Whether a message with `retain` sets or removes a record of a consumer group.
+#[must_use]
+pub fn is_record(message: &[u8], fields: &Fields) -> bool {
+    fields.key.of(message).starts_with(RECORD_PREFIX) && effective_partition(message, fields).starts_with(RECORD_PREFIX)
+}
+
+/// Whether a key is that of a progress record, which holds positions of a group.
+pub(crate) fn is_progress(key: &[u8]) -> bool {
+    split(key).is_some_and(|(_, name)| name.starts_with(b"progress/"))
+}
+
+/// The group whose saved jobs have this key.
+pub(crate) fn group_of_jobs(key: &[u8]) -> Option<&[u8]> {
+    split(key).filter(|(_, name)| name.starts_with(b"jobs/")).map(|(group, _)| group)
+}
+
+/// The name of the group, and the name of the record.
+fn split(key: &[u8]) -> Option<(&[u8], &[u8])> {
+    let mut levels = key.strip_prefix(RECORD_PREFIX)?.splitn(2, |byte| *byte == b'/');
+    levels.next().zip(levels.next())
+}

@@ -1,0 +1,184 @@
+//! Checks a pushed message against the gates of groups and the limits for retained values, before it is stored.
+//!
+//! Only the slow path checks single messages. The fast path asks whether a whole run may need such a check.
+//!
+//! **Invariant:** a duplicate of a stored message is neither rejected nor charged, and only stored messages are charged.
+
+use std::sync::Arc;
+
+use broky_delivery::{Quota, is_record};
+use broky_proto::id::{Epoch, Offset, VBucketId};
+use broky_proto::limits::BACKLOG_OVERHEAD_BYTES;
+use broky_proto::v1::ErrorCode;
+use broky_proto::wire::{Entry, Fields, Stored, stored_len};
+use broky_replication::Verdict;
+
+use super::kept::Kept;
+use super::outcome::{Exception, ExceptionKind};
+use super::reason::Reason;
+use super::{Store, Storing, ValueLimit};
+use crate::memory::budget::GroupUsage;
+
+/// The charges for an admitted message. They are due when the message is stored.
+#[derive(Default, Debug)]
+pub(crate) struct Charges {
+    /// The cost at each gate that wants the message. `None` when no gate wants it.
+    gate_bytes: Option<usize>,
+    /// The quota of the pushing user, and the memory that the value adds to it.
+    quota: Option<(Arc<Quota>, usize)>,
+}
+
+type Rejection = (ErrorCode, Reason);
+
+impl Store<'_> {
+    /// Whether a message of this run may be rejected or charged by [`Store::admit`].
+    #[inline]
+    pub(super) fn needs_checks(&mut self, storing: &Storing<'_>, run: &[Entry]) -> bool {
+        storing.has_limits
+            && (self.may_exceed_values(storing) || storing.is_gated && self.gates.want_any(storing.request, run))
+    }
+
+    /// Whether the request may contain retained values that exceed a limit.
+    pub(crate) fn may_exceed_values(&self, storing: &Storing<'_>) -> bool {
+        if !storing.push.has_retained || storing.value_limit == ValueLimit::Ignored {
+            return false;
+        }
+        let (memory, uncommitted, bytes) = (&self.config.memory, self.uncommitted(), storing.request.len());
+        self.value_bytes() + uncommitted.value_bytes + bytes > memory.retained_bytes_max()
+            || self.group_bytes() + uncommitted.record_bytes + bytes > memory.group_bytes_max()
+            || self.quota_of(storing).is_some()
+    }
+
+    /// Checks a message. Returns `None` after rejecting it. `checks_values` is the result of
+    /// [`Store::may_exceed_values`].
+    pub(crate) fn admit(
+        &mut self,
+        storing: &mut Storing<'_>,
+        entry: &Entry,
+        vbucket: VBucketId,
+        checks_values: bool,
+    ) -> Option<Charges> {
+        let mut charges = Charges::default();
+        let replica = self.replicas.at(vbucket).as_ref().filter(|replica| replica.leader().is_some());
+        let Some(replica) = replica.filter(|_| checks_values || storing.is_gated) else { return Some(charges) };
+        let (numbered, epoch) = (storing.push.message_of(entry.index), replica.epoch());
+        let is_in_order = match numbered.map_or(Verdict::New, |message| replica.dedup().check(message)) {
+            Verdict::New => true,
+            // The first rejected message of a batch puts the others out of sequence. They get its code too, so that the
+            // producer sees one cause.
+            Verdict::OutOfSequence => false,
+            Verdict::Duplicate(_) | Verdict::TooLow | Verdict::Forgotten => return Some(charges),
+        };
+        let mut checked = if checks_values { self.check_value(storing, entry, vbucket, &mut charges) } else { Ok(()) };
+        if storing.is_gated && checked.is_ok() {
+            checked = self.check_gates(storing, entry, (vbucket, epoch), &mut charges);
+        }
+        let Err((code, reason)) = checked else { return Some(charges) };
+        if let (Some(replica), Some(message)) = (self.replicas.at_mut(vbucket), numbered) {
+            match code == ErrorCode::MessageTooLarge {
+                // An earlier message awaits its retry. So the replica rejects this one too, and it arrives again.
+                true if !is_in_order => return Some(charges),
+                true => replica.dismiss(message),
+                false => replica.refuse(message),
+            }
+        }
+        self.stats.rejected_messages += 1;
+        self.stats.backlog_full_messages += u64::from(code == ErrorCode::BacklogFull);
+        let kind = ExceptionKind::Rejected { code, reason };
+        storing.outcome.exceptions.push(Exception { index: entry.index, kind });
+        None
+    }
+
+    /// Charges a message that was stored at `place`.
+    pub(super) fn charge(&mut self, request: &[u8], entry: &Entry, place: (VBucketId, Offset), charges: Charges) {
+        if let Some(bytes) = charges.gate_bytes {
+            self.gates.of(request, entry).for_each(|gate| gate.charge(bytes));
+        }
+        if let Some((quota, bytes)) = charges.quota {
+            self.reserved.add(quota, place, bytes);
+        }
+    }
+
+    fn check_gates(
+        &mut self,
+        storing: &Storing<'_>,
+        entry: &Entry,
+        (vbucket, epoch): (VBucketId, Epoch),
+        charges: &mut Charges,
+    ) -> Result<(), Rejection> {
+        let stored = Stored { crc32: 0, ts_broker: 0, epoch, vbucket, offset: Offset::ZERO };
+        let bytes = stored_len(entry.message.len as usize, &stored) + BACKLOG_OVERHEAD_BYTES;
+        let mut gates = self.gates.of(storing.request, entry);
+        if let Some(gate) = gates.clone().find(|gate| bytes > gate.message_bytes_max()) {
+            return Err((ErrorCode::MessageTooLarge, gate.too_large.clone()));
+        }
+        if let Some(gate) = gates.clone().find(|gate| !gate.is_open()) {
+            return Err((ErrorCode::BacklogFull, gate.full.clone()));
+        }
+        charges.gate_bytes = gates.next().map(|_| bytes);
+        Ok(())
+    }
+
+    /// Admits every message that removes a value, or replaces it without growth.
+    fn check_value(
+        &self,
+        storing: &Storing<'_>,
+        entry: &Entry,
+        vbucket: VBucketId,
+        charges: &mut Charges,
+    ) -> Result<(), Rejection> {
+        let message = entry.message.of(storing.request);
+        let Some(fields) = Fields::scan(message).ok().filter(|fields| fields.retain && fields.payload.len > 0) else {
+            return Ok(());
+        };
+        let growth = self.retained.growth(vbucket, message, &fields);
+        if growth == 0 {
+            return Ok(());
+        }
+        let full = |reason: String| Err((ErrorCode::RetainedFull, reason.into()));
+        if is_record(message, &fields) {
+            let (used, max) = (self.group_bytes(), self.config.memory.group_bytes_max());
+            if used + self.uncommitted().record_bytes + message.len() <= max {
+                return Ok(());
+            }
+            return full(format!(
+                "groups use {used} of {max} bytes at this node; delete a group, reduce backlogs, or raise --memory"
+            ));
+        }
+        let quota = self.quota_of(storing);
+        if let Some(Quota { name, bytes_max, .. }) =
+            quota.filter(|quota| quota.used_bytes() + growth > quota.bytes_max).map(Arc::as_ref)
+        {
+            return full(format!(
+                "the retained values of {name} would exceed {bytes_max} bytes at this node; \
+                 remove values, or raise retained_max in the access file"
+            ));
+        }
+        let (used, max) = (self.value_bytes(), self.config.memory.retained_bytes_max());
+        if used + self.uncommitted().value_bytes + message.len() > max {
+            return full(format!("retained values use {used} of {max} bytes, and the message does not fit"));
+        }
+        charges.quota = quota.map(|quota| (quota.clone(), growth));
+        Ok(())
+    }
+
+    fn quota_of(&self, storing: &Storing<'_>) -> Option<&Arc<Quota>> {
+        self.retained.quotas().iter().find(|quota| quota.user == storing.push.user)
+    }
+
+    /// The retained values and records in this shard's uncommitted blocks.
+    pub(crate) fn uncommitted(&self) -> Kept {
+        self.pending.iter().map(|sealed| sealed.kept).chain(self.writers.kept()).sum()
+    }
+
+    /// The memory of retained values at the node, without this shard's uncommitted ones.
+    fn value_bytes(&self) -> usize {
+        self.retained.value_bytes() + self.config.memory.sum_of_others(self.config.shard).value_bytes
+    }
+
+    /// The memory of groups at the node.
+    fn group_bytes(&self) -> usize {
+        let own = GroupUsage { bytes: self.retained.record_bytes() + self.group_heap_bytes, backlogs: 0 };
+        self.config.memory.group_usage(self.config.shard, own).bytes
+    }
+}

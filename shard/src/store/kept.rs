@@ -1,0 +1,52 @@
+//! Estimates the retained values and records in uncommitted blocks. They count towards their limits before the commit.
+
+use std::iter::Sum;
+
+use broky_delivery::{Block, RECORD_PREFIX, is_record};
+use broky_proto::wire::{Fields, stored_messages};
+
+/// The bytes of a block that may stay in memory after its eviction. Both figures can be too high.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub(crate) struct Kept {
+    /// Retained values of clients.
+    pub(crate) value_bytes: usize,
+    /// Records of consumer groups.
+    pub(crate) record_bytes: usize,
+}
+
+impl Kept {
+    /// The estimate for a sealed block. Scans the block only if it may hold records.
+    pub(crate) fn of(block: &Block) -> Self {
+        let mut kept = Self::default();
+        if block.has_retained && block.has_system {
+            for (_, message) in stored_messages(block.encoded()).flatten() {
+                kept.add_scanned(message, message.len());
+            }
+        } else if block.has_retained {
+            kept.value_bytes = block.framed.len();
+        }
+        kept
+    }
+
+    /// Counts a message that may have `retain`, and takes `bytes` in its block.
+    pub(crate) fn add(&mut self, key: &[u8], message: &[u8], bytes: usize) {
+        if key.starts_with(RECORD_PREFIX) { self.add_scanned(message, bytes) } else { self.value_bytes += bytes }
+    }
+
+    fn add_scanned(&mut self, message: &[u8], bytes: usize) {
+        match Fields::scan(message).ok().filter(|fields| fields.retain) {
+            Some(fields) if is_record(message, &fields) => self.record_bytes += bytes,
+            Some(_) => self.value_bytes += bytes,
+            None => {}
+        }
+    }
+}
+
+impl Sum for Kept {
+    fn sum<I: Iterator<Item = Self>>(all: I) -> Self {
+        all.fold(Self::default(), |sum, kept| Self {
+            value_bytes: sum.value_bytes + kept.value_bytes,
+            record_bytes: sum.record_bytes + kept.record_bytes,
+        })
+    }
+}
