@@ -3,13 +3,13 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 
-use broky_proto::v1::TopologyResponse;
+use broky_proto::v1::{GroupAction, TopologyResponse};
 use bytes::Bytes;
 use prost::Message as _;
 
 use crate::backoff::Backoff;
 use crate::builder::ClientBuilder;
-use crate::group::{GroupBuilder, Session};
+use crate::group::{GroupBuilder, GroupChangeBuilder, GroupChangeError, GroupChanged, GroupSeek, Session};
 use crate::message::{AsMessage, Message};
 use crate::producer::{Lanes, Producer, ProducerOptions, PushError, PushNumbers, Receipt, unary};
 use crate::request::{ReplyError, Request, Requests, reply};
@@ -101,7 +101,8 @@ impl Client {
 
     /// Pushes a batch in one call and returns the outcome of each message, with its position. The call neither retries
     /// nor deduplicates: if an outcome is unknown, the message may or may not be stored. A [`Producer`] retries and
-    /// deduplicates, and is faster.
+    /// deduplicates, and is faster. Only a producer waits for a group with a full backlog; this call returns the
+    /// rejection ([`PushError::is_backlog_full`]).
     ///
     /// # Errors
     /// When all messages fail for the same reason; see [`PushError`].
@@ -158,7 +159,8 @@ impl Client {
     }
 
     /// Prepares the membership in a consumer group that reads messages with these patterns. Await the returned
-    /// [`GroupBuilder`] to join. The group delivers each message to one of its members.
+    /// [`GroupBuilder`] to join. The group delivers each message to one of its members. Without patterns, the group must
+    /// exist: see [`Client::join_group`].
     ///
     /// ```no_run
     /// # async fn example(client: broky_client::Client) -> Result<(), broky_client::GroupError> {
@@ -180,6 +182,47 @@ impl Client {
     pub fn group(&self, name: impl Into<String>, patterns: impl IntoIterator<Item = impl Into<Bytes>>) -> GroupBuilder {
         let patterns = patterns.into_iter().map(Into::into).collect();
         GroupBuilder::new(Arc::clone(&self.shared), name.into(), patterns)
+    }
+
+    /// Prepares the membership in an existing group, whatever its patterns are. If the group does not exist, the join
+    /// fails with `GroupError::Mismatch`.
+    pub fn join_group(&self, name: impl Into<String>) -> GroupBuilder {
+        GroupBuilder::new(Arc::clone(&self.shared), name.into(), Vec::new())
+    }
+
+    /// Prepares a new consumer group, which collects matching messages before its first member joins. Await the returned
+    /// builder to create it. If the group exists with the stated patterns and options, the call changes nothing.
+    ///
+    /// ```no_run
+    /// # async fn example(client: broky_client::Client) -> Result<(), broky_client::GroupChangeError> {
+    /// use broky_client::{GroupSeek, WhenFull};
+    ///
+    /// client.create_group("billing", ["orders.*"]).backlog_max(64 << 20).when_full(WhenFull::Reject).await?;
+    /// client.update_group("billing").dead_letter_key("failed").max_attempts(5).await?;
+    /// client.seek_group("billing", GroupSeek::Earliest).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn create_group(
+        &self,
+        name: impl Into<String>,
+        patterns: impl IntoIterator<Item = impl Into<Bytes>>,
+    ) -> GroupChangeBuilder {
+        GroupChangeBuilder::new(Arc::clone(&self.shared), name.into(), GroupAction::Create).patterns(patterns)
+    }
+
+    /// Prepares an update of a group's options or patterns. Await the returned builder to apply it. The group keeps its
+    /// backlog and the options that the update does not state. Running members follow.
+    pub fn update_group(&self, name: impl Into<String>) -> GroupChangeBuilder {
+        GroupChangeBuilder::new(Arc::clone(&self.shared), name.into(), GroupAction::Update)
+    }
+
+    /// Moves the position of a group, to skip messages or to process them again. Running members follow.
+    ///
+    /// # Errors
+    /// See [`GroupChangeError`].
+    pub async fn seek_group(&self, name: impl Into<String>, to: GroupSeek) -> Result<GroupChanged, GroupChangeError> {
+        GroupChangeBuilder::seek(Arc::clone(&self.shared), name.into(), to).await
     }
 
     /// Prepares a request: a message to which another program replies. Await the returned [`Request`] to send the
@@ -262,8 +305,8 @@ impl Client {
     }
 
     /// Closes the client. Subscriptions end, and producers take no more messages. Members of groups send their
-    /// settlements and leave. The call waits until every pushed message has an outcome, at most for the delivery
-    /// timeout.
+    /// settlements and leave. The call waits until every pushed message has an outcome, as [`Producer::flush`]
+    /// does.
     pub async fn close(&self) {
         self.shared.is_closed.store(true, Ordering::Relaxed);
         for upstream in registered(&self.shared.upstreams) {

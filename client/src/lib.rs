@@ -9,7 +9,7 @@
 //!   [`Subscription::next_batch`] is faster. After a reconnect the subscription resumes at its position. Messages that
 //!   the cluster no longer holds are reported as a [`Gap`].
 //! - Share work: [`Client::group`] joins a consumer group. A [`GroupMember`] receives a share of the messages, and
-//!   settles each of them.
+//!   settles each of them. [`Client::create_group`], [`Client::update_group`] and [`Client::seek_group`] manage groups.
 //! - Ask another program: [`Client::request`] sends a request and waits for the reply. [`Client::reply`] sends the
 //!   reply.
 //!
@@ -64,9 +64,14 @@ pub use broky_proto::resume::TokenError;
 pub use broky_proto::v1::{Acks, ErrorCode, GapReason};
 pub use builder::ClientBuilder;
 pub use client::Client;
-pub use group::{GroupBuilder, GroupError, GroupEvent, GroupMember, GroupMessage, GroupMode, GroupStart};
+pub use group::{
+    GroupBuilder, GroupChangeBuilder, GroupChangeError, GroupChanged, GroupDefinition, GroupError, GroupEvent,
+    GroupMember, GroupMessage, GroupMode, GroupSeek, GroupStart, WhenFull,
+};
 pub use message::{AsMessage, Message, MessageRef};
-pub use producer::{FlushSummary, Position, Producer, ProducerOptions, PushError, PushNumbers, Receipt, Ticket};
+pub use producer::{
+    FlushSummary, OnBacklogFull, Position, Producer, ProducerOptions, PushError, PushNumbers, Receipt, Ticket,
+};
 pub use request::{ReplyError, Request, RequestError};
 pub use subscription::{
     Batch, Event, Gap, MessageView, OnSlow, Opener, Outage, Received, ResumeToken, Start, SubscribeError,

@@ -38,15 +38,17 @@ impl Call for Consume {
         RequestBody::Stream(Box::new(self.session.begin(&self.join)))
     }
 
-    /// The address of the coordinator, which leads the vbucket with the group's records. The member prefers this node,
-    /// because any other node must forward the call.
     fn wanted(&self) -> Option<Arc<str>> {
-        let map = self.map.borrow();
-        let map = map.as_ref()?;
-        let records = format!("{RECORDS}{}", self.join.group);
-        let (leader, _) = map.leader(map.vbucket_of(records.as_bytes(), b""))?;
-        Some(leader.address.as_str().into()).filter(|address: &Arc<str>| !address.is_empty())
+        coordinator(self.map.borrow().as_ref()?, &self.join.group)
     }
+}
+
+/// The address of a group's coordinator, which leads the vbucket with the group's records. The client prefers this node,
+/// because any other node must forward the call.
+pub(super) fn coordinator(map: &Topology, group: &str) -> Option<Arc<str>> {
+    let records = format!("{RECORDS}{group}");
+    let (leader, _) = map.leader(map.vbucket_of(records.as_bytes(), b""))?;
+    Some(leader.address.as_str().into()).filter(|address: &Arc<str>| !address.is_empty())
 }
 
 /// The background task of a group's member. When this value is dropped, the membership ends.

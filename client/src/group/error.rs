@@ -20,9 +20,9 @@ pub enum GroupError {
     /// No node confirmed the membership in time. Retry if [`CallError::is_retryable`] says so.
     #[error("membership not confirmed: {0}")]
     Open(CallError),
-    /// The group has other options than this client, or it is exclusive and already has a member. The text names the
-    /// option or the member. If the options differ, join with the group's options. If the group is exclusive, retry
-    /// after its member has left.
+    /// The group has other options than this client states, or it is exclusive and already has a member. Or the client
+    /// states no patterns, and the group does not exist. The text names the cause. If the options differ, omit them or
+    /// update the group. If the group is exclusive, retry after its member has left.
     #[error("{0}")]
     Mismatch(String),
     /// A pattern does not parse. Correct the pattern.
@@ -52,9 +52,8 @@ pub enum GroupError {
     /// A response of the node broke the protocol. The application gets no message of this response.
     #[error("invalid response: {0}")]
     InvalidResponse(String),
-    /// The cluster has lost all replicas of the group's stored progress, and the group has started anew. With
-    /// `GroupStart::Live`, the group skips its backlog. With `GroupStart::Earliest`, the group redelivers settled
-    /// messages. To continue, join again.
+    /// The cluster has lost all replicas of the group's stored progress, and the group has started anew. Its
+    /// backlog may be lost, and it may redeliver settled messages. To continue, join again.
     #[error("the position of the group is lost: messages may be skipped or repeated")]
     PositionLost,
 }

@@ -6,12 +6,14 @@
 //! - Settled messages. The coordinator does not confirm settlements, and a failover can lose the latest ones. So the
 //!   ledger remembers them ([`Recent`]). At a rejoin, the member claims to still hold these messages, and then settles
 //!   them again. If the coordinator redelivers one anyway, the ledger repeats its settlement.
-//! - Messages that the application is still processing. After the stream breaks, the coordinator can take them back,
-//!   and then deliver them to the same member again.
+//!   Nacks with a delay count as such settlements until the delay is over.
+//! - Messages that the member still holds. After a missed deadline or a broken stream, the coordinator can take them
+//!   back, and then deliver them to the same member again. The application's settlement then applies to that delivery.
 //!
 //! **Invariant:** the held messages, plus those that the node may still send, do not exceed `credit_max`. The exception
 //! is a rejoin, which must grant credit for at least one message even when the member is full.
 
+use std::collections::hash_map::Entry;
 use std::time::{Duration, Instant};
 
 use broky_proto::id::{Offset, Token, VBucketId};
@@ -27,8 +29,7 @@ pub(super) struct MessageId {
     pub(super) offset: Offset,
 }
 
-/// One delivery of a message to this member. When the member misses the ack deadline, the group can deliver the message
-/// to the same member again.
+/// One delivery of a message to the application.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Delivery {
     pub(super) id: MessageId,
@@ -45,13 +46,16 @@ pub(super) enum Decision {
     Nack(Duration),
 }
 
+/// A nack without a delay.
+const NACK: Decision = Decision::Nack(Duration::ZERO);
+
 struct Held {
     delivery: u64,
     token: Token,
     attempt: u32,
-    /// Whether to hide the next redelivery of this message from the application. A rejoin sets this flag, because the
-    /// coordinator may then resend messages that the member still holds.
-    is_reported: bool,
+    /// Whether the group has delivered the message only before its latest seek. The coordinator then expects no
+    /// settlement, and a remembered one would hide the replay of the message.
+    is_outdated: bool,
 }
 
 /// Tracks the messages, settlements and credit of one member.
@@ -77,49 +81,71 @@ impl Ledger {
 
     /// Handles a message from the node. Returns `None` for a duplicate, which the application must not get:
     /// - The application has already settled the message. The next request repeats the settlement.
-    /// - The application still holds the message from before a rejoin.
-    pub(super) fn handle_message(&mut self, id: MessageId, token: Token, attempt: u32) -> Option<Delivery> {
+    /// - The member still holds the message.
+    pub(super) fn handle_message(
+        &mut self,
+        id: MessageId,
+        token: Token,
+        attempt: u32,
+        now: Instant,
+    ) -> Option<Delivery> {
         self.credit_left = self.credit_left.saturating_sub(1);
-        if let Some(kind) = self.recent.kind(id) {
-            self.unsent.push(settlement(id, kind, Duration::ZERO));
+        if let Some(held) = self.held.get_mut(&id) {
+            (held.attempt, held.is_outdated) = (attempt, false);
             return None;
         }
-        if let Some(held) = self.held.get_mut(&id)
-            && std::mem::take(&mut held.is_reported)
-        {
-            held.attempt = attempt;
+        if let Some(decision) = self.recent.find(id).and_then(|settled| settled.to_repeat(now)) {
+            self.unsent.push(settlement(id, decision));
             return None;
         }
         self.deliveries += 1;
-        self.held.insert(id, Held { delivery: self.deliveries, token, attempt, is_reported: false });
+        self.held.insert(id, Held { delivery: self.deliveries, token, attempt, is_outdated: false });
         Some(Delivery { id, number: self.deliveries })
     }
 
-    /// Whether the member still holds the message, and has not received it again after this delivery.
+    /// The number of the group's deliveries of a held message, including those that the ledger has hidden.
+    pub(super) fn attempt(&self, delivery: Delivery) -> Option<u32> {
+        self.held.get(&delivery.id).filter(|held| held.delivery == delivery.number).map(|held| held.attempt)
+    }
+
+    /// Whether the member still holds the message of this delivery.
     pub(super) fn is_current(&self, delivery: Delivery) -> bool {
-        self.held.get(&delivery.id).is_some_and(|held| held.delivery == delivery.number)
+        self.attempt(delivery).is_some()
     }
 
     /// Queues the application's decision about a message for the next request.
-    ///
-    /// When the member has received the message again since `delivery`, a nack or dead letter is outdated and has no
-    /// effect. An ack still counts, because the application has processed the message.
     pub(super) fn settle(&mut self, delivery: Delivery, decision: Decision, now: Instant) {
         let id = delivery.id;
-        if decision != Decision::Ack && !self.is_current(delivery) {
+        let Entry::Occupied(held) = self.held.entry(id) else { return };
+        if held.get().delivery != delivery.number {
             return;
         }
-        let Some(Held { token, attempt, .. }) = self.held.remove(&id) else { return };
-        let (kind, delay) = match decision {
-            Decision::Ack => (SettleKind::Ack, Duration::ZERO),
-            Decision::DeadLetter => (SettleKind::DeadLetter, Duration::ZERO),
-            Decision::Nack(delay) => (SettleKind::Nack, delay),
-        };
-        self.unsent.push(settlement(id, kind, delay));
-        // `recent` hides redeliveries from the application. A nack asks for a redelivery, so do not record it.
-        if kind != SettleKind::Nack {
-            self.recent.insert(Settled { id, token, attempt, kind, at: now });
+        let Held { token, attempt, is_outdated: false, .. } = held.remove() else { return };
+        self.unsent.push(settlement(id, decision));
+        // `recent` hides redeliveries from the application. A nack without a delay asks for one, so do not record it.
+        if decision != NACK {
+            self.recent.insert(Settled { id, token, attempt, decision, at: now });
         }
+    }
+
+    /// Forgets all settlements, because after a seek the group delivers settled messages again.
+    pub(super) fn handle_seek(&mut self) {
+        self.recent = Recent::default();
+        self.unsent.clear();
+        self.extended.clear();
+        self.held.values_mut().for_each(|held| held.is_outdated = true);
+    }
+
+    /// Turns dead letters into nacks, because an update has removed the group's dead letter key.
+    pub(super) fn withdraw_dead_letters(&mut self) {
+        self.recent.retain(|settled| settled.decision != Decision::DeadLetter);
+        let letters = self.unsent.iter_mut().filter(|settlement| settlement.kind() == SettleKind::DeadLetter);
+        letters.for_each(|letter| letter.set_kind(SettleKind::Nack));
+    }
+
+    /// Forgets all held messages. Sends no settlement for them.
+    pub(super) fn forget_all(&mut self) {
+        self.held.clear();
     }
 
     /// Forgets a delivery that never reached the application. Sends no settlement for it.
@@ -131,11 +157,12 @@ impl Ledger {
 
     /// Returns all held messages to the group.
     pub(super) fn nack_all(&mut self) {
-        let mut ids: Vec<_> = self.held.drain().map(|(id, held)| (held.delivery, id)).collect();
+        let current = self.held.drain().filter(|(_, held)| !held.is_outdated);
+        let mut ids: Vec<_> = current.map(|(id, held)| (held.delivery, id)).collect();
         // The group redelivers messages in the order of the nacks. So nack the messages in the order in which the
         // member received them.
         ids.sort_unstable_by_key(|(delivery, _)| *delivery);
-        self.unsent.extend(ids.into_iter().map(|(_, id)| settlement(id, SettleKind::Nack, Duration::ZERO)));
+        self.unsent.extend(ids.into_iter().map(|(_, id)| settlement(id, NACK)));
     }
 
     /// Asks the coordinator, in the next request, to restart the ack deadline of a message.
@@ -148,8 +175,8 @@ impl Ledger {
     /// The settlements for the next request.
     pub(super) fn take_settlements(&mut self) -> Vec<Settlement> {
         let mut settlements = std::mem::take(&mut self.unsent);
-        let extended = self.extended.drain().filter(|id| self.held.contains_key(id));
-        settlements.extend(extended.map(|id| settlement(id, SettleKind::Extend, Duration::ZERO)));
+        let extended = self.extended.drain().filter(|id| self.held.get(id).is_some_and(|held| !held.is_outdated));
+        settlements.extend(extended.map(|id| Settlement { kind: SettleKind::Extend.into(), ..settlement(id, NACK) }));
         settlements
     }
 
@@ -168,23 +195,21 @@ impl Ledger {
 
     /// Prepares the member for a new stream. Returns the `held` list and the credit for the join request.
     ///
-    /// The list contains the unsettled messages, and those that the application acknowledged or dead-lettered at
-    /// `since` or later. After the join, the member repeats these settlements, because the coordinator may not know
-    /// them. The list omits nacked messages, so the group redelivers them at once.
-    pub(super) fn rejoin(&mut self, since: Option<Instant>) -> (Vec<HeldMessage>, u64) {
+    /// The list contains the unsettled messages, and those that the application settled at `since` or later. After the
+    /// join, the member repeats these settlements, because the coordinator may not know them. The list omits nacked
+    /// messages whose delay is over, so the group redelivers them at once.
+    pub(super) fn rejoin(&mut self, since: Option<Instant>, now: Instant) -> (Vec<HeldMessage>, u64) {
         self.credit_left = 0;
         self.credit_left = self.credit_free().max(1);
         self.extended.clear();
         self.unsent.clear();
         self.recent.drop_index();
-        let held = self.held.iter_mut().map(|(id, held)| {
-            held.is_reported = true;
-            held_message(*id, held.token, held.attempt)
-        });
-        let mut reported: Vec<_> = held.collect();
-        for Settled { id, token, attempt, kind, .. } in self.recent.since(since) {
-            reported.push(held_message(*id, *token, *attempt));
-            self.unsent.push(settlement(*id, *kind, Duration::ZERO));
+        let current = self.held.iter().filter(|(_, held)| !held.is_outdated);
+        let mut reported: Vec<_> = current.map(|(id, held)| held_message(*id, held.token, held.attempt)).collect();
+        for settled in self.recent.since(since) {
+            let Some(decision) = settled.to_repeat(now) else { continue };
+            reported.push(held_message(settled.id, settled.token, settled.attempt));
+            self.unsent.push(settlement(settled.id, decision));
         }
         (reported, self.credit_left)
     }
@@ -205,7 +230,12 @@ fn held_message(id: MessageId, token: Token, attempt: u32) -> HeldMessage {
     HeldMessage { vbucket: id.vbucket.0.into(), offset: id.offset.0, token: token.0, attempt }
 }
 
-fn settlement(id: MessageId, kind: SettleKind, delay: Duration) -> Settlement {
+fn settlement(id: MessageId, decision: Decision) -> Settlement {
+    let (kind, delay) = match decision {
+        Decision::Ack => (SettleKind::Ack, Duration::ZERO),
+        Decision::DeadLetter => (SettleKind::DeadLetter, Duration::ZERO),
+        Decision::Nack(delay) => (SettleKind::Nack, delay),
+    };
     let delay_ms = u32::try_from(delay.as_millis()).unwrap_or(u32::MAX);
     Settlement { vbucket: id.vbucket.0.into(), offset: id.offset.0, kind: kind.into(), delay_ms }
 }

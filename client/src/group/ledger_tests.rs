@@ -7,12 +7,12 @@ fn id(offset: u64) -> MessageId {
 /// The ledger of a member that has joined its group with this credit.
 fn joined(credit: u64) -> Ledger {
     let mut ledger = Ledger::new(credit);
-    assert_eq!(ledger.rejoin(None), (Vec::new(), credit));
+    assert_eq!(ledger.rejoin(None, Instant::now()), (Vec::new(), credit));
     ledger
 }
 
 fn receive(ledger: &mut Ledger, offset: u64) -> Delivery {
-    ledger.handle_message(id(offset), Token(7), 1).unwrap()
+    ledger.handle_message(id(offset), Token(7), 1, Instant::now()).unwrap()
 }
 
 /// Takes the settlements for the next request. Returns the offset, the kind and the delay in milliseconds of each.
@@ -21,7 +21,7 @@ fn sent(ledger: &mut Ledger) -> Vec<(u64, SettleKind, u32)> {
 }
 
 fn held(ledger: &mut Ledger, since: Option<Instant>) -> Vec<u64> {
-    let mut held: Vec<_> = ledger.rejoin(since).0.iter().map(|held| held.offset).collect();
+    let mut held: Vec<_> = ledger.rejoin(since, Instant::now()).0.iter().map(|held| held.offset).collect();
     held.sort_unstable();
     held
 }
@@ -48,21 +48,64 @@ fn acknowledged_message_is_not_delivered_again_and_a_returned_one_is() {
     ledger.settle(acked, Decision::Ack, Instant::now());
     ledger.settle(returned, Decision::Nack(Duration::ZERO), Instant::now());
     ledger.take_settlements();
-    assert_eq!(ledger.handle_message(id(1), Token(7), 2), None);
+    assert_eq!(ledger.handle_message(id(1), Token(7), 2, Instant::now()), None);
     assert_eq!(sent(&mut ledger), [(1, SettleKind::Ack, 0)], "it is settled again");
-    assert!(ledger.handle_message(id(2), Token(7), 2).is_some());
+    assert!(ledger.handle_message(id(2), Token(7), 2, Instant::now()).is_some());
 }
 
 #[test]
-fn decision_about_an_earlier_delivery_counts_only_if_the_message_is_processed() {
+fn open_message_is_not_delivered_again_and_each_later_decision_counts() {
+    for (decision, kind) in
+        [(Decision::Ack, SettleKind::Ack), (NACK, SettleKind::Nack), (Decision::DeadLetter, SettleKind::DeadLetter)]
+    {
+        let mut ledger = joined(2);
+        let open = receive(&mut ledger, 1);
+        assert_eq!(ledger.handle_message(id(1), Token(7), 2, Instant::now()), None);
+        assert_eq!((ledger.attempt(open), ledger.take_credit()), (Some(2), 1), "the redelivery has used credit");
+        ledger.settle(open, decision, Instant::now());
+        assert_eq!((sent(&mut ledger), ledger.take_credit()), (vec![(1, kind, 0)], 1));
+    }
+}
+
+#[test]
+fn delayed_nack_is_repeated_with_the_remaining_delay_until_it_is_due() {
     let mut ledger = joined(10);
-    let (first, second) = (receive(&mut ledger, 1), receive(&mut ledger, 1));
-    assert!(!ledger.is_current(first) && ledger.is_current(second));
-    ledger.settle(first, Decision::Nack(Duration::ZERO), Instant::now());
-    assert_eq!(sent(&mut ledger), []);
-    ledger.settle(first, Decision::Ack, Instant::now());
-    ledger.settle(second, Decision::Nack(Duration::ZERO), Instant::now());
-    assert_eq!(sent(&mut ledger), [(1, SettleKind::Ack, 0)]);
+    let (delivery, start) = (receive(&mut ledger, 1), Instant::now());
+    let at = |seconds| start + Duration::from_secs(seconds);
+    ledger.settle(delivery, Decision::Nack(Duration::from_secs(60)), start);
+    assert_eq!(ledger.rejoin(None, at(2)).0.len(), 1);
+    assert_eq!(sent(&mut ledger), [(1, SettleKind::Nack, 58_000)]);
+    assert_eq!(ledger.handle_message(id(1), Token(7), 2, at(10)), None);
+    assert_eq!(sent(&mut ledger), [(1, SettleKind::Nack, 50_000)]);
+    assert_eq!(ledger.rejoin(None, at(60)).0, []);
+    let again = ledger.handle_message(id(1), Token(7), 3, at(60)).unwrap();
+    ledger.settle(again, Decision::Ack, at(60));
+    assert_eq!(ledger.handle_message(id(1), Token(7), 4, at(61)), None);
+    assert_eq!(sent(&mut ledger), [(1, SettleKind::Ack, 0); 2]);
+}
+
+#[test]
+fn settlements_from_before_a_seek_hide_no_replay() {
+    let mut ledger = joined(10);
+    let [acked, late, open] = [1, 2, 3].map(|offset| receive(&mut ledger, offset));
+    ledger.settle(acked, Decision::Ack, Instant::now());
+    ledger.handle_seek();
+    ledger.settle(late, Decision::Ack, Instant::now());
+    assert_eq!((sent(&mut ledger), held(&mut ledger, None)), (vec![], vec![]));
+    let replayed = [1, 2, 3].map(|offset| ledger.handle_message(id(offset), Token(7), 1, Instant::now()).is_some());
+    assert_eq!(replayed, [true, true, false]);
+    ledger.settle(open, Decision::Ack, Instant::now());
+    assert_eq!(sent(&mut ledger), [(3, SettleKind::Ack, 0)]);
+}
+
+#[test]
+fn dead_letter_returns_when_the_group_loses_its_key() {
+    let mut ledger = joined(10);
+    let delivery = receive(&mut ledger, 1);
+    ledger.settle(delivery, Decision::DeadLetter, Instant::now());
+    ledger.withdraw_dead_letters();
+    assert_eq!(sent(&mut ledger), [(1, SettleKind::Nack, 0)]);
+    receive(&mut ledger, 1);
 }
 
 #[test]
@@ -102,14 +145,14 @@ fn report_has_held_messages_and_recent_settlements_which_are_repeated() {
     assert_eq!(held(&mut ledger, Some(later)), [2, 4]);
     assert_eq!(sent(&mut ledger), [(2, SettleKind::DeadLetter, 0)]);
     assert_eq!(held(&mut ledger, None), [1, 2, 4]);
-    assert_eq!(ledger.rejoin(None).1, 9, "the credit allows what the member does not hold");
+    assert_eq!(ledger.rejoin(None, Instant::now()).1, 9, "the credit allows what the member does not hold");
 }
 
 #[test]
 fn member_that_holds_all_messages_joins_again_with_credit_for_one() {
     let mut ledger = joined(2);
     let deliveries = [1, 2].map(|offset| receive(&mut ledger, offset));
-    assert_eq!(ledger.rejoin(None).1, 1);
+    assert_eq!(ledger.rejoin(None, Instant::now()).1, 1);
     receive(&mut ledger, 3);
     assert_eq!(ledger.take_credit(), 0);
     ledger.settle(deliveries[0], Decision::Ack, Instant::now());
@@ -122,9 +165,7 @@ fn member_that_holds_all_messages_joins_again_with_credit_for_one() {
 fn message_that_the_member_reports_as_held_is_not_delivered_again() {
     let mut ledger = joined(10);
     let delivery = receive(&mut ledger, 1);
-    ledger.rejoin(None);
-    assert_eq!(ledger.handle_message(id(1), Token(7), 2), None);
+    ledger.rejoin(None, Instant::now());
+    assert_eq!(ledger.handle_message(id(1), Token(7), 2, Instant::now()), None);
     assert!(ledger.is_current(delivery));
-    assert!(ledger.handle_message(id(1), Token(7), 3).is_some(), "the deadline has passed");
-    assert!(!ledger.is_current(delivery));
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use broky_proto::id::{Epoch, Offset, VBucketId};
 use bytes::Bytes;
 
+use super::definition::GroupDefinition;
 use super::ledger::Decision;
 use super::session::{Delivered, Session};
 use crate::subscription::MessageView;
@@ -90,8 +91,8 @@ impl GroupMessage {
     /// Returns the message to the group, which delivers it again at once, to any member.
     pub fn nack(self) {}
 
-    /// Returns the message to the group, which delivers it again after this time. If the connection to the node breaks
-    /// in the meantime, the group may deliver the message earlier.
+    /// Returns the message to the group, which delivers it again after this time. If the member's connection breaks
+    /// before the group has stored the delay, another member may get the message earlier.
     pub fn nack_after(mut self, delay: Duration) {
         self.decision = Decision::Nack(delay);
     }
@@ -99,9 +100,13 @@ impl GroupMessage {
     /// Rejects the message. The group pushes it to the group's dead letter key, and does not deliver it again. In a
     /// group without such a key, this is the same as [`nack`](Self::nack).
     pub fn dead_letter(mut self) {
-        if self.session.has_dead_letters {
-            self.decision = Decision::DeadLetter;
-        }
+        self.decision = Decision::DeadLetter;
+    }
+
+    /// The group's present ack deadline. Call [`extend`](Self::extend) more often than this.
+    #[must_use]
+    pub fn ack_deadline(&self) -> Duration {
+        self.session.with_definition(GroupDefinition::ack_deadline)
     }
 
     /// Restarts the message's ack deadline. Call this regularly while work on the message takes longer than the

@@ -7,12 +7,17 @@
 //! - [`ledger`] tracks the messages that the member holds, and its settlements.
 //! - [`session`] connects the application, the messages and the stream.
 //! - [`driver`] is the background task that receives messages, and joins again after a break.
+//!
+//! [`change`] creates and changes groups without joining them.
 
 mod builder;
+mod change;
+mod definition;
 mod driver;
 mod error;
 mod ledger;
 mod message;
+mod options;
 mod recent;
 mod response;
 mod session;
@@ -25,10 +30,13 @@ use std::task::{Context, Poll};
 use futures_core::Stream;
 use tokio::sync::watch;
 
-pub use self::builder::{GroupBuilder, GroupMode, GroupStart};
+pub use self::builder::GroupBuilder;
+pub use self::change::{GroupChangeBuilder, GroupChangeError, GroupChanged, GroupSeek};
+pub use self::definition::GroupDefinition;
 use self::driver::Connection;
 pub use self::error::GroupError;
 pub use self::message::GroupMessage;
+pub use self::options::{GroupMode, GroupStart, WhenFull};
 pub(crate) use self::session::Session;
 use crate::stream::LastFailure;
 use crate::subscription::{Gap, Outage};
@@ -38,7 +46,10 @@ use crate::subscription::{Gap, Outage};
 ///
 /// The member stays connected while the application works on a message. When the stream breaks, the member joins again
 /// and keeps its messages. A message can be delivered twice when nodes or members fail, so processing it twice must be
-/// safe.
+/// safe. But while the application has not settled a message, this member does not return the message again, even after
+/// a missed deadline.
+///
+/// The member follows an update or a seek of its group without an error.
 ///
 /// Dropping the member leaves the group in the background. [`GroupMember::leave`] also waits until the node has
 /// received the last settlements.
@@ -71,6 +82,20 @@ impl GroupMember {
     pub async fn leave(self) {
         self.session.leave();
         self.session.finished().await;
+    }
+
+    /// Does the same as [`GroupMember::leave`], but no unsettled message uses up one of its `max_attempts`. Call this
+    /// when the program stops for a reason that its messages did not cause, such as a deployment. Drop the unsettled
+    /// messages after this call, because dropping a message earlier nacks it.
+    pub async fn release(self) {
+        self.session.release();
+        self.session.finished().await;
+    }
+
+    /// The group's present patterns and options. With a node of version 0.2.0, only those that this member has stated.
+    #[must_use]
+    pub fn definition(&self) -> GroupDefinition {
+        self.session.with_definition(Clone::clone)
     }
 
     /// Whether the membership has ended. [`GroupMember::next`] then returns the error, if there is one, and no message.

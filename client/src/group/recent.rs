@@ -1,16 +1,15 @@
-//! Remembers the messages that a member has recently settled (acknowledged, or sent to the dead letter key). After a
-//! rejoin, the member repeats the settlements that the coordinator may not have stored.
+//! Remembers the messages that a member has recently settled (with an ack, a dead letter or a delayed nack). After
+//! a rejoin, the member repeats the settlements that the coordinator may not have stored.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use broky_proto::id::{Offset, Token, VBucketId};
-use broky_proto::v1::SettleKind;
 use rustc_hash::FxHashMap;
 
-use super::ledger::MessageId;
+use super::ledger::{Decision, MessageId};
 
-/// How many settled messages a member remembers. The full list takes about 4 MiB. When the group redelivers a message
+/// How many settled messages a member remembers. The full list takes about 5 MiB. When the group redelivers a message
 /// that has left the list, the application gets the message a second time.
 const RECENT_MAX: usize = 65_536;
 /// The member assumes that a coordinator stores a settlement within this time after receiving it. For a resent
@@ -19,17 +18,29 @@ const RECENT_MAX: usize = 65_536;
 /// The value covers the 3 s for which a new coordinator may wait for the other members. During that wait it does not
 /// read the log, so it cannot store settlements beyond the previously stored position.
 const STORED_WITHIN: Duration = Duration::from_secs(5);
+/// A nack's delay counts as over when at most this time remains, plus a hundredth of the delay. The clocks of member and
+/// coordinator differ slightly, and a needless second nack would use up an attempt.
+const DELAY_TOLERANCE: Duration = Duration::from_millis(50);
 
-/// A message that the application has acknowledged or dead-lettered. To repeat the settlement after a rejoin, the
+/// A message that the application has settled. To repeat the settlement after a rejoin, the
 /// member first lists the message as a `HeldMessage` in its join request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Settled {
     pub(super) id: MessageId,
     pub(super) token: Token,
     pub(super) attempt: u32,
-    pub(super) kind: SettleKind,
+    pub(super) decision: Decision,
     /// When the application settled the message.
     pub(super) at: Instant,
+}
+
+impl Settled {
+    /// The decision to send again: a nack has its remaining delay. `None` for a nack whose delay is over.
+    pub(super) fn to_repeat(self, now: Instant) -> Option<Decision> {
+        let Decision::Nack(delay) = self.decision else { return Some(self.decision) };
+        let left = delay.saturating_sub(now.saturating_duration_since(self.at));
+        (left > DELAY_TOLERANCE + delay / 100).then_some(Decision::Nack(left))
+    }
 }
 
 /// The latest messages that a member has settled, in the order of their settlement.
@@ -39,38 +50,51 @@ pub(super) struct Recent {
     /// The highest offset of each vbucket that this member has settled. New messages usually have a higher offset, so
     /// they cannot be in `all` and need no lookup.
     highest: FxHashMap<VBucketId, Offset>,
-    /// An index of `all` by message id. `None` until the first lookup, which only happens for a message that may be a
-    /// redelivery (see `highest`).
-    kinds: Option<FxHashMap<MessageId, SettleKind>>,
+    /// The latest settlement of each message in `all`, as its position plus `forgotten`. `None` until the first lookup,
+    /// which only happens for a message that may be a redelivery (see `highest`).
+    index: Option<FxHashMap<MessageId, usize>>,
+    /// The number of entries that have left the front of `all`. It may wrap around.
+    forgotten: usize,
 }
 
 impl Recent {
     /// Remembers a settled message. When there are already [`RECENT_MAX`] messages, forgets the oldest one.
     pub(super) fn insert(&mut self, settled: Settled) {
-        let oldest = if self.all.len() >= RECENT_MAX { self.all.pop_front() } else { None };
+        if self.all.len() >= RECENT_MAX
+            && let Some(oldest) = self.all.pop_front()
+        {
+            if let Some(index) = self.index.as_mut().filter(|index| index.get(&oldest.id) == Some(&self.forgotten)) {
+                index.remove(&oldest.id);
+            }
+            self.forgotten = self.forgotten.wrapping_add(1);
+        }
+        if let Some(index) = &mut self.index {
+            index.insert(settled.id, self.forgotten.wrapping_add(self.all.len()));
+        }
         self.all.push_back(settled);
         let highest = self.highest.entry(settled.id.vbucket).or_default();
         *highest = settled.id.offset.max(*highest);
-        if let Some(kinds) = &mut self.kinds {
-            oldest.map(|oldest| kinds.remove(&oldest.id));
-            kinds.insert(settled.id, settled.kind);
-        }
     }
 
-    /// How the application settled the message. `None` if the application did not settle it, or if this list no longer
+    /// The latest settlement of the message. `None` if the application did not settle it, or if this list no longer
     /// contains the message.
-    pub(super) fn kind(&mut self, id: MessageId) -> Option<SettleKind> {
+    pub(super) fn find(&mut self, id: MessageId) -> Option<Settled> {
         if self.highest.get(&id.vbucket).is_none_or(|highest| id.offset > *highest) {
             return None;
         }
-        let all = &self.all;
-        let kinds = self.kinds.get_or_insert_with(|| all.iter().map(|settled| (settled.id, settled.kind)).collect());
-        kinds.get(&id).copied()
+        let entries = self.all.iter().enumerate().map(|(at, settled)| (settled.id, self.forgotten.wrapping_add(at)));
+        let index = self.index.get_or_insert_with(|| entries.collect());
+        self.all.get(index.get(&id)?.wrapping_sub(self.forgotten)).copied()
     }
 
-    /// Frees the index `kinds`, which [`Recent::kind`] rebuilds on demand. Call this when the member joins again.
+    pub(super) fn retain(&mut self, is_kept: impl Fn(&Settled) -> bool) {
+        self.all.retain(is_kept);
+        self.drop_index();
+    }
+
+    /// Frees the index, which [`Recent::find`] rebuilds on demand. Call this when the member joins again.
     pub(super) fn drop_index(&mut self) {
-        self.kinds = None;
+        self.index = None;
     }
 
     /// The messages that were settled at `since` or later, the newest first. When `since` is `None`, all remembered
@@ -125,11 +149,12 @@ mod tests {
         let mut recent = Recent::default();
         let id = |offset: usize| MessageId { vbucket: VBucketId(1), offset: Offset(offset as u64) };
         for offset in 0..RECENT_MAX + 2 {
-            let (token, attempt, kind, at) = (Token(0), 1, SettleKind::Ack, Instant::now());
-            recent.insert(Settled { id: id(offset), token, attempt, kind, at });
+            let (token, attempt, decision, at) = (Token(0), 1, Decision::Ack, Instant::now());
+            recent.insert(Settled { id: id(offset), token, attempt, decision, at });
+            assert_eq!(recent.find(id(offset)).map(|settled| settled.id), Some(id(offset)));
         }
-        assert_eq!((recent.kind(id(1)), recent.kind(id(2))), (None, Some(SettleKind::Ack)));
-        assert_eq!((recent.all.len(), recent.kinds.map(|kinds| kinds.len())), (RECENT_MAX, Some(RECENT_MAX)));
+        assert_eq!([1, 2].map(|offset| recent.find(id(offset)).is_some()), [false, true]);
+        assert_eq!((recent.all.len(), recent.index.map(|index| index.len())), (RECENT_MAX, Some(RECENT_MAX)));
     }
 
     #[test]

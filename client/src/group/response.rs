@@ -6,6 +6,7 @@ use broky_proto::wire::scan_delivery;
 use bytes::Bytes;
 use prost::Message as _;
 
+use super::definition::GroupDefinition;
 use super::error::GroupError;
 use super::ledger::MessageId;
 use crate::subscription::{Gap, Received, checksum};
@@ -20,6 +21,8 @@ pub(super) struct Response {
     /// The lineage of the vbucket that stores the group's progress. This number changes when that vbucket loses all its
     /// data. Only the first response of a stream has it. Nodes of older broky versions never send it.
     pub(super) lineage: Option<Lineage>,
+    /// The group's patterns and options. Set in the first response of a stream, and after an update.
+    pub(super) definition: Option<GroupDefinition>,
 }
 
 /// A message from the coordinator.
@@ -67,12 +70,16 @@ impl Response {
             arrived.attempt = attempt;
         }
         let gaps = rest.gaps.iter().map(|gap| Gap::new(gap).ok_or_else(|| invalid("an impossible gap")));
-        let lineage = rest.joined.as_ref().and_then(|joined| joined.lineage).map(Lineage);
+        let definition = rest.definition.map(GroupDefinition::from);
+        // The node adds the number of seeks to the lineage, so that older clients also drop their settlements at a seek.
+        let seeks = definition.as_ref().map_or(0, |definition| definition.seeks);
+        let lineage = rest.joined.as_ref().and_then(|joined| joined.lineage);
+        let lineage = lineage.map(|lineage| Lineage(lineage.wrapping_sub(seeks)));
         let joined = rest.joined.map(|joined| match ClusterId::from_bytes(&joined.cluster_id) {
             Some(cluster) => Ok((Epoch(joined.epoch), cluster)),
             None => Err(invalid("a cluster id that has not 16 bytes")),
         });
-        Ok(Self { messages, gaps: gaps.collect::<Result<_, _>>()?, joined: joined.transpose()?, lineage })
+        Ok(Self { messages, gaps: gaps.collect::<Result<_, _>>()?, joined: joined.transpose()?, lineage, definition })
     }
 }
 

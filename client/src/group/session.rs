@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker, ready};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use broky_proto::frame::encode;
 use broky_proto::id::{ClusterId, Epoch, Lineage, VBucketId};
@@ -16,6 +16,7 @@ use broky_proto::v1::{self, ConsumeRequest, Join, Settle, consume_request::Reque
 use bytes::Bytes;
 use tokio::sync::watch;
 
+use super::definition::GroupDefinition;
 use super::error::GroupError;
 use super::ledger::{Decision, Delivery, Ledger};
 use super::recent::Unstored;
@@ -33,8 +34,6 @@ const HELD_MAX: usize = 65_536;
 pub(crate) struct Session {
     state: Mutex<State>,
     phase: watch::Sender<Phase>,
-    /// Whether the group has a `dead_letter_key`.
-    pub(super) has_dead_letters: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -58,6 +57,8 @@ enum LastRequest {
 #[derive(Default)]
 struct State {
     ledger: Ledger,
+    /// The latest definition that a coordinator has reported. Before that, the one that the application has stated.
+    definition: GroupDefinition,
     /// The serial number of the current stream. Each reconnect increments it. The request body ([`Requests`]) of an
     /// earlier stream sees the change, and stops sending.
     stream: u64,
@@ -97,21 +98,25 @@ pub(super) struct Delivered {
 }
 
 impl Session {
-    pub(super) fn new(credit: u64, has_dead_letters: bool) -> Self {
-        let state = State { ledger: Ledger::new(credit), ..State::default() };
-        Self { state: Mutex::new(state), phase: watch::Sender::new(Phase::Active), has_dead_letters }
+    pub(super) fn new(join: &Join) -> Self {
+        let (ledger, definition) = (Ledger::new(join.credit), GroupDefinition::stated(join));
+        Self {
+            state: Mutex::new(State { ledger, definition, ..State::default() }),
+            phase: watch::Sender::new(Phase::Active),
+        }
     }
 
-    /// Begins a stream, and returns its request body. The first request is `join`, extended by a list of the messages
-    /// that the member still holds.
+    pub(super) fn with_definition<T>(&self, read: impl FnOnce(&GroupDefinition) -> T) -> T {
+        read(&self.lock().definition)
+    }
+
+    /// Begins a stream, and returns its request body. The first request is `join`, as [`State::complete`] extends it.
     pub(super) fn begin(self: &Arc<Self>, join: &Join) -> Requests {
         let (body, stream) = {
             let mut state = self.lock();
             state.stream += 1;
             state.epoch = None;
-            let since = state.unstored.since();
-            let (held, credit) = state.ledger.rejoin(since);
-            let join = Request::Join(Join { held, credit, ..join.clone() });
+            let join = Request::Join(state.complete(join.clone()));
             state.join = Some(encode(&ConsumeRequest { request: Some(join) }));
             (state.body.take(), state.stream)
         };
@@ -145,12 +150,9 @@ impl Session {
             wake(body);
             return Poll::Ready(Some(Ok(GroupEvent::Gap(gap))));
         }
-        while let Some(waiting) = state.messages.pop_front() {
-            // When the ack deadline of a queued message passes, the group can redeliver it. The queue then holds the
-            // message twice. Skip the older entry.
-            if state.ledger.is_current(waiting.delivery) {
-                return Poll::Ready(Some(Ok(GroupEvent::Message(GroupMessage::new(self, waiting)))));
-            }
+        if let Some(mut waiting) = state.messages.pop_front() {
+            waiting.attempt = state.ledger.attempt(waiting.delivery).unwrap_or(waiting.attempt);
+            return Poll::Ready(Some(Ok(GroupEvent::Message(GroupMessage::new(self, waiting)))));
         }
         if state.is_over {
             return Poll::Ready(state.failure.take().map(Err));
@@ -160,11 +162,15 @@ impl Session {
     }
 
     pub(super) fn settle(&self, delivery: Delivery, decision: Decision) {
-        self.change(|ledger| ledger.settle(delivery, decision, Instant::now()));
+        self.change(|state| {
+            let lacks_key = decision == Decision::DeadLetter && state.definition.dead_letter_key().is_none();
+            let decision = if lacks_key { Decision::Nack(Duration::ZERO) } else { decision };
+            state.ledger.settle(delivery, decision, Instant::now());
+        });
     }
 
     pub(super) fn extend(&self, delivery: Delivery) {
-        self.change(|ledger| ledger.extend(delivery));
+        self.change(|state| state.ledger.extend(delivery));
     }
 
     /// Leaves the group. The member first sends the settlements made so far. Later settlements have no effect.
@@ -172,6 +178,16 @@ impl Session {
         self.lock().prepare_leave();
         self.end(None);
         self.phase.send_modify(|phase| *phase = Phase::Leaving.max(*phase));
+    }
+
+    /// Leaves the group without a nack for any message.
+    pub(super) fn release(&self) {
+        {
+            let mut state = self.lock();
+            state.prepare_leave();
+            state.ledger.forget_all();
+        }
+        self.leave();
     }
 
     /// Records that the background task has ended. `failure` is the error that ended the membership, if there is one.
@@ -210,11 +226,11 @@ impl Session {
         wake(reader);
     }
 
-    /// Applies `change` to the ledger. Then wakes the task that sends settlements to the coordinator.
-    fn change(&self, change: impl FnOnce(&mut Ledger)) {
+    /// Applies `change` to the state. Then wakes the task that sends settlements to the coordinator.
+    fn change(&self, change: impl FnOnce(&mut State)) {
         let body = {
             let mut state = self.lock();
-            change(&mut state.ledger);
+            change(&mut state);
             state.is_woken_to_settle |= state.body.is_some();
             state.body.take()
         };
@@ -227,6 +243,18 @@ impl Session {
 }
 
 impl State {
+    /// Adds the member's messages and credit to a join request. A member that has joined before sends the group's latest
+    /// definition instead of its own, because an update may have changed the group.
+    fn complete(&mut self, join: Join) -> Join {
+        let (held, credit) = self.ledger.rejoin(self.unstored.since(), Instant::now());
+        if self.cluster.is_none() {
+            return Join { held, credit, ..join };
+        }
+        let options = self.definition.rejoin_options();
+        let GroupDefinition { patterns, key_partitions, seeks, .. } = self.definition.clone();
+        Join { held, credit, patterns, key_partitions, options, seeks, is_rejoin: true, ..join }
+    }
+
     fn take(&mut self, response: Response) -> Result<(), GroupError> {
         if let Some((epoch, cluster)) = response.joined {
             self.epoch = Some(epoch);
@@ -240,6 +268,9 @@ impl State {
             }
             (self.cluster, self.lineage) = (Some(cluster), response.lineage.or(self.lineage));
         }
+        if let Some(definition) = response.definition {
+            self.handle_definition(definition);
+        }
         let Some(coordinator) = self.epoch else {
             return Err(invalid("a response before the confirmation"));
         };
@@ -250,21 +281,28 @@ impl State {
             let known = self.gaps.entry(gap.vbucket).or_insert(gap);
             *known = Gap { from: known.from.min(gap.from), to: known.to.max(gap.to), ..gap };
         }
+        let now = Instant::now();
         for arrived in response.messages {
-            if let Some(delivery) = self.ledger.handle_message(arrived.id, arrived.token, arrived.attempt) {
+            if let Some(delivery) = self.ledger.handle_message(arrived.id, arrived.token, arrived.attempt, now) {
                 let (attempt, message) = (arrived.attempt, arrived.message);
                 self.messages.push_back(Delivered { delivery, attempt, coordinator, message });
             }
-        }
-        // While the application takes no message, each missed ack deadline queues the same message again. Drop the
-        // outdated deliveries, so that the queue stays bounded.
-        if self.messages.len() > 2 * self.ledger.held() {
-            self.messages.retain(|waiting| self.ledger.is_current(waiting.delivery));
         }
         if self.ledger.held() > HELD_MAX {
             return Err(invalid("more messages than the credit allows"));
         }
         Ok(())
+    }
+
+    fn handle_definition(&mut self, definition: GroupDefinition) {
+        if definition.seeks != self.definition.seeks {
+            self.messages.drain(..).for_each(|waiting| self.ledger.forget(waiting.delivery));
+            self.ledger.handle_seek();
+        }
+        if definition.dead_letter_key().is_none() && self.definition.dead_letter_key().is_some() {
+            self.ledger.withdraw_dead_letters();
+        }
+        self.definition = definition;
     }
 
     /// Returns an error if the group has lost its stored progress since the member's previous join. After such a loss,
@@ -347,13 +385,13 @@ mod tests {
 
     #[test]
     fn redeliveries_to_an_idle_application_take_bounded_memory() {
-        let session = Session::new(1, false);
+        let session = Session::new(&Join { credit: 1, ..Join::default() });
         session.lock().epoch = Some(Epoch(1));
         for attempt in 1..100 {
             let (messages, attempts) = (vec![v1::Message::default()], vec![attempt]);
             let response = v1::ConsumeResponse { messages, attempts, ..v1::ConsumeResponse::default() };
             session.handle_response(&response.encode_to_vec().into()).unwrap();
         }
-        assert!((1..=2).contains(&session.lock().messages.len()));
+        assert_eq!(session.lock().messages.len(), 1);
     }
 }

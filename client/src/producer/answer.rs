@@ -29,9 +29,17 @@ pub struct FlushSummary {
 pub(crate) struct Violation(pub(super) &'static str);
 
 /// The next step that an answer requires: resend the batch, or move to another node.
+#[derive(Default)]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts about one answer")]
 pub(super) struct Answer {
     pub(super) wants_retry: bool,
     pub(super) wants_leave: bool,
+    /// The rejection of a message whose group has a full backlog.
+    pub(super) backlog_full: Option<PushError>,
+    /// Whether a message needs a retry for another cause than a full backlog.
+    pub(super) has_fault: bool,
+    /// Whether a message got its outcome.
+    pub(super) has_progress: bool,
 }
 
 /// Checks that the outcomes cover each message of a request once, in order.
@@ -57,22 +65,32 @@ pub(super) fn check_coverage(response: &PushResponse, messages: u32) -> Result<(
 /// retrying, the later messages fail with the original error.
 pub(super) fn apply(
     batch: &mut Batch,
-    response: PushResponse,
+    mut response: PushResponse,
     cause: &mut Option<PushError>,
     summary: &mut FlushSummary,
 ) -> Answer {
-    let mut answer = Answer { wants_retry: false, wants_leave: false };
+    // The node numbers the messages of the request, which may be only a part of the batch.
+    let first = batch.part.start;
+    response.outcomes.iter_mut().for_each(|outcome| outcome.first += first);
+    response.positions.iter_mut().for_each(|position| position.first = position.first.saturating_add(first));
+    let mut answer = Answer::default();
     let was_in_doubt = batch.is_in_doubt;
     for outcome in &response.outcomes {
         let is_unknown = outcome.kind() == OutcomeKind::Unknown;
         let is_refused = outcome.kind() == OutcomeKind::Rejected;
         answer.wants_retry |= (is_unknown || is_refused) && outcome.retry;
         batch.is_in_doubt |= is_unknown;
+        answer.has_fault |= is_unknown && outcome.retry;
         if is_refused {
             let refusal = rejected(outcome.code(), &outcome.reason, outcome.retry);
             let is_consequence = outcome.retry && outcome.code() == ErrorCode::OutOfSequence;
             if !is_consequence {
                 *cause = Some(refusal.clone());
+            }
+            if refusal.is_backlog_full() {
+                answer.backlog_full = Some(refusal.clone());
+            } else {
+                answer.has_fault |= outcome.retry && !is_consequence;
             }
             batch.refusal = cause.clone().filter(|_| is_consequence).or(Some(refusal));
             answer.wants_leave |= outcome.code() == ErrorCode::ShuttingDown;
@@ -97,6 +115,7 @@ pub(super) fn apply(
         };
         let count = batch.settle_run(outcome.first, outcome.count, &settled);
         summary.add(&settled, count);
+        answer.has_progress |= count > 0;
     }
     batch.outcomes.wake();
     answer
@@ -105,12 +124,21 @@ pub(super) fn apply(
 /// Gives up a batch: all its messages without an outcome fail, and the producer does not resend them.
 pub(super) fn give_up(batch: &mut Batch, is_unanswered: bool, reason: &str, summary: &mut FlushSummary) {
     let error = match batch.refusal.take() {
-        _ if !batch.was_sent() => PushError::NotSent { reason: reason.into() },
         Some(refusal) if !batch.is_in_doubt && !is_unanswered => refusal,
+        _ if !batch.was_sent() => PushError::NotSent { reason: reason.into() },
         Some(_) | None => PushError::Unknown { reason: reason.into() },
     };
     let settled = Settled::Failed(error);
     let count = batch.settle_rest(settled.clone());
+    summary.add(&settled, count);
+    batch.outcomes.wake();
+}
+
+/// Gives up the messages of the batch's latest request, which the node has rejected with `rejection`.
+pub(super) fn give_up_part(batch: &mut Batch, rejection: PushError, summary: &mut FlushSummary) {
+    let reason = format!("{rejection}, after an attempt without an answer").into();
+    let settled = Settled::Failed(if batch.is_in_doubt { PushError::Unknown { reason } } else { rejection });
+    let count = batch.settle_run(batch.part.start, batch.part_messages(), &settled);
     summary.add(&settled, count);
     batch.outcomes.wake();
 }

@@ -1,5 +1,6 @@
 //! A batch: messages that a producer sends in one request, with their encoded bytes and their outcomes.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use broky_proto::frame::PREFIX_LEN;
@@ -57,6 +58,11 @@ pub(crate) struct Batch {
     /// Sequence number of the first message in the batch. `None` until the batch is sent for the first time.
     sequence: Option<Sequence>,
     pub(super) messages: u32,
+    /// The indexes of the messages in the latest request.
+    pub(super) part: Range<u32>,
+    /// Whether a request has contained only a part of the batch. From then on, each request begins at the first message
+    /// without an outcome, so that no failed message is resent.
+    is_split: bool,
     /// Messages without an outcome.
     pub(super) unsettled: u32,
     /// Bytes that the batch counts against `ProducerOptions::in_flight_bytes_max`.
@@ -80,6 +86,8 @@ impl Batch {
             body: Body::Open(spare.take(batch_bytes_max)),
             sequence: None,
             messages: 0,
+            part: 0..0,
+            is_split: false,
             unsettled: 0,
             charge: 0,
             deadline,
@@ -109,7 +117,7 @@ impl Batch {
     }
 
     /// Returns the request with its gRPC prefix, for an attempt in this producer epoch. The first call assigns the
-    /// batch's sequences.
+    /// batch's sequences. With `messages_max`, the request has at most that many messages, from the first unsettled one.
     ///
     /// # Panics
     /// When the batch is settled: there is nothing to send.
@@ -118,21 +126,40 @@ impl Batch {
         epoch: ProducerEpoch,
         numbering: &mut Numbering,
         options: &ProducerOptions,
+        messages_max: Option<u32>,
     ) -> Bytes {
         let sequence = *self.sequence.get_or_insert_with(|| numbering.take(self.messages));
+        let ProducerOptions { acks, want_positions, .. } = *options;
+        let options = Options { acks, producer: numbering.producer(), sequence, want_positions, epoch };
+        let first = if self.is_split || messages_max.is_some() { self.outcomes.first_unsettled() } else { 0 };
+        self.part = first..first.saturating_add(messages_max.unwrap_or(u32::MAX)).min(self.messages);
+        let whole = self.whole_request(options);
+        if self.part_messages() == self.messages {
+            return whole;
+        }
+        self.is_split = true;
+        let messages = whole.get(PREFIX_LEN..).unwrap_or_default();
+        let rest = skip_messages(messages, first);
+        let bytes = rest.len() - skip_messages(rest, self.part_messages()).len();
+        let mut buffer = Vec::with_capacity(PREFIX_LEN + bytes + OPTIONS_BYTES_MAX);
+        buffer.extend_from_slice(&[0; PREFIX_LEN]);
+        buffer.extend_from_slice(rest.split_at(bytes).0);
+        finish_request(buffer, Options { sequence: Sequence(sequence.0 + u64::from(first)), ..options })
+    }
+
+    /// The number of messages in the latest request.
+    pub(super) fn part_messages(&self) -> u32 {
+        self.part.end - self.part.start
+    }
+
+    fn whole_request(&mut self, options: Options) -> Bytes {
         let framed = match std::mem::replace(&mut self.body, Body::Gone) {
-            Body::Open(buffer) => {
-                let ProducerOptions { acks, want_positions, .. } = *options;
-                finish_request(
-                    buffer,
-                    Options { acks, producer: numbering.producer(), sequence, want_positions, epoch },
-                )
-            }
+            Body::Open(buffer) => finish_request(buffer, options),
             Body::Framed(framed) => {
                 // Write the new epoch into the encoded request. If the transport still holds these bytes from the
                 // previous attempt, work on a copy, so that the previous attempt keeps its epoch.
                 let mut again = framed.try_into_mut().unwrap_or_else(|framed| BytesMut::from(&framed[..]));
-                set_epoch(&mut again, epoch);
+                set_epoch(&mut again, options.epoch);
                 again.freeze()
             }
             Body::Gone => panic!("a settled batch is not sent"),
@@ -196,4 +223,16 @@ impl Batch {
         }
         std::mem::take(&mut self.charge)
     }
+}
+
+/// Returns the bytes of a request after its first `count` messages.
+#[expect(clippy::expect_used, reason = "this client has encoded the messages")]
+fn skip_messages(mut request: &[u8], count: u32) -> &[u8] {
+    for _ in 0..count {
+        // A message is a tag of one byte, a length, and its content.
+        request = request.split_at(1).1;
+        let length = prost::decode_length_delimiter(&mut request).expect("a message has a length");
+        request = request.split_at(length).1;
+    }
+    request
 }

@@ -42,6 +42,10 @@ const RETURN_FIRST: Duration = Duration::from_millis(500);
 const RETURN_MAX: Duration = Duration::from_secs(30);
 /// When a stream has lasted this long, the driver resets its probe backoff to `RETURN_FIRST`.
 const STREAM_OF_USE: Duration = Duration::from_secs(10);
+/// The wait after a rejection for a full backlog doubles from `THROTTLE_FIRST` to `THROTTLE_MAX`, until the node admits a
+/// message.
+const THROTTLE_FIRST: Duration = Duration::from_millis(2);
+const THROTTLE_MAX: Duration = Duration::from_millis(100);
 /// Minimum and maximum of the interval between two timeout checks.
 const TICK_MIN: Duration = Duration::from_millis(1);
 const TICK_MAX: Duration = Duration::from_millis(250);
@@ -51,6 +55,8 @@ pub(super) struct Driver {
     lane: LaneHandle,
     pool: Arc<Pool>,
     backoff: Backoff,
+    /// The wait for a full backlog, and the number of the lane's settled messages at the latest such wait.
+    throttle: (Backoff, u64),
     tick: Duration,
     sleep: Pin<Box<Sleep>>,
     is_ticking: bool,
@@ -107,6 +113,7 @@ impl Driver {
             lane,
             pool,
             backoff,
+            throttle: (Backoff::new(THROTTLE_FIRST, THROTTLE_MAX), 0),
             tick: (patience / 8).clamp(TICK_MIN, TICK_MAX),
             sleep: Box::pin(tokio::time::sleep(Duration::ZERO)),
             is_ticking: false,
@@ -261,10 +268,29 @@ impl Driver {
                     self.was_refused = false;
                 }
             }
+            Next::Throttled => {
+                // Another node would give the same answer, so this rejection is no reason to leave.
+                (self.refused_since, self.was_refused) = (None, false);
+                self.backoff.reset();
+                self.wait_for_backlog().await?;
+                self.lane.handle_retry();
+            }
             Next::Leave => return Err(Stop::Leave("the node is shutting down".to_owned())),
             Next::Drained => return Err(Stop::Move),
         }
         Ok(())
+    }
+
+    /// Waits until a full backlog may have room.
+    async fn wait_for_backlog(&mut self) -> Result<(), Stop> {
+        let (backoff, settled_before) = &mut self.throttle;
+        let settled = self.lane.settled_messages();
+        if std::mem::replace(settled_before, settled) != settled {
+            backoff.reset();
+        }
+        // The highest bit makes the wait at least half of the backoff's ceiling.
+        let wait = backoff.next_wait(random() | 1 << 63);
+        self.attend(tokio::time::sleep(wait)).await
     }
 
     /// Waits before the next attempt. A newer cluster map ends the wait early.

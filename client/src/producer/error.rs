@@ -65,6 +65,13 @@ impl PushError {
         matches!(self, Self::Unknown { .. })
     }
 
+    /// Whether the message was rejected because it matches a group whose backlog is full. The error's text names the
+    /// group. A retry succeeds once the group's members have settled messages.
+    #[must_use]
+    pub fn is_backlog_full(&self) -> bool {
+        matches!(self, Self::Rejected { code: ErrorCode::BacklogFull, retry: true, .. })
+    }
+
     /// Whether pushing the message again can succeed. After [`PushError::Unknown`] a second push may store a duplicate.
     #[must_use]
     pub fn is_retryable(&self) -> bool {

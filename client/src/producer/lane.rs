@@ -124,6 +124,10 @@ impl LaneHandle {
                 port.last_error = format!("{}: {}", refused.code().name(), refused.reason);
             }
             let next = state.router.act(self.slot, |window| window.handle_response(response))?;
+            if next == Next::Throttled {
+                let choice = state.on_backlog_full;
+                state.router.act(self.slot, |window| window.handle_backlog_full(choice));
+            }
             let others = if state.router.settle_changeover() { state.unpark_all() } else { Vec::new() };
             (next, state.unpark(self.slot), others, state.router.is_over(self.slot))
         };
@@ -134,6 +138,12 @@ impl LaneHandle {
         }
         self.lanes.notify_progress();
         Ok(next)
+    }
+
+    /// The number of this lane's messages that have an outcome.
+    pub(super) fn settled_messages(&self) -> u64 {
+        let summary = self.lanes.lock().router.window(self.slot).summary();
+        summary.committed + summary.rejected + summary.unknown
     }
 
     /// Call this when the wait before a retry is over. Returns whether there is a message to resend.

@@ -19,6 +19,7 @@ use super::error::PushError;
 use super::lane::LaneHandle;
 use super::options::ProducerOptions;
 use super::router::{Router, Slot};
+use super::throttle::OnBacklogFull;
 use super::ticket::Outcomes;
 use crate::backoff::random;
 use crate::encode::Encoder;
@@ -41,6 +42,7 @@ pub(crate) struct Lanes {
 
 pub(super) struct State {
     pub(super) router: Router,
+    pub(super) on_backlog_full: OnBacklogFull,
     /// The task state of each lane, indexed by [`Slot`].
     ports: Vec<Port>,
     /// Number of streams that the producer has opened. Each new stream gets the next number as its id. A request body
@@ -75,7 +77,13 @@ impl Lanes {
     pub(super) fn new(options: ProducerOptions) -> Self {
         let silence_timeout = options.silence_timeout;
         let router = Router::new(options, ProducerId(random().max(1)));
-        let state = State { router, ports: vec![Port::new()], streams: 0, drivers: 0 };
+        let state = State {
+            router,
+            on_backlog_full: OnBacklogFull::default(),
+            ports: vec![Port::new()],
+            streams: 0,
+            drivers: 0,
+        };
         Self {
             state: Mutex::new(state),
             silence_timeout,
@@ -200,6 +208,12 @@ impl Lanes {
         };
         let port = state.router.live().find(is_stuck).and_then(|slot| state.ports.get(slot.at()));
         port.map(|port| port.last_error.clone()).filter(|error| !error.is_empty())
+    }
+
+    /// The rejection that names the group, while a full backlog slows a lane.
+    pub(super) fn back_pressure(&self) -> Option<PushError> {
+        let state = self.lock();
+        state.router.live().find_map(|slot| state.router.window(slot).back_pressure().cloned())
     }
 
     async fn wait_for(&self, mut is_met: impl FnMut(&State) -> bool) {

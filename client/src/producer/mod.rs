@@ -22,6 +22,7 @@ mod lanes;
 mod numbering;
 mod options;
 mod router;
+mod throttle;
 mod ticket;
 pub(crate) mod unary;
 mod window;
@@ -32,6 +33,7 @@ pub use self::answer::FlushSummary;
 pub use self::error::PushError;
 pub(crate) use self::lanes::Lanes;
 pub use self::options::ProducerOptions;
+pub use self::throttle::OnBacklogFull;
 use self::ticket::Outcomes;
 pub use self::ticket::{Position, Receipt, Ticket};
 pub use self::unary::PushNumbers;
@@ -48,6 +50,9 @@ use crate::message::AsMessage;
 /// The producer opens streams to the leaders, and sends each message directly to the leader of its vbucket. After a
 /// leader change it sends to the new leader. When it cannot reach a leader, it sends to another node, which forwards
 /// the message.
+///
+/// When a consumer group rejects pushes because its backlog is full, the producer slows to the group's speed. See
+/// [`OnBacklogFull`] and [`Producer::back_pressure`].
 ///
 /// Tasks can share a producer by reference or in an `Arc`. After a drop, the producer still sends the pushed messages
 /// in the background while the runtime lives. [`Producer::close`] waits for their outcomes.
@@ -115,7 +120,8 @@ impl Producer {
         self.push(message).await?.await
     }
 
-    /// Waits until every message pushed before the call has an outcome, but no longer than the delivery timeout.
+    /// Waits until every message pushed before the call has an outcome. That takes at most the delivery timeout, unless
+    /// the messages wait for a full backlog.
     /// Returns the number of messages with each outcome since the producer was created.
     pub async fn flush(&self) -> FlushSummary {
         self.lanes.flush().await
@@ -132,6 +138,17 @@ impl Producer {
     #[must_use]
     pub fn obstacle(&self) -> Option<String> {
         self.lanes.obstacle()
+    }
+
+    /// The latest rejection, while a group with a full backlog slows this producer. Its text names the group.
+    #[must_use]
+    pub fn back_pressure(&self) -> Option<PushError> {
+        self.lanes.back_pressure()
+    }
+
+    /// Sets what the producer does when the backlog of a group is full. It also applies to messages that already wait.
+    pub fn on_backlog_full(&self, choice: OnBacklogFull) {
+        self.lanes.lock().on_backlog_full = choice;
     }
 
     /// Takes no more messages, waits until every pushed message has an outcome, and ends the streams.

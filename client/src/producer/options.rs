@@ -25,7 +25,8 @@ pub struct ProducerOptions {
     /// more CPU per message.
     pub unanswered_requests_max: usize,
     /// How long the producer retries a message before it reports the push as failed. Default 30 s, at least 1 ms. With
-    /// a higher value, pushes survive longer outages, but errors are reported later.
+    /// a higher value, pushes survive longer outages, but errors are reported later. While a group with a full
+    /// backlog slows the producer, each committed message restarts this time.
     pub delivery_timeout: Duration,
     /// When requests are unanswered and the node sends nothing for this long, the producer moves the stream to another
     /// node. Default 3 s, at least 1 ms. A value below the failover time causes needless resends.

@@ -95,6 +95,12 @@ impl Outcomes {
         inner.all.is_some() || inner.each.get(index as usize).is_some_and(Option::is_some)
     }
 
+    /// The index of the first message without an outcome, in a batch that has such a message.
+    pub(crate) fn first_unsettled(&self) -> u32 {
+        let inner = lock(&self.0);
+        (0..).zip(&inner.each).find(|(_, outcome)| outcome.is_none()).map_or(0, |(index, _)| index)
+    }
+
     /// Adds the positions from one push response. If two responses have a position for the same message, its ticket
     /// reports the position from the earlier response.
     pub(crate) fn add_positions(&self, mut positions: Vec<v1::Position>) {

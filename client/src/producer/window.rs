@@ -7,8 +7,8 @@
 //!
 //! **Retries.** After a retryable rejection, the window stops sending, so that later messages cannot overtake the
 //! rejected one. It waits for the outstanding answers, pauses, and rewinds. It resends only the oldest unsettled batch
-//! until an answer asks for no retry. Then the others follow. A batch is always resent whole; the broker reports
-//! already stored messages as duplicates.
+//! until an answer asks for no retry. Then the others follow. A batch is resent whole; the broker reports
+//! already stored messages as duplicates. The exception is a lane that a full backlog slows ([`super::throttle`]).
 //!
 //! **Invariant:** a message has one outcome, which a resend never changes. The outcome is "rejected" only if every
 //! attempt was rejected and none follows. If a message fails and any attempt was unanswered, the outcome is "unknown".
@@ -34,11 +34,12 @@ use broky_proto::v1::{ErrorCode, PushResponse};
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::answer::{FlushSummary, Violation, apply, check_coverage, give_up};
+use super::answer::{FlushSummary, Violation, apply, check_coverage, give_up, give_up_part};
 use super::batch::{Batch, Spare};
 use super::error::PushError;
 use super::numbering::Numbering;
 use super::options::ProducerOptions;
+use super::throttle::{OnBacklogFull, Throttle};
 use super::ticket::Outcomes;
 use crate::encode::Encoder;
 use crate::transport::CallError;
@@ -51,7 +52,7 @@ enum Phase {
     /// The window sends requests normally.
     Sending,
     /// The window is retrying, one request at a time. It returns to `Sending` once an answer contains no
-    /// retryable rejection.
+    /// retryable rejection, and the lane is not throttled.
     Probing,
     /// The window sends nothing. An answer asked for a retry, and the wait before the retry is not over.
     Holding,
@@ -66,6 +67,8 @@ pub(crate) enum Next {
     Continue,
     /// Wait before the retry, then call [`Window::handle_retry`].
     Wait,
+    /// The backlog of a group is full. Stay at this node, wait briefly, then call [`Window::handle_retry`].
+    Throttled,
     /// Close the stream, wait for the backoff, and connect to another node.
     Leave,
     /// [`Window::handle_drain`] has stopped the sending, and the last answer has arrived. The stream can now move to
@@ -100,6 +103,7 @@ pub(crate) struct Window {
     /// later messages with `OUT_OF_SEQUENCE`, which explains nothing. If these messages finally fail, the application
     /// gets this error instead.
     cause: Option<PushError>,
+    throttle: Throttle,
     summary: FlushSummary,
     memory: Memory,
 }
@@ -137,6 +141,7 @@ impl Window {
             awaiting: VecDeque::new(),
             is_leave_wanted: false,
             cause: None,
+            throttle: Throttle::default(),
             summary: FlushSummary::default(),
             memory: Memory::default(),
         }
@@ -264,7 +269,8 @@ impl Window {
         }
         let at = self.place(self.next)?;
         let epoch = self.epoch.for_next_request(numbering);
-        let request = self.queue.get_mut(at)?.request(epoch, numbering, &self.options);
+        let messages_max = self.throttle.messages_max().filter(|_| self.phase == Phase::Probing);
+        let request = self.queue.get_mut(at)?.request(epoch, numbering, &self.options, messages_max);
         self.awaiting.push_back(self.next);
         self.next += 1;
         self.skip_settled();
@@ -285,6 +291,7 @@ impl Window {
             }
         }
         self.phase = Phase::Disconnected;
+        self.throttle.handle_disconnect();
         self.rewind();
     }
 
@@ -316,12 +323,13 @@ impl Window {
     /// When the response's outcomes do not cover the messages of that request. Then the window does not change.
     pub(crate) fn handle_response(&mut self, response: PushResponse) -> Result<Next, Violation> {
         let number = *self.awaiting.front().ok_or(Violation("no request is unanswered"))?;
-        let mut wants_retry = false;
+        let (mut wants_retry, mut is_done) = (false, true);
         // A batch that has already failed, for example by a timeout, has left the queue. Ignore a late answer to it.
         if let Some(batch) = self.place(number).and_then(|at| self.queue.get_mut(at)) {
-            check_coverage(&response, batch.messages)?;
+            check_coverage(&response, batch.part_messages())?;
             let answer = apply(batch, response, &mut self.cause, &mut self.summary);
-            wants_retry = answer.wants_retry;
+            (wants_retry, is_done) = (answer.wants_retry, batch.is_done());
+            self.throttle.handle_answer(&answer, is_done);
             self.is_leave_wanted |= answer.wants_leave;
             self.memory.release_if_done(batch, self.options.batch_bytes_max);
         }
@@ -329,20 +337,54 @@ impl Window {
         self.drop_settled();
         if wants_retry {
             self.phase = Phase::Holding;
-        } else if self.phase == Phase::Probing {
+        } else if self.phase == Phase::Probing && !is_done {
+            // The request had only a part of the batch.
+            self.next = number;
+        } else if self.phase == Phase::Probing && self.throttle.messages_max().is_none() {
             self.phase = Phase::Sending;
         }
         Ok(match self.phase {
             Phase::Holding if self.awaiting.is_empty() && self.is_leave_wanted => Next::Leave,
+            Phase::Holding if self.awaiting.is_empty() && self.back_pressure().is_some() => Next::Throttled,
             Phase::Holding if self.awaiting.is_empty() => Next::Wait,
             Phase::Draining if self.awaiting.is_empty() => Next::Drained,
             Phase::Holding | Phase::Draining | Phase::Disconnected | Phase::Sending | Phase::Probing => Next::Continue,
         })
     }
 
+    /// The rejection that names the group, while a full backlog slows this window.
+    pub(crate) fn back_pressure(&self) -> Option<&PushError> {
+        self.throttle.rejection()
+    }
+
+    /// Applies the application's choice after [`Next::Throttled`].
+    pub(crate) fn handle_backlog_full(&mut self, choice: OnBacklogFull) {
+        let Some(rejection) = self.back_pressure().cloned() else { return };
+        match choice {
+            OnBacklogFull::Wait => {}
+            OnBacklogFull::WaitForever => self.throttle.be_patient(),
+            OnBacklogFull::FailAll => self.give_up_all(&rejection.to_string()),
+            OnBacklogFull::FailOne => {
+                // Fail only a message that was sent alone. Among several, others may be rejected for following it.
+                self.throttle.narrow();
+                let is_full = |batch: &Batch| batch.refusal.as_ref().is_some_and(PushError::is_backlog_full);
+                let oldest = self.queue.front_mut().filter(|batch| batch.part_messages() == 1 && is_full(batch));
+                let Some(batch) = oldest else { return };
+                give_up_part(batch, rejection, &mut self.summary);
+                self.memory.release_if_done(batch, self.options.batch_bytes_max);
+                self.drop_settled();
+            }
+        }
+    }
+
     /// Fails batches that are past the delivery timeout, with `reason` as the error text. Returns true when one of them
     /// is still unanswered on the current stream. The caller must then close the stream.
     pub(crate) fn handle_timeout(&mut self, now: Instant, reason: &str) -> bool {
+        // A throttled window first waits for the answer to its request, or the outcome would be unknown.
+        let expects_rejection = self.back_pressure().is_some() && self.is_awaiting();
+        if self.throttle.is_patient(now, self.options.delivery_timeout) || expects_rejection {
+            return false;
+        }
         if self.open.as_ref().is_some_and(|open| open.deadline <= now) {
             self.close_open();
         }
@@ -365,6 +407,9 @@ impl Window {
             }
             let is_unanswered = self.awaiting.contains(&number);
             is_owed |= is_unanswered;
+            if let Some(rejection) = self.throttle.rejection() {
+                batch.refusal = Some(rejection.clone());
+            }
             give_up(batch, is_unanswered, reason, &mut self.summary);
             self.memory.release_if_done(batch, self.options.batch_bytes_max);
         }
@@ -436,6 +481,9 @@ impl Window {
         while self.queue.front().is_some_and(Batch::is_done) {
             self.queue.pop_front();
             self.front += 1;
+        }
+        if self.is_empty() {
+            self.throttle.end();
         }
         self.next = self.next.max(self.front);
         self.skip_settled();

@@ -48,6 +48,8 @@ impl Window {
 /// A batch of this size holds about ninety messages. So the test also covers long runs of rejected messages.
 const BATCH_BYTES_MAX: usize = 1_200;
 const IN_FLIGHT_BYTES_MAX: usize = 8_000;
+const CHOICES: [OnBacklogFull; 4] =
+    [OnBacklogFull::Wait, OnBacklogFull::WaitForever, OnBacklogFull::FailAll, OnBacklogFull::FailOne];
 
 #[derive(Clone, Debug)]
 enum Step {
@@ -58,6 +60,10 @@ enum Step {
     Store {
         refuse: u8,
     },
+    /// The broker handles the oldest request while a backlog has room for this many messages.
+    Fill(usize),
+    /// The application chooses what happens at a full backlog.
+    Choose(OnBacklogFull),
     /// The broker is overloaded, and rejects the oldest request.
     Overload,
     /// The broker stores the messages of the oldest request, but answers that their outcomes are unknown.
@@ -80,6 +86,8 @@ fn step() -> impl Strategy<Value = Step> {
         6 => (0..3_u8, prop_oneof![3 => Just(1_usize), 1 => 1..90_usize]).prop_map(|(at, count)| Step::Push(at, count)),
         4 => Just(Step::Send),
         4 => prop_oneof![4 => Just(0_u8), 1 => 1..8_u8].prop_map(|refuse| Step::Store { refuse }),
+        3 => prop_oneof![0..3_usize, 0..60_usize].prop_map(Step::Fill),
+        1 => prop::sample::select(&CHOICES[..]).prop_map(Step::Choose),
         1 => Just(Step::Overload),
         1 => Just(Step::StoreUnknown),
         4 => Just(Step::Answer),
@@ -96,6 +104,8 @@ fn step() -> impl Strategy<Value = Step> {
 struct Model {
     stored: Vec<(u8, u64)>,
     dedup: HashMap<u8, Dedup>,
+    /// The number of messages that a backlog admits. `None` without a limit.
+    room: Option<usize>,
 }
 
 impl Model {
@@ -118,7 +128,12 @@ impl Model {
                     dedup.refused(name, end);
                     return rejected(index, ErrorCode::NotEnoughReplicas);
                 }
+                Verdict::New if self.room == Some(0) => {
+                    dedup.refused(name, end);
+                    return rejected(index, ErrorCode::BacklogFull);
+                }
                 Verdict::New => {
+                    self.room = self.room.map(|room| room - 1);
                     dedup.stored(name, 1, end, end);
                     self.stored.push((vbucket, number_of(message)));
                     false
@@ -183,6 +198,7 @@ struct World {
     now: Instant,
     is_connected: bool,
     wants_retry: bool,
+    choice: OnBacklogFull,
 }
 
 impl World {
@@ -204,6 +220,7 @@ impl World {
             now: Instant::now(),
             is_connected: false,
             wants_retry: false,
+            choice: OnBacklogFull::Wait,
         }
     }
 
@@ -212,6 +229,12 @@ impl World {
             Step::Push(vbucket, count) => (0..count).for_each(|_| self.push(vbucket)),
             Step::Send => self.send(),
             Step::Store { refuse } => self.store(refuse, false),
+            Step::Fill(room) => {
+                self.model.room = Some(room);
+                self.store(0, false);
+                self.model.room = None;
+            }
+            Step::Choose(choice) => self.choice = choice,
             Step::Overload => {
                 let request = self.requests.pop_front();
                 self.answers.extend(request.map(|request| self.model.refuse(&request)));
@@ -267,6 +290,10 @@ impl World {
         match self.window.handle_response(response).unwrap() {
             Next::Continue | Next::Drained => {}
             Next::Wait => self.wants_retry = true,
+            Next::Throttled => {
+                self.window.handle_backlog_full(self.choice);
+                self.wants_retry = true;
+            }
             Next::Leave => self.disconnect(0),
         }
     }
@@ -340,4 +367,33 @@ proptest! {
         world.settle();
         world.check();
     }
+}
+
+#[test]
+fn throttled_window_resends_little_and_times_out_only_without_progress() {
+    let mut world = World::new();
+    (0..400).for_each(|_| world.push(0));
+    world.step(Step::Connect);
+    (0..10).for_each(|_| world.step(Step::Send));
+    (0..10).for_each(|_| [Step::Fill(0), Step::Answer].into_iter().for_each(|step| world.step(step)));
+    let mut resent = 0;
+    // One message is admitted each 10 s, so the last one waits for a hundred delivery timeouts.
+    while world.model.stored.len() < 300 {
+        [Step::Retry, Step::Send, Step::Send].into_iter().for_each(|step| world.step(step));
+        assert_eq!(world.requests.len(), 1);
+        resent += world.requests[0].messages.len();
+        [Step::Fill(1), Step::Answer, Step::Pass(10)].into_iter().for_each(|step| world.step(step));
+    }
+    assert!(resent < 1_000, "{resent}");
+    let failures = |world: &World| {
+        let errors = world.tickets.iter().filter_map(|ticket| ticket.outcome()?.err());
+        errors.filter(PushError::is_retryable).collect::<Vec<_>>()
+    };
+    assert_eq!(failures(&world), []);
+    for step in [Step::Retry, Step::Send, Step::Pass(31), Step::Fill(0), Step::Answer, Step::Pass(31)] {
+        world.step(step);
+    }
+    assert!(world.window.is_empty());
+    assert!(failures(&world).iter().all(PushError::is_backlog_full), "{:?}", failures(&world));
+    world.check();
 }

@@ -22,9 +22,10 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 pub use self::error::{ReplyError, RequestError};
 use self::inbox::Inbox;
 pub(crate) use self::reply::reply;
+use crate::backoff::{Backoff, random};
 use crate::client::Client;
 use crate::message::Message;
-use crate::producer::{Producer, ProducerOptions, PushError};
+use crate::producer::{OnBacklogFull, Producer, ProducerOptions, PushError};
 use crate::subscription::{Received, SubscribeError};
 use crate::transport::CallError;
 
@@ -37,6 +38,10 @@ const ERROR: &str = "broky-error";
 
 /// The longest timeout of a request. The timeout becomes the message's `ttl_ms`, which has only 32 bits.
 const TIMEOUT_MAX: Duration = Duration::from_millis(u32::MAX as u64);
+
+/// The wait for a full backlog doubles from `RETRY_FIRST` to `RETRY_MAX`.
+const RETRY_FIRST: Duration = Duration::from_millis(4);
+const RETRY_MAX: Duration = Duration::from_millis(100);
 
 /// The inbox and the producer for the requests and replies of one client. Both are created on first use.
 #[derive(Default)]
@@ -64,6 +69,9 @@ impl Requests {
         // Leave the size check to the nodes. Their limit may be above a producer's default limit.
         let options = ProducerOptions { message_bytes_max: usize::MAX, ..ProducerOptions::default() };
         let producer = client.producer_with(options).map_err(|_| PushError::Closed)?;
+        // All requests and replies share this producer. A request that waited in it for a full backlog would delay the
+        // others, and could be stored long after its timeout. So each request waits by itself ([`push_until`]).
+        producer.on_backlog_full(OnBacklogFull::FailOne);
         // If another task has stored its producer in the meantime, the new producer is dropped unused.
         Ok(self.producer.get_or_init(|| producer))
     }
@@ -82,7 +90,8 @@ impl Request {
         Self { client, message, timeout: Duration::from_secs(10) }
     }
 
-    /// Sets how long to wait for the reply. Default 10 s, at most 49 days. The time includes the push of the request.
+    /// Sets how long to wait for the reply. Default 10 s, at most 49 days. The time includes the push of the request,
+    /// and any wait for a group whose backlog is full.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout.min(TIMEOUT_MAX);
         self
@@ -99,9 +108,9 @@ impl Request {
         let message = message
             .header(REPLY_TO, inbox.key.clone())
             .header(CORRELATION_ID, expected.id.to_string())
-            .ttl_ms(u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).max(1));
+            .ttl_ms(ttl_ms(timeout));
         let producer = requests.producer(&client).map_err(RequestError::Push)?;
-        let mut push = pin!(producer.send(message));
+        let mut push = pin!(push_until(producer, message, deadline));
         let mut is_late = pin!(sleep_until(deadline));
         let mut pushed = None;
         loop {
@@ -125,6 +134,26 @@ impl Request {
             }
         }
     }
+}
+
+/// Pushes a request. While the backlog of a group is full, retries until shortly before `deadline`, so that the caller
+/// gets the rejection and no unknown outcome.
+async fn push_until(producer: &Producer, mut message: Message, deadline: Instant) -> Result<(), PushError> {
+    let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MAX);
+    loop {
+        match producer.send(&message).await {
+            Err(error) if error.is_backlog_full() && Instant::now() + 2 * RETRY_MAX < deadline => {}
+            outcome => return outcome.map(drop),
+        }
+        tokio::time::sleep(backoff.next_wait(random())).await;
+        // The time to live counts from the moment at which a node stores the request.
+        message = message.ttl_ms(ttl_ms(deadline.saturating_duration_since(Instant::now())));
+    }
+}
+
+/// The time to live of a request. It is at least 1, because 0 means no limit.
+fn ttl_ms(timeout: Duration) -> u32 {
+    u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).max(1)
 }
 
 impl IntoFuture for Request {

@@ -10,7 +10,7 @@ use broky_proto::id::{Epoch, Offset, VBucketId};
 
 use crate::support::{Broker, State, in_time};
 
-async fn start() -> (Broker, Client) {
+pub(crate) async fn start() -> (Broker, Client) {
     let broker = Broker::start().await;
     let client = connect(&broker).await;
     (broker, client)
@@ -22,7 +22,7 @@ async fn connect(broker: &Broker) -> Client {
 }
 
 /// Pushes the numbers of a range, spread over all vbuckets.
-async fn push(client: &Client, range: std::ops::Range<usize>) {
+pub(crate) async fn push(client: &Client, range: std::ops::Range<usize>) {
     let producer = client.producer().unwrap();
     for n in range {
         drop(producer.push(Message::new(format!("k{}", n % 7), format!("{n}"))).await.unwrap());
@@ -30,7 +30,7 @@ async fn push(client: &Client, range: std::ops::Range<usize>) {
     in_time(producer.close()).await;
 }
 
-async fn next(member: &mut GroupMember) -> GroupMessage {
+pub(crate) async fn next(member: &mut GroupMember) -> GroupMessage {
     match in_time(member.next()).await.unwrap().unwrap() {
         GroupEvent::Message(message) => message,
         GroupEvent::Gap(gap) => panic!("{gap:?}"),
@@ -42,7 +42,7 @@ fn number(message: &GroupMessage) -> usize {
 }
 
 /// The next `count` messages, in the order of their numbers.
-async fn take(member: &mut GroupMember, count: usize) -> Vec<GroupMessage> {
+pub(crate) async fn take(member: &mut GroupMember, count: usize) -> Vec<GroupMessage> {
     let mut messages = Vec::new();
     while messages.len() < count {
         messages.push(next(member).await);
@@ -51,16 +51,16 @@ async fn take(member: &mut GroupMember, count: usize) -> Vec<GroupMessage> {
     messages
 }
 
-fn numbers(messages: &[GroupMessage]) -> Vec<usize> {
+pub(crate) fn numbers(messages: &[GroupMessage]) -> Vec<usize> {
     messages.iter().map(number).collect()
 }
 
-fn stats(state: &State) -> Stats {
+pub(crate) fn stats(state: &State) -> Stats {
     state.groups["g"].group.stats()
 }
 
 /// Waits until the group has no unsettled message, and returns its counters.
-async fn until_settled(broker: &Broker, acks: u64) -> Stats {
+pub(crate) async fn until_settled(broker: &Broker, acks: u64) -> Stats {
     let is_settled = |state: &State| stats(state).acks >= acks && stats(state).messages_held == 0;
     broker.until("all messages are settled", is_settled).await;
     stats(&broker.lock())
@@ -272,4 +272,54 @@ async fn new_lineage_ends_the_membership_and_frees_an_exclusive_group() {
     broker.cut_all();
     assert_eq!(in_time(member.next()).await.unwrap().unwrap_err(), GroupError::PositionLost);
     join().await.unwrap();
+}
+
+#[tokio::test]
+async fn release_costs_no_attempt() {
+    let (broker, client) = start().await;
+    let mut one = client.group("g", ["*"]).await.unwrap();
+    push(&client, 0..5).await;
+    let mut taken = take(&mut one, 5).await;
+    taken.remove(0).ack();
+    in_time(one.release()).await;
+    drop(taken);
+    assert_eq!(stats(&broker.lock()).acks, 1);
+    let mut other = client.group("g", ["*"]).await.unwrap();
+    assert!(take(&mut other, 4).await.iter().all(|message| message.attempt() == 1));
+}
+
+#[tokio::test]
+async fn open_message_is_not_returned_again_after_its_deadline() {
+    let (broker, client) = start().await;
+    let mut member = client.group("g", ["*"]).ack_deadline(Duration::from_millis(20)).credit(2).await.unwrap();
+    push(&client, 0..1).await;
+    let open = next(&mut member).await;
+    let redelivered = async {
+        while stats(&broker.lock()).redeliveries < 5 {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    tokio::select! {
+        again = member.next() => panic!("{again:?}"),
+        () = in_time(redelivered) => open.ack(),
+    }
+    until_settled(&broker, 1).await;
+    push(&client, 1..3).await;
+    assert_eq!(numbers(&take(&mut member, 2).await), [1, 2], "the member has its whole credit");
+}
+
+#[tokio::test]
+async fn nack_delay_survives_a_coordinator_that_had_not_stored_it() {
+    let (broker, client) = start().await;
+    let mut member = client.group("g", ["*"]).await.unwrap();
+    push(&client, 0..1).await;
+    let message = next(&mut member).await;
+    // The coordinator fails before this task lets the member send the nack.
+    message.nack_after(Duration::from_secs(3_600));
+    broker.lock().groups.get_mut("g").unwrap().fail_over();
+    broker.until("the member joins again", |state| state.joins.len() == 2).await;
+    assert_eq!(broker.lock().joins[1].1.held.len(), 1);
+    // Message 7 has the same key as message 0, so it is later in the same vbucket.
+    push(&client, 7..8).await;
+    assert_eq!(number(&next(&mut member).await), 7);
 }

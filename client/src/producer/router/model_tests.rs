@@ -204,7 +204,7 @@ impl World {
         self.router.settle_changeover();
         match next {
             Next::Continue => {}
-            Next::Wait => self.streams.get_mut(&slot.0).unwrap().wants_retry = true,
+            Next::Wait | Next::Throttled => self.streams.get_mut(&slot.0).unwrap().wants_retry = true,
             Next::Leave => self.disconnect(slot, 0),
             // As in the driver, a drained stream always ends, even if a newer map makes the move unnecessary.
             Next::Drained => self.reconnect(slot),

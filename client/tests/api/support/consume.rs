@@ -215,9 +215,17 @@ impl State {
         let epoch = coordinator.group.epoch().0;
         let confirmation = joined.map(|()| {
             coordinator.members.insert(id, (self.joins.len(), sender));
-            let joined =
-                v1::Joined { epoch, cluster_id: self.map.cluster_id.to_vec().into(), lineage: coordinator.lineage };
-            (stream, ConsumeResponse { joined: Some(joined), ..ConsumeResponse::default() })
+            let seeks = self.definition.as_ref().map_or(0, |definition| definition.seeks);
+            let lineage = coordinator.lineage.map(|lineage| lineage.wrapping_add(seeks));
+            let joined = v1::Joined { epoch, cluster_id: self.map.cluster_id.to_vec().into(), lineage };
+            (
+                stream,
+                ConsumeResponse {
+                    joined: Some(joined),
+                    definition: self.definition.clone(),
+                    ..ConsumeResponse::default()
+                },
+            )
         });
         self.groups.insert(name.to_string(), coordinator);
         confirmation.map_err(|error| error.to_string())
@@ -234,8 +242,12 @@ impl State {
 
 pub(crate) async fn serve(broker: Broker, mut requests: Requests, answer: Sender) {
     let Some(first) = requests.next().await else { return };
-    let Some(Request::Join(join)) = ConsumeRequest::decode(first).unwrap().request else {
-        return answer.end(ErrorCode::ProtocolViolation, "join comes first").await;
+    let join = match ConsumeRequest::decode(first).unwrap().request {
+        Some(Request::Join(join)) => join,
+        Some(Request::Change(change)) => return serve_change(&broker, change, answer).await,
+        Some(Request::Settle(_) | Request::Credit(_)) | None => {
+            return answer.end(ErrorCode::ProtocolViolation, "join comes first").await;
+        }
     };
     let (name, id) = (join.group.clone(), MemberId(join.member_id));
     let joined = {
@@ -283,4 +295,20 @@ pub(crate) async fn serve(broker: Broker, mut requests: Requests, answer: Sender
             broker.touch();
         }
     }
+}
+
+/// Records a change, and answers with a definition that repeats the request.
+async fn serve_change(broker: &Broker, change: v1::GroupChange, answer: Sender) {
+    let refusal = {
+        let mut state = broker.lock();
+        state.changes.push(change.clone());
+        state.refuse_changes.pop_front()
+    };
+    if let Some(code) = refusal {
+        return answer.end(code, "as the test asks").await;
+    }
+    let v1::GroupChange { patterns, key_partitions, options, .. } = change;
+    let definition = Some(v1::GroupDefinition { patterns, key_partitions, options, seeks: 0 });
+    answer.send(encode(&ConsumeResponse { definition, note: "a note".to_owned(), ..ConsumeResponse::default() })).await;
+    answer.end_well().await;
 }

@@ -70,6 +70,12 @@ pub(crate) struct State {
     pub(crate) groups: HashMap<String, consume::Coordinator>,
     /// The joins of members, with the index of the node that received each of them.
     pub(crate) joins: Vec<(usize, v1::Join)>,
+    /// The requests to change a group.
+    pub(crate) changes: Vec<v1::GroupChange>,
+    /// Error codes for the next changes of groups. Each one rejects one request.
+    pub(crate) refuse_changes: VecDeque<ErrorCode>,
+    /// The definition that each group reports. `None`, as with an old node, reports none.
+    pub(crate) definition: Option<v1::GroupDefinition>,
     /// How often each node was asked for the map.
     pub(crate) maps_asked_at: Vec<usize>,
 }
@@ -92,6 +98,8 @@ pub(crate) struct Pushes {
     /// Number of push streams that the client has ended.
     pub(crate) ended_streams: usize,
     pub(crate) faults: VecDeque<PushFault>,
+    /// The number of messages with the key `job` that a group's backlog still admits. `None` without a limit.
+    pub(crate) room: Option<usize>,
 }
 
 /// The requests that the nodes have received from subscriptions, and the faults for subscriptions.

@@ -2,9 +2,10 @@
 
 use broky_proto::frame::encode;
 use broky_proto::id::Sequence;
-use broky_proto::v1::{ErrorCode, Outcome, OutcomeKind, Position, PushResponse};
+use broky_proto::v1::{self, ErrorCode, Outcome, OutcomeKind, Position, PushResponse};
 use broky_proto::wire::{Entry, Push, scan_push};
 use bytes::Bytes;
+use prost::Message as _;
 
 use super::log::{EPOCH, vbucket_of};
 use super::serve::{Requests, Sender};
@@ -125,6 +126,16 @@ fn store_one(
         }
         if !state.log.admits(producer, vbucket, name) {
             return rejected(ErrorCode::OutOfSequence, true);
+        }
+        let is_job = state.pushes.room.is_some()
+            && v1::PushRequest::decode(request).is_ok_and(|all| all.messages[entry.index as usize].key == "job");
+        match &mut state.pushes.room {
+            Some(0) if is_job => {
+                state.log.refuse(producer, vbucket, name);
+                return Outcome { reason: "group `g` is full".to_owned(), ..rejected(ErrorCode::BacklogFull, true) };
+            }
+            Some(room) if is_job => *room -= 1,
+            Some(_) | None => {}
         }
     }
     let stored = known.unwrap_or_else(|| state.log.store(entry, request, push));

@@ -192,8 +192,9 @@ impl World {
             return;
         }
         let group = self.groups.all[this.group].name.to_string();
+        let instant = self.groups.instant(self.now());
         let this = &mut self.groups.members[at];
-        let (held, credit) = this.ledger.rejoin(this.unstored.since());
+        let (held, credit) = this.ledger.rejoin(this.unstored.since(), instant);
         let join =
             Request::Join(Join { group, member_id: this.id, credit, held, confirms_gaps: true, ..Join::default() });
         let request = frame::encode(&ConsumeRequest { request: Some(join) });
@@ -231,7 +232,7 @@ impl World {
             let (id, token) = (MessageId { vbucket, offset: Offset(message.offset) }, Token::of(b"", &message.key));
             let Groups { members, all, rng, .. } = &mut self.groups;
             let this = &mut members[at];
-            let Some(delivery) = this.ledger.handle_message(id, token, attempt) else { continue };
+            let Some(delivery) = this.ledger.handle_message(id, token, attempt, instant) else { continue };
             if this.acked.contains(&id) {
                 let words = format!("member {at} gets {id:?} again, which it has acknowledged");
                 self.fail("settled once", words);

@@ -1,0 +1,194 @@
+//! Creates a consumer group, updates its options, or moves its position, without joining the group.
+//!
+//! A change is one call to the group's coordinator. When the call breaks, the client repeats it until the connect
+//! timeout. That is safe, because two equal changes in a row have the effect of the second one alone. At worst, a
+//! repeated seek makes the members process some messages once more.
+
+use std::future::IntoFuture;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use broky_proto::frame::encode;
+use broky_proto::v1::{self, ConsumeRequest, ErrorCode, GroupAction, consume_request::Request};
+use bytes::Bytes;
+use prost::Message as _;
+use thiserror::Error;
+use tokio::sync::watch;
+
+use super::definition::GroupDefinition;
+use super::driver::coordinator;
+use super::options::{GroupMode, GroupStart, WhenFull, option_setters};
+use crate::client::Shared;
+use crate::stream::{Call, LastFailure, OpenError, Opening};
+use crate::topology::Topology;
+use crate::transport::{CallError, ConnectError, Method, RequestBody};
+
+/// When a node does not answer a change for this long, the client tries another node.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Where a group continues after `Client::seek_group`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum GroupSeek {
+    /// The group continues with the oldest messages in its backlog and in the nodes' memory, including settled ones.
+    Earliest,
+    /// The group drops its backlog, and continues with new messages.
+    Live,
+    /// The group continues with the messages that were stored at this time or later.
+    Since(SystemTime),
+    /// The same as [`GroupSeek::Since`], with the time that is this long ago on the client's clock.
+    Ago(Duration),
+}
+
+/// The result of creating, updating or seeking a group.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct GroupChanged {
+    /// The group's patterns and options after the change.
+    pub definition: GroupDefinition,
+    /// A remark for people, such as that a seek reaches beyond the oldest message. Usually empty.
+    pub note: String,
+}
+
+/// Why a group was not created or changed. After every error but `Unconfirmed` and `InvalidResponse`, the last attempt
+/// has changed nothing.
+#[derive(Clone, PartialEq, Eq, Debug, Error)]
+#[non_exhaustive]
+pub enum GroupChangeError {
+    /// The client could not connect to any node in time. Retry once a node is up.
+    #[error(transparent)]
+    Connect(ConnectError),
+    /// No node confirmed the change in time. The group may have changed. A retry is safe.
+    #[error("change not confirmed: {0}")]
+    Unconfirmed(CallError),
+    /// The group does not exist, exists with other options, or has members that prevent the change. The text says which.
+    #[error("{0}")]
+    Mismatch(String),
+    /// A pattern does not parse. Correct the pattern.
+    #[error("bad pattern: {0}")]
+    BadPattern(String),
+    /// The time of a seek is in the future. Choose an earlier time.
+    #[error("{0}")]
+    FutureTime(String),
+    /// The change exceeds a limit of the nodes, such as the largest `backlog_max`. The text names the limit.
+    #[error("{0}")]
+    LimitExceeded(String),
+    /// A node is too old for this change. Retry after all nodes are upgraded.
+    #[error("not all nodes support this change of a group; upgrade them ({0})")]
+    Unsupported(String),
+    /// The node rejected the change for another reason, such as an invalid option or a missing permission.
+    #[error("refused ({}): {reason}", code.name())]
+    Refused {
+        /// The broker's error code. Its meaning is the same in every version.
+        code: ErrorCode,
+        /// The node's explanation, for people to read.
+        reason: String,
+    },
+    /// The node's response broke the protocol. The group may have changed.
+    #[error("invalid response: {0}")]
+    InvalidResponse(String),
+}
+
+impl GroupChangeError {
+    /// Whether the same change can succeed after a while.
+    #[must_use]
+    pub fn is_retryable(&self) -> bool {
+        matches!(self, Self::Connect(ConnectError::Unreachable { .. }) | Self::Unconfirmed(_))
+    }
+}
+
+impl From<OpenError> for GroupChangeError {
+    fn from(error: OpenError) -> Self {
+        match error {
+            OpenError::Connect(error) => Self::Connect(error),
+            OpenError::Unconfirmed(error) => Self::Unconfirmed(error),
+            OpenError::Refused(CallError::Refused { code, message, .. }) => match code {
+                ErrorCode::GroupMismatch => Self::Mismatch(message),
+                ErrorCode::BadPattern => Self::BadPattern(message),
+                ErrorCode::PositionAhead => Self::FutureTime(message),
+                ErrorCode::LimitExceeded => Self::LimitExceeded(message),
+                // A node of version 0.2.0 expects a join as the first request.
+                ErrorCode::Unimplemented | ErrorCode::ProtocolViolation => Self::Unsupported(message),
+                code => Self::Refused { code, reason: message },
+            },
+            OpenError::Refused(error) => Self::InvalidResponse(error.to_string()),
+        }
+    }
+}
+
+/// The options for a new or changed consumer group. `Client::create_group` and `Client::update_group` create this
+/// builder. Await it to apply the change.
+#[must_use = "the group changes when this value is awaited"]
+pub struct GroupChangeBuilder {
+    shared: Arc<Shared>,
+    change: v1::GroupChange,
+}
+
+impl GroupChangeBuilder {
+    pub(crate) fn new(shared: Arc<Shared>, group: String, action: GroupAction) -> Self {
+        Self { shared, change: v1::GroupChange { group, action: action.into(), ..v1::GroupChange::default() } }
+    }
+
+    pub(crate) fn seek(shared: Arc<Shared>, group: String, to: GroupSeek) -> Self {
+        let (action, time) = match to {
+            GroupSeek::Earliest => (GroupAction::SeekEarliest, UNIX_EPOCH),
+            GroupSeek::Live => (GroupAction::SeekLive, UNIX_EPOCH),
+            GroupSeek::Since(time) => (GroupAction::SeekTime, time),
+            GroupSeek::Ago(age) => (GroupAction::SeekTime, SystemTime::now().checked_sub(age).unwrap_or(UNIX_EPOCH)),
+        };
+        let mut builder = Self::new(shared, group, action);
+        // No message is older than 1970, so earlier times need not differ.
+        let nanos = time.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
+        builder.change.time = i64::try_from(nanos).unwrap_or(i64::MAX);
+        builder
+    }
+
+    /// Replaces the patterns of the group. The messages in its backlog stay there.
+    pub fn patterns(mut self, patterns: impl IntoIterator<Item = impl Into<Bytes>>) -> Self {
+        self.change.patterns = patterns.into_iter().map(Into::into).collect();
+        self
+    }
+
+    option_setters!(change);
+
+    async fn apply(self) -> Result<GroupChanged, GroupChangeError> {
+        let Self { shared, change } = self;
+        if shared.is_closed() {
+            return Err(GroupChangeError::Connect(ConnectError::Closed));
+        }
+        let call = Change { change, map: shared.feed.subscribe() };
+        let (backoff, last_failure) = (shared.backoff, LastFailure::default());
+        let opening = Opening { shared, call, silence_timeout: ANSWER_TIMEOUT, backoff, last_failure };
+        let response = v1::ConsumeResponse::decode(opening.open_first().await?.first);
+        let response = response.map_err(|error| GroupChangeError::InvalidResponse(error.to_string()))?;
+        let missing = || GroupChangeError::InvalidResponse("no definition of the group".to_owned());
+        Ok(GroupChanged { definition: response.definition.ok_or_else(missing)?.into(), note: response.note })
+    }
+}
+
+impl IntoFuture for GroupChangeBuilder {
+    type Output = Result<GroupChanged, GroupChangeError>;
+    type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.apply())
+    }
+}
+
+/// The gRPC call that changes a group.
+struct Change {
+    change: v1::GroupChange,
+    map: watch::Receiver<Option<Arc<Topology>>>,
+}
+
+impl Call for Change {
+    const METHOD: Method = Method::Consume;
+
+    fn begin(&self) -> RequestBody {
+        RequestBody::Once(Some(encode(&ConsumeRequest { request: Some(Request::Change(self.change.clone())) })))
+    }
+
+    fn wanted(&self) -> Option<Arc<str>> {
+        coordinator(self.map.borrow().as_ref()?, &self.change.group)
+    }
+}

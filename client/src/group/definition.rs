@@ -1,0 +1,66 @@
+//! [`GroupDefinition`]: the patterns and options of a group, as its coordinator reports them.
+
+use std::collections::{BTreeMap, HashMap};
+use std::time::Duration;
+
+use broky_proto::v1;
+use bytes::Bytes;
+
+/// The ack deadline of a group that states none.
+const ACK_DEADLINE: Duration = Duration::from_secs(30);
+/// The options that every node knows.
+const BASIC_OPTIONS: [&str; 5] = ["mode", "start", "ack_deadline_ms", "max_attempts", "dead_letter_key"];
+/// The options that nodes of version 0.2.0 refuse, with their defaults.
+const LATER_OPTIONS: [(&str, &str); 2] = [("backlog_max", "0"), ("when_full", "drop_oldest")];
+
+/// The patterns and options of a consumer group.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+#[non_exhaustive]
+pub struct GroupDefinition {
+    /// The patterns of the messages that the group reads.
+    pub patterns: Vec<Bytes>,
+    /// The key_partitions that the group reads. Empty when it reads all.
+    pub key_partitions: Vec<Bytes>,
+    /// The names and values of the options, such as `ack_deadline_ms` and `30000`.
+    pub options: BTreeMap<String, String>,
+    /// The number of seeks so far.
+    pub seeks: u64,
+}
+
+impl GroupDefinition {
+    /// The definition that a member assumes until a coordinator reports one. Nodes of version 0.2.0 report none, and
+    /// accept a member only with exactly the group's options.
+    pub(super) fn stated(join: &v1::Join) -> Self {
+        let v1::Join { patterns, key_partitions, options, .. } = join.clone();
+        Self { patterns, key_partitions, options: options.into_iter().collect(), seeks: 0 }
+    }
+
+    /// How long a member may work on a message without extending its deadline.
+    #[must_use]
+    pub fn ack_deadline(&self) -> Duration {
+        let millis = self.options.get("ack_deadline_ms").and_then(|millis| millis.parse().ok());
+        millis.map_or(ACK_DEADLINE, Duration::from_millis)
+    }
+
+    /// The key to which the group pushes dead letters, if it has one.
+    #[must_use]
+    pub fn dead_letter_key(&self) -> Option<&str> {
+        self.options.get("dead_letter_key").map(String::as_str).filter(|key| !key.is_empty())
+    }
+
+    /// The options for a rejoin, from which the coordinator creates the group again if its records are lost. During an
+    /// upgrade, the next coordinator may be an older node. So newer options are omitted while they have their defaults.
+    pub(super) fn rejoin_options(&self) -> HashMap<String, String> {
+        let is_needed = |(name, value): &(&String, &String)| {
+            BASIC_OPTIONS.contains(&name.as_str())
+                || LATER_OPTIONS.iter().any(|(later, default)| name == later && value != default)
+        };
+        self.options.iter().filter(is_needed).map(|(name, value)| (name.clone(), value.clone())).collect()
+    }
+}
+
+impl From<v1::GroupDefinition> for GroupDefinition {
+    fn from(v1::GroupDefinition { patterns, key_partitions, options, seeks }: v1::GroupDefinition) -> Self {
+        Self { patterns, key_partitions, options: options.into_iter().collect(), seeks }
+    }
+}

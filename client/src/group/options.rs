@@ -1,0 +1,110 @@
+//! The options of a consumer group, and the setters that all builders share.
+//!
+//! A request contains only the options that the program has stated. So a member accepts the other options of an
+//! existing group, and an update leaves them unchanged.
+
+/// How a group chooses the member for a message.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub enum GroupMode {
+    /// The members take turns, in proportion to their weights.
+    #[default]
+    RoundRobin,
+    /// One member receives all messages of a `key_partition`, in order. Another member takes over when this member
+    /// leaves or dies.
+    KeyAffinity,
+    /// The group accepts only one member, and refuses others with [`GroupError::Mismatch`]. So the group serves as a
+    /// lock.
+    Exclusive,
+}
+
+/// Where a new group starts to read.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub enum GroupStart {
+    /// The group starts with messages that are pushed after the first member has joined.
+    #[default]
+    Live,
+    /// The group starts with the oldest messages that the nodes have in memory.
+    Earliest,
+}
+
+/// What happens when the backlog of a group reaches its limit. The backlog is the group's unsettled messages.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub enum WhenFull {
+    /// The group loses its oldest messages, and a member gets a gap. Producers notice nothing.
+    #[default]
+    DropOldest,
+    /// The nodes reject pushes that match the group. A `Producer` retries them, and so slows to the group's speed.
+    Reject,
+}
+
+/// Defines the setters of a builder. `$request` is the builder's field with `key_partitions` and `options`.
+macro_rules! option_setters {
+    ($request:ident) => {
+        /// Limits the group to messages with these key_partitions. Default: all messages. An update cannot change them.
+        pub fn key_partitions(mut self, key_partitions: impl IntoIterator<Item = impl Into<Bytes>>) -> Self {
+            self.$request.key_partitions = key_partitions.into_iter().map(Into::into).collect();
+            self
+        }
+
+        /// Sets how the group chooses the member for a message. Default: the members take turns. An update can change
+        /// the mode only while the group has no members.
+        pub fn mode(self, mode: GroupMode) -> Self {
+            let name = match mode {
+                GroupMode::RoundRobin => "round_robin",
+                GroupMode::KeyAffinity => "key_affinity",
+                GroupMode::Exclusive => "exclusive",
+            };
+            self.option("mode", name)
+        }
+
+        /// Sets where a new group starts to read. Default: with new messages. It has no effect on an existing group.
+        pub fn start(self, start: GroupStart) -> Self {
+            let name = match start {
+                GroupStart::Live => "live",
+                GroupStart::Earliest => "earliest",
+            };
+            self.option("start", name)
+        }
+
+        /// Sets how long a member may work on a message. After this time, the group delivers the message again. Default
+        /// 30 s, from 10 ms to a day. With a longer deadline, the messages of a member that hangs wait longer.
+        pub fn ack_deadline(self, deadline: Duration) -> Self {
+            self.option("ack_deadline_ms", deadline.as_millis().to_string())
+        }
+
+        /// Sets the number of failed attempts after which a message becomes a dead letter. Default 0: no limit. Any
+        /// other number needs a [`dead_letter_key`](Self::dead_letter_key).
+        pub fn max_attempts(self, attempts: u32) -> Self {
+            self.option("max_attempts", attempts.to_string())
+        }
+
+        /// Sets the key for dead letters. When no member could process a message, the group pushes the message to this
+        /// key. Default: the empty text, which means no key.
+        pub fn dead_letter_key(self, key: impl Into<String>) -> Self {
+            self.option("dead_letter_key", key)
+        }
+
+        /// Sets the limit for the group's unsettled messages, in bytes: from 64 KiB to a third of the nodes' `--memory`.
+        /// Default 0: a quarter of `--memory`. Nodes of version 0.2.0 refuse this option.
+        pub fn backlog_max(self, bytes: u64) -> Self {
+            self.option("backlog_max", bytes.to_string())
+        }
+
+        /// Sets what happens at [`backlog_max`](Self::backlog_max). Default: the group loses its oldest messages. Nodes
+        /// of version 0.2.0 refuse this option.
+        pub fn when_full(self, when_full: WhenFull) -> Self {
+            let name = match when_full {
+                WhenFull::DropOldest => "drop_oldest",
+                WhenFull::Reject => "reject",
+            };
+            self.option("when_full", name)
+        }
+
+        fn option(mut self, name: &str, value: impl Into<String>) -> Self {
+            self.$request.options.insert(name.to_owned(), value.into());
+            self
+        }
+    };
+}
+
+pub(super) use option_setters;
