@@ -75,7 +75,7 @@ pub(crate) enum Command {
     Status(StatusArgs),
     /// List the subscribers of all nodes, and how far each is behind.
     Subscribers(ListArgs),
-    /// List the consumer groups with their members and lag, or show or delete one.
+    /// List the consumer groups with their members and backlog, or show, create, update, seek or delete one.
     Groups(GroupsArgs),
     /// Show nodes, rates, moves and the slowest subscribers, once a second.
     Top(TopArgs),

@@ -5,6 +5,9 @@
 
 mod members;
 
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
 use anyhow::{Context as _, Result, bail, ensure};
 use broky_client::{
     Client, MessageRef, Producer, ProducerOptions, SubscribeOptions, Subscription, Topology, TopologyNode,
@@ -17,6 +20,7 @@ use super::plan::{Group, Plan};
 use super::run::{Outgoing, Sink};
 use super::subject::Subject;
 use super::target::{Publish, Receive, Target};
+use crate::shell::back_pressure::BackPressure;
 use crate::shell::connect::builder;
 use crate::shell::exit::{OrExit as _, UNAVAILABLE};
 
@@ -83,7 +87,8 @@ impl Target for Broky {
         if let Some(bytes) = self.plan.asked_batch_bytes {
             options.batch_bytes_max = bytes;
         }
-        let producer = client.producer_with(options)?;
+        let producer = Arc::new(client.producer_with(options)?);
+        tokio::spawn(report_back_pressure(Arc::downgrade(&producer)));
         let payload = vec![b'.'; self.plan.size];
         Ok(Publisher { producer, payload, subject: Subject::new(self.plan.keys), _client: client })
     }
@@ -114,9 +119,18 @@ impl Target for Broky {
     }
 }
 
+/// Reports when a group with a full backlog slows the producer, because the benchmark then measures that group.
+async fn report_back_pressure(producer: Weak<Producer>) {
+    let mut notice = BackPressure::default();
+    while let Some(rejection) = producer.upgrade().map(|producer| producer.back_pressure()) {
+        notice.look(rejection.as_ref());
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+}
+
 /// A producer with its own connection.
 pub(crate) struct Publisher {
-    producer: Producer,
+    producer: Arc<Producer>,
     payload: Vec<u8>,
     subject: Subject,
     _client: Client,

@@ -8,7 +8,7 @@ use anyhow::{Context as _, anyhow};
 use broky_net::tls::{Alert, ClientTls, Stream, is_without_tls};
 use bytes::Bytes;
 use http::{Method, Request, header};
-use http_body_util::{BodyExt as _, Empty, Limited};
+use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
@@ -37,29 +37,34 @@ pub(crate) fn get(address: &str, path: &str) -> anyhow::Result<String> {
 
 /// Does the same as [`get`], with another timeout.
 pub(crate) fn get_within(address: &str, path: &str, timeout: Duration) -> anyhow::Result<String> {
-    let answer = ask(address, &Method::GET, path, timeout)?;
+    let answer = ask(address, &Method::GET, path, "", timeout)?;
     anyhow::ensure!(answer.status == 200, show_status(address, answer.status, answer.body.trim()));
     Ok(answer.body)
 }
 
 /// Sends a GET request, and returns the answer with any status.
 pub(crate) fn probe(address: &str, path: &str) -> anyhow::Result<Answer> {
-    ask(address, &Method::GET, path, TIMEOUT)
+    ask(address, &Method::GET, path, "", TIMEOUT)
 }
 
 /// Sends a POST request, which changes the cluster: for example, it drains a node or deletes a group.
 pub(crate) fn post(address: &str, path: &str) -> anyhow::Result<Answer> {
-    ask(address, &Method::POST, path, TIMEOUT)
+    ask(address, &Method::POST, path, "", TIMEOUT)
+}
+
+/// Does the same as [`post`], with a JSON body.
+pub(crate) fn post_json(address: &str, path: &str, body: &str) -> anyhow::Result<Answer> {
+    ask(address, &Method::POST, path, body, TIMEOUT)
 }
 
 /// Sends one request, and blocks until the answer is read. Do not call it on a thread that runs asynchronous tasks.
 ///
 /// An admin port on a loopback address uses no TLS. So when a loopback address answers without TLS, this function
 /// retries in plain text.
-fn ask(address: &str, method: &Method, path: &str, timeout: Duration) -> anyhow::Result<Answer> {
-    let answer = match exchange(address, tls(), method, path, timeout) {
+fn ask(address: &str, method: &Method, path: &str, body: &str, timeout: Duration) -> anyhow::Result<Answer> {
+    let answer = match exchange(address, tls(), method, path, body, timeout) {
         Err(error) if tls().is_some() && error.downcast_ref().is_some_and(is_without_tls) && is_local(address) => {
-            exchange(address, None, method, path, timeout)
+            exchange(address, None, method, path, body, timeout)
         }
         outcome => outcome,
     };
@@ -86,20 +91,24 @@ fn exchange(
     tls: Option<&ClientTls>,
     method: &Method,
     path: &str,
+    body: &str,
     timeout: Duration,
 ) -> anyhow::Result<Answer> {
     let mut request = Request::builder().method(method).uri(path).header(header::HOST, address);
     if let Some(token) = token() {
         request = request.header(header::AUTHORIZATION, format!("Bearer {token}"));
     }
-    let request = request.header(header::CONTENT_LENGTH, 0).body(Empty::new())?;
+    if !body.is_empty() {
+        request = request.header(header::CONTENT_TYPE, "application/json");
+    }
+    let request = request.header(header::CONTENT_LENGTH, body.len()).body(Full::from(body.to_owned()))?;
     block_on(async {
         let answer = tokio::time::timeout(timeout, send(address, tls, request)).await;
         answer.map_err(|_| anyhow!("no answer within {timeout:?}"))?
     })
 }
 
-async fn send(address: &str, tls: Option<&ClientTls>, request: Request<Empty<Bytes>>) -> anyhow::Result<Answer> {
+async fn send(address: &str, tls: Option<&ClientTls>, request: Request<Full<Bytes>>) -> anyhow::Result<Answer> {
     let socket = TcpStream::connect(address).await?;
     let stream = match tls {
         Some(tls) => tls.connect_admin(address, socket).await.context(TLS_FAILED)?,

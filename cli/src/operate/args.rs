@@ -4,8 +4,11 @@
 use std::ffi::OsString;
 use std::time::Duration;
 
+use broky_node::json::SeekTarget;
 use clap::Subcommand;
 
+use super::group_changes::parse_target;
+use crate::shell::group_flags::{BacklogFlags, DeliveryFlags};
 use crate::shell::units::{parse_host_port, parse_seconds};
 
 #[derive(Debug, clap::Args)]
@@ -35,12 +38,60 @@ pub(crate) enum GroupsAction {
         #[arg(value_name = "GROUP")]
         name: String,
     },
-    /// Delete a group that has no members. Its position is lost.
+    /// Create a group, so that it collects messages before its first member joins.
+    Create(CreateArgs),
+    /// Change the options or patterns of a group. It keeps its backlog, and running members follow.
+    Update(UpdateArgs),
+    /// Move the position of a group, to skip messages or to process them again. Running members follow.
+    Seek {
+        /// The group's name.
+        #[arg(value_name = "GROUP")]
+        name: String,
+        /// Where to continue: `earliest`, `live` (drops the backlog), an age (`10m`) or a time (`2026-12-18T10:30`).
+        #[arg(long, value_name = "TARGET", value_parser = parse_target)]
+        to: SeekTarget,
+    },
+    /// Delete a group that has no members. Its position and its backlog are lost.
     Delete {
         /// The group's name.
         #[arg(value_name = "GROUP")]
         name: String,
     },
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct CreateArgs {
+    /// The group's name.
+    pub group: String,
+    /// Keys to match: `*` is any run of bytes, `?` is one byte, `\` escapes.
+    #[arg(required = true)]
+    pub pattern: Vec<String>,
+    /// Read only messages with this key_partition; may be given more than once.
+    #[arg(long, value_name = "KP")]
+    pub partition: Vec<String>,
+    /// Where to begin: `live` (new messages, the default) or `earliest`.
+    #[arg(long, value_name = "START", value_parser = ["live", "earliest"], hide_possible_values = true)]
+    pub from: Option<String>,
+    #[command(flatten)]
+    pub delivery: DeliveryFlags,
+    #[command(flatten)]
+    pub backlog: BacklogFlags,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct UpdateArgs {
+    /// The group's name.
+    pub group: String,
+    /// Replace the group's patterns; may be given more than once.
+    #[arg(long)]
+    pub pattern: Vec<String>,
+    /// The members take turns: the opposite of --affinity and --exclusive. These three need a group without members.
+    #[arg(long, conflicts_with_all = ["affinity", "exclusive"])]
+    pub round_robin: bool,
+    #[command(flatten)]
+    pub delivery: DeliveryFlags,
+    #[command(flatten)]
+    pub backlog: BacklogFlags,
 }
 
 #[derive(Debug, clap::Args)]

@@ -1,18 +1,23 @@
-//! `broky groups`: lists the consumer groups of all nodes, shows one with its members, or deletes one.
+//! `broky groups`: lists the consumer groups of all nodes, or shows one with its members.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
 
 use anyhow::Context as _;
 use broky_node::json::{GroupReport, Groups, MemberReport, OnNode};
 
-use super::admin::{encode, get, post};
+use super::admin::get;
 use super::args::{GroupsAction, GroupsArgs, ListArgs};
+use super::group_changes::{create, delete, seek, update};
 use super::table::{Align, Column, printable, table};
 use crate::shell::exit::{FAILED, IO_ERROR, OrExit as _, UNAVAILABLE, fail};
 use crate::shell::say::say;
 use crate::shell::stdio::print;
+use crate::shell::units::show_bytes;
 
 type Group = OnNode<GroupReport>;
 
-const COLUMNS: [Column<Group>; 10] = [
+const COLUMNS: [Column<Group>; 13] = [
     ("group", Align::Left, |group| printable(&group.report.name)),
     ("node", Align::Left, |group| group.node.clone()),
     ("lag", Align::Right, show_lag),
@@ -23,6 +28,9 @@ const COLUMNS: [Column<Group>; 10] = [
     ("lost", Align::Right, |group| group.report.lost_messages.to_string()),
     ("patterns", Align::Left, |group| printable(&group.report.patterns.join(" "))),
     ("members", Align::Left, show_members),
+    ("backlog", Align::Right, |group| if_known(group, |group| show_bytes(group.backlog_bytes))),
+    ("limit", Align::Right, |group| if_known(group, |group| show_bytes(group.backlog_max_bytes))),
+    ("oldest", Align::Right, |group| if_known(group, show_oldest)),
 ];
 
 const MEMBER_COLUMNS: [Column<MemberReport>; 5] = [
@@ -33,11 +41,14 @@ const MEMBER_COLUMNS: [Column<MemberReport>; 5] = [
     ("state", Align::Left, |member| String::from(if member.is_silent { "silent" } else { "active" })),
 ];
 
-/// Lists the consumer groups, or shows or deletes one.
+/// Lists the consumer groups, or shows or changes one.
 pub(crate) fn run(args: &GroupsArgs) -> anyhow::Result<()> {
     match &args.action {
         None => list(&args.list),
         Some(GroupsAction::Show { name }) => show(&args.list, name),
+        Some(GroupsAction::Create(group)) => create(&args.list, group),
+        Some(GroupsAction::Update(group)) => update(&args.list, group),
+        Some(GroupsAction::Seek { name, to }) => seek(&args.list, name, *to),
         Some(GroupsAction::Delete { name }) => delete(&args.list, name),
     }
 }
@@ -49,6 +60,9 @@ fn list(args: &ListArgs) -> anyhow::Result<()> {
     }
     let answer = parse(&body)?;
     print(&table(&COLUMNS, &answer.groups, usize::MAX)).or_exit(IO_ERROR)?;
+    for OnNode { report: group, .. } in &answer.groups {
+        group.problems.iter().for_each(|problem| say!("broky: {}: {}", printable(&group.name), printable(problem)));
+    }
     if !answer.silent.is_empty() {
         say!("broky: {} did not answer; their groups are missing", answer.silent.join(", "));
     }
@@ -71,17 +85,6 @@ fn show(args: &ListArgs, name: &str) -> anyhow::Result<()> {
     print(&describe(group)).or_exit(IO_ERROR)
 }
 
-fn delete(args: &ListArgs, name: &str) -> anyhow::Result<()> {
-    let path = format!("/groups/{}/delete", encode(name));
-    let answer = post(&args.admin, &path).or_exit(UNAVAILABLE)?;
-    match answer.status {
-        200 => say!("{name} is deleted"),
-        503 => return Err(fail(UNAVAILABLE, format!("{name} is not deleted: {}", answer.body.trim()))),
-        _ => return Err(fail(FAILED, format!("{name} is not deleted: {}", answer.body.trim()))),
-    }
-    Ok(())
-}
-
 fn parse(body: &str) -> anyhow::Result<Groups> {
     serde_json::from_str(body).context("the node's answer is no list of groups")
 }
@@ -93,6 +96,36 @@ fn show_members(OnNode { report: group, .. }: &Group) -> String {
 
 fn show_lag(OnNode { report: group, .. }: &Group) -> String {
     group.lag_messages.map_or_else(|| "?".to_owned(), |lag| lag.to_string())
+}
+
+/// Formats a figure of the backlog. An older node reports none, and has no limit.
+fn if_known(OnNode { report: group, .. }: &Group, show: fn(&GroupReport) -> String) -> String {
+    let is_known = group.backlog_max_bytes > 0 || group.options.contains_key("backlog_max");
+    if is_known { show(group) } else { "?".to_owned() }
+}
+
+/// The age of the oldest unsettled message, in its two largest units: `1h5m`, `12s`.
+fn show_oldest(group: &GroupReport) -> String {
+    let seconds = Duration::try_from_secs_f64(group.oldest_seconds).unwrap_or_default().as_secs();
+    match seconds {
+        _ if group.backlog_messages == 0 => "-".to_owned(),
+        0..60 => format!("{seconds}s"),
+        60..3_600 => format!("{}m{}s", seconds / 60, seconds % 60),
+        3_600..86_400 => format!("{}h{}m", seconds / 3_600, seconds / 60 % 60),
+        86_400.. => format!("{}d{}h", seconds / 86_400, seconds / 3_600 % 24),
+    }
+}
+
+fn show_backlog(group: &GroupReport) -> String {
+    let (bytes, limit) = (show_bytes(group.backlog_bytes), show_bytes(group.backlog_max_bytes));
+    let (messages, delayed, oldest) = (group.backlog_messages, group.delayed_messages, show_oldest(group));
+    let rejecting = if group.is_rejecting { "  (full: pushes are rejected)" } else { "" };
+    format!("{bytes} of {limit}  messages={messages}  delayed={delayed}  oldest={oldest}{rejecting}")
+}
+
+pub(super) fn show_options(options: &BTreeMap<String, String>) -> String {
+    let pairs: Vec<_> = options.iter().map(|(name, value)| format!("{name}={}", printable(value))).collect();
+    pairs.join("  ")
 }
 
 fn describe(whole: &Group) -> String {
@@ -110,14 +143,18 @@ fn describe(whole: &Group) -> String {
         ("lost", group.lost_messages.to_string()),
         ("expired", group.expired_messages.to_string()),
     ];
+    let problems: Vec<_> = group.problems.iter().map(|text| format!("problem       {}\n", printable(text))).collect();
     format!(
-        "group {} at node {}\npatterns      {}\noptions       {}\nmessages      {}\nignored acks  {}\n\n{}",
+        "group {} at node {}\npatterns      {}\noptions       {}\nmessages      {}\nignored acks  {}\n\
+         backlog       {}\n{}\n{}",
         printable(&group.name),
         node,
         printable(&group.patterns.join(" ")),
-        pairs(&mut group.options.iter().map(|(name, value)| (name.as_str(), value.clone()))),
+        show_options(&group.options),
         pairs(&mut counts.into_iter()),
         pairs(&mut group.ignored_acks.iter().map(|(name, count)| (name.as_str(), count.to_string()))),
+        if_known(whole, show_backlog),
+        problems.concat(),
         table(&MEMBER_COLUMNS, &group.members, usize::MAX),
     )
 }

@@ -5,6 +5,7 @@
 pub(crate) mod admin;
 pub(crate) mod args;
 pub(crate) mod explain;
+mod group_changes;
 pub(crate) mod groups;
 pub(crate) mod nodes;
 pub(crate) mod status;

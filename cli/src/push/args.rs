@@ -41,9 +41,10 @@ pub(crate) struct PushArgs {
     /// Size of a message with --chunk raw.
     #[arg(long, value_name = "SIZE", default_value = "64KiB", value_parser = parse_bytes)]
     pub block_size: usize,
-    /// How long to retry each message, in seconds. The push ends when no node answers for this long.
-    #[arg(long, value_name = "S", default_value = "30", value_parser = parse_seconds)]
-    pub timeout: Duration,
+    /// How long to retry each message, in seconds. The push ends when no node answers for this long. Default: 30, but
+    /// no limit while a group with a full backlog rejects the messages.
+    #[arg(long, value_name = "S", value_parser = parse_seconds)]
+    pub timeout: Option<Duration>,
     /// Maximum number of messages per second.
     #[arg(long, value_name = "N")]
     pub rate: Option<u64>,
@@ -56,6 +57,12 @@ pub(crate) struct PushArgs {
     /// Report only errors.
     #[arg(long, short)]
     pub quiet: bool,
+}
+
+impl PushArgs {
+    pub(super) fn timeout(&self) -> Duration {
+        self.timeout.unwrap_or(Duration::from_secs(30))
+    }
 }
 
 /// How to split stdin into messages.

@@ -12,7 +12,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use broky_client::{Client, ErrorCode, FlushSummary, MessageRef, Producer, ProducerOptions, PushError};
+use broky_client::{Client, ErrorCode, FlushSummary, MessageRef, OnBacklogFull, Producer, ProducerOptions, PushError};
 use broky_proto::limits::MESSAGE_BYTES_HARD_MAX;
 use bytes::Bytes;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
@@ -60,15 +60,18 @@ enum End {
 }
 
 async fn push(args: &PushArgs) -> anyhow::Result<()> {
-    let client = Reach { servers: &args.server, timeout: args.timeout, is_quiet: args.quiet }.connect().await?;
+    let client = Reach { servers: &args.server, timeout: args.timeout(), is_quiet: args.quiet }.connect().await?;
     let message_bytes_max = message_bytes_max(&client).await;
-    let options = ProducerOptions { message_bytes_max, delivery_timeout: args.timeout, ..ProducerOptions::default() };
+    let options = ProducerOptions { message_bytes_max, delivery_timeout: args.timeout(), ..ProducerOptions::default() };
     let producer = client.producer_with(options).or_exit(UNAVAILABLE)?;
+    if args.timeout.is_none() {
+        producer.on_backlog_full(OnBacklogFull::WaitForever);
+    }
     let failed = args.failed.as_deref().map(|path| FailedFile::create(path, args.chunk)).transpose()?;
     let input = Input::open(args.chunk, args.block_size, message_bytes_max);
     let mut input = input.context("cannot read stdin").or_exit(NO_INPUT)?;
     let progress = progress(args, input.bytes);
-    let outcomes = Outcomes::new(&producer, args.timeout, args.quiet, failed);
+    let outcomes = Outcomes::new(&producer, args.timeout(), args.quiet, failed);
     let mut pusher = Pusher::new(args, &producer, &outcomes, message_bytes_max);
     let started = Instant::now();
     let mut signals = Signals::of_command()?;
@@ -82,8 +85,8 @@ async fn push(args: &PushArgs) -> anyhow::Result<()> {
     progress.finish_and_clear();
     let pushed = pusher.pushed;
     // Wait for the outcomes of the pushed messages, even after an error or a signal.
-    let is_interrupted = matches!(end, End::Interrupted);
-    let settled = see_through(args, &producer, &outcomes, &mut signals, is_interrupted).await;
+    let mut is_interrupted = matches!(end, End::Interrupted);
+    let settled = see_through(args, &producer, &outcomes, &mut signals, &mut is_interrupted).await;
     outcomes.settle();
     let FlushSummary { committed, rejected, unknown, .. } = match &settled {
         Settled::All(settled) => outcomes.report(settled, None),
@@ -98,7 +101,7 @@ async fn push(args: &PushArgs) -> anyhow::Result<()> {
     if !matches!(end, End::Input) {
         save_unpushed(args, &mut pusher, &mut input).await;
     }
-    let unreachable = outcomes.unreachable();
+    let (unreachable, has_given_up) = (outcomes.unreachable(), outcomes.has_backlog_failures());
     outcomes.finish(unknown, matches!(end, End::Input) || input.is_whole_file())?;
     match settled {
         Settled::All(_) => {
@@ -113,8 +116,9 @@ async fn push(args: &PushArgs) -> anyhow::Result<()> {
     match (end, unreachable) {
         (End::Failed(error), _) => Err(error),
         (End::Interrupted, _) => Err(fail(INTERRUPTED, "interrupted")),
+        (End::Input, _) if is_interrupted && has_given_up => Err(fail(INTERRUPTED, "interrupted")),
         (End::Unreachable(error), _) | (End::Input, Some(error)) => {
-            Err(fail(UNAVAILABLE, format!("no node took a message within {:?}: {error}", args.timeout)))
+            Err(fail(UNAVAILABLE, format!("no node took a message within {:?}: {error}", args.timeout())))
         }
         (End::Input, None) if failed > 0 => Err(fail(FAILED, format!("{failed} messages were not committed"))),
         (End::Input, None) => Ok(()),
@@ -152,33 +156,36 @@ enum Settled {
 }
 
 /// Waits until every pushed message has an outcome. The first signal only ends the reading of stdin, and the pushed
-/// messages are still retried. The second signal gives up the messages without an outcome. `is_interrupted` says
-/// whether the first signal has already arrived.
+/// messages are still retried, unless they wait for a full backlog. The second signal gives up the messages without an
+/// outcome. `is_interrupted` says whether the first signal has arrived.
 async fn see_through(
     args: &PushArgs,
     producer: &Producer,
     outcomes: &Outcomes<'_>,
     signals: &mut Signals<Ending>,
-    mut is_interrupted: bool,
+    is_interrupted: &mut bool,
 ) -> Settled {
     let mut settled = std::pin::pin!(producer.flush());
     let mut notice = std::pin::pin!(tokio::time::sleep(NOTICE_AFTER));
     let mut is_told = args.quiet;
     loop {
+        if *is_interrupted {
+            producer.on_backlog_full(OnBacklogFull::FailAll);
+        }
         tokio::select! {
             biased;
             settled = &mut settled => return Settled::All(settled),
             _ = signals.next() => {
-                if std::mem::replace(&mut is_interrupted, true) {
+                if std::mem::replace(is_interrupted, true) {
                     return Settled::Interrupted;
                 }
                 notice.as_mut().reset(Instant::now() + NOTICE_AFTER);
             }
-            () = &mut notice, if is_interrupted && !is_told => {
+            () = &mut notice, if *is_interrupted && !is_told => {
                 is_told = true;
                 say!(
                     "broky: waiting up to {:?} for what became of the last messages; interrupt once more to end at once",
-                    args.timeout
+                    args.timeout()
                 );
             }
             _ = outcomes.until_unreachable() => return Settled::Unreachable,

@@ -15,6 +15,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::failed::FailedFile;
+use crate::shell::back_pressure::BackPressure;
 use crate::shell::say::say;
 
 /// Each time this many bytes have been added to the queue `Inner::waiting`, all committed messages are removed from it.
@@ -65,6 +66,9 @@ struct Inner {
     /// The error of the latest message that the producer stopped retrying. A commit or a permanent rejection clears
     /// this field.
     unanswered: Option<PushError>,
+    back_pressure: BackPressure,
+    /// Whether a message has failed because the backlog of a group is full.
+    has_backlog_failures: bool,
     file: Option<FailedFile>,
 }
 
@@ -106,6 +110,8 @@ impl<'a> Outcomes<'a> {
             answered: now,
             is_wait_told: false,
             unanswered: None,
+            back_pressure: BackPressure::default(),
+            has_backlog_failures: false,
             file,
         };
         Self { producer, timeout, is_quiet, inner: RefCell::new(inner) }
@@ -151,12 +157,18 @@ impl<'a> Outcomes<'a> {
     /// When messages wait and no node has answered for [`NOTICE_AFTER`], prints the reason once.
     fn report_wait(&self) {
         let mut inner = self.inner.borrow_mut();
-        let is_due = !inner.waiting.is_empty() && inner.answered.elapsed() >= NOTICE_AFTER;
+        let rejection = self.producer.back_pressure().filter(|_| !self.is_quiet);
+        inner.back_pressure.look(rejection.as_ref());
+        let is_due = rejection.is_none() && !inner.waiting.is_empty() && inner.answered.elapsed() >= NOTICE_AFTER;
         if is_due && !inner.is_wait_told && !self.is_quiet {
             let reason = self.producer.obstacle().unwrap_or_else(|| "no answer".to_owned());
             say!("broky: no message is committed: {reason}; retrying each for up to {:?}", self.timeout);
             inner.is_wait_told = true;
         }
+    }
+
+    pub(super) fn has_backlog_failures(&self) -> bool {
+        self.inner.borrow().has_backlog_failures
     }
 
     /// If no node has answered for the whole delivery timeout, returns the error of the last message that timed out.
@@ -259,6 +271,7 @@ impl Inner {
     }
 
     fn note_error(&mut self, error: &PushError) {
+        self.has_backlog_failures |= error.is_backlog_full();
         match error {
             // These errors do not prove that the cluster is reachable, so `answered` stays unchanged. Even a retryable
             // rejection may come from a node that is shutting down.

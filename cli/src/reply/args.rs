@@ -3,12 +3,13 @@
 use std::ffi::OsString;
 use std::time::Duration;
 
+use crate::shell::group_flags::BacklogFlags;
 use crate::shell::units::parse_seconds;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct ReplyArgs {
-    /// Keys of the requests: `*` is any run of bytes, `?` is one byte, `\` escapes.
-    #[arg(required = true)]
+    /// Keys of the requests: `*` is any run of bytes, `?` is one byte, `\` escapes. A --group that exists needs none.
+    #[arg(required_unless_present = "group")]
     pub pattern: Vec<OsString>,
     /// The command to run for each request. Its stdin is the request, and its stdout is the reply. The variable BROKY_KEY
     /// has the key. When the command fails, the requester gets an error.
@@ -21,6 +22,8 @@ pub(crate) struct ReplyArgs {
     /// each matching request, and the requester takes the first reply.
     #[arg(long, value_name = "G")]
     pub group: Option<String>,
+    #[command(flatten)]
+    pub backlog: BacklogFlags,
     /// The number of commands that run at the same time.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=256))]
     pub jobs: u16,

@@ -29,10 +29,12 @@ use crate::shell::exit::{FAILED, fail};
 use crate::shell::runtime::block_on;
 use crate::shell::say::say;
 use crate::shell::signals::{Ending, Signals};
-use crate::sub::{Connected, Gaps, LOOK_EVERY, Notices, bytes};
+use crate::sub::{Connected, Gaps, LOOK_EVERY, Notices, bytes, patterns_of};
 
-/// With `--group`: how often to extend the ack deadline of a request while its command runs. The ack deadline is 30 s.
-const EXTEND_EVERY: Duration = Duration::from_secs(10);
+/// With `--group`: how often to extend the ack deadline of a request within that deadline, while its command runs.
+const EXTENSIONS: u32 = 3;
+/// The longest time between two extensions. It bounds the time until the command follows a shortened deadline.
+const EXTEND_EVERY_MAX: Duration = Duration::from_secs(1);
 
 /// Replies to requests until the user interrupts the command.
 pub(crate) fn run(args: &ReplyArgs) -> anyhow::Result<()> {
@@ -51,14 +53,15 @@ async fn reply_until_signal(args: &ReplyArgs) -> anyhow::Result<()> {
             ending = signals.next() => break ending.outcome(),
         };
         let Some(ending) = serve(args, &client, &mut requests, &mut work, &mut signals).await? else { continue };
-        if let Some(second) = work.finish(args, &mut signals).await {
-            return second.outcome();
-        }
+        let second = work.finish(args, &mut signals).await;
         if let Requests::Shared(member) = requests {
-            member.leave().await;
+            // A signal is not the fault of the requests whose commands still run.
+            member.release().await;
         }
-        client.close().await;
-        return ending.outcome();
+        if second.is_none() {
+            client.close().await;
+        }
+        return second.unwrap_or(ending).outcome();
     };
     work.finish(args, &mut signals).await.map_or(outcome, Ending::outcome)
 }
@@ -100,7 +103,9 @@ async fn open(args: &ReplyArgs) -> anyhow::Result<(Client, Requests)> {
         let patterns = bytes(&args.pattern);
         Ok(match &args.group {
             None => Requests::All(Box::new(client.subscribe(SubscribeOptions::new(patterns)).await?)),
-            Some(group) => Requests::Shared(client.group(group, patterns).credit(args.jobs.into()).await?),
+            Some(group) => {
+                Requests::Shared(args.backlog.state(client.group(group, patterns)).credit(args.jobs.into()).await?)
+            }
         })
     });
     opened.await
@@ -114,7 +119,11 @@ async fn serve<'a>(
     work: &mut Work<'a>,
     signals: &mut Signals<Ending>,
 ) -> anyhow::Result<Option<Ending>> {
-    let mut notices = Notices::start(client, requests, args.quiet, &args.pattern, args.group.as_deref()).await?;
+    let patterns = match requests {
+        Requests::Shared(member) if args.pattern.is_empty() => patterns_of(member),
+        Requests::Shared(_) | Requests::All(_) => args.pattern.clone(),
+    };
+    let mut notices = Notices::start(client, requests, args.quiet, &patterns, args.group.as_deref()).await?;
     let mut look = tokio::time::interval(LOOK_EVERY);
     look.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let Work { running, backlog } = work;
@@ -163,11 +172,10 @@ async fn reply(args: &ReplyArgs, client: Client, request: Request) {
     let (command, servers) = (args.command.clone(), args.server.join(","));
     let job = Job { command, servers, key: view.key().to_vec(), payload: request.payload_bytes() };
     let mut output = pin!(tokio::task::spawn_blocking(move || job.run()));
-    let mut extend = tokio::time::interval(EXTEND_EVERY);
     let output = loop {
         tokio::select! {
             output = &mut output => break output.unwrap_or_else(|error| Err(error.to_string())),
-            _ = extend.tick() => request.extend(),
+            () = tokio::time::sleep(request.extend_every()) => request.extend(),
         }
     };
     let sent = match output {
@@ -260,6 +268,13 @@ impl Request {
         match self {
             Self::OfAll(message) => message.payload_bytes(),
             Self::Shared(message) => message.payload_bytes(),
+        }
+    }
+
+    fn extend_every(&self) -> Duration {
+        match self {
+            Self::OfAll(_) => EXTEND_EVERY_MAX,
+            Self::Shared(message) => (message.ack_deadline() / EXTENSIONS).min(EXTEND_EVERY_MAX),
         }
     }
 

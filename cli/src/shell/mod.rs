@@ -4,8 +4,10 @@
 //! The crates `args`, `ops`, `tools` and `cli` use it. It knows the protocol through the client library, and nothing of
 //! nodes.
 
+pub(crate) mod back_pressure;
 pub(crate) mod connect;
 pub(crate) mod exit;
+pub(crate) mod group_flags;
 pub(crate) mod runtime;
 pub(crate) mod say;
 pub(crate) mod settings;

@@ -35,6 +35,8 @@ pub(crate) struct Stdin {
     /// A pipe that only signals the stop. When its write end is dropped, `read` reports the end of the input.
     stopped: PipeReader,
     is_stopped: bool,
+    /// Whether reads after the stop still return the bytes that have already arrived.
+    is_draining: bool,
 }
 
 impl Stdin {
@@ -50,7 +52,12 @@ impl Stdin {
         // writing only.
         let _ = file.read(&mut [])?;
         let (stopped, running) = io::pipe()?;
-        Ok((Self { file, stopped, is_stopped: false }, running))
+        Ok((Self { file, stopped, is_stopped: false, is_draining: false }, running))
+    }
+
+    /// Makes the stop end the input only after the bytes that have already arrived.
+    pub(crate) fn draining(self) -> Self {
+        Self { is_draining: true, ..self }
     }
 
     /// The size of stdin, if stdin is a regular file.
@@ -82,7 +89,7 @@ impl Stdin {
                 Err(error) => return Err(error.into()),
             }
             let [stopped, file] = files.map(|file| !file.revents().is_empty());
-            if stopped {
+            if stopped && !(self.is_draining && file) {
                 self.is_stopped = true;
                 return Ok(0);
             }
@@ -95,5 +102,11 @@ impl Stdin {
                 }
             }
         }
+    }
+}
+
+impl io::Read for Stdin {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        Self::read(self, buffer)
     }
 }

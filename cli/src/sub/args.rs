@@ -8,7 +8,8 @@ use clap::ValueEnum;
 
 use super::placeholders::Template;
 use super::time::parse_moment;
-use crate::shell::units::{parse_seconds, parse_time};
+use crate::shell::group_flags::{BacklogFlags, DeliveryFlags};
+use crate::shell::units::parse_seconds;
 
 /// Words that people try as a start position. They are rejected with a hint, because `--from` would take them for file
 /// names.
@@ -16,8 +17,8 @@ const NO_STARTS: [&str; 8] = ["newest", "now", "end", "oldest", "beginning", "st
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct SubArgs {
-    /// Keys to match: `*` is any run of bytes, `?` is one byte, `\` escapes. Default: all.
-    #[arg(default_value = "*")]
+    /// Keys to match: `*` is any run of bytes, `?` is one byte, `\` escapes. Default: all, or the patterns of an
+    /// existing --group.
     pub pattern: Vec<OsString>,
     /// Nodes to connect to: host:port, separated by commas.
     #[arg(long, env = "BROKY_SERVER", value_name = "ADDR,..", value_delimiter = ',', default_value = "127.0.0.1:7400")]
@@ -52,32 +53,20 @@ pub(crate) struct SubArgs {
     #[arg(long, value_name = "NAME")]
     pub name: Option<String>,
     /// Share the messages with the other members of this consumer group. When a member does not acknowledge a message,
-    /// another member gets it.
+    /// another member gets it. The member accepts the options of an existing group that it does not state.
     #[arg(long, value_name = "G", conflicts_with_all = ["position", "last", "until_end", "no_skip"])]
     pub group: Option<String>,
     /// This member's share of the group's messages, relative to the other members. Default: 1.
     #[arg(long, value_name = "N", requires = "group", value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    #[arg(conflicts_with = "exclusive")]
     pub weight: Option<u32>,
-    /// All messages of a key_partition go to the same member of the group, in order.
-    #[arg(long, requires = "group")]
-    pub affinity: bool,
-    /// Be the only member of the group, or fail. To use the group as a lock while a command runs, add --count 0 --then
-    /// COMMAND.
-    #[arg(long, requires = "group", conflicts_with_all = ["affinity", "weight"])]
-    pub exclusive: bool,
     /// When to acknowledge a message of the group.
     #[arg(long, value_enum, requires = "group", default_value_t = Ack::Auto)]
     pub ack: Ack,
-    /// Time that a member has to acknowledge a message, such as `500ms` or `5m`. After that, the group delivers the
-    /// message again. Default: 30s.
-    #[arg(long, value_name = "TIME", requires = "group", value_parser = parse_time)]
-    pub ack_deadline: Option<Duration>,
-    /// After this many deliveries, a message becomes a dead letter. Default: no limit.
-    #[arg(long, value_name = "N", requires = "dead_letter", value_parser = clap::value_parser!(u32).range(1..))]
-    pub max_attempts: Option<u32>,
-    /// The key to which the group pushes dead letters: messages that no member could process.
-    #[arg(long, value_name = "KEY", requires = "group")]
-    pub dead_letter: Option<String>,
+    #[command(flatten)]
+    pub delivery: DeliveryFlags,
+    #[command(flatten)]
+    pub backlog: BacklogFlags,
     /// Maximum number of unacknowledged messages that this member holds. Use 1 if each message takes long to process.
     /// Default: 256.
     #[arg(long, value_name = "N", requires = "group", value_parser = clap::value_parser!(u64).range(1..=16_384))]
@@ -94,6 +83,13 @@ pub(crate) struct SubArgs {
     /// is active.
     #[arg(long, short)]
     pub quiet: bool,
+}
+
+impl SubArgs {
+    /// The patterns that the user gave, or else the pattern for all keys.
+    pub(super) fn patterns(&self) -> Vec<OsString> {
+        if self.pattern.is_empty() { vec!["*".into()] } else { self.pattern.clone() }
+    }
 }
 
 /// Where a subscription begins.

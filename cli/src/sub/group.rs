@@ -3,16 +3,19 @@
 //! The member acknowledges a message once the whole message is written. With `--ack manual`, the program that reads
 //! stdout acknowledges the messages ([`Settlements`]). When the command ends or stdout fails, the group delivers the
 //! unacknowledged messages to another member.
+//!
+//! The cause of the end decides whether those messages are blamed. After a signal they are not, because a deployment
+//! says nothing about a message. When the program is gone, one of them may have crashed it. The member then nacks them
+//! all in its last request, and the group finds the cause by delivering them one at a time.
 
 use std::process::Stdio;
 use std::time::Duration;
 
-use broky_client::{Client, GroupBuilder, GroupError, GroupEvent, GroupMember, GroupMessage, GroupMode, GroupStart};
+use broky_client::{Client, GroupBuilder, GroupError, GroupEvent, GroupMember, GroupMessage, GroupStart};
 use futures_util::FutureExt as _;
 use tokio::time::MissedTickBehavior;
 
 use super::args::{Ack, Begin, Format, SubArgs};
-use super::bytes;
 use super::format::write_message;
 use super::gaps::Gaps;
 use super::notices::Notices;
@@ -20,6 +23,7 @@ use super::output::Output;
 use super::session::{DRAIN_WAIT, LOOK_EVERY};
 use super::settle::Settlements;
 use super::then::Then;
+use super::{bytes, patterns_of};
 use crate::shell::connect::Reach;
 use crate::shell::exit::{FAILED, INTERRUPTED, IO_ERROR, OrExit as _, PIPE_CLOSED, USAGE, fail};
 use crate::shell::say::say;
@@ -31,6 +35,9 @@ use crate::shell::stdout;
 const CREDIT: u64 = 256;
 /// The pause after a failed attempt to join again.
 const JOIN_PAUSE: Duration = Duration::from_millis(100);
+/// A signal to a process group may end the program before this command sees the signal. So when the program is gone, the
+/// command waits this long for a signal before it blames the open messages.
+const SIGNAL_WAIT: Duration = Duration::from_millis(100);
 
 /// The next message, gap or error from the group. `None` when the membership has ended.
 type Next = Option<Result<GroupEvent, GroupError>>;
@@ -38,14 +45,13 @@ type Next = Option<Result<GroupEvent, GroupError>>;
 /// Joins the group, and writes its messages to stdout. Ends when `--count` is reached, the membership ends, or the user
 /// interrupts the command.
 pub(super) async fn consume(args: &SubArgs, group: &str) -> anyhow::Result<()> {
-    let start = match args.from {
-        Begin::Live => GroupStart::Live,
-        Begin::Earliest => GroupStart::Earliest,
-        Begin::Latest | Begin::Since(_) | Begin::File(_) => {
-            let words = "a group keeps its own position: with --group, use --from live or --from earliest";
-            return Err(fail(USAGE, words));
-        }
-    };
+    if !matches!(args.from, Begin::Live | Begin::Earliest) {
+        let words = "a group keeps its own position: with --group, use --from live or --from earliest";
+        return Err(fail(USAGE, words));
+    }
+    if args.delivery.max_attempts.is_some_and(|attempts| attempts > 0) && args.delivery.dead_letter.is_none() {
+        return Err(fail(USAGE, "--max-attempts needs --dead-letter KEY"));
+    }
     let has_id = match &args.format {
         Format::Payload | Format::Lines => false,
         Format::Json => true,
@@ -56,12 +62,14 @@ pub(super) async fn consume(args: &SubArgs, group: &str) -> anyhow::Result<()> {
         return Err(fail(USAGE, words));
     }
     let reach = Reach { servers: &args.server, timeout: args.timeout, is_quiet: args.quiet };
-    let (client, member) = reach.open(async |client| Ok(prepare(args, group, start, client).await?)).await?;
+    let (client, member) = reach.open(async |client| Ok(join(args, group, client).await?)).await?;
     let mut session = Session {
         args,
         member,
         output: Output::start().or_exit(IO_ERROR)?,
         gathered: Vec::new(),
+        writing: Vec::new(),
+        is_signalled: false,
         settlements: if args.ack == Ack::Manual { Settlements::read()? } else { Settlements::default() },
         left: args.count,
         is_over: args.count == Some(0),
@@ -69,27 +77,39 @@ pub(super) async fn consume(args: &SubArgs, group: &str) -> anyhow::Result<()> {
         failure: None,
         gaps: Gaps::default(),
     };
-    let code = session.run(&client, || prepare(args, group, start, &client)).await?;
-    session.member.leave().await;
+    let outcome = session.run(&client, group).await;
+    // The open messages stay in `session` until the member has left, because dropping one would nack it.
+    if session.is_signalled {
+        session.member.release().await
+    } else {
+        session.member.leave().await
+    }
     client.close().await;
+    let code = outcome?;
     if code == 0 { Ok(()) } else { Err(fail(code, "interrupted")) }
 }
 
-fn prepare(args: &SubArgs, group: &str, start: GroupStart, client: &Client) -> GroupBuilder {
-    let mode = match (args.affinity, args.exclusive) {
-        (true, _) => GroupMode::KeyAffinity,
-        (false, true) => GroupMode::Exclusive,
-        (false, false) => GroupMode::RoundRobin,
+/// Joins the group. Without a pattern on the command line, a new group reads all keys, and an existing one keeps its
+/// patterns.
+async fn join(args: &SubArgs, group: &str, client: &Client) -> Result<GroupMember, GroupError> {
+    let refusal = match prepare(args, client.group(group, bytes(&args.patterns()))).await {
+        Err(error @ (GroupError::Mismatch(_) | GroupError::Refused { .. })) if args.pattern.is_empty() => error,
+        joined => return joined,
     };
-    let member = client.group(group, bytes(&args.pattern)).key_partitions(bytes(&args.partition));
-    let member = member.mode(mode).start(start).weight(args.weight.unwrap_or(1));
+    prepare(args, client.join_group(group)).await.map_err(|error| match (&refusal, &error) {
+        // An older node needs a pattern. And a group that does not exist is not the cause of the first refusal.
+        (_, GroupError::BadPattern(_)) | (GroupError::Refused { .. }, GroupError::Mismatch(_)) => refusal,
+        _ => error,
+    })
+}
+
+fn prepare(args: &SubArgs, member: GroupBuilder) -> GroupBuilder {
+    let member = args.backlog.state(args.delivery.state(member));
+    let member = member.key_partitions(bytes(&args.partition)).weight(args.weight.unwrap_or(1));
     let credit = args.credit.unwrap_or(CREDIT);
     let mut member = member.credit(args.count.map_or(credit, |count| count.min(credit)));
-    if let Some(deadline) = args.ack_deadline {
-        member = member.ack_deadline(deadline);
-    }
-    if let Some(key) = &args.dead_letter {
-        member = member.dead_letter_key(key).max_attempts(args.max_attempts.unwrap_or_default());
+    if args.from == Begin::Earliest {
+        member = member.start(GroupStart::Earliest);
     }
     match &args.name {
         Some(name) => member.name(name),
@@ -97,20 +117,19 @@ fn prepare(args: &SubArgs, group: &str, start: GroupStart, client: &Client) -> G
     }
 }
 
-async fn join_after(pause: Duration, member: GroupBuilder) -> Result<GroupMember, GroupError> {
-    tokio::time::sleep(pause).await;
-    member.await
-}
-
 /// A running `broky sub --group`.
 struct Session<'a> {
     args: &'a SubArgs,
     member: GroupMember,
-    output: Output<Vec<GroupMessage>>,
+    output: Output<()>,
     /// The messages in the output's buffer. The member acknowledges them once they are written to stdout. Empty with
     /// `--ack manual`.
     gathered: Vec<GroupMessage>,
+    /// The messages that the output is writing.
+    writing: Vec<GroupMessage>,
     settlements: Settlements,
+    /// Whether a signal ends the command.
+    is_signalled: bool,
     /// Number of messages until `--count` is reached. `None` without `--count`.
     left: Option<u64>,
     /// Whether to read no more messages: `--count` is reached, or the membership has ended.
@@ -124,19 +143,25 @@ struct Session<'a> {
 
 impl Session<'_> {
     /// Runs until `--count` is reached, the membership ends, or a signal arrives. Returns the exit code.
-    async fn run(&mut self, client: &Client, prepare: impl Fn() -> GroupBuilder) -> anyhow::Result<u8> {
+    async fn run(&mut self, client: &Client, group: &str) -> anyhow::Result<u8> {
         let mut signals = Signals::of_command()?;
         let args = self.args;
-        let notices = Notices::start(client, &self.member, args.quiet, &args.pattern, args.group.as_deref()).await?;
+        let patterns = if args.pattern.is_empty() { patterns_of(&self.member) } else { args.pattern.clone() };
+        let notices = Notices::start(client, &self.member, args.quiet, &patterns, Some(group)).await?;
         // With `--ack manual`, `sub` reads acknowledgements from stdin, so the `--then` command must not read stdin.
         let stdin = if args.ack == Ack::Manual { Stdio::null() } else { Stdio::inherit() };
         let mut then = match &args.then {
-            Some(command) if args.exclusive => Then::start_locked(command, &args.server, stdin)?,
+            Some(command) if args.delivery.exclusive => Then::start_locked(command, &args.server, stdin)?,
             Some(command) => Then::start(command, &args.server, stdin)?,
             None => Then::default(),
         };
-        let outcome = self.deliver(prepare, notices, &mut then, &mut signals).await;
-        if args.exclusive {
+        let join_after = async |pause| {
+            tokio::time::sleep(pause).await;
+            join(args, group, client).await
+        };
+        let delivered = self.deliver(join_after, notices, &mut then, &mut signals).await;
+        let outcome = self.finish(delivered, &mut signals).await;
+        if args.delivery.exclusive {
             // The `--then` command may run only while this process is the group's sole member. Stop it before leaving.
             let ending = if matches!(outcome, Ok(INTERRUPTED)) { Ending::Interrupt } else { Ending::Terminate };
             then.stop(ending, &mut signals).await;
@@ -147,7 +172,7 @@ impl Session<'_> {
     /// Writes messages to stdout until `sub` must end. Returns the exit code.
     async fn deliver(
         &mut self,
-        prepare: impl Fn() -> GroupBuilder,
+        join_after: impl AsyncFn(Duration) -> Result<GroupMember, GroupError>,
         mut notices: Notices,
         then: &mut Then,
         signals: &mut Signals<Ending>,
@@ -155,7 +180,7 @@ impl Session<'_> {
         let mut reader_gone = stdout::closed();
         let mut look = tokio::time::interval(LOOK_EVERY);
         look.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut joining = Box::pin(join_after(Duration::ZERO, prepare()));
+        let mut joining = Box::pin(join_after(Duration::ZERO));
         let code = loop {
             let is_busy = then.is_running() || self.settlements.has_open();
             if self.is_over && self.output.is_drained() && (self.failure.is_some() || !is_busy) {
@@ -166,7 +191,7 @@ impl Session<'_> {
             //
             // Only `member.next()` reports that failure. Normally the loop skips this call after `--count` is reached,
             // or while the output is full. `is_lock_lost` forces the call in these cases too.
-            let needs_lock = self.args.exclusive && then.is_running();
+            let needs_lock = self.args.delivery.exclusive && then.is_running();
             if needs_lock && self.failure.is_some() {
                 // Leave the loop without waiting for stdout. A blocked stdout must not keep the `--then` command
                 // running.
@@ -176,10 +201,14 @@ impl Session<'_> {
             let may_read = !self.must_rejoin && (is_lock_lost || !self.is_over && !self.output.is_full());
             tokio::select! {
                 biased;
-                ending = signals.next() => break if ending == Ending::Interrupt { INTERRUPTED } else { 0 },
+                ending = signals.next() => {
+                    self.is_signalled = true;
+                    break if ending == Ending::Interrupt { INTERRUPTED } else { 0 };
+                }
                 () = &mut reader_gone => break PIPE_CLOSED,
                 written = self.output.written(), if self.output.is_writing() => {
-                    written.or_exit(IO_ERROR)?.into_iter().for_each(GroupMessage::ack);
+                    written.or_exit(IO_ERROR)?;
+                    self.writing.drain(..).for_each(GroupMessage::ack);
                 }
                 is_open = self.settlements.next() => {
                     if !is_open? {
@@ -194,7 +223,7 @@ impl Session<'_> {
                 }
                 joined = &mut joining, if self.must_rejoin => {
                     let pause = if joined.is_ok() { Duration::ZERO } else { JOIN_PAUSE };
-                    joining.set(join_after(pause, prepare()));
+                    joining.set(join_after(pause));
                     self.handle_joined(joined);
                 }
                 event = self.member.next(), if may_read => self.take_all(event),
@@ -203,23 +232,41 @@ impl Session<'_> {
             notices.look(&self.member);
             self.send();
         };
-        if code != PIPE_CLOSED {
+        Ok(code)
+    }
+
+    /// Completes the output, and carries out the decisions that have arrived on stdin. `delivered` is the result of
+    /// [`Session::deliver`]. Returns the exit code.
+    async fn finish(&mut self, delivered: anyhow::Result<u8>, signals: &mut Signals<Ending>) -> anyhow::Result<u8> {
+        let mut drained = Ok(());
+        if delivered.as_ref().is_ok_and(|code| *code != PIPE_CLOSED) {
             // If stdout does not take all messages within `DRAIN_WAIT`, the group delivers the rest to another member.
-            tokio::time::timeout(DRAIN_WAIT, self.drain()).await.unwrap_or(Ok(()))?;
+            drained = tokio::time::timeout(DRAIN_WAIT, self.drain()).await.unwrap_or(Ok(()));
+        } else if let Some(Ok(())) = self.output.written().now_or_never() {
+            self.writing.drain(..).for_each(GroupMessage::ack);
         }
-        self.failure.take().map_or(Ok(code), Err)
+        let has_open = self.settlements.has_open() || !self.writing.is_empty() || !self.gathered.is_empty();
+        if has_open && !self.is_signalled {
+            self.is_signalled = tokio::time::timeout(SIGNAL_WAIT, signals.next()).await.is_ok();
+        }
+        let settled = tokio::time::timeout(DRAIN_WAIT, self.settlements.finish()).await.unwrap_or(Ok(()));
+        let code = delivered?;
+        // The signal may have ended the reader of stdout too.
+        drained.or_else(|error| if self.is_signalled { Ok(()) } else { Err(error) })?;
+        self.failure.take().map_or(settled.map(|()| code), Err)
     }
 
     async fn drain(&mut self) -> anyhow::Result<()> {
         while !self.output.is_drained() {
             self.send();
-            self.output.written().await.or_exit(IO_ERROR)?.into_iter().for_each(GroupMessage::ack);
+            self.output.written().await.or_exit(IO_ERROR)?;
+            self.writing.drain(..).for_each(GroupMessage::ack);
         }
         Ok(())
     }
 
     fn send(&mut self) {
-        self.output.send(|| std::mem::take(&mut self.gathered));
+        self.output.send(|| self.writing.append(&mut self.gathered));
     }
 
     /// Handles the result of an attempt to join the consumer group again.

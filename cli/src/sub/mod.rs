@@ -17,11 +17,11 @@ mod template;
 mod then;
 pub(crate) mod time;
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
-use broky_client::{Client, OnSlow, Opener, ResumeToken, Start, SubscribeError, SubscribeOptions};
+use broky_client::{Client, GroupMember, OnSlow, Opener, ResumeToken, Start, SubscribeError, SubscribeOptions};
 use bytes::Bytes;
 pub(crate) use gaps::Gaps;
 pub(crate) use notices::{Connected, Notices};
@@ -99,9 +99,14 @@ pub(crate) fn bytes(texts: &[OsString]) -> Vec<Bytes> {
     texts.iter().map(|text| Bytes::copy_from_slice(text.as_bytes())).collect()
 }
 
+/// The patterns of a member's group, for notices.
+pub(crate) fn patterns_of(member: &GroupMember) -> Vec<OsString> {
+    member.definition().patterns.iter().map(|pattern| OsStr::from_bytes(pattern).to_owned()).collect()
+}
+
 fn options(args: &SubArgs) -> SubscribeOptions {
     let on_slow = if args.no_skip { OnSlow::Disconnect } else { OnSlow::DropOldest };
-    SubscribeOptions::new(bytes(&args.pattern)).key_partitions(bytes(&args.partition)).on_slow(on_slow)
+    SubscribeOptions::new(bytes(&args.patterns())).key_partitions(bytes(&args.partition)).on_slow(on_slow)
 }
 
 fn opener(args: &SubArgs, client: &Client, options: &SubscribeOptions) -> Opener {

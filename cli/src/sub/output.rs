@@ -2,8 +2,7 @@
 //!
 //! New messages are collected in one buffer while the thread writes another one, so there are at most two. Each buffer
 //! has a receipt, which the thread returns once it has written the whole buffer. For a subscription, the receipt is the
-//! position after the last message. So the stored position is never ahead of the written messages. For a member of a
-//! group, the receipt is the messages to acknowledge.
+//! position after the last message. So the stored position is never ahead of the written messages.
 
 use std::io;
 
@@ -13,7 +12,7 @@ use crate::shell::stdout::Writer;
 const CHUNK_BYTES: usize = 256 << 10;
 
 /// The buffers between the subscription and stdout. Each buffer carries a receipt `R`, which the caller gets back once
-/// the buffer is written. The receipt is a position to store, or messages to acknowledge.
+/// the buffer is written.
 pub(super) struct Output<R> {
     gathered: Vec<u8>,
     /// Whether messages wait for the next write. This can be true while `gathered` is empty, because an empty payload

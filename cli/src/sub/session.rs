@@ -116,7 +116,7 @@ impl<'a> Session<'a> {
         let mut look = tokio::time::interval(LOOK_EVERY);
         look.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let args = self.args;
-        let mut notices = Notices::start(client, &self.subscription, args.quiet, &args.pattern, None).await?;
+        let mut notices = Notices::start(client, &self.subscription, args.quiet, &args.patterns(), None).await?;
         let mut then = match &self.args.then {
             Some(command) => Then::start(command, &self.args.server, Stdio::inherit())?,
             None => Then::default(),

@@ -12,18 +12,16 @@
 
 use std::collections::HashMap;
 use std::future::pending;
-use std::io::{self, BufRead as _, Read as _};
+use std::io::{self, BufRead as _, BufReader, PipeWriter, Read as _};
 use std::time::Duration;
 
 use anyhow::Context as _;
 use broky_client::{GroupMessage, Offset, VBucketId};
-use rustix::event::PollFlags;
 use tokio::sync::mpsc;
 
 use crate::shell::exit::{FAILED, IO_ERROR, OrExit as _, fail};
 use crate::shell::say::say;
-use crate::shell::stdin::read_on_thread;
-use crate::shell::stdio::when_ready;
+use crate::shell::stdin::{Stdin, read_on_thread};
 use crate::shell::units::parse_time;
 
 /// The maximum length of a line on stdin. Valid lines are far shorter.
@@ -38,6 +36,8 @@ type MessageId = (VBucketId, Offset);
 #[derive(Default)]
 pub(super) struct Settlements {
     lines: Option<mpsc::Receiver<io::Result<String>>>,
+    /// Dropping this handle ends `lines`, after the lines that have already arrived.
+    reading: Option<PipeWriter>,
     open: HashMap<MessageId, GroupMessage>,
 }
 
@@ -57,20 +57,32 @@ impl Settlements {
     /// # Errors
     /// When the thread cannot be started.
     pub(super) fn read() -> anyhow::Result<Self> {
-        let lines = read_on_thread(READ_AHEAD, read_line).context("cannot read stdin").or_exit(FAILED)?;
-        Ok(Self { lines: Some(lines), open: HashMap::new() })
+        let (stdin, reading) = Stdin::open().context("cannot read stdin").or_exit(IO_ERROR)?;
+        let mut stdin = BufReader::new(stdin.draining());
+        let lines = read_on_thread(READ_AHEAD, move || read_line(&mut stdin));
+        let lines = lines.context("cannot read stdin").or_exit(FAILED)?;
+        Ok(Self { lines: Some(lines), reading: Some(reading), open: HashMap::new() })
     }
 
     /// Adds a message that needs a decision on stdin. Call this before the message is written to stdout, because the
     /// reader of stdout may answer at once.
     pub(super) fn add(&mut self, message: GroupMessage) {
-        // If this is a redelivery, the insert replaces the earlier delivery of the same message.
         self.open.insert((message.vbucket(), message.offset()), message);
     }
 
     /// Whether a message still waits for a decision on stdin.
     pub(super) fn has_open(&self) -> bool {
         !self.open.is_empty()
+    }
+
+    /// Carries out the decisions that the program has written so far.
+    ///
+    /// # Errors
+    /// As for [`Settlements::next`].
+    pub(super) async fn finish(&mut self) -> anyhow::Result<()> {
+        self.reading = None;
+        while self.has_open() && self.next().await? {}
+        Ok(())
     }
 
     /// Waits for the next decision, and carries it out. Returns false at the end of stdin. Cancelling the call loses
@@ -105,11 +117,12 @@ impl Settlements {
 }
 
 /// Reads a line from stdin. `None` at the end.
-fn read_line() -> io::Result<Option<String>> {
+fn read_line(stdin: &mut BufReader<Stdin>) -> io::Result<Option<String>> {
     let mut line = Vec::new();
-    let mut stdin = io::stdin().lock();
-    when_ready(io::stdin(), PollFlags::IN, || (&mut stdin).take(LINE_BYTES_MAX).read_until(b'\n', &mut line))?;
-    Ok((!line.is_empty()).then(|| String::from_utf8_lossy(&line).trim_end().to_owned()))
+    stdin.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut line)?;
+    // Drop a line that the stop has cut, because a part of an id may name another message.
+    let is_whole = !line.is_empty() && !stdin.get_ref().is_stopped();
+    Ok(is_whole.then(|| String::from_utf8_lossy(&line).trim_end().to_owned()))
 }
 
 fn parse(line: &str) -> Option<(MessageId, Decision)> {

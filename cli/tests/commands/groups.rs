@@ -17,7 +17,7 @@ fn join(node: &ServedNode, args: &[&str]) -> Process {
     member
 }
 
-fn lines(range: std::ops::Range<u32>) -> String {
+pub(crate) fn lines(range: std::ops::Range<u32>) -> String {
     range.map(|n| format!("{n}\n")).collect()
 }
 
@@ -117,7 +117,7 @@ fn running_groups_are_listed_with_their_members() {
 fn differing_option_is_named() {
     let node = ServedNode::start();
     let member = join(&node, &["--name", "first"]);
-    for (args, words) in [(&["--affinity"][..], "`mode`"), (&["--from", "earliest"], "`start`")] {
+    for (args, words) in [(&["--affinity"][..], "`mode`"), (&["--ack-deadline", "1s"], "`ack_deadline_ms`")] {
         let refused = node.run(&[&["sub", "k*", "--group", "g"], args].concat()).wait().with_code(1);
         assert!(refused.stderr.contains(words), "{args:?}: {}", refused.stderr);
     }
@@ -145,10 +145,10 @@ fn exclusive_group_is_a_lock_for_a_command() {
 }
 
 /// The flags of a member whose program settles the messages. Each output line has the id and the payload.
-const MANUAL: [&str; 4] = ["--ack", "manual", "--format", "%v:%o %p\\n"];
+pub(crate) const MANUAL: [&str; 4] = ["--ack", "manual", "--format", "%v:%o %p\\n"];
 
 /// Reads the next message of a member with [`MANUAL`]. Returns its id and its payload.
-fn read_one(member: &mut Process) -> (String, String) {
+pub(crate) fn read_one(member: &mut Process) -> (String, String) {
     let line = member.read_line();
     let (id, payload) = line.trim_end().split_once(' ').unwrap();
     (id.to_owned(), payload.to_owned())
@@ -194,11 +194,12 @@ fn message_that_misses_its_deadline_too_often_becomes_a_dead_letter() {
     let mut member = join(&node, &[&MANUAL[..], &limits].concat());
     node.push_lines("k", b"one\n");
     let first = read_one(&mut member);
-    assert_eq!([read_one(&mut member), read_one(&mut member)], [first.clone(), first]);
+    assert_eq!(first.1, "one");
     assert_eq!(dead.wait().with_code(0).stdout, b"one\n");
     member.write(b"done 1:1\n");
     let ended = member.wait().with_code(1);
     assert!(ended.stderr.contains("done 1:1"), "{}", ended.stderr);
+    assert_eq!(ended.stdout, b"", "an open message is written only once");
     node.stop();
 }
 

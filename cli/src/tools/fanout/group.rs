@@ -56,14 +56,16 @@ impl Group {
     /// - This keeps an existing group from expiring. By default, a group ends after seven days without members.
     pub(crate) async fn touch(&self) -> Result<(), GroupError> {
         let mut member = self.member().credit(1).name("fanout").await?;
-        while let Ok(Some(event)) = tokio::time::timeout(TOUCH, member.next()).await {
+        let record = loop {
+            let Ok(Some(event)) = tokio::time::timeout(TOUCH, member.next()).await else { break None };
             match event? {
                 GroupEvent::Gap(gap) => report(&gap),
-                // Dropping the record returns it to the group.
-                GroupEvent::Message(_) => break,
+                GroupEvent::Message(record) => break Some(record),
             }
-        }
-        member.leave().await;
+        };
+        // No instance has seen the record, so return it without using up one of its attempts.
+        member.release().await;
+        drop(record);
         Ok(())
     }
 }

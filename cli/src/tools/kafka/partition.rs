@@ -16,10 +16,13 @@ use super::batches::records;
 use super::position::{Position, Topic};
 use super::protocol::{End, KafkaError, Reader};
 use super::runs::{Run, runs};
+use crate::shell::back_pressure::BackPressure;
 use crate::shell::say::say;
 
 /// The minimum interval at which a partition saves its Kafka position in broky.
 const SAVE_EVERY: Duration = Duration::from_millis(300);
+/// The pause for a group with a full backlog. It doubles from the first time to the second, until a record is stored.
+const FULL_PAUSES: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(100));
 
 /// The task that copies one Kafka partition into broky.
 pub(crate) struct Partition {
@@ -121,6 +124,7 @@ struct Pusher<'a> {
     /// The Kafka position that was last saved in broky, and the time of the latest attempt to save one, successful or
     /// not.
     saved: (Position, Instant),
+    back_pressure: BackPressure,
 }
 
 impl<'a> Pusher<'a> {
@@ -128,7 +132,12 @@ impl<'a> Pusher<'a> {
         // The producer epoch is the current time, so that it grows across restarts. broky would reject records with a
         // lower epoch than that of the previous process.
         let seconds = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_secs());
-        Self { partition, epoch: u32::try_from(seconds).unwrap_or(u32::MAX / 2), saved: (saved, Instant::now()) }
+        Self {
+            partition,
+            epoch: u32::try_from(seconds).unwrap_or(u32::MAX / 2),
+            saved: (saved, Instant::now()),
+            back_pressure: BackPressure::default(),
+        }
     }
 
     /// Pushes each run of consecutive records in one request. Retries until broky has stored all records.
@@ -146,14 +155,30 @@ impl<'a> Pusher<'a> {
         let producer_id = self.partition.position.borrow().producer;
         let mut attempts = Attempts::new(self.partition.place());
         let (mut first, mut messages) = (run.first, &run.messages[..]);
+        // While a full backlog admits few records, each request has about that many.
+        let (mut records_max, mut pause) = (usize::MAX, FULL_PAUSES.0);
         while !messages.is_empty() {
             let numbers = PushNumbers { producer_id, epoch: self.epoch, sequence: Run::sequence(first) };
-            let pushed = self.partition.broky.push_numbered(numbers, messages).await;
+            let pushed =
+                self.partition.broky.push_numbered(numbers, messages.get(..records_max).unwrap_or(messages)).await;
             let outcomes = pushed.unwrap_or_else(|error| vec![Err(error)]);
             let stored = outcomes.iter().take_while(|outcome| outcome.is_ok()).count();
             messages = messages.get(stored..).unwrap_or_default();
             first += stored as u64;
-            let Some(Err(error)) = outcomes.into_iter().nth(stored) else { continue };
+            if stored > 0 {
+                pause = FULL_PAUSES.0;
+            }
+            let Some(Err(error)) = outcomes.into_iter().nth(stored) else {
+                records_max = records_max.saturating_mul(2);
+                continue;
+            };
+            if error.is_backlog_full() {
+                // The epoch stays, because the next request begins with the rejected record.
+                self.back_pressure.look(Some(&error));
+                tokio::time::sleep(pause).await;
+                (records_max, pause) = (stored.max(1), (2 * pause).min(FULL_PAUSES.1));
+                continue;
+            }
             let is_old = matches!(error, PushError::Rejected { code: ErrorCode::OutOfSequence, .. });
             // Each retry needs a higher producer epoch. Usually a step of 1 is enough.
             //
@@ -170,6 +195,9 @@ impl<'a> Pusher<'a> {
                     if is_too_large(&error) { "; raise --message-max of the nodes, or use --skip-large" } else { "" };
                 attempts.handle_failure(&format!("the record at offset {first} is not stored: {error}{help}")).await;
             }
+        }
+        if records_max == usize::MAX {
+            self.back_pressure.look(None);
         }
         attempts.handle_success();
     }

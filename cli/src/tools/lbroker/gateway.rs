@@ -16,12 +16,14 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use broky_client::{
-    Batch, MessageRef, Producer, ProducerOptions, PushError, Start, SubscribeError, SubscribeOptions, Subscription,
+    Batch, MessageRef, OnBacklogFull, Producer, ProducerOptions, PushError, Start, SubscribeError, SubscribeOptions,
+    Subscription,
 };
 
 use super::args::ServerArgs;
 use super::backlog::{Backlog, Published};
 use super::hub::Hub;
+use crate::shell::back_pressure::BackPressure;
 use crate::shell::connect::{Reach, connect};
 use crate::shell::exit::{UNAVAILABLE, fail};
 use crate::shell::say::say;
@@ -71,6 +73,7 @@ impl Gateway {
             backlog: Backlog::default(),
             ignored: Cell::new(0),
         };
+        gateway.producer.on_backlog_full(OnBacklogFull::WaitForever);
         Ok((Rc::new(gateway), subscription))
     }
 
@@ -86,8 +89,10 @@ impl Gateway {
     /// Passes messages of the cluster to the connections. Returns only after an error.
     pub(super) async fn deliver(&self, subscription: &mut Subscription) -> anyhow::Result<Infallible> {
         let mut is_cut_off = false;
+        let mut back_pressure = BackPressure::default();
         loop {
             let next = tokio::time::timeout(CHECK_EVERY, subscription.next_batch()).await;
+            back_pressure.look(self.producer.back_pressure().as_ref());
             match (subscription.outage(), is_cut_off) {
                 (Some(outage), false) if outage.since.elapsed() >= CHECK_EVERY => {
                     let reason = outage.error.map(|error| format!(": {error}")).unwrap_or_default();

@@ -7,13 +7,14 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use broky_client::{Client, MessageRef, Producer, ProducerOptions};
+use broky_client::{Client, MessageRef, OnBacklogFull, Producer, ProducerOptions};
 use tokio::sync::mpsc;
 
 use super::args::PubmsgArgs;
 use super::lines::{Line, Lines};
 use super::lock::Lock;
 use super::topics::Topics;
+use crate::shell::back_pressure::BackPressure;
 use crate::shell::connect::Reach;
 use crate::shell::exit::{FAILED, INTERRUPTED, IO_ERROR, NO_INPUT, OrExit as _, UNAVAILABLE, fail};
 use crate::shell::say::say;
@@ -71,6 +72,7 @@ async fn copy_stdin(args: &PubmsgArgs, client: &Client, key: &str, lock: &mut Op
     let options = options(args, client).await;
     let line_bytes_max = options.message_bytes_max.saturating_sub(key.len() + OVERHEAD_BYTES).max(1);
     let producer = client.producer_with(options).or_exit(UNAVAILABLE)?;
+    producer.on_backlog_full(OnBacklogFull::WaitForever);
     let read_bytes = if args.raw { RAW_BYTES.min(line_bytes_max) } else { READ_BYTES };
     let (mut stdin, reading) = Stdin::open().context("cannot read stdin").or_exit(NO_INPUT)?;
     let chunks = read_on_thread(READ_AHEAD, move || match stdin.read_available(read_bytes)? {
@@ -93,12 +95,18 @@ async fn copy_stdin(args: &PubmsgArgs, client: &Client, key: &str, lock: &mut Op
     let too_long = loop {
         tokio::select! {
             biased;
-            // After the first signal, publish the lines that were read. The second signal ends the command at once.
+            // After the first signal, publish the lines that were read. The second signal ends the command at once, and so
+            // does the first one while the lines wait for a full backlog.
             signal = signals.next() => {
                 if ending.replace(signal).is_some() {
                     return Err(fail(INTERRUPTED, "interrupted"));
                 }
                 reading = None;
+                if let Some(rejection) = producer.back_pressure() {
+                    say!("broky: {} messages published; the others are given up: {rejection}", producer.summary().committed);
+                    return signal.outcome().and(Err(fail(FAILED, "not all messages were committed")));
+                }
+                producer.on_backlog_full(OnBacklogFull::Wait);
             }
             reason = lost(lock) => return Err(reason),
             reason = failed(&producer, args.timeout) => return Err(reason),
@@ -193,6 +201,7 @@ async fn failed(producer: &Producer, timeout: Duration) -> anyhow::Error {
     let mut flowing = Instant::now();
     let mut obstacle = None;
     let mut is_told = false;
+    let mut back_pressure = BackPressure::default();
     loop {
         tokio::time::sleep(LOOK_EVERY).await;
         let summary = producer.summary();
@@ -204,7 +213,9 @@ async fn failed(producer: &Producer, timeout: Duration) -> anyhow::Error {
                 format!("{} messages published, and then {missing} failed: {reason}", summary.committed),
             );
         }
-        match producer.obstacle() {
+        let rejection = producer.back_pressure();
+        back_pressure.look(rejection.as_ref());
+        match producer.obstacle().filter(|_| rejection.is_none()) {
             None => (flowing, is_told) = (Instant::now(), false),
             Some(reason) => {
                 if !is_told && flowing.elapsed() >= NOTICE_AFTER {
