@@ -77,9 +77,9 @@ pub(crate) enum Command {
     Subscribers(ListArgs),
     /// List the consumer groups with their members and backlog, or show, create, update, seek or delete one.
     Groups(GroupsArgs),
-    /// Show nodes, rates, moves and the slowest subscribers, once a second.
+    /// Show groups, nodes, rates, moves and the slowest subscribers, once a second.
     Top(TopArgs),
-    /// Show the vbucket of a key, its replicas, and the subscribers that match.
+    /// Show the vbucket of a key, its replicas, and the groups and subscribers that match.
     Explain(ExplainArgs),
     /// Move all replicas from a node to other nodes, and wait until the node is empty. Nothing is lost.
     Drain(DrainArgs),

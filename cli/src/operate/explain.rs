@@ -1,18 +1,19 @@
-//! `broky explain`: shows why subscribers get the messages of a key, or do not get them.
+//! `broky explain`: shows why groups and subscribers get the messages of a key, or do not get them.
 
 use std::fmt::Write as _;
 use std::os::unix::ffi::OsStrExt as _;
 
 use anyhow::Context as _;
-use broky_node::json::{Explained, Log};
+use broky_node::json::{Explained, GroupReport, Log};
 
 use super::admin::{encode, get};
 use super::args::ExplainArgs;
-use super::subscribers::{show_name, warn_of_silent};
+use super::subscribers::{show_age, show_name, warn_of_silent};
+use super::table::{or_unknown, printable};
 use crate::shell::exit::{IO_ERROR, OrExit as _, UNAVAILABLE};
 use crate::shell::stdio::print;
 
-/// Shows the vbucket of a key, its replicas, and the subscribers that match.
+/// Shows the vbucket of a key, its replicas, and the groups and subscribers that match.
 pub(crate) fn run(args: &ExplainArgs) -> anyhow::Result<()> {
     let mut path = format!("/explain?key={}", encode(args.key.as_bytes()));
     if let Some(partition) = &args.partition {
@@ -22,7 +23,11 @@ pub(crate) fn run(args: &ExplainArgs) -> anyhow::Result<()> {
     if args.json {
         return print(&body).or_exit(IO_ERROR);
     }
-    let explained: Explained = serde_json::from_str(&body).context("the node's answer explains nothing")?;
+    let mut explained: Explained = serde_json::from_str(&body).context("the node's answer explains nothing")?;
+    if explained.groups.is_none() {
+        let body = get(&args.admin, "/groups").or_exit(UNAVAILABLE)?;
+        explained.set_groups(serde_json::from_str(&body).context("the node's answer is no list of groups")?);
+    }
     print(&show(&explained)).or_exit(IO_ERROR)?;
     warn_of_silent(&explained.silent);
     Ok(())
@@ -52,6 +57,7 @@ fn show(explained: &Explained) -> String {
         };
         let _ = writeln!(text, "replica        {}: {state}, {log}", replica.node);
     }
+    text.extend(explained.groups.iter().flatten().map(|group| show_group(&group.report)));
     if explained.subscribers.is_empty() {
         text += "subscribers    none matches this key\n";
     }
@@ -61,4 +67,18 @@ fn show(explained: &Explained) -> String {
         let _ = writeln!(text, "subscriber     {name}: {} messages behind{offset}", subscriber.report.lag_messages);
     }
     text
+}
+
+fn show_group(group: &GroupReport) -> String {
+    let lag = or_unknown(group.lag_messages, |lag| lag.to_string());
+    let (name, members, held) = (printable(&group.name), group.members.len(), group.outstanding_messages);
+    let mut text = format!("group          {name}: {lag} messages behind, {held} held by {members} member(s)");
+    // Writing to a string cannot fail.
+    if group.oldest_seconds > 0.0 {
+        let _ = write!(text, ", the oldest is {} old", show_age(group.oldest_seconds));
+    }
+    for problem in &group.problems {
+        let _ = write!(text, "\n               {}", printable(problem));
+    }
+    text + "\n"
 }

@@ -64,11 +64,12 @@ fn show_patterns(OnNode { report, .. }: &Subscriber) -> String {
     }
 }
 
-/// Formats an elapsed time: `3.1 s`, `12 s`, `7 min`.
-fn show_age(seconds: f64) -> String {
+/// Formats an elapsed time: `3.1 s`, `12 s`, `7 min`, `5 h`.
+pub(crate) fn show_age(seconds: f64) -> String {
     match seconds {
         ..10.0 => format!("{seconds:.1} s"),
         10.0..120.0 => format!("{seconds:.0} s"),
-        _ => format!("{:.0} min", seconds / 60.0),
+        120.0..7_200.0 => format!("{:.0} min", seconds / 60.0),
+        _ => format!("{:.0} h", seconds / 3_600.0),
     }
 }

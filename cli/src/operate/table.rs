@@ -41,6 +41,11 @@ pub(crate) fn or_unknown(number: Option<u64>, show: fn(u64) -> String) -> String
     number.map_or_else(|| "?".to_owned(), show)
 }
 
+/// The key to sort nodes by their names, so that `n2` comes before `n10`.
+pub(crate) fn name_order(name: &str) -> (&str, usize, &str) {
+    (name.trim_end_matches(|c: char| c.is_ascii_digit()), name.len(), name)
+}
+
 /// Replaces control characters. Names come from users, and such a character could move the terminal's cursor.
 pub(crate) fn printable(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { '\u{fffd}' } else { c }).collect()
@@ -49,6 +54,13 @@ pub(crate) fn printable(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn numbers_at_the_end_of_names_sort_by_value() {
+        let mut names = ["n10", "east", "n2", "b", "n1"];
+        names.sort_by_key(|name| name_order(name));
+        assert_eq!(names, ["b", "east", "n1", "n2", "n10"]);
+    }
 
     #[test]
     fn columns_line_up_and_long_lines_are_cut() {

@@ -5,14 +5,14 @@ use std::io::{self, IsTerminal as _};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use broky_node::json::{ClusterStatus, NodeOverview, NodeStatus, Overview};
+use broky_node::json::{ClusterStatus, GroupReport, NodeOverview, NodeStatus, Overview};
 use rustix::termios::tcgetwinsize;
 
 use super::admin::get_within;
 use super::args::TopArgs;
 use super::status::state;
-use super::subscribers::SHORT_COLUMNS;
-use super::table::{Align, Column, or_unknown, table};
+use super::subscribers::{SHORT_COLUMNS, show_age};
+use super::table::{Align, Column, name_order, or_unknown, printable, table};
 use crate::shell::exit::{IO_ERROR, OrExit as _, UNAVAILABLE};
 use crate::shell::signals::{Ending, Signals};
 use crate::shell::stdio::print;
@@ -21,6 +21,8 @@ use crate::shell::units::{show_bytes, show_count};
 /// Timeout of a request. It must exceed the two seconds that the node at `--admin` waits for the other nodes' reports.
 const TIMEOUT: Duration = Duration::from_secs(4);
 const EVERY: Duration = Duration::from_secs(1);
+/// The most groups to show, so that the nodes fit on the screen too.
+const GROUPS_SHOWN: usize = 8;
 /// Columns and lines to assume when the size of the terminal is unknown.
 const SIZE: (usize, usize) = (80, 24);
 /// `ENTER` switches to the terminal's alternate screen and hides the cursor. `LEAVE` undoes both, so the user sees the
@@ -39,6 +41,13 @@ struct Row<'a> {
     report: Option<&'a NodeOverview>,
     /// The seconds since the previous refresh, and this node's counters at that time. Rates are computed from them.
     before: Option<(f64, &'a NodeOverview)>,
+}
+
+/// One group in the table of groups.
+struct GroupRow<'a> {
+    group: &'a GroupReport,
+    /// The seconds since the previous refresh, and the group's report at that time.
+    before: Option<(f64, &'a GroupReport)>,
 }
 
 /// Shows the cluster until the user ends the command. With `--once`, or when stdout is no terminal, shows it only once.
@@ -96,7 +105,12 @@ fn size() -> (usize, usize) {
 
 fn fetch(admin: &str) -> anyhow::Result<Overview> {
     let body = get_within(admin, "/overview", TIMEOUT).or_exit(UNAVAILABLE)?;
-    serde_json::from_str(&body).context("the node's answer is no overview")
+    let mut overview: Overview = serde_json::from_str(&body).context("the node's answer is no overview")?;
+    if overview.groups.is_none() {
+        let body = get_within(admin, "/groups", TIMEOUT).or_exit(UNAVAILABLE)?;
+        overview.set_groups(serde_json::from_str(&body).context("the node's answer is no list of groups")?);
+    }
+    Ok(overview)
 }
 
 fn report_of<'a>(overview: &'a Overview, node: &NodeStatus) -> Option<&'a NodeOverview> {
@@ -117,14 +131,60 @@ fn show(overview: &Overview, before: Option<&Overview>, width: usize) -> String 
     let _ =
         writeln!(text, "vbuckets: {under_replicated} under-replicated, {frozen} frozen, {leaderless} without a leader");
     let _ = writeln!(text, "moves: {moving} vbuckets being copied, {misplaced} not where they belong\n");
+    text += &show_groups(overview, before, width);
     text += &show_nodes(overview, before, width);
     text.push('\n');
-    if overview.slowest.is_empty() {
-        text += "no subscriber is behind\n";
-    } else {
+    if !overview.slowest.is_empty() {
         text += &table(&SHORT_COLUMNS, &overview.slowest, width);
+    } else if groups_of(overview).any(|group| group.lag_messages.is_some_and(|lag| lag > 0)) {
+        text += "only groups are behind\n";
+    } else {
+        text += "no subscriber is behind\n";
     }
     text
+}
+
+fn groups_of(overview: &Overview) -> impl Iterator<Item = &GroupReport> {
+    overview.groups.iter().flatten().map(|group| &group.report)
+}
+
+/// Formats the first groups and their problems, with an empty line after them. Empty when there are no groups.
+fn show_groups(overview: &Overview, before: Option<&Overview>, width: usize) -> String {
+    let columns: [Column<GroupRow<'_>>; 8] = [
+        ("group", Align::Left, |row| printable(&row.group.name).chars().take(20).collect()),
+        ("lag", Align::Right, |row| or_unknown(row.group.lag_messages, |lag| lag.to_string())),
+        ("oldest", Align::Right, |row| show_oldest(row.group)),
+        ("members", Align::Right, |row| row.group.members.len().to_string()),
+        ("in/s", Align::Right, |row| rate(Some(row.group), row.before, |group| group.received_messages)),
+        ("acked/s", Align::Right, |row| rate(Some(row.group), row.before, |group| group.acked_messages)),
+        ("dead", Align::Right, |row| show_count(row.group.dead_letters)),
+        ("backlog", Align::Right, |row| show_bytes(row.group.backlog_bytes)),
+    ];
+    let rows = groups_of(overview).take(GROUPS_SHOWN).map(|group| {
+        let then = |before| groups_of(before).find(|then| then.name == group.name);
+        GroupRow { group, before: before.and_then(|before| Some((overview.time - before.time, then(before)?))) }
+    });
+    let rows: Vec<_> = rows.collect();
+    let mut notes = Vec::new();
+    for GroupRow { group, .. } in &rows {
+        notes.extend(group.problems.iter().map(|problem| format!("{}: {problem}", group.name)));
+    }
+    let omitted = groups_of(overview).count() - rows.len() + overview.groups_omitted;
+    if omitted > 0 {
+        notes.push(format!("and {omitted} more: `broky groups` lists all"));
+    }
+    if !overview.groups_silent.is_empty() {
+        notes.push(format!("{} did not answer; their groups are missing", overview.groups_silent.join(", ")));
+    }
+    let mut text = if rows.is_empty() { String::new() } else { table(&columns, &rows, width) };
+    for note in notes {
+        text.extend(printable(&note).chars().take(width).chain(['\n']));
+    }
+    if text.is_empty() { text } else { text + "\n" }
+}
+
+fn show_oldest(group: &GroupReport) -> String {
+    if group.oldest_seconds > 0.0 { show_age(group.oldest_seconds) } else { "-".to_owned() }
 }
 
 fn show_nodes(overview: &Overview, before: Option<&Overview>, width: usize) -> String {
@@ -133,8 +193,8 @@ fn show_nodes(overview: &Overview, before: Option<&Overview>, width: usize) -> S
         ("state", Align::Left, |row| state(row.node).to_owned()),
         ("leads", Align::Right, |row| row.node.leads.to_string()),
         ("in sync", Align::Right, |row| row.node.in_sync.to_string()),
-        ("pushed/s", Align::Right, |row| row.rate(|report| report.pushed_messages)),
-        ("delivered/s", Align::Right, |row| row.rate(|report| report.delivered_messages)),
+        ("pushed/s", Align::Right, |row| rate(row.report, row.before, |report| report.pushed_messages)),
+        ("delivered/s", Align::Right, |row| rate(row.report, row.before, |report| report.delivered_messages)),
         ("memory", Align::Right, |row| or_unknown(row.report.map(|it| it.memory_used_bytes), show_bytes)),
         ("clients", Align::Right, |row| or_unknown(row.report.map(|it| it.connections), |count| count.to_string())),
     ];
@@ -142,15 +202,16 @@ fn show_nodes(overview: &Overview, before: Option<&Overview>, width: usize) -> S
         let before = before.and_then(|before| Some((overview.time - before.time, report_of(before, node)?)));
         Row { node, report: report_of(overview, node), before }
     });
-    table(&columns, &rows.collect::<Vec<_>>(), width)
+    let mut rows: Vec<_> = rows.collect();
+    rows.sort_by_key(|row| name_order(&row.node.name));
+    table(&columns, &rows, width)
 }
 
-impl Row<'_> {
-    fn rate(&self, of: fn(&NodeOverview) -> u64) -> String {
-        match (self.report, self.before) {
-            (Some(now), Some((seconds, then))) if seconds > 0.0 => show_rate(of(now).saturating_sub(of(then)), seconds),
-            _ => "?".to_owned(),
-        }
+/// Formats how fast the counter `of` grows. `before` has the seconds since an earlier report, and that report.
+fn rate<T>(now: Option<&T>, before: Option<(f64, &T)>, of: fn(&T) -> u64) -> String {
+    match (now, before) {
+        (Some(now), Some((seconds, then))) if seconds > 0.0 => show_rate(of(now).saturating_sub(of(then)), seconds),
+        _ => "?".to_owned(),
     }
 }
 

@@ -14,7 +14,7 @@ pub(crate) fn json(args: &[&str], admin: &str) -> Value {
     serde_json::from_slice(&out).unwrap()
 }
 
-fn metric(admin: &str, name: &str) -> f64 {
+pub(crate) fn metric(admin: &str, name: &str) -> f64 {
     let page = http(admin, "GET /metrics HTTP/1.0\r\n\r\n");
     let line = page.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_else(|| panic!("no {name} in {page}"));
     line.trim().parse().unwrap()

@@ -7,7 +7,7 @@ pub use broky_control::{ClusterStatus, NodeStatus, RaftStatus};
 use serde::{Deserialize, Serialize};
 
 pub use super::report::events::Event;
-pub use crate::worker::{GroupReport, MemberReport, ReaderReport};
+pub use crate::worker::{Excerpt, FoundMessage, GroupReport, MemberReport, ReaderReport};
 
 /// `GET /status`: the state of the node that answers.
 #[derive(Serialize, Deserialize, Debug)]
@@ -41,12 +41,30 @@ pub struct Status {
     pub memory_used_bytes: u64,
     /// The memory budget (`--memory`).
     pub memory_max_bytes: u64,
+    /// The age of the node's messages, and the limited parts of its memory. `None` for a node of version 0.2.0.
+    pub storage: Option<Storage>,
     /// Identifies the content of the node's access file; `none` without a file. Older nodes do not report it.
     pub access_hash: Option<String>,
     /// When the node's certificate expires, in seconds since the Unix epoch. `None` without TLS.
     pub certificate_expires: Option<u64>,
     /// The node's view of its cluster.
     pub cluster: ClusterStatus,
+}
+
+/// How long a node keeps messages, and how full the limited parts of its memory are.
+#[derive(Clone, Copy, Default, Serialize, Deserialize, Debug)]
+#[serde(default)]
+pub struct Storage {
+    /// The age of the oldest message in the node's logs. `None` when the logs are empty.
+    pub oldest_message_seconds: Option<f64>,
+    /// The memory of the retained values of users.
+    pub retained_bytes: u64,
+    /// The limit of `retained_bytes`.
+    pub retained_max_bytes: u64,
+    /// The memory of the records and backlogs of groups.
+    pub backlog_bytes: u64,
+    /// The limit of `backlog_bytes`.
+    pub backlog_max_bytes: u64,
 }
 
 /// An element of `GET /logs`: the part of a vbucket's log that a node has in memory. The fields are the vbucket, the
@@ -94,6 +112,17 @@ pub struct Overview {
     /// For each vbucket: the index of its leader in `nodes`.
     #[serde(default)]
     pub leaders: Vec<Option<usize>>,
+    /// For each vbucket: the number of its replicas that are not in sync.
+    #[serde(default)]
+    pub missing_copies: Vec<usize>,
+    /// The groups with problems, then those with the largest lag. `None` in the answer of a node of version 0.2.0.
+    pub groups: Option<Vec<OnNode<GroupReport>>>,
+    /// The number of groups that `groups` omits.
+    #[serde(default)]
+    pub groups_omitted: usize,
+    /// The nodes that may coordinate groups, and did not report them.
+    #[serde(default)]
+    pub groups_silent: Vec<String>,
     /// All nodes of the cluster.
     pub nodes: Vec<NodeAnswer>,
     /// The subscribers with the most unread messages.
@@ -134,6 +163,8 @@ pub struct NodeOverview {
     pub memory_used_bytes: u64,
     /// The memory budget (`--memory`).
     pub memory_max_bytes: u64,
+    /// The age of the node's messages, and the limited parts of its memory. `None` for a node of version 0.2.0.
+    pub storage: Option<Storage>,
     /// The largest number of unread messages that a subscriber has.
     pub lag_messages_max: u64,
     /// The age of the oldest message that a subscriber has not read.
@@ -166,8 +197,21 @@ pub struct Explained {
     pub is_frozen: bool,
     /// The replicas of the vbucket.
     pub replicas: Vec<Replica>,
+    /// The groups that get the messages. `None` in the answer of a node of version 0.2.0.
+    pub groups: Option<Vec<OnNode<GroupReport>>>,
     /// The subscribers that get the messages.
     pub subscribers: Vec<OnNode<ReaderReport>>,
+    /// The nodes that did not answer.
+    pub silent: Vec<String>,
+}
+
+/// `GET /messages`.
+#[derive(Serialize, Deserialize, Debug)]
+pub struct Messages {
+    /// The messages, newest first.
+    pub messages: Vec<FoundMessage>,
+    /// Whether the search has finished all vbuckets. If not, there may be newer messages than these.
+    pub is_complete: bool,
     /// The nodes that did not answer.
     pub silent: Vec<String>,
 }

@@ -1,8 +1,9 @@
-//! The admin port: HTTP for operators, probes and Prometheus. It carries no messages.
+//! The admin port: HTTP for operators, probes and Prometheus. Clients do not use it.
 //!
 //! [`routes`] lists every URL with its handler, and [`json`] has the types of the answers.
 
 pub mod json;
+mod messages;
 mod metrics;
 mod page;
 pub(crate) mod report;

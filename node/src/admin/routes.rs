@@ -25,7 +25,7 @@ use percent_encoding::percent_decode_str;
 use serde::Serialize;
 use serde_json::Value;
 
-use super::{Admin, json, metrics, page};
+use super::{Admin, json, messages, metrics, page};
 use crate::worker::{Deletion, ToWorker, WorkerStats, group_name};
 
 type Node = State<Arc<Admin>>;
@@ -46,7 +46,7 @@ impl Answer {
         Self::Text(status, line.to_string())
     }
 
-    fn json(document: &impl Serialize) -> Self {
+    pub(super) fn json(document: &impl Serialize) -> Self {
         serde_json::to_value(document)
             .map_or_else(|error| Self::text(StatusCode::INTERNAL_SERVER_ERROR, error), Self::Json)
     }
@@ -67,9 +67,8 @@ impl IntoResponse for Answer {
 pub(super) fn router(admin: Arc<Admin>) -> Router {
     let from_own_page = from_fn_with_state(admin.clone(), reject_foreign_pages);
     Router::new()
-        .route("/", get(async || page::HTML))
-        .route("/page.css", get(async || page::CSS))
-        .route("/page.js", get(async || page::JS))
+        .merge(page::router())
+        .merge(messages::router().route_layer(from_own_page.clone()))
         .route("/healthz", get(async || Answer::text(StatusCode::OK, "ok")))
         .route("/readyz", get(readiness))
         .route("/metrics", get(metrics))
@@ -92,7 +91,8 @@ async fn reject_empty_names(request: Request, next: Next) -> Response {
     if request.uri().path().contains("//") { StatusCode::NOT_FOUND.into_response() } else { next.run(request).await }
 }
 
-/// Rejects a request that a foreign web page may have sent. Every route that changes something needs this check.
+/// Rejects a request that a foreign web page may have sent. Every route that changes something, or shows messages,
+/// needs this check.
 async fn reject_foreign_pages(State(admin): Node, request: Request, next: Next) -> Response {
     let host = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());
     if !host.is_some_and(|host| admin.is_own_host(host)) {
@@ -110,15 +110,18 @@ async fn reject_foreign_pages(State(admin): Node, request: Request, next: Next) 
 /// hold any bytes.
 async fn explain(State(admin): Node, RawQuery(query): RawQuery) -> Answer {
     let query = query.unwrap_or_default();
-    let value = |name: &str| {
-        let (_, value) = query.split('&').filter_map(|pair| pair.split_once('=')).find(|(key, _)| *key == name)?;
-        Some(percent_decode_str(value).collect::<Vec<u8>>())
-    };
+    let value = |name| query_value(&query, name);
     let Some(key) = value("key") else { return Answer::text(StatusCode::BAD_REQUEST, "?key= is missing") };
     match admin.explain(key, value("partition").unwrap_or_default()).await {
         Some(explained) => Answer::json(&explained),
         None => Answer::text(StatusCode::SERVICE_UNAVAILABLE, "this node is in no cluster yet"),
     }
+}
+
+/// The percent-decoded value of a parameter in a URL's query.
+pub(super) fn query_value(query: &str, name: &str) -> Option<Vec<u8>> {
+    let (_, value) = query.split('&').filter_map(|pair| pair.split_once('=')).find(|(key, _)| *key == name)?;
+    Some(percent_decode_str(value).collect())
 }
 
 async fn drain(State(admin): Node, Path(name): Path<String>, RawQuery(query): RawQuery) -> Answer {
@@ -175,6 +178,7 @@ async fn status(State(admin): Node) -> Answer {
         dropped_messages: sum(|w| w.delivery.dropped_messages),
         memory_used_bytes: sum(|w| w.memory_used_bytes as u64),
         memory_max_bytes: admin.config.memory_bytes as u64,
+        storage: Some(admin.storage(&workers)),
         cluster,
     };
     Answer::json(&status)

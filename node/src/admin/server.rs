@@ -41,6 +41,10 @@ const NO_TLS: &[u8] = b"HTTP/1.1 400 Bad Request\r\ncontent-length: 0\r\nconnect
 /// How many bytes the node reads from a client before it answers with [`TLS_REQUIRED`] or [`NO_TLS`].
 const HEAD_BYTES: usize = 4 << 10;
 
+/// An extension of a request: the name in the client's certificate.
+#[derive(Clone)]
+pub(super) struct Certificate(pub(super) String);
+
 /// Accepts the connections of the admin port, and serves one request on each. Never returns.
 ///
 /// With `tls`, clients must use TLS. Then only admin users may request pages other than probes and metrics.
@@ -102,8 +106,11 @@ async fn serve_one(
     let Some(Some(stream)) = permit.first_request(HEAD_TIMEOUT, begin(socket, tls, &port)).await else { return };
     let certificate = stream.peer_name();
     let asked = Notify::new();
-    let service = service_fn(|request: Request<Incoming>| {
+    let service = service_fn(|mut request: Request<Incoming>| {
         asked.notify_one();
+        if let Some(name) = &certificate {
+            request.extensions_mut().insert(Certificate(name.clone()));
+        }
         let is_open = tls.is_none() || OPEN.contains(&request.uri().path());
         let allowed = if is_open { Ok(()) } else { admin.authorize(certificate.as_deref(), request.headers()) };
         let mut router = router.clone();

@@ -16,6 +16,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::spawn_local;
 
 use super::progress::{PartReports, Question};
+use super::search::{Search, Searched};
 use super::{Deletion, Gateway, GroupReport, Lag, Latencies, MemberCall, ReaderReport, Worker, now_unix_ns};
 
 /// A worker's inbox. It is unbounded, but its senders limit their requests in flight: a worker stops reading push
@@ -43,6 +44,8 @@ pub(crate) enum ToWorker {
     Counts(oneshot::Sender<(ShardStats, DeliveryStats)>),
     /// Report the logs that this worker holds.
     Logs(oneshot::Sender<Vec<HeldLog>>),
+    /// Find the newest messages of a pattern in the vbuckets that this worker leads.
+    Search(Search, oneshot::Sender<Searched>),
     /// Report all subscribers, or only those that get messages with this key and key_partition.
     Readers(Option<(Bytes, Bytes)>, oneshot::Sender<Vec<ReaderReport>>),
     /// Report the consumer groups that this worker coordinates. With `is_running`, omit the groups that are not
@@ -106,16 +109,12 @@ pub(crate) struct WorkerStats {
     /// The number of messages above the high watermark, summed over the vbuckets that this worker leads.
     pub uncommitted_messages: u64,
     /// When the oldest message in this shard's logs was stored, in Unix nanoseconds. `None` when the logs are empty.
-    #[expect(dead_code, reason = "no view shows it yet")]
     pub oldest_stored_at: Option<i64>,
     /// The memory of this shard's retained values, without the records of groups.
-    #[expect(dead_code, reason = "no view shows it yet")]
     pub retained_bytes: usize,
     /// The limit for the sum of `retained_bytes` over the node. Every worker reports the same number.
-    #[expect(dead_code, reason = "no view shows it yet")]
     pub retained_max_bytes: usize,
     /// The memory of this shard's groups: their records, and the heap of their coordinators.
-    #[expect(dead_code, reason = "no view shows it yet")]
     pub group_bytes: usize,
 }
 
@@ -144,6 +143,7 @@ impl Worker {
                     let _ = answer.send((shard.stats(), shard.delivery_stats()));
                 }
                 ToWorker::Logs(answer) => drop(answer.send(self.logs())),
+                ToWorker::Search(search, answer) => reply(answer, self.clone().search(search)),
                 ToWorker::Readers(asked, answer) => reply(answer, self.clone().report_readers(asked)),
                 ToWorker::Groups { is_running: true, answer } => reply(answer, self.clone().report_groups()),
                 ToWorker::Groups { is_running: false, answer } => reply(answer, self.clone().report_all_groups()),

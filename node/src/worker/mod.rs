@@ -12,6 +12,7 @@
 //! **Invariant:** this module knows no client protocol, and imports no gateway.
 
 mod connection;
+mod excerpt;
 mod groups;
 mod inbox;
 mod latency;
@@ -22,6 +23,7 @@ mod publish;
 mod readers;
 mod request_bytes;
 mod requests;
+mod search;
 mod session;
 mod spin;
 mod stop;
@@ -38,6 +40,7 @@ use tokio::sync::Notify;
 
 pub(crate) use self::peer::replicate::FromWorker;
 pub(crate) use connection::{Connection, Gateway};
+pub use excerpt::{Excerpt, FoundMessage};
 pub(crate) use groups::{Deletion, MemberCall, group_name, vbucket_of_group};
 pub use groups::{GroupReport, MemberReport};
 pub(crate) use inbox::{HeldLog, Inbox, ToWorker, WorkerStats};
@@ -45,6 +48,7 @@ pub(crate) use latency::Latencies;
 pub(crate) use progress::Lag;
 pub use progress::ReaderReport;
 pub(crate) use request_bytes::InTransit;
+pub(crate) use search::Search;
 pub(crate) use session::{Arrival, Membership, PushCall, Session, SubscribeCall};
 pub(crate) use stop::{StopWatch, shutting_down};
 pub(crate) use thread::{WorkerConfig, spawn};

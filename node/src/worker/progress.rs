@@ -155,12 +155,12 @@ impl Backlog {
 }
 
 impl Worker {
-    /// The largest lag of this worker's readers.
+    /// The largest lag of this worker's subscribers. Omits the subscriptions of groups, which report their own lag.
     pub(super) async fn lag(&self) -> Lag {
         let backlogs = self.backlogs(false, None).await;
         let now = now_unix_ns();
-        let lags =
-            backlogs.iter().filter_map(|(id, backlog)| self.readers.look(*id, |reader| reader.lag(backlog, now)));
+        let of_clients = backlogs.iter().filter(|(id, _)| self.readers.connection_of(**id).is_some());
+        let lags = of_clients.filter_map(|(id, backlog)| self.readers.look(*id, |reader| reader.lag(backlog, now)));
         lags.map(|(messages_max, seconds_max)| Lag { messages_max, seconds_max }).fold(Lag::default(), Lag::max)
     }
 

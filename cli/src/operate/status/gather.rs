@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use broky_node::json::{HeldLog, NodeStatus, Status};
+use broky_node::json::{HeldLog, NodeStatus, Status, Storage};
 use serde::Serialize;
 
 use super::state::{may_answer, state};
@@ -32,6 +32,7 @@ pub(super) struct Facts {
     pub(super) delivered_messages: Option<u64>,
     pub(super) memory_used_bytes: Option<u64>,
     pub(super) memory_max_bytes: Option<u64>,
+    pub(super) storage: Option<Storage>,
     pub(super) access_hash: Option<String>,
     /// Whether this node's `--access` file differs from the file of the majority of nodes. Also true when no file has a
     /// majority. Nodes without an `access_hash` are ignored.
@@ -88,6 +89,7 @@ impl Facts {
             delivered_messages: Some(status.delivered_messages),
             memory_used_bytes: Some(status.memory_used_bytes),
             memory_max_bytes: Some(status.memory_max_bytes),
+            storage: status.storage,
             access_hash: status.access_hash,
             ..Self::default()
         }

@@ -2,12 +2,13 @@
 
 use std::io::{Result, Write};
 
-use broky_node::json::{ClusterStatus, NodeStatus, Status};
+use broky_node::json::{ClusterStatus, NodeStatus, Status, Storage};
 use chrono::{DateTime, Utc};
 
 use super::gather::Facts;
 use super::state::{may_answer, state};
-use crate::operate::table::{Align, Column, or_unknown, table};
+use crate::operate::subscribers::show_age;
+use crate::operate::table::{Align, Column, name_order, or_unknown, table};
 use crate::shell::units::{show_bytes, show_count};
 
 /// The `access_hash` that a node reports when it has no file of users and permissions (`--access`).
@@ -33,6 +34,9 @@ pub(super) fn show(out: &mut impl Write, status: &Status, facts: &[Facts]) -> Re
         show_bytes(status.memory_used_bytes),
         show_bytes(status.memory_max_bytes)
     )?;
+    if let Some(storage) = status.storage {
+        show_storage(out, storage)?;
+    }
     writeln!(out, "connections    {}, {} subscriptions", status.connections, status.subscriptions)?;
     writeln!(
         out,
@@ -44,6 +48,17 @@ pub(super) fn show(out: &mut impl Write, status: &Status, facts: &[Facts]) -> Re
     show_cluster(out, &status.cluster)?;
     writeln!(out)?;
     show_nodes(out, &status.cluster.nodes, facts)
+}
+
+fn show_storage(out: &mut impl Write, storage: Storage) -> Result<()> {
+    let Storage { backlog_bytes, backlog_max_bytes, retained_bytes, retained_max_bytes, .. } = storage;
+    writeln!(out, "backlogs       {} of {}", show_bytes(backlog_bytes), show_bytes(backlog_max_bytes))?;
+    writeln!(out, "retained       {} of {}", show_bytes(retained_bytes), show_bytes(retained_max_bytes))?;
+    writeln!(out, "oldest message {}", show_oldest(storage))
+}
+
+fn show_oldest(storage: Storage) -> String {
+    storage.oldest_message_seconds.map_or_else(|| "none".to_owned(), show_age)
 }
 
 fn show_cluster(out: &mut impl Write, cluster: &ClusterStatus) -> Result<()> {
@@ -83,7 +98,7 @@ fn show_cluster(out: &mut impl Write, cluster: &ClusterStatus) -> Result<()> {
 }
 
 fn show_nodes(out: &mut impl Write, nodes: &[NodeStatus], facts: &[Facts]) -> Result<()> {
-    let columns: [Column<(&NodeStatus, &Facts)>; 13] = [
+    let columns: [Column<(&NodeStatus, &Facts)>; 14] = [
         ("  node", Align::Left, |(node, _)| format!("{} {}", if node.is_me { '*' } else { ' ' }, node.name)),
         ("id", Align::Right, |(node, _)| node.id.to_string()),
         ("incarnation", Align::Right, |(node, _)| node.incarnation.to_string()),
@@ -97,8 +112,10 @@ fn show_nodes(out: &mut impl Write, nodes: &[NodeStatus], facts: &[Facts]) -> Re
         ("pushed", Align::Right, |(_, facts)| or_unknown(facts.pushed_messages, show_count)),
         ("memory", Align::Right, |(_, facts)| or_unknown(facts.memory_used_bytes, show_bytes)),
         ("clients", Align::Left, |(node, _)| node.client.clone()),
+        ("oldest", Align::Right, |(_, facts)| facts.storage.map_or_else(|| "?".to_owned(), show_oldest)),
     ];
-    let rows: Vec<_> = nodes.iter().zip(facts).collect();
+    let mut rows: Vec<_> = nodes.iter().zip(facts).collect();
+    rows.sort_by_key(|(node, _)| name_order(&node.name));
     write!(out, "{}", table(&columns, &rows, usize::MAX))?;
     for (node, _) in rows.iter().filter(|(node, facts)| may_answer(node) && !facts.answers) {
         writeln!(out, "\n{} does not answer on {}, its admin address", node.name, node.admin)?;

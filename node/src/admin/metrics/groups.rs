@@ -1,6 +1,6 @@
-//! Metrics of running groups. Each has the label `group`.
+//! Metrics of groups, with or without members. Each has the label `group`.
 
-use super::record::{Kind, labelled};
+use super::record::{Kind, labelled, labelled_seconds};
 use crate::worker::GroupReport;
 
 /// A node exports metrics for at most this many groups: the first ones by name.
@@ -9,7 +9,7 @@ const GROUPS_MAX: usize = 1_024;
 /// Name, type and help text of a metric, and its value.
 type Metric = (&'static str, Kind, &'static str, fn(&GroupReport) -> u64);
 
-const METRICS: [Metric; 7] = [
+const METRICS: [Metric; 16] = [
     (
         "broky_group_members",
         Kind::Gauge,
@@ -43,8 +43,59 @@ const METRICS: [Metric; 7] = [
     (
         "broky_group_lost_messages_total",
         Kind::Counter,
-        "Messages evicted before a member handled them. Rising: add members, or raise --memory.",
+        "Messages dropped before a member settled them. Rising: add members, or raise backlog_max or --memory.",
         |group| group.lost_messages,
+    ),
+    (
+        "broky_group_uncounted_gaps_total",
+        Kind::Counter,
+        "Gaps in which the group lost an unknown number of messages. Rising: look for restarts, or raise --memory.",
+        |group| group.uncounted_gaps,
+    ),
+    (
+        "broky_group_received_messages_total",
+        Kind::Counter,
+        "Messages that the group has read. Faster than the acknowledgements: add members.",
+        |group| group.received_messages,
+    ),
+    (
+        "broky_group_expired_messages_total",
+        Kind::Counter,
+        "Messages whose time to live passed before a member got them. Rising: add members.",
+        |group| group.expired_messages,
+    ),
+    (
+        "broky_group_delayed_messages",
+        Kind::Gauge,
+        "Messages that wait for the end of a nack's delay. The lag includes them.",
+        |group| group.delayed_messages,
+    ),
+    ("broky_group_backlog_messages", Kind::Gauge, "Unsettled messages, including those that members hold.", |group| {
+        group.backlog_messages
+    }),
+    (
+        "broky_group_backlog_bytes",
+        Kind::Gauge,
+        "Size of the unsettled messages. Near the limit: add members, or raise backlog_max.",
+        |group| group.backlog_bytes,
+    ),
+    (
+        "broky_group_backlog_max_bytes",
+        Kind::Gauge,
+        "The limit of the backlog: backlog_max, or less while the nodes lack room.",
+        |group| group.backlog_max_bytes,
+    ),
+    (
+        "broky_group_rejecting",
+        Kind::Gauge,
+        "1 while a full backlog makes the nodes reject pushes. 1: add members, or raise backlog_max.",
+        |group| u64::from(group.is_rejecting),
+    ),
+    (
+        "broky_group_problems",
+        Kind::Gauge,
+        "Problems that keep the group from working normally. Above 0: broky groups show names them.",
+        |group| group.problems.len() as u64,
     ),
 ];
 
@@ -55,6 +106,11 @@ pub(crate) fn record_groups(mut groups: Vec<GroupReport>) {
         for group in &groups {
             labelled(kind, name, ("group", &group.name), value(group)).help(help);
         }
+    }
+    for group in &groups {
+        labelled_seconds("broky_group_oldest_seconds", ("group", &group.name), group.oldest_seconds).help(
+            "Age of the oldest unsettled message. Rising: members are missing or slow, or a message keeps failing.",
+        );
     }
 }
 
@@ -68,12 +124,12 @@ mod tests {
 
     #[test]
     fn each_metric_has_one_line_for_each_group() {
-        let group = |name: &str| GroupReport::of_idle(name.to_owned(), &broky_group::Options::default());
+        let group = |name: &str| GroupReport { name: name.to_owned(), ..GroupReport::default() };
         let text = render(vec![group("a"), group("b")]);
         for group in ["a", "b"] {
             assert!(text.contains(&format!("\nbroky_group_dead_letters_total{{group=\"{group}\"}} 0\n")), "{text}");
         }
-        assert_eq!(text.lines().filter(|line| line.starts_with("broky_")).count(), 2 * METRICS.len());
+        assert_eq!(text.lines().filter(|line| line.starts_with("broky_")).count(), 2 * (METRICS.len() + 1));
         assert_eq!(render(Vec::new()), "");
     }
 }

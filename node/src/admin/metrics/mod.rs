@@ -14,6 +14,7 @@ use metrics_exporter_prometheus::PrometheusBuilder;
 use self::groups::record_groups;
 use self::record::{Kind, counter, gauge, labelled, seconds};
 use super::Admin;
+use super::json::Storage;
 use crate::log::dropped_log_lines;
 use crate::process;
 use crate::worker::{GroupReport, Lag, Latencies, WorkerStats};
@@ -23,6 +24,7 @@ pub(super) fn render(admin: &Admin, workers: &[WorkerStats], groups: Vec<GroupRe
     let text = scrape(|| {
         record_worker_counters(workers);
         record_worker_gauges(workers);
+        record_storage(admin.storage(workers));
         record_ports(admin);
         record_cluster(&admin.control.status());
         record_process(admin);
@@ -149,6 +151,19 @@ fn record_worker_gauges(workers: &[WorkerStats]) {
     gauge("broky_vbuckets_led", sum(|w| w.led as u64)).help("Vbuckets this node leads.");
     gauge("broky_vbuckets_followed", sum(|w| w.followed as u64))
         .help("Vbuckets of which this node follows the leader, in sync or catching up.");
+}
+
+fn record_storage(storage: Storage) {
+    seconds("broky_log_oldest_seconds", storage.oldest_message_seconds.unwrap_or_default())
+        .help("Age of the oldest message in memory: how far a subscriber can fall behind. Too low: raise --memory.");
+    gauge("broky_retained_bytes", storage.retained_bytes)
+        .help("Memory of retained values. Near broky_retained_max_bytes: remove values, or raise --memory.");
+    gauge("broky_retained_max_bytes", storage.retained_max_bytes).help("Most memory that retained values may use.");
+    gauge("broky_backlogs_bytes", storage.backlog_bytes).help(
+        "Memory of the records and backlogs of all groups. Near broky_backlogs_max_bytes: add members, or raise \
+         --memory.",
+    );
+    gauge("broky_backlogs_max_bytes", storage.backlog_max_bytes).help("Most memory that all groups may use.");
 }
 
 fn record_ports(admin: &Admin) {

@@ -51,6 +51,12 @@ pub(super) fn labelled(kind: Kind, name: &'static str, label: (&'static str, &st
     Recorded(kind, name)
 }
 
+/// Records one series of a gauge whose value is a time.
+pub(super) fn labelled_seconds(name: &'static str, label: (&'static str, &str), value: f64) -> Recorded {
+    metrics::gauge!(name, &[(label.0, label.1.to_owned())]).set(value);
+    Recorded(Kind::Gauge, name)
+}
+
 #[expect(clippy::cast_precision_loss, reason = "Prometheus stores every value as a float")]
 fn float(value: u64) -> f64 {
     value as f64

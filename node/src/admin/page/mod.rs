@@ -1,22 +1,44 @@
-//! The status page: three files that the binary contains. The page loads nothing from other hosts.
+//! The status page: files that the binary contains. The page loads nothing from other hosts.
 
+use axum::Router;
 use axum::response::{IntoResponse, Response};
+use axum::routing::get;
 use http::header;
 
-/// The content security policy, which lets the browser run only script files from this node. The page shows keys and
-/// node names, which clients and operators choose. The policy blocks any script that is injected through them.
+/// The content security policy, which lets the browser run only script files from this node. The page shows messages
+/// and names, which clients and operators choose. The policy blocks any script that is injected through them.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
 /// A file of the status page.
-pub(crate) struct File {
+#[derive(Clone, Copy)]
+struct File {
     kind: &'static str,
     text: &'static str,
 }
 
-pub(crate) const HTML: File = File { kind: "text/html; charset=utf-8", text: include_str!("page.html") };
-pub(crate) const CSS: File = File { kind: "text/css; charset=utf-8", text: include_str!("page.css") };
-pub(crate) const JS: File = File { kind: "text/javascript; charset=utf-8", text: include_str!("page.js") };
+/// The path of each file, and the file.
+const FILES: [(&str, File); 10] = [
+    ("/", File { kind: "text/html; charset=utf-8", text: include_str!("page.html") }),
+    ("/page.css", File { kind: "text/css; charset=utf-8", text: include_str!("page.css") }),
+    ("/page.js", script(include_str!("page.js"))),
+    ("/chart.js", script(include_str!("chart.js"))),
+    ("/cluster.js", script(include_str!("cluster.js"))),
+    ("/dom.js", script(include_str!("dom.js"))),
+    ("/events.js", script(include_str!("events.js"))),
+    ("/format.js", script(include_str!("format.js"))),
+    ("/groups.js", script(include_str!("groups.js"))),
+    ("/messages.js", script(include_str!("messages.js"))),
+];
+
+/// The routes of the page's files.
+pub(super) fn router<S: Clone + Send + Sync + 'static>() -> Router<S> {
+    FILES.into_iter().fold(Router::new(), |router, (path, file)| router.route(path, get(async move || file)))
+}
+
+const fn script(text: &'static str) -> File {
+    File { kind: "text/javascript; charset=utf-8", text }
+}
 
 impl IntoResponse for File {
     fn into_response(self) -> Response {

@@ -25,6 +25,9 @@ use crate::worker::ToWorker;
 const KEY_PREFIX: &str = "!system/events/";
 /// All events have this key_partition. So they go to one vbucket, which keeps them in order.
 const KEY_PARTITION: &[u8] = b"!system/events";
+/// The journal merges the leader changes of this time. The status page joins events that are up to 10 s apart, so it
+/// shows a longer move as one line too.
+const MOVE_SECONDS: f64 = 8.0;
 
 /// An event of the cluster or of one node.
 #[derive(Clone, PartialEq, Serialize, Deserialize, Debug)]
@@ -94,6 +97,24 @@ impl Event {
     /// Whether a node of version 0.2.0 can read this event in the report of another node.
     pub(crate) fn is_known_to_all_releases(&self) -> bool {
         matches!(self.kind, Kind::SubscriberMissed { .. })
+    }
+
+    /// Adds this event to an earlier one of the same move, node and kind, and returns true if there is one. A move changes
+    /// leaders in many small steps, whose events would otherwise displace all others. `events` is oldest first.
+    pub(super) fn merge_into(&self, events: &mut VecDeque<Self>) -> bool {
+        let is_of_move = |event: &&mut Self| {
+            matches!(event.kind, Kind::LeaderChanged { .. } | Kind::LeaderLost { .. })
+                && self.time - event.time <= MOVE_SECONDS
+        };
+        for earlier in events.iter_mut().rev().take_while(is_of_move).filter(|event| event.node == self.node) {
+            if let (Kind::LeaderChanged { vbuckets: sum }, Kind::LeaderChanged { vbuckets })
+            | (Kind::LeaderLost { vbuckets: sum }, Kind::LeaderLost { vbuckets }) = (&mut earlier.kind, &self.kind)
+            {
+                *sum += vbuckets;
+                return true;
+            }
+        }
+        false
     }
 
     /// The push request that publishes the event as a message. Its producer id is a hash of the event's id, and its
@@ -299,6 +320,18 @@ mod tests {
         let one_by_one = ids(maps.windows(2).flat_map(|maps| between(&maps[0], &maps[1])).collect());
         assert_eq!(one_by_one.len(), 3, "{one_by_one:?}");
         assert_eq!(ids(between(&maps[0], &maps[maps.len() - 1])), one_by_one);
+    }
+
+    #[test]
+    fn steps_of_a_move_do_not_displace_other_events() {
+        let journal = crate::admin::Journal::default();
+        let step = |node| journal.note(Event::new(node, Kind::LeaderChanged { vbuckets: 2 }));
+        step("a");
+        journal.note(Event::new("c", Kind::NodeDied));
+        ["a", "b"].repeat(100).into_iter().for_each(step);
+        let kinds: Vec<_> = journal.cluster.lock().unwrap().iter().map(|event| event.kind.clone()).collect();
+        let changed = |vbuckets| Kind::LeaderChanged { vbuckets };
+        assert_eq!(kinds, [changed(2), Kind::NodeDied, changed(200), changed(200)]);
     }
 
     #[test]

@@ -63,7 +63,7 @@ impl Admin {
         let mut missed = Vec::new();
         for (worker, inbox) in self.inboxes.get().into_iter().flatten().enumerate() {
             let Some(readers) = ask(inbox, |answer| ToWorker::Readers(None, answer)).await else { return };
-            let readers = readers.into_iter().filter(|reader| reader.missed_messages > 0);
+            let readers = readers.into_iter().filter(|reader| reader.missed_messages > 0 && reader.group().is_none());
             missed.extend(readers.map(|reader| ((worker, reader.id), reader)));
         }
         let mut now = Missed::new();

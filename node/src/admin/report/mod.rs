@@ -7,6 +7,8 @@
 pub(crate) mod events;
 mod groups;
 mod history;
+mod lag;
+pub(crate) mod messages;
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -22,8 +24,9 @@ use serde_json::Value;
 use tokio::task::JoinSet;
 
 use self::events::Event;
+use self::messages::Wanted;
 use super::Admin;
-use super::json::{Explained, Log, NodeAnswer, NodeOverview, OnNode, Overview, Replica, Subscribers};
+use super::json::{Explained, Log, NodeAnswer, NodeOverview, OnNode, Overview, Replica, Storage, Subscribers};
 use crate::topology::leaders;
 use crate::worker::{HeldLog, Lag, ReaderReport, ToWorker, WorkerStats};
 
@@ -42,6 +45,8 @@ pub(crate) enum Question {
     /// The subscribers that get messages with this key and key_partition. Also the node's log offsets in the vbucket
     /// that stores such messages.
     Key { key: Vec<u8>, key_partition: Vec<u8> },
+    /// The newest messages of a pattern, in the vbuckets that the node leads.
+    Messages(Wanted),
 }
 
 /// One node's answer to [`Question::Key`].
@@ -73,6 +78,9 @@ impl Journal {
     pub(crate) fn note(&self, event: Event) {
         let events = if event.is_of_cluster() { &self.cluster } else { &self.own };
         let mut events = events.lock().unwrap_or_else(PoisonError::into_inner);
+        if event.merge_into(&mut events) {
+            return;
+        }
         if events.len() >= EVENTS_MAX {
             events.pop_front();
         }
@@ -99,6 +107,7 @@ impl Admin {
             Question::DeleteGroup(name) => {
                 serde_json::to_value(self.delete_own_group(GroupName::new(&name).ok()?).await).ok()
             }
+            Question::Messages(wanted) => serde_json::to_value(self.own_messages(wanted).await?).ok(),
             Question::Key { key, key_partition } => {
                 let count = self.control.map().borrow().vbucket_count()?;
                 let log = self.log_of(count.vbucket_of(Token::of(&key_partition, &key))).await?;
@@ -113,6 +122,7 @@ impl Admin {
         let sum = |of: fn(&WorkerStats) -> u64| workers.iter().map(of).sum::<u64>();
         let lag = workers.iter().map(|worker| worker.lag).fold(Lag::default(), Lag::max);
         let mut slowest = if lag.messages_max > 0 { self.readers(None).await? } else { Vec::new() };
+        slowest.retain(|reader| reader.group().is_none());
         slowest.sort_by_key(|reader| std::cmp::Reverse(reader.lag_messages));
         slowest.truncate(SLOWEST_MAX);
         let (events, more_events) =
@@ -126,6 +136,7 @@ impl Admin {
             subscriptions: sum(|w| w.subscriptions as u64),
             memory_used_bytes: sum(|w| w.memory_used_bytes as u64),
             memory_max_bytes: self.config.memory_bytes as u64,
+            storage: Some(self.storage(&workers)),
             lag_messages_max: lag.messages_max,
             lag_seconds_max: lag.seconds_max,
             slowest,
@@ -133,6 +144,20 @@ impl Admin {
             events,
             more_events,
         })
+    }
+
+    /// Adds up the figures of the workers' shards.
+    pub(super) fn storage(&self, workers: &[WorkerStats]) -> Storage {
+        let sum = |of: fn(&WorkerStats) -> usize| workers.iter().map(of).sum::<usize>() as u64;
+        let oldest = workers.iter().filter_map(|worker| worker.oldest_stored_at).min();
+        let stored = oldest.map(|unix_ns| Duration::from_nanos(unix_ns.try_into().unwrap_or_default()));
+        Storage {
+            oldest_message_seconds: stored.map(|stored| (unix_seconds() - stored.as_secs_f64()).max(0.0)),
+            retained_bytes: sum(|w| w.retained_bytes),
+            retained_max_bytes: workers.first().map_or(0, |w| w.retained_max_bytes as u64),
+            backlog_bytes: sum(|w| w.group_bytes),
+            backlog_max_bytes: self.config.memory_bytes as u64 / 3,
+        }
     }
 
     async fn readers(&self, asked: Option<(Bytes, Bytes)>) -> Option<Vec<ReaderReport>> {
@@ -192,6 +217,7 @@ impl Admin {
     /// The subscribers of all nodes, with the largest lag first, and the names of the nodes that did not answer.
     pub(crate) async fn all_subscribers(self: &Arc<Self>) -> Subscribers {
         let (mut subscribers, silent) = gather(self.ask_all(&Question::Subscribers).await);
+        subscribers.retain(|reader: &OnNode<ReaderReport>| reader.report.group().is_none());
         sort_by_lag(&mut subscribers);
         Subscribers { subscribers, silent }
     }
@@ -202,7 +228,8 @@ impl Admin {
         let map = self.control.map().borrow().clone();
         let mut events = Journal::events(&self.journal.cluster);
         let (mut nodes, mut slowest) = (Vec::new(), Vec::new());
-        for (name, mut report) in self.ask_all::<NodeOverview>(&Question::Overview).await {
+        let (reports, groups) = tokio::join!(self.ask_all::<NodeOverview>(&Question::Overview), self.all_groups());
+        for (name, mut report) in reports {
             if let Some(report) = &mut report {
                 events.append(&mut report.events);
                 events.append(&mut report.more_events);
@@ -214,19 +241,26 @@ impl Admin {
         slowest.truncate(SLOWEST_MAX);
         events.sort_by(|one, other| one.time.total_cmp(&other.time));
         events.drain(..events.len().saturating_sub(EVENTS_MAX));
-        Overview {
+        let missing = map.vbuckets().map(|(_, it)| it.replicas.len().max(1).saturating_sub(it.isr.len()));
+        let mut overview = Overview {
             node: self.name.clone(),
             time: unix_seconds(),
             cluster,
             leaders: leaders(&map),
+            missing_copies: missing.collect(),
+            groups: None,
+            groups_omitted: 0,
+            groups_silent: Vec::new(),
             nodes,
             slowest,
             events,
-        }
+        };
+        overview.set_groups(groups);
+        overview
     }
 
-    /// Where messages with a key go: their vbucket, its replicas, and the subscribers that match. `None` while this
-    /// node is in no cluster.
+    /// Where messages with a key go: their vbucket, its replicas, and the groups and subscribers that match. `None`
+    /// while this node is in no cluster.
     pub(crate) async fn explain(self: &Arc<Self>, key: Vec<u8>, key_partition: Vec<u8>) -> Option<Explained> {
         let map = self.control.map().borrow().clone();
         let token = Token::of(&key_partition, &key);
@@ -234,7 +268,8 @@ impl Admin {
         let state = map.vbucket(vbucket)?;
         let name = |node| map.node(node).map(|node| node.name.clone());
         let leader = state.leader.and_then(|leader| name(leader.node));
-        let answers = self.ask_all::<KeyReport>(&Question::Key { key, key_partition }).await;
+        let question = Question::Key { key, key_partition };
+        let (answers, groups) = tokio::join!(self.ask_all::<KeyReport>(&question), self.all_groups());
         let log_at = |node: &str| answers.iter().find(|(name, _)| name == node)?.1.as_ref()?.log;
         let replicas = state.replicas.iter().filter_map(|id| {
             let node = name(*id)?;
@@ -245,7 +280,11 @@ impl Admin {
             gather(answers.into_iter().map(|(node, it)| (node, it.map(|it| it.subscribers))));
         sort_by_lag(&mut subscribers);
         let (epoch, is_frozen) = (state.epoch.0, state.is_frozen());
-        Some(Explained { token: token.0, vbucket: vbucket.0, epoch, leader, is_frozen, replicas, subscribers, silent })
+        let (token, vbucket) = (token.0, vbucket.0);
+        let mut explained =
+            Explained { token, vbucket, epoch, leader, is_frozen, replicas, groups: None, subscribers, silent };
+        explained.set_groups(groups);
+        Some(explained)
     }
 }
 

@@ -1,0 +1,92 @@
+//! `GET /messages`: the only route that shows the content of messages.
+//!
+//! The other routes need no identity on loopback or without TLS. This route always identifies its caller as the client
+//! port does, and needs the permission to subscribe to the pattern. So it shows nothing that the caller could not
+//! subscribe to.
+//!
+//! A browser can reach a loopback port on behalf of a foreign web page. So the route has the `Host` and `Origin` checks
+//! of a `POST`. It also rejects requests that the browser marks as coming from another site, because the duration of a
+//! search reveals whether a key exists.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::{Request, State};
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::get;
+use broky_delivery::Pattern;
+use http::{StatusCode, header};
+use tokio::sync::Semaphore;
+
+use super::Admin;
+use super::report::messages::{FOUND_MAX, Wanted};
+use super::routes::{Answer, query_value};
+use super::server::Certificate;
+
+/// A node gathers at most this many searches at a time.
+const SEARCHES_MAX: usize = 4;
+/// The number of messages without `limit`.
+const LIMIT_DEFAULT: usize = 20;
+
+/// The route. The caller adds the check for foreign pages.
+pub(super) fn router() -> Router<Arc<Admin>> {
+    let searches = Arc::new(Semaphore::new(SEARCHES_MAX));
+    let handler = async move |State(admin): State<Arc<Admin>>, request: Request| -> Response {
+        let answer = match (check(&admin, &request), searches.try_acquire()) {
+            (Ok(wanted), Ok(_permit)) => Answer::json(&admin.all_messages(wanted).await),
+            (Err(refusal), _) => refusal,
+            (Ok(_), Err(_)) => Answer::text(
+                StatusCode::TOO_MANY_REQUESTS,
+                format_args!("{SEARCHES_MAX} searches are running: retry in a second"),
+            ),
+        };
+        ([(header::CACHE_CONTROL, "no-store"), (header::X_CONTENT_TYPE_OPTIONS, "nosniff")], answer).into_response()
+    };
+    Router::new().route("/messages", get(handler))
+}
+
+/// Reads the request, and checks that its sender may see the messages.
+fn check(admin: &Admin, request: &Request) -> Result<Wanted, Answer> {
+    if request.headers().get("sec-fetch-site").is_some_and(|site| site != "same-origin" && site != "none") {
+        return Err(Answer::text(StatusCode::FORBIDDEN, "the request comes from a web page of another site"));
+    }
+    let config = &admin.config;
+    if config.tls.is_none() && is_wider(config.admin_listen.ip(), config.listen.ip()) {
+        let reason =
+            "only this machine can reach the client port, so an admin port for other machines shows no messages";
+        return Err(Answer::text(StatusCode::FORBIDDEN, reason));
+    }
+    let access = &config.access;
+    let certificate = request.extensions().get::<Certificate>().map(|Certificate(name)| name.as_str());
+    // On a node with TLS, a caller without an identity has no rights, although a loopback port has no TLS.
+    let credential = access.credential(config.tls.is_some(), certificate, request.headers());
+    let user =
+        access.identify(&credential).map_err(|refusal| Answer::text(StatusCode::UNAUTHORIZED, refusal.reason))?;
+    let wanted = parse(request.uri().query().unwrap_or_default())
+        .map_err(|reason| Answer::text(StatusCode::BAD_REQUEST, reason))?;
+    access
+        .check_patterns(&user, &[wanted.pattern.clone().into()])
+        .map_err(|refusal| Answer::text(StatusCode::FORBIDDEN, refusal.reason))?;
+    Ok(wanted)
+}
+
+/// Whether other machines can reach the admin port, but not the client port.
+fn is_wider(admin: IpAddr, clients: IpAddr) -> bool {
+    clients.is_loopback() && !admin.is_loopback()
+}
+
+/// Reads `pattern=P&from=F&limit=N`. The error names the wrong parameter.
+fn parse(query: &str) -> Result<Wanted, String> {
+    let pattern = query_value(query, "pattern").ok_or("?pattern= is missing")?;
+    Pattern::parse(&pattern).map_err(|error| format!("the pattern is not valid: {error}"))?;
+    let is_for_retained = match query_value(query, "from").as_deref() {
+        None | Some(b"newest") => false,
+        Some(b"retained") => true,
+        Some(_) => return Err("from must be newest or retained".to_owned()),
+    };
+    let number = |digits| String::from_utf8(digits).ok()?.parse().ok();
+    let limit = query_value(query, "limit").map_or(Some(LIMIT_DEFAULT), number);
+    let limit = limit.filter(|limit| (1..=FOUND_MAX).contains(limit));
+    Ok(Wanted { pattern, is_for_retained, limit: limit.ok_or(format!("limit must be 1 to {FOUND_MAX}"))? })
+}

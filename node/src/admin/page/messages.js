@@ -1,0 +1,85 @@
+// Shows the newest messages or the retained values of a pattern. A search reads the nodes' memory, so it runs only on request.
+
+import { $, fill, make } from "./dom.js";
+import { bytes, clock, some } from "./format.js";
+
+const PATIENCE_MS = 5000, LIMIT = 50;
+
+/** The number of the latest search. The answer to an earlier one is dropped. */
+let searches = 0;
+
+export const messagesLink = (pattern, from = "newest") => `#/messages?${new URLSearchParams({ pattern, from })}`;
+
+/** The pattern that matches only this key. */
+export const literal = (key) => key.replace(/[*?\\]/g, "\\$&");
+
+/** Runs the search that a link describes. `query` has the link's parameters. */
+export async function showMessages(query) {
+  const [pattern, from] = [query.get("pattern") || "*", query.get("from") ?? "newest"];
+  const search = ++searches;
+  $("pattern").value = pattern;
+  $("from").value = from;
+  $("found").replaceChildren();
+  say("Searching");
+  try {
+    const found = await fetchMessages(pattern, from);
+    if (search !== searches) return;
+    say(summary(found, from), !found.is_complete);
+    $("found").replaceChildren(...found.messages.map(describe));
+  } catch (error) {
+    if (search === searches) say(error.message, true);
+  }
+}
+
+/** The token stays in its field: it is in no link, and the browser does not store it. */
+async function fetchMessages(pattern, from) {
+  const token = $("token").value.trim();
+  const url = `messages?pattern=${encodeURIComponent(pattern)}&from=${encodeURIComponent(from)}&limit=${LIMIT}`;
+  const headers = token ? { authorization: `Bearer ${token}` } : {};
+  const answer = await fetch(url, { headers, signal: AbortSignal.timeout(PATIENCE_MS), cache: "no-store" });
+  if (answer.status === 401 || answer.status === 403) $("token-field").hidden = false;
+  if (!answer.ok) throw new Error((await answer.text()).trim() || `status ${answer.status}`);
+  return answer.json();
+}
+
+function say(text, isBad = false) {
+  fill($("found-note"), text);
+  $("found-note").className = isBad ? "bad" : "faint";
+}
+
+function summary({ messages, silent, is_complete: isComplete }, from) {
+  const noun = from === "retained" ? "retained value" : "message";
+  const more = messages.length < LIMIT ? "" : " There may be older ones.";
+  const found = messages.length ? `${some(messages.length, noun)}, the newest first.${more}` : `No ${noun} in memory matches.`;
+  if (isComplete) return found;
+  const cause = silent.length ? `${silent.join(", ")} did not answer` : "the time ran out, or vbuckets have no leader";
+  return `${found} The search is incomplete: ${cause}.`;
+}
+
+function describe(message) {
+  const { key, key_partition: partition, payload, headers, headers_omitted: omitted, time } = message;
+  const at = new Date(time * 1000);
+  const facts = [
+    `${bytes(payload.bytes)}${payload.is_hex ? ", binary" : ""}${payload.is_cut ? ", only the start is shown" : ""}`,
+    `vbucket ${message.vbucket}, offset ${message.offset_text}`,
+    ...(partition.bytes ? [`key_partition ${brief(partition)}`] : []),
+    ...(message.retain ? ["retained"] : []),
+  ];
+  const pairs = headers.map(([name, value]) => `${brief(name)}: ${brief(value)}`);
+  if (omitted) pairs.push(`and ${some(omitted, "other header")}`);
+  return make("li", {},
+    make("p", {}, make("time", { datetime: at.toISOString(), title: at.toString() }, clock(time)),
+      make("bdi", { class: "key" }, brief(key))),
+    make("p", { class: "faint links" }, ...facts.map((fact) => make("bdi", {}, fact))),
+    make("p", { class: "links" }, ...pairs.map((pair) => make("bdi", { class: "tag" }, pair))),
+    ...(payload.bytes ? [make("pre", { tabindex: 0 }, payload.text + (payload.is_cut ? " …" : ""))] : []));
+}
+
+const brief = ({ text, is_hex: isHex, is_cut: isCut }) => `${isHex ? "hex " : ""}${text}${isCut ? " …" : ""}`;
+
+$("search").addEventListener("submit", (event) => {
+  event.preventDefault();
+  const link = messagesLink($("pattern").value, $("from").value);
+  if (location.hash === link) dispatchEvent(new HashChangeEvent("hashchange"));
+  else location.hash = link;
+});
