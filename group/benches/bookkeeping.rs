@@ -12,7 +12,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use broky_group::{Assignment, Group, Incoming, Join, MemberId, Options, Outbox, Session};
+use broky_group::{Assignment, Clock, Group, Incoming, Join, MemberId, Options, Outbox, Session};
 use broky_proto::id::{Epoch, Lineage, Offset, Token, VBucketId};
 use broky_proto::time::Timestamp;
 use bytes::Bytes;
@@ -53,10 +53,10 @@ enum Acks {
 
 fn run_group(mode: &str, members: u64, acks: Acks, runs: u64) {
     let options = Options::parse([("mode", mode)]).expect("valid options");
-    let mut group = Group::new(Epoch(1), options.clone());
+    let mut group = Group::new(Clock::default(), Epoch(1), options.clone());
     (0..VBUCKETS).for_each(|vbucket| group.handle_cursor(VBucketId(vbucket), Lineage(1), Offset::ZERO));
     for id in (0..members).map(MemberId) {
-        let (name, options) = (String::new(), options.clone());
+        let (name, options) = (String::new(), options.clone().into());
         let join = Join { id, name, weight: 1, credit: u64::MAX, options, held: Vec::new(), confirms_gaps: true };
         group.join(Timestamp(0), join).expect("the group is empty");
     }
@@ -68,16 +68,22 @@ fn run_group(mode: &str, members: u64, acks: Acks, runs: u64) {
         let first = run / u64::from(VBUCKETS) * RUN;
         for offset in (first..first + RUN).map(Offset) {
             let token = Token(u32::from(vbucket.0) << 16 | u32::try_from(offset.0 * 7 % 1_000).expect("below 1,000"));
-            group.handle_message(Incoming { vbucket, offset, token, body: body.clone() });
+            group.handle_message(Incoming { vbucket, offset, token, stored_at: 0, body: body.clone() });
         }
         // One run every 64 microseconds: a million messages a second.
-        group.flush(Timestamp(run * 64_000), &mut out);
-        if !out.progress.is_empty() {
+        let now = Timestamp(run * 64_000);
+        group.flush(now, &mut out);
+        if out.has_records() {
+            assert!(out.saved.is_empty(), "a group that keeps up saves nothing");
             group.handle_stored();
             out.progress.clear();
+            out.roster = None;
         }
-        let mut received =
-            if outstanding.len() < RUNS_OUTSTANDING { Vec::new() } else { settle(&mut group, &mut outstanding, acks) };
+        let mut received = if outstanding.len() < RUNS_OUTSTANDING {
+            Vec::new()
+        } else {
+            settle(&mut group, now, &mut outstanding, acks)
+        };
         received.append(&mut out.assignments);
         outstanding.push_back(received);
     }
@@ -85,13 +91,18 @@ fn run_group(mode: &str, members: u64, acks: Acks, runs: u64) {
 }
 
 /// Acknowledges the oldest list of assignments. Returns the emptied list, for reuse.
-fn settle(group: &mut Group, outstanding: &mut VecDeque<Vec<Assignment>>, acks: Acks) -> Vec<Assignment> {
+fn settle(
+    group: &mut Group,
+    now: Timestamp,
+    outstanding: &mut VecDeque<Vec<Assignment>>,
+    acks: Acks,
+) -> Vec<Assignment> {
     let mut received = outstanding.pop_front().unwrap_or_default();
     let epoch = group.epoch();
     match acks {
         Acks::Single => {
             for message in &received {
-                group.ack(Session { member: message.member, epoch }, message.vbucket, message.offset);
+                group.ack(now, Session { member: message.member, epoch }, message.vbucket, message.offset);
             }
         }
         Acks::Ranges => {
@@ -100,7 +111,7 @@ fn settle(group: &mut Group, outstanding: &mut VecDeque<Vec<Assignment>>, acks: 
             last.sort_unstable();
             for range in last.chunk_by(|one, next| (one.0, one.1) == (next.0, next.1)) {
                 if let Some((member, vbucket, offset)) = range.last() {
-                    group.ack_to(Session { member: *member, epoch }, *vbucket, *offset);
+                    group.ack_to(now, Session { member: *member, epoch }, *vbucket, *offset);
                 }
             }
         }

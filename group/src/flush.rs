@@ -12,7 +12,7 @@ use crate::members::Presence;
 use crate::message::{DeadReason, State};
 use crate::options::Mode;
 use crate::outbox::{Assignment, DeadLetter, Outbox};
-use crate::record::Roster;
+use crate::record::{Progress, Roster};
 use crate::vbucket::Known;
 
 /// A group stores its progress at most once per interval, so that under load one record covers many acknowledgements.
@@ -33,18 +33,14 @@ pub(crate) struct Records {
     is_storing: bool,
     /// The earliest time at which the coordinator may store the next batch of records.
     next_at: Timestamp,
+    /// The number of batches so far.
+    batches: u64,
 }
 
 impl Default for Records {
     fn default() -> Self {
         let (dirty, floors, next_at) = (Vec::new(), Vec::new(), Timestamp::default());
-        Self { dirty, is_roster_dirty: true, floors, is_storing: false, next_at }
-    }
-}
-
-impl Records {
-    fn is_due(&self) -> bool {
-        !self.is_storing && (self.is_roster_dirty || !self.dirty.is_empty())
+        Self { dirty, is_roster_dirty: true, floors, is_storing: false, next_at, batches: 0 }
     }
 }
 
@@ -52,13 +48,15 @@ impl Group {
     /// Puts all actions that are possible now into `out`: deliveries, dead letters, gap reports and records. Call this
     /// after each batch of events, such as new messages or acks, and after [`Group::handle_timeout`].
     pub fn flush(&mut self, now: Timestamp, out: &mut Outbox) {
-        self.policy.now = now;
         if self.take_over.is_none() {
-            self.report_gaps(now, out);
-            self.postpone(out);
             self.assign(now, out);
             self.push_dead_letters(out);
         }
+        self.enforce_limit();
+        if self.take_over.is_none() {
+            self.report_gaps(now, out);
+        }
+        self.backlog.handle_time(now, self.room.may_save);
         self.store(now, out);
     }
 
@@ -66,10 +64,10 @@ impl Group {
     /// such as an ack or a flush.
     #[must_use]
     pub fn next_timeout(&self) -> Option<Timestamp> {
-        let deadline = self.schedule.first_outstanding().map(|key| self.messages[key].deadline());
+        let deadline = self.members.all.iter().filter_map(|(_, member)| self.deadline_of(member)).min();
         let delay = self.schedule.first_delayed().map(|(until, ..)| *until);
         let take_over = self.take_over.as_ref().map(|take_over| take_over.until);
-        let store = self.records.is_due().then_some(self.records.next_at);
+        let store = self.next_store().into_iter().chain(self.backlog.period_end).min();
         let credit = self.members.first_credit_deadline().map(|(deadline, _)| deadline);
         let times = [deadline, delay, take_over, store, credit, self.members.waits_until, self.gaps.deadline];
         times.into_iter().flatten().min()
@@ -83,17 +81,10 @@ impl Group {
     /// - When the delay of a nack is over, the group can deliver the message again.
     /// - When a new coordinator has waited [`REJOIN_MAX`](crate::REJOIN_MAX) for members to rejoin, it stops waiting.
     pub fn handle_timeout(&mut self, now: Timestamp) {
-        self.policy.now = now;
-        if self.take_over.take_if(|take_over| take_over.until <= now).is_some() {
-            self.records.is_roster_dirty = true;
+        if self.take_over.as_ref().is_some_and(|take_over| take_over.until <= now) {
+            self.end_take_over();
         }
-        while let Some(key) = self.schedule.first_outstanding().filter(|key| self.messages[*key].deadline() <= now) {
-            let holder = self.messages[key].holder();
-            self.fail(key, None);
-            if let Some(holder) = holder.filter(|holder| self.members.set_presence(*holder, Presence::Silent)) {
-                self.partitions.handle_left(holder, &mut self.members);
-            }
-        }
+        self.take_back_late(now);
         while let Some((_, member)) = self.members.first_credit_deadline().filter(|(deadline, _)| *deadline <= now) {
             self.members.set_presence(member, Presence::OutOfCredit);
             self.partitions.handle_left(member, &mut self.members);
@@ -132,7 +123,27 @@ impl Group {
     /// Whether the stored state is complete: no record is outdated, and none waits for its commit.
     #[must_use]
     pub fn is_stored(&self) -> bool {
-        !self.records.is_storing && !self.records.is_due()
+        !self.records.is_storing && self.next_store().is_none()
+    }
+
+    /// The number of batches of records that the group has requested, and the number of those that are committed. A change
+    /// is stored when a batch that was requested after it is committed.
+    #[must_use]
+    pub fn batches(&self) -> (u64, u64) {
+        (self.records.batches, self.records.batches - u64::from(self.records.is_storing))
+    }
+
+    /// When the next batch of records is due. `None` when there is nothing to store, or a batch waits for its commit.
+    fn next_store(&self) -> Option<Timestamp> {
+        let Records { is_storing, is_roster_dirty, dirty, next_at, .. } = &self.records;
+        if *is_storing {
+            return None;
+        }
+        // Unsaved messages can keep the coordinator from reading, so they do not wait for the interval.
+        if self.must_save() {
+            return Some(Timestamp::default());
+        }
+        (*is_roster_dirty || !dirty.is_empty() || self.backlog.is_dirty()).then_some(*next_at)
     }
 
     /// Marks the stored progress of a vbucket as outdated, so that a later flush stores it again.
@@ -146,8 +157,11 @@ impl Group {
         let deadline = now.plus(self.options.ack_deadline);
         self.members.waits_until = None;
         self.members.note_ready(now);
-        while let Some((key, holder)) = self.next_assignment(now) {
+        while self.schedule.outstanding.bytes < self.room.outstanding_bytes
+            && let Some((key, holder)) = self.next_assignment(now)
+        {
             let message = &mut self.messages[key];
+            self.members.all[holder].is_isolated = message.is_suspect(self.options.max_attempts);
             message.attempts = message.attempts.saturating_add(1);
             self.stats.deliveries += 1;
             self.stats.redeliveries += u64::from(message.attempts > 1);
@@ -159,7 +173,7 @@ impl Group {
                 body: message.body.clone().unwrap_or_default(),
             });
             self.members.handle_delivered(now, holder);
-            self.transition(key, State::Outstanding { holder, deadline });
+            self.transition(key, State::Outstanding { holder, since: now });
         }
         if self.options.mode == Mode::KeyAffinity {
             self.members.await_credit(deadline);
@@ -181,12 +195,15 @@ impl Group {
     }
 
     fn store(&mut self, now: Timestamp, out: &mut Outbox) {
-        if !self.records.is_due() || now < self.records.next_at {
+        if self.next_store().is_none_or(|due| now < due) {
             return;
         }
+        self.store_backlog(out);
+        let (needs_backlog, marks) = (self.backlog.has_chunks(), self.delays.marks(self.clock));
         for id in self.records.dirty.drain(..) {
             let vbucket = self.vbuckets.at(id);
-            let mut progress = vbucket.progress(&self.messages, self.gaps.unconfirmed(id));
+            let progress = vbucket.progress(&self.messages, self.gaps.unconfirmed(id), &marks);
+            let mut progress = Progress { needs_backlog, ..progress };
             if Bug::StoreBeforeSettled.is_planted() {
                 progress.unsettled.clear();
             }
@@ -195,9 +212,17 @@ impl Group {
             out.progress.push((id, progress));
         }
         if std::mem::take(&mut self.records.is_roster_dirty) {
-            let members = self.roster_members().map(|(id, name)| (id, name.clone())).collect();
-            out.roster = Some(Roster { options: self.options.clone(), members });
+            let members: Vec<_> = self.roster_members().map(|(id, name)| (id, name.clone())).collect();
+            self.timeline.idle_since = match self.timeline.idle_since {
+                _ if !members.is_empty() => 0,
+                0 => self.clock.unix_ns_at(now),
+                since => since,
+            };
+            out.roster = Some(Roster { options: self.options.clone(), members, timeline: self.timeline });
         }
+        self.messages.trim();
+        self.partitions.trim();
+        self.records.batches += 1;
         (self.records.is_storing, self.records.next_at) = (true, now.plus(STORE_INTERVAL));
     }
 }

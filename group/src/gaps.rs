@@ -72,6 +72,13 @@ impl Group {
         }
     }
 
+    /// Tells a member that the group has lost its position and its backlog, with one gap of unknown length. Call this for a
+    /// new group that has its start positions.
+    pub fn report_lost_position(&mut self) {
+        let Some((id, _, next)) = self.positions().next() else { return };
+        self.note_gap(id, Gap { from: Offset::ZERO, to: next.max(Offset(COUNTED_GAP_MAX)), messages: COUNTED_GAP_MAX });
+    }
+
     /// Adds lost messages to the unsent gap of their vbucket.
     pub(crate) fn note_gap(&mut self, id: VBucketId, gap: Gap) {
         if gap.messages < COUNTED_GAP_MAX {

@@ -8,29 +8,33 @@ use std::collections::BTreeSet;
 use broky_proto::id::{Epoch, Lineage, Offset, VBucketId};
 use broky_proto::time::Timestamp;
 
+use crate::attempts::Delays;
+use crate::backlog::{Backlog, Fill, Load, Room};
+use crate::clock::Clock;
 use crate::flush::Records;
 use crate::gaps::Gaps;
-use crate::join::TakeOver;
 use crate::members::{Member, MemberStatus, Members};
 use crate::message::{DeadReason, Message, Queue, State};
 use crate::options::{Mode, Options};
 use crate::outbox::Gap;
 use crate::partitions::Partitions;
 use crate::pool::{Key, List, Pool};
-use crate::postponed::{Policy, Postponed};
-use crate::record::{Progress, Roster, UnsettledRun};
-use crate::vbucket::VBuckets;
+use crate::record::Timeline;
+use crate::take_over::TakeOver;
+use crate::vbucket::{Known, VBuckets};
 
-/// When a group holds this many messages, its coordinator stops reading the log. The number includes messages that wait
-/// for a member, and messages that a member has not settled.
+/// When a group holds this many unsaved messages, its coordinator saves them before it reads on. This bounds the size of
+/// the progress records.
 pub const MESSAGES_HELD_MAX: usize = 65_536;
-/// When the messages that a group holds take this many bytes (64 MiB), its coordinator stops reading the log.
+/// The same limit in bytes: 64 MiB. The members of a group hold at most as many bytes.
 pub const MESSAGE_BYTES_HELD_MAX: usize = 64 << 20;
 
 /// Counters of a group since the current coordinator started to run it. Also the number and size of the messages that
 /// the group holds now.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Stats {
+    /// Messages that the group has read from the log.
+    pub received: u64,
     /// Number of messages that the group delivered to members. Each redelivery counts too.
     pub deliveries: u64,
     /// Number of deliveries of messages that the group had already delivered before.
@@ -43,6 +47,10 @@ pub struct Stats {
     pub dead_letters: u64,
     /// The sum of [`Gap::messages`](crate::Gap::messages) over all gaps of known length.
     pub lost_messages: u64,
+    /// The part of `lost_messages` that the group dropped because its backlog was full.
+    pub dropped: u64,
+    /// The part of `lost_messages` that the group dropped because the message alone exceeds `backlog_max`.
+    pub oversized: u64,
     /// Number of gaps with an unknown number of lost messages.
     pub uncounted_gaps: u64,
     /// Acks and nacks without effect, because the message's deadline had passed, or the member had joined an earlier
@@ -56,12 +64,12 @@ pub struct Stats {
     pub unknown_acks: u64,
     /// The current number of unsettled messages in the group.
     pub messages_held: usize,
-    /// The current number of unsettled messages that the group has dropped from memory, and must read from the log
-    /// again. They wait behind a failed message with the same `key_partition`. The count may omit messages that an
-    /// earlier coordinator dropped.
-    pub messages_postponed: u64,
-    /// Bytes of the messages that the group holds in memory.
+    /// The part of `messages_held` that waits for the end of a nack's delay.
+    pub messages_delayed: usize,
+    /// Bytes of the messages that the group holds.
     pub message_bytes_held: usize,
+    /// When the leader stored the oldest message of the backlog, in Unix nanoseconds. `None` without such a message.
+    pub oldest_stored_at: Option<i64>,
 }
 
 /// One consumer group. The [crate documentation](crate) describes how to run a group.
@@ -79,9 +87,12 @@ pub struct Group {
     /// Gaps (lost messages) that no member has confirmed.
     pub(crate) gaps: Gaps,
     pub(crate) records: Records,
-    /// Decides when the group drops messages from memory that wait behind a failed message of the same `key_partition`.
-    /// The group reads them from the log again later.
-    pub(crate) policy: Policy,
+    pub(crate) backlog: Backlog,
+    pub(crate) room: Room,
+    pub(crate) fill: Fill,
+    pub(crate) delays: Delays,
+    pub(crate) timeline: Timeline,
+    pub(crate) clock: Clock,
     /// Set after a change of the coordinator, while the group waits for its previous members to rejoin.
     pub(crate) take_over: Option<TakeOver>,
     /// An empty list that [`Group::ack_to`] reuses, so that the call allocates no memory.
@@ -94,9 +105,8 @@ pub struct Group {
 pub(crate) struct Schedule {
     /// Messages that wait for delivery to any member. Empty in the mode `key_affinity`, which uses [`Partitions`].
     queue: Queue,
-    /// Messages that members hold, in the order of their deadlines. Appending keeps this order, because each deadline
-    /// is `ack_deadline` after the delivery.
-    deadlines: List<Message>,
+    /// The messages that members hold. Each member has the list of its own.
+    pub(crate) outstanding: Load,
     /// Messages that members returned with a delay, sorted by the time of their redelivery.
     delayed: BTreeSet<(Timestamp, VBucketId, Offset)>,
     /// Messages that the next [`Group::flush`] pushes as dead letters.
@@ -104,8 +114,8 @@ pub(crate) struct Schedule {
 }
 
 impl Schedule {
-    pub(crate) fn first_outstanding(&self) -> Option<Key<Message>> {
-        self.deadlines.first()
+    pub(crate) fn first_queued(&self) -> Option<Key<Message>> {
+        self.queue.first()
     }
 
     pub(crate) fn first_delayed(&self) -> Option<&(Timestamp, VBucketId, Offset)> {
@@ -128,7 +138,7 @@ impl Group {
     /// start positions. The next coordinator would choose new ones, and could skip messages that were pushed after the
     /// join.
     #[must_use]
-    pub fn new(epoch: Epoch, options: Options) -> Self {
+    pub fn new(clock: Clock, epoch: Epoch, options: Options) -> Self {
         Self {
             options,
             epoch,
@@ -139,47 +149,27 @@ impl Group {
             partitions: Partitions::default(),
             gaps: Gaps::default(),
             records: Records::default(),
-            policy: Policy::default(),
+            backlog: Backlog::default(),
+            room: Room::default(),
+            fill: Fill::default(),
+            delays: Delays::default(),
+            timeline: Timeline { started_at: clock.unix_ns, ..Timeline::default() },
+            clock,
             take_over: None,
             scratch: Vec::new(),
             stats: Stats::default(),
         }
     }
 
-    /// Restores a group at a new coordinator, from the group's last committed records. The caller must resume the
-    /// group's subscription at [`Group::positions`].
-    ///
-    /// The group delivers nothing until the members in `roster` have rejoined, or [`REJOIN_MAX`](crate::REJOIN_MAX) has
-    /// passed.
+    /// Tells the group the present time on both clocks. Call this regularly, because the wall clock can be set.
+    pub fn set_clock(&mut self, clock: Clock) {
+        self.clock = clock;
+    }
+
+    /// The changes of the group.
     #[must_use]
-    pub fn take_over(
-        now: Timestamp,
-        epoch: Epoch,
-        roster: Roster,
-        progress: impl IntoIterator<Item = (VBucketId, Progress)>,
-    ) -> Self {
-        let mut group = Self::new(epoch, roster.options);
-        group.take_over = TakeOver::new(now, roster.members);
-        for (id, progress) in progress {
-            let vbucket = group.vbuckets.at(id);
-            (vbucket.lineage, vbucket.next, vbucket.recorded) = (progress.lineage, progress.floor(), progress.end);
-            vbucket.delivered = progress.end;
-            (vbucket.stored_end, vbucket.stored_floor) = (Some(progress.end), progress.floor());
-            vbucket.postponed = Postponed::new(progress.postponed);
-            let delivered = progress.unsettled.iter().filter(|run| run.attempts > 0);
-            vbucket.claimed = delivered.map(UnsettledRun::end).max().unwrap_or_default();
-            for run in progress.unsettled {
-                for index in 0..run.count {
-                    let offset = run.first.plus(index);
-                    vbucket.expect(offset, group.messages.insert(Message::new(id, offset, run.attempts)));
-                }
-            }
-            progress.settled.into_iter().for_each(|offset| vbucket.expect_settled(offset));
-            if let Some(gap) = progress.gap {
-                group.note_gap(id, gap);
-            }
-        }
-        group
+    pub fn timeline(&self) -> Timeline {
+        self.timeline
     }
 
     /// The epoch that identifies this coordinator. Members send it with their settlements
@@ -201,24 +191,17 @@ impl Group {
         self.vbuckets.iter().map(|(id, vbucket)| (id, vbucket.lineage, vbucket.next))
     }
 
-    /// Whether the coordinator should read more messages from the log. This is false while the group has no members,
-    /// waits for members to rejoin after a failover, or holds too many messages. The coordinator reads messages in
-    /// batches, so the group may exceed its limits by one batch.
-    #[must_use]
-    pub fn wants_more(&self) -> bool {
-        self.take_over.is_none() && self.members.all.len() > 0 && self.has_room()
-    }
-
-    /// Whether the held messages are below the limits for their number and their size.
-    pub(crate) fn has_room(&self) -> bool {
-        self.messages.len() < MESSAGES_HELD_MAX && self.stats.message_bytes_held < MESSAGE_BYTES_HELD_MAX
-    }
-
-    /// Returns an offset below which every message is settled or lost. The offset comes from a committed record, so it
+    /// Returns an offset below which every message is settled, saved or lost. The offset comes from a committed record, so it
     /// still holds after a failover.
     #[must_use]
     pub fn stored_floor(&self, vbucket: VBucketId) -> Offset {
         self.vbuckets.get(vbucket).map_or(Offset::ZERO, |vbucket| vbucket.stored_floor)
+    }
+
+    /// Whether the group holds the message at this offset, and has not settled it.
+    #[must_use]
+    pub fn is_unsettled(&self, vbucket: VBucketId, offset: Offset) -> bool {
+        self.vbuckets.get(vbucket).is_some_and(|vbucket| matches!(vbucket.find(offset), Known::Unsettled(_)))
     }
 
     /// The current members of the group with their state, in no particular order.
@@ -229,7 +212,14 @@ impl Group {
     /// The group's counters, and the number and size of the messages that it holds.
     #[must_use]
     pub fn stats(&self) -> Stats {
-        Stats { messages_held: self.messages.len(), ..self.stats }
+        let mut arrivals = self.backlog.arrivals.iter(&self.messages).map(|key| &self.messages[key]);
+        Stats {
+            messages_held: self.messages.len(),
+            messages_delayed: self.schedule.delayed.len(),
+            message_bytes_held: self.backlog.saved.bytes + self.backlog.unsaved.bytes,
+            oldest_stored_at: arrivals.find(|message| message.body.is_some()).map(|message| message.stored_at),
+            ..self.stats
+        }
     }
 
     /// Changes the state of a message, and updates all lists and counters that depend on the state.
@@ -242,14 +232,12 @@ impl Group {
                 Some(partition) => self.partitions.queue(partition).remove(&mut self.messages, key),
                 None => self.schedule.queue.remove(&mut self.messages, key),
             },
-            State::Outstanding { holder, .. } => {
-                self.schedule.deadlines.remove(&mut self.messages, key);
-                self.members.all[holder].outstanding -= 1;
-            }
+            State::Outstanding { holder, since } => self.take_from(holder, key, since),
             State::Delayed { until } => {
                 self.schedule.delayed.remove(&(until, vbucket, offset));
             }
             State::DeadLetterDue => self.schedule.dead_letters.remove(&mut self.messages, key),
+            State::Unread if !self.delays.0.is_empty() => drop(self.delays.0.remove(&(vbucket, offset))),
             State::Unread | State::DeadLetterSent | State::Settled => {}
         }
         match to {
@@ -258,7 +246,8 @@ impl Group {
                 None => self.schedule.queue.push(&mut self.messages, key),
             },
             State::Outstanding { holder, .. } => {
-                self.schedule.deadlines.push_back(&mut self.messages, key);
+                self.schedule.outstanding.add(&self.messages[key]);
+                self.members.all[holder].held.push_back(&mut self.messages, key);
                 self.members.all[holder].outstanding += 1;
                 self.vbuckets.at(vbucket).handle_delivered(offset);
             }
@@ -273,34 +262,32 @@ impl Group {
         }
     }
 
+    /// Removes a message from the list of its holder. The deadline of the holder's next message runs from `since` at the
+    /// earliest.
+    fn take_from(&mut self, holder: Key<Member>, key: Key<Message>, since: Timestamp) {
+        let member = &mut self.members.all[holder];
+        if let Some(next) = member.held.next(&self.messages, key)
+            && let State::Outstanding { since: next_since, .. } = &mut self.messages[next].state
+        {
+            *next_since = since.max(*next_since);
+        }
+        member.held.remove(&mut self.messages, key);
+        member.outstanding -= 1;
+        member.is_isolated = false;
+        self.schedule.outstanding.subtract(&self.messages[key]);
+    }
+
     /// Removes a message that needs no further delivery. The next stored record no longer lists the message as
     /// unsettled.
     pub(crate) fn settle(&mut self, key: Key<Message>) {
         self.transition(key, State::Settled);
+        self.mark_changed(key);
+        self.backlog.remove(&mut self.messages, key);
         let message = self.messages.remove(key);
         if let Some(partition) = message.partition {
-            let token = self.partitions.token(partition);
             self.partitions.handle_settled(partition, message.is_retry, &mut self.members);
-            self.note_settled(message.vbucket, token);
         }
-        self.stats.message_bytes_held -= message.body.map_or(0, |body| body.len());
         self.vbuckets.at(message.vbucket).settle(message.offset);
-        self.mark_dirty(message.vbucket);
-    }
-
-    /// Takes a message back from the member that holds it. The group redelivers the message at the time `until`, or at
-    /// once if `until` is `None`.
-    pub(crate) fn fail(&mut self, key: Key<Message>, until: Option<Timestamp>) {
-        let message = &mut self.messages[key];
-        message.last_holder = message.holder().map(|holder| self.members.all[holder].id);
-        if !std::mem::replace(&mut message.is_retry, true)
-            && let Some(partition) = message.partition
-        {
-            self.partitions.handle_failed(partition, self.policy.now);
-        }
-        let vbucket = message.vbucket;
-        self.mark_dirty(vbucket);
-        self.release(key, until);
     }
 
     /// Queues a message for delivery, after the coordinator has read it or has taken it back from a member. With
@@ -310,12 +297,12 @@ impl Group {
     /// instead.
     pub(crate) fn release(&mut self, key: Key<Message>, until: Option<Timestamp>) {
         let message = &mut self.messages[key];
-        let has_attempts = self.options.max_attempts == 0 || message.attempts < self.options.max_attempts;
+        let has_attempts = self.options.max_attempts == 0 || message.failures < self.options.max_attempts;
         if !has_attempts {
             message.dead.get_or_insert(DeadReason::Attempts);
         }
         let to = match (&message.body, message.dead, until) {
-            (None, ..) => return self.release_unread(key),
+            (None, ..) => return self.release_unread(key, until),
             (Some(_), Some(_), _) => State::DeadLetterDue,
             (Some(_), None, Some(until)) => State::Delayed { until },
             (Some(_), None, None) => State::Queued,
@@ -328,13 +315,14 @@ impl Group {
     ///
     /// If the coordinator has already read past that offset, the message is lost, and the group reports a gap.
     /// Otherwise the coordinator reads the message later.
-    fn release_unread(&mut self, key: Key<Message>) {
+    fn release_unread(&mut self, key: Key<Message>, until: Option<Timestamp>) {
         let (id, offset) = (self.messages[key].vbucket, self.messages[key].offset);
         let vbucket = self.vbuckets.at(id);
         if offset < vbucket.next {
             self.lose(key);
         } else if offset < vbucket.recorded {
             self.transition(key, State::Unread);
+            self.delays.0.extend(until.map(|until| ((id, offset), until)));
         } else {
             // A member claimed to hold this message, but no stored record lists it. Forget the message. If it exists,
             // the coordinator reads it later from the log, as a new message.
@@ -350,17 +338,15 @@ impl Group {
         self.note_gap(vbucket, Gap { from: offset, to: offset.plus(1), messages: 1 });
     }
 
-    /// The messages that a member holds, in the order of their deadlines.
-    pub(crate) fn held_by(&self, member: Key<Member>) -> Vec<Key<Message>> {
-        let all = std::iter::successors(self.schedule.deadlines.first(), |key| self.messages.next(*key));
-        all.filter(|key| self.messages[*key].holder() == Some(member)).collect()
-    }
-
     /// The next message to deliver, and the member that receives it.
     pub(crate) fn next_assignment(&mut self, now: Timestamp) -> Option<(Key<Message>, Key<Member>)> {
+        let is_suspect = |key| self.messages[key].is_suspect(self.options.max_attempts);
         match self.options.mode {
-            Mode::KeyAffinity => self.partitions.next(&mut self.members),
-            Mode::RoundRobin | Mode::Exclusive => Some((self.schedule.queue.first()?, self.members.next_in_turn(now)?)),
+            Mode::KeyAffinity => self.partitions.next(&mut self.members, is_suspect),
+            Mode::RoundRobin | Mode::Exclusive => {
+                let key = self.schedule.queue.first()?;
+                Some((key, if is_suspect(key) { self.members.next_idle() } else { self.members.next_in_turn(now) }?))
+            }
         }
     }
 
@@ -372,13 +358,13 @@ impl Group {
     pub fn check_invariants(&self) {
         let unsettled: usize = self.vbuckets.iter().map(|(_, vbucket)| vbucket.unsettled()).sum();
         assert_eq!(unsettled, self.messages.len(), "each message is in its vbucket");
-        let bytes: usize = self.messages.iter().filter_map(|(_, message)| message.body.as_ref()).map(|b| b.len()).sum();
-        assert_eq!(bytes, self.stats.message_bytes_held, "each body is counted");
-        for (key, member) in self.members.all.iter() {
-            assert_eq!(self.held_by(key).len(), member.outstanding, "messages of {:?}", member.id);
+        let mut outstanding = Load::default();
+        for (_, member) in self.members.all.iter() {
+            assert_eq!(member.held.iter(&self.messages).count(), member.outstanding, "messages of {:?}", member.id);
+            member.held.iter(&self.messages).for_each(|key| outstanding.add(&self.messages[key]));
         }
-        let deadlines = std::iter::successors(self.schedule.deadlines.first(), |key| self.messages.next(*key));
-        assert!(deadlines.map(|key| self.messages[key].deadline()).is_sorted(), "deadlines ascend");
+        assert_eq!(outstanding, self.schedule.outstanding, "each held message is counted");
+        self.backlog.check_invariants(&self.messages);
         self.partitions.check_invariants();
     }
 }

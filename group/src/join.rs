@@ -1,23 +1,17 @@
-//! Handles members that join and leave a consumer group. When the coordinator changes, the members rejoin, and tell the
-//! new coordinator which messages they hold.
+//! Handles members that join and leave a consumer group.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use broky_proto::id::{Offset, Token, VBucketId};
 use broky_proto::time::Timestamp;
 use thiserror::Error;
 
+use crate::attempts::Blame;
 use crate::group::Group;
 use crate::members::{MEMBERS_MAX, Member, MemberId, Presence, WEIGHT_MAX};
-use crate::message::{Message, State};
-use crate::options::{Mode, OptionError, Options};
+use crate::message::Message;
+use crate::options::{Mode, OptionError, Stated};
 use crate::pool::Key;
-use crate::vbucket::Known;
-
-/// A new coordinator waits at most this long until the members of the previous one have joined again. Then it
-/// redelivers the messages of the missing members.
-pub const REJOIN_MAX: Duration = Duration::from_secs(3);
 
 /// The request of a client to become a member, or of a member to connect again.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -31,7 +25,7 @@ pub struct Join {
     /// The number of messages that the group may send to the member, in addition to those in `held`.
     pub credit: u64,
     /// The options that the member expects the group to have.
-    pub options: Options,
+    pub options: Stated,
     /// The messages that the member has received and not settled.
     pub held: Vec<Held>,
     /// Whether the member confirms gap notices ([`Group::confirm_gap`]). If not, the group sends each notice only once.
@@ -71,21 +65,6 @@ pub enum JoinError {
     Full,
 }
 
-/// The period in which a new coordinator waits for the group's members to rejoin. A member that rejoins in this period
-/// keeps its messages.
-pub(crate) struct TakeOver {
-    /// Id and name of the members that the group still waits for.
-    pub(crate) awaited: Vec<(MemberId, String)>,
-    pub(crate) until: Timestamp,
-}
-
-impl TakeOver {
-    /// Starts the wait. Returns `None` when there is no member to wait for.
-    pub(crate) fn new(now: Timestamp, awaited: Vec<(MemberId, String)>) -> Option<Self> {
-        (!awaited.is_empty()).then(|| Self { awaited, until: now.plus(REJOIN_MAX) })
-    }
-}
-
 impl Group {
     /// Adds a member, or connects a member again. A member that joins again keeps the messages that it lists in
     /// [`Join::held`]. The member lost its other messages with the old connection, so the group redelivers them.
@@ -119,25 +98,38 @@ impl Group {
         Ok(())
     }
 
-    /// Removes a member that leaves or is dead. The group redelivers the messages that this member held.
+    /// Removes a member that is dead, or has lost its connection. The group redelivers the messages that this member held.
     pub fn leave(&mut self, id: MemberId) {
+        let blame = Blame::among(self.members.find(id).map_or(0, |member| self.members.all[member].outstanding));
+        self.remove_member(id, |_| blame);
+    }
+
+    /// Removes a member that leaves on purpose. `begun` lists the unsettled messages that it may have begun to process. Its
+    /// other messages were only queued or in transit, so their latest delivery does not count.
+    pub fn leave_unstarted(&mut self, id: MemberId, begun: &[(VBucketId, Offset)]) {
+        let begun: BTreeSet<_> = begun.iter().copied().collect();
+        let blame = Blame::among(begun.len());
+        self.remove_member(id, |message| {
+            if begun.contains(&(message.vbucket, message.offset)) {
+                return blame;
+            }
+            message.attempts -= 1;
+            Blame::None
+        });
+    }
+
+    fn remove_member(&mut self, id: MemberId, blame: impl Fn(&mut Message) -> Blame) {
         self.no_longer_await(id);
         let Some(key) = self.members.find(id) else { return };
         self.members.set_presence(key, Presence::Leaving);
-        self.held_by(key).into_iter().for_each(|message| self.fail(message, None));
+        while let Some(message) = self.members.all[key].held.first() {
+            let blame = blame(&mut self.messages[message]);
+            self.fail(message, blame, None);
+        }
         self.partitions.handle_left(key, &mut self.members);
         self.members.remove(key);
         self.gaps.handle_connection(id);
         self.records.is_roster_dirty = true;
-    }
-
-    /// Removes a member that leaves on purpose, and has settled all messages that it began to process. Its remaining
-    /// messages were only queued or in transit, so their latest delivery does not count towards `max_attempts`.
-    pub fn leave_unstarted(&mut self, id: MemberId) {
-        for key in self.members.find(id).map(|member| self.held_by(member)).unwrap_or_default() {
-            self.messages[key].attempts -= 1;
-        }
-        self.leave(id);
     }
 
     /// Allows a member to receive `messages` more messages. Ignores unknown members.
@@ -153,7 +145,11 @@ impl Group {
         if join.weight == 0 || join.weight > WEIGHT_MAX {
             return Err(JoinError::Weight(join.weight));
         }
-        self.options.check_same(&join.options)?;
+        // A member that connects again may state the options from before an update.
+        let is_known = || self.members.was_member(join.id) || self.roster_members().any(|(id, _)| id == join.id);
+        if self.timeline.updates == 0 || !is_known() {
+            self.options.check_same(&join.options)?;
+        }
         let mut others = self.roster_members().filter(|(id, _)| *id != join.id);
         if self.options.mode == Mode::Exclusive
             && let Some((_, holder)) = others.next()
@@ -173,56 +169,13 @@ impl Group {
         present.chain(awaited)
     }
 
-    fn no_longer_await(&mut self, id: MemberId) {
-        if let Some(take_over) = &mut self.take_over {
-            let before = take_over.awaited.len();
-            take_over.awaited.retain(|(awaited, _)| *awaited != id);
-            self.records.is_roster_dirty |= take_over.awaited.len() < before;
-        }
-        self.take_over.take_if(|take_over| take_over.awaited.is_empty());
-    }
-
     /// Takes all messages of a member back, except the messages that the member lists in `held`.
     fn keep_held(&mut self, member: Key<Member>, held: &[Held]) {
         let held: BTreeSet<_> = held.iter().map(|held| (held.vbucket, held.offset)).collect();
-        for key in self.held_by(member) {
+        for key in self.members.all[member].held.iter(&self.messages).collect::<Vec<_>>() {
             if !held.contains(&(self.messages[key].vbucket, self.messages[key].offset)) {
-                self.fail(key, None);
+                self.fail(key, Blame::None, None);
             }
         }
-    }
-
-    /// Lets a member keep a message that it received from the previous coordinator. Ignores the claim when the message
-    /// is settled, or when another member holds the message or its `key_partition`. Also ignores it when the group
-    /// would exceed `MESSAGES_HELD_MAX`.
-    fn claim(&mut self, now: Timestamp, member: Key<Member>, held: Held) {
-        let Held { vbucket: id, offset, token, attempt } = held;
-        let has_affinity = self.options.mode == Mode::KeyAffinity;
-        if has_affinity && !self.partitions.may_hold(token, member) {
-            return;
-        }
-        let vbucket = self.vbuckets.at(id);
-        let is_returning = vbucket.is_returning(token, offset);
-        let key = match vbucket.find(offset) {
-            Known::Settled if !is_returning => return,
-            Known::Unsettled(key) => key,
-            Known::Settled | Known::Ahead if self.messages.len() >= crate::MESSAGES_HELD_MAX => return,
-            Known::Settled | Known::Ahead => {
-                let key = self.messages.insert(Message::new(id, offset, 0));
-                vbucket.expect(offset, key);
-                vbucket.claimed = vbucket.claimed.max(Offset(offset.0.saturating_add(1)));
-                key
-            }
-        };
-        let message = &mut self.messages[key];
-        if !matches!(message.state, State::Unread | State::Queued) {
-            return;
-        }
-        message.attempts = message.attempts.max(attempt).max(1);
-        if has_affinity && message.partition.is_none() {
-            message.partition = Some(self.partitions.admit(token, message.is_retry, now));
-        }
-        let deadline = now.plus(self.options.ack_deadline);
-        self.transition(key, State::Outstanding { holder: member, deadline });
     }
 }

@@ -15,6 +15,9 @@
 //! 3. [`Group::stored_floor`] advances only when the record is committed. A failover can come earlier, so members
 //!    remember their latest settlements, and repeat them to a new coordinator.
 //!
+//! **Backlog.** The group holds all its unsettled messages, up to a limit in bytes. It saves those that wait for long in
+//! further records, so that they no longer depend on the log.
+//!
 //! **Failover.** The next coordinator continues from the last committed records ([`Group::take_over`]). Members rejoin,
 //! report the messages that they hold, and keep them. The group redelivers a message if its member died, or rejoined
 //! later than [`REJOIN_MAX`]. It can also redeliver a message whose settlement was not stored yet. At most
@@ -22,6 +25,10 @@
 
 #![deny(missing_docs)]
 
+mod attempts;
+mod backlog;
+mod change;
+mod clock;
 mod flush;
 mod gaps;
 mod group;
@@ -36,15 +43,22 @@ mod postponed;
 mod read;
 mod record;
 mod settle;
+mod take_over;
 mod vbucket;
 
+pub use backlog::{BacklogRecord, CHUNK_PREFIX, Room, SAVE_PERIOD, STATES_PREFIX, SavedMessage, Stop, saved_messages};
+pub use change::{Seek, UpdateError};
+pub use clock::Clock;
 pub use flush::STORE_INTERVAL;
 pub use group::{Group, MESSAGE_BYTES_HELD_MAX, MESSAGES_HELD_MAX, Stats};
-pub use join::{Held, Join, JoinError, REJOIN_MAX};
+pub use join::{Held, Join, JoinError};
 pub use members::{MEMBER_OUTSTANDING_MAX, MEMBERS_MAX, MemberId, MemberStatus, WEIGHT_MAX};
 pub use message::DeadReason;
-pub use options::{GROUP_NAME_BYTES_MAX, GroupName, Mode, NameError, OptionError, Options, Start};
+pub use options::{
+    BACKLOG_BYTES_MIN, GROUP_NAME_BYTES_MAX, GroupName, Mode, NameError, OptionError, Options, Start, Stated, WhenFull,
+};
 pub use outbox::{Assignment, DeadLetter, Gap, Outbox};
 pub use read::Incoming;
-pub use record::{Progress, RecordError, Roster, UNSETTLED_MAX, UnsettledRun};
+pub use record::{Mark, Progress, RecordError, Roster, Timeline, UNSETTLED_MAX, UnsettledRun};
 pub use settle::{Nack, NackError, Session};
+pub use take_over::REJOIN_MAX;

@@ -21,12 +21,13 @@
 //!
 //! Each choice of a member scans all members. Up to about a hundred members, that is faster than a heap.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use broky_proto::id::Token;
 use broky_proto::time::Timestamp;
 
+use crate::message::Message;
 use crate::partitions::Partition;
 use crate::pool::{Key, List, Pool};
 
@@ -86,6 +87,10 @@ pub(crate) struct Member {
     pub(crate) confirms_gaps: bool,
     /// The number of messages that the member holds.
     pub(crate) outstanding: usize,
+    /// The messages that the member holds, in the order of their delivery.
+    pub(crate) held: List<Message>,
+    /// Whether the member holds a suspect message, and so must get no other one.
+    pub(crate) is_isolated: bool,
     /// Those key_partitions of this member that have a message to deliver.
     pub(crate) ready: List<Partition>,
     presence: Presence,
@@ -117,6 +122,8 @@ const STRIDE: u128 = 1 << 64;
 pub(crate) struct Members {
     pub(crate) all: Pool<Member>,
     by_id: BTreeMap<MemberId, Key<Member>>,
+    /// The last [`MEMBERS_MAX`] members that have left.
+    former: VecDeque<MemberId>,
     /// The number of members in the state [`Presence::Active`].
     active: usize,
     /// The scheduler's current virtual time: the highest [`Member::pass`] at which a member has received a message.
@@ -140,6 +147,8 @@ impl Members {
             credit,
             confirms_gaps: false,
             outstanding: 0,
+            held: List::default(),
+            is_isolated: false,
             ready: List::default(),
             presence: Presence::Active,
             pass: 0,
@@ -159,6 +168,13 @@ impl Members {
         let member = self.all.remove(key);
         assert_eq!(member.outstanding, 0, "member {:?} leaves with messages", member.id);
         self.by_id.remove(&member.id);
+        self.former.truncate(MEMBERS_MAX - 1);
+        self.former.push_front(member.id);
+    }
+
+    /// Whether a member with this id has recently left.
+    pub(crate) fn was_member(&self, id: MemberId) -> bool {
+        self.former.contains(&id)
     }
 
     /// Sets the member's [`Presence`]. Returns whether the value changed.
@@ -176,7 +192,7 @@ impl Members {
             Presence::Silent => self.active == 0,
             Presence::OutOfCredit | Presence::Leaving => false,
         };
-        is_heard && member.credit > 0 && member.outstanding < MEMBER_OUTSTANDING_MAX
+        is_heard && !member.is_isolated && member.credit > 0 && member.outstanding < MEMBER_OUTSTANDING_MAX
     }
 
     /// The member that gets the next message, by weighted round robin. `None` when no member can take a message.
@@ -195,6 +211,11 @@ impl Members {
             self.first_in_turn(|member| self.may_receive(member) && (member.weight >= heaviest || is_earlier(member)));
         self.waits_until = awaited.filter(|_| next.is_none()).map(|(_, until)| until);
         next
+    }
+
+    /// The member that gets a suspect message: the next one in the round robin that holds no message.
+    pub(crate) fn next_idle(&self) -> Option<Key<Member>> {
+        self.first_in_turn(|member| self.may_receive(member) && member.outstanding == 0)
     }
 
     /// Chooses the member that gets a gap notice: the next one in the round robin, even if it has no credit. Skips
@@ -221,9 +242,16 @@ impl Members {
     }
 
     /// Finds a member that may receive a message, and a `key_partition` of this member that has a message to deliver.
-    pub(crate) fn next_with_partition(&self) -> Option<(Key<Member>, Key<Partition>)> {
+    /// When `is_suspect` returns true for that key_partition, the member must hold no other message.
+    pub(crate) fn next_with_partition(
+        &self,
+        is_suspect: impl Fn(Key<Partition>) -> bool,
+    ) -> Option<(Key<Member>, Key<Partition>)> {
         let mut ready = self.all.iter().filter_map(|(key, member)| Some((key, member, member.ready.first()?)));
-        ready.find(|(_, member, _)| self.may_receive(member)).map(|(key, _, partition)| (key, partition))
+        let may = |member: &Member, partition| {
+            self.may_receive(member) && (member.outstanding == 0 || !is_suspect(partition))
+        };
+        ready.find(|(_, member, partition)| may(member, *partition)).map(|(key, _, partition)| (key, partition))
     }
 
     /// Records a delivery to a member: takes one credit, and schedules the member's next turn. The higher the weight,

@@ -1,9 +1,10 @@
 //! A message of a consumer group, and the queue of messages that wait for a member.
 
-use broky_proto::id::{Offset, VBucketId};
+use broky_proto::id::{Offset, Token, VBucketId};
 use broky_proto::time::Timestamp;
 use bytes::Bytes;
 
+use crate::backlog::Place;
 use crate::members::{Member, MemberId};
 use crate::partitions::Partition;
 use crate::pool::{Key, List, Pool};
@@ -11,7 +12,7 @@ use crate::pool::{Key, List, Pool};
 /// Why a message became a dead letter.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DeadReason {
-    /// The message was delivered `max_attempts` times, and no member settled it.
+    /// Members have failed to process the message `max_attempts` times.
     Attempts,
     /// A member rejected the message.
     Rejected,
@@ -21,13 +22,13 @@ pub enum DeadReason {
 /// depend on it.
 #[derive(Clone, Copy)]
 pub(crate) enum State {
-    /// This coordinator has not read the message from the log yet. It knows of the message from the group's stored
-    /// progress, or from a member that received it before a failover.
+    /// The message is not ready for delivery. Either the coordinator knows only its offset, from the stored progress or
+    /// from a member. Or the coordinator waits for members to rejoin, which may hold the message.
     Unread,
     /// The message waits for a member.
     Queued,
-    /// A member holds the message, and must settle it before `deadline`.
-    Outstanding { holder: Key<Member>, deadline: Timestamp },
+    /// A member holds the message. Its deadline runs from `since` at the earliest: see [`crate::attempts`].
+    Outstanding { holder: Key<Member>, since: Timestamp },
     /// A member has returned the message. The group redelivers it at the time `until`.
     Delayed { until: Timestamp },
     /// The message has become a dead letter. The next `Group::flush` asks the coordinator to push it.
@@ -42,9 +43,20 @@ pub(crate) enum State {
 pub(crate) struct Message {
     pub(crate) vbucket: VBucketId,
     pub(crate) offset: Offset,
+    /// The token (hash) of the `key_partition`. Valid only with `body`.
+    pub(crate) token: Token,
+    /// When the leader stored the message, in Unix nanoseconds. Valid only with `body`.
+    pub(crate) stored_at: i64,
     pub(crate) state: State,
+    pub(crate) place: Place,
     /// How often members have received this message.
     pub(crate) attempts: u32,
+    /// How often a member has certainly failed to process this message. Only these count towards `max_attempts`.
+    pub(crate) failures: u32,
+    /// How often a member has died or hung while it held this message among others.
+    pub(crate) suspicions: u8,
+    /// Whether the holder has evidently begun to process the message.
+    pub(crate) is_begun: bool,
     /// Whether a member received the message before and did not settle it, perhaps under an earlier coordinator. Such a
     /// message waits in [`Queue::again`].
     pub(crate) is_retry: bool,
@@ -66,8 +78,14 @@ impl Message {
         Self {
             vbucket,
             offset,
+            token: Token::default(),
+            stored_at: 0,
             state: State::Unread,
+            place: Place::Log,
             attempts,
+            failures: 0,
+            suspicions: 0,
+            is_begun: false,
             is_retry: attempts > 0,
             last_holder: None,
             dead: None,
@@ -76,10 +94,8 @@ impl Message {
         }
     }
 
-    /// The time by which the holding member must settle this message. The maximum timestamp if no member holds the
-    /// message.
-    pub(crate) fn deadline(&self) -> Timestamp {
-        if let State::Outstanding { deadline, .. } = self.state { deadline } else { Timestamp(u64::MAX) }
+    pub(crate) fn body_len(&self) -> usize {
+        self.body.as_ref().map_or(0, Bytes::len)
     }
 
     pub(crate) fn holder(&self) -> Option<Key<Member>> {
@@ -105,9 +121,9 @@ impl Queue {
         self.again.first().or(self.fresh.first())
     }
 
-    /// The messages that no member has received.
-    pub(crate) fn fresh(&self, messages: &Pool<Message>) -> Vec<Key<Message>> {
-        std::iter::successors(self.fresh.first(), |key| messages.next(*key)).collect()
+    /// Whether a message waits that no member has received.
+    pub(crate) fn has_fresh(&self) -> bool {
+        self.fresh.first().is_some()
     }
 
     pub(crate) fn push(&mut self, messages: &mut Pool<Message>, key: Key<Message>) {
@@ -115,23 +131,21 @@ impl Queue {
         list.push_back(messages, key);
     }
 
-    /// Adds a message to the queue of one key_partition. Messages to redeliver come first, sorted by offset. A new
-    /// message goes to the end. All messages of the queue must come from one vbucket.
+    /// Adds a message to the queue of one key_partition. Messages to redeliver come first. Both lists are sorted by offset.
+    /// All messages of the queue must come from one vbucket.
     pub(crate) fn push_in_order(&mut self, messages: &mut Pool<Message>, key: Key<Message>) {
-        if !messages[key].is_retry {
-            return self.fresh.push_back(messages, key);
-        }
+        let list = if messages[key].is_retry { &mut self.again } else { &mut self.fresh };
         let offset = messages[key].offset;
-        let first = self.again.first().filter(|first| messages[*first].offset > offset);
+        let first = list.first().filter(|first| messages[*first].offset > offset);
         if first.is_some() {
-            return self.again.insert_before(messages, first, key);
+            return list.insert_before(messages, first, key);
         }
-        // Search from the end, because messages mostly fail in the order of their offsets.
-        let (mut next, mut previous) = (None, self.again.last());
+        // Search from the end, because messages mostly arrive and fail in the order of their offsets.
+        let (mut next, mut previous) = (None, list.last());
         while let Some(later) = previous.filter(|previous| messages[*previous].offset > offset) {
-            (next, previous) = (Some(later), messages.previous(later));
+            (next, previous) = (Some(later), list.previous(messages, later));
         }
-        self.again.insert_before(messages, next, key);
+        list.insert_before(messages, next, key);
     }
 
     pub(crate) fn remove(&mut self, messages: &mut Pool<Message>, key: Key<Message>) {

@@ -1,6 +1,6 @@
 //! The options of a consumer group, and its name.
 //!
-//! All members of a group must have the same options. The coordinator compares and stores each option as a pair of
+//! A member accepts the options that it does not state ([`Stated`]). The coordinator compares and stores each option as a pair of
 //! strings, such as `("mode", "exclusive")`. The command line uses the same names and values. Patterns and
 //! key_partitions are bytes, not strings, so they have their own lists.
 
@@ -13,6 +13,8 @@ use thiserror::Error;
 
 /// The maximum length of a group's name, in bytes.
 pub const GROUP_NAME_BYTES_MAX: usize = 128;
+/// The lowest `backlog_max`, in bytes.
+pub const BACKLOG_BYTES_MIN: usize = 64 << 10;
 const DEADLINE_MS_MIN: u64 = 10;
 const DEADLINE_MS_MAX: u64 = 24 * 60 * 60 * 1_000;
 /// An error shows at most this many bytes of the patterns or key_partitions.
@@ -82,7 +84,27 @@ pub enum Start {
     Earliest,
 }
 
-/// The options of a group. The first member sets them. [`Options::parse`] lists their names and values.
+/// What happens to a new message when the backlog is at its limit.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub enum WhenFull {
+    /// The group loses its oldest waiting messages, and reports a gap.
+    #[default]
+    DropOldest,
+    /// The nodes reject the push.
+    Reject,
+}
+
+/// The options that a member or an operator has stated. The default states nothing.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub struct Stated {
+    /// Valid names and values.
+    values: Vec<(String, String)>,
+    /// Empty when the patterns and key_partitions are not stated.
+    patterns: Vec<Bytes>,
+    key_partitions: Vec<Bytes>,
+}
+
+/// The options of a group. [`Options::parse`] lists their names and values.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Options {
     pub(crate) mode: Mode,
@@ -91,9 +113,12 @@ pub struct Options {
     /// A member must settle a message within this time. With a longer time, messages wait longer for redelivery when a
     /// member hangs.
     pub(crate) ack_deadline: Duration,
-    /// The number of deliveries after which a message becomes a dead letter. 0 for no limit.
+    /// The number of failures after which a message becomes a dead letter. 0 for no limit.
     pub(crate) max_attempts: u32,
     pub(crate) dead_letter_key: String,
+    /// The limit of the backlog, in bytes. 0 leaves the limit to the coordinator's node.
+    pub(crate) backlog_bytes_max: usize,
+    pub(crate) when_full: WhenFull,
     pub(crate) patterns: Vec<Bytes>,
     pub(crate) key_partitions: Vec<Bytes>,
 }
@@ -118,7 +143,7 @@ pub enum OptionError {
     #[error("group option `max_attempts` needs `dead_letter_key`")]
     NoDeadLetterKey,
     /// The member's value differs from the value of the group.
-    #[error("group option `{option}` is `{group}` in this group, not `{member}`")]
+    #[error("group option `{option}` is `{group}` in this group, not `{member}`; omit it, or update the group")]
     Differs {
         /// The option's name.
         option: &'static str,
@@ -137,6 +162,8 @@ impl Default for Options {
             ack_deadline: Duration::from_secs(30),
             max_attempts: 0,
             dead_letter_key: String::new(),
+            backlog_bytes_max: 0,
+            when_full: WhenFull::default(),
             patterns: Vec::new(),
             key_partitions: Vec::new(),
         }
@@ -151,24 +178,43 @@ impl Options {
     /// | `mode` | `round_robin`, `key_affinity` or `exclusive` | `round_robin` |
     /// | `start` | `live` or `earliest` | `live` |
     /// | `ack_deadline_ms` | 10 to 86,400,000 | 30,000 |
-    /// | `max_attempts` | number of deliveries; 0 for no limit | 0 |
+    /// | `max_attempts` | number of failures; 0 for no limit | 0 |
     /// | `dead_letter_key` | a key; empty for none | empty |
+    /// | `backlog_max` | bytes, at least 65,536; 0 for the node's default | 0 |
+    /// | `when_full` | `drop_oldest` or `reject` | `drop_oldest` |
     ///
     /// # Errors
     /// See [`OptionError`].
     pub fn parse<'a>(values: impl IntoIterator<Item = (&'a str, &'a str)>) -> Result<Self, OptionError> {
-        let mut options = Self::default();
-        for (name, value) in values {
-            options.set(name, value)?;
-        }
+        Self::default().with(&Stated::parse(values)?)
+    }
+
+    /// These options, with the stated ones in their place.
+    ///
+    /// # Errors
+    /// The result has `max_attempts`, but no `dead_letter_key`.
+    pub fn with(&self, stated: &Stated) -> Result<Self, OptionError> {
+        let options = self.overlay(stated)?;
         if options.max_attempts > 0 && options.dead_letter_key.is_empty() {
             return Err(OptionError::NoDeadLetterKey);
         }
         Ok(options)
     }
 
-    /// Sets the patterns and key_partitions of the messages that the group reads. All members must give the same bytes
-    /// in the same order.
+    fn overlay(&self, stated: &Stated) -> Result<Self, OptionError> {
+        let mut options = self.clone();
+        stated.values.iter().try_for_each(|(name, value)| options.set(name, value))?;
+        if stated.has_patterns() {
+            options.patterns.clone_from(&stated.patterns);
+        }
+        if stated.has_patterns() || !stated.key_partitions.is_empty() {
+            options.key_partitions.clone_from(&stated.key_partitions);
+        }
+        Ok(options)
+    }
+
+    /// Sets the patterns and key_partitions of the messages that the group reads. The group compares them byte for
+    /// byte, and in order.
     #[must_use]
     pub fn reading(self, patterns: Vec<Bytes>, key_partitions: Vec<Bytes>) -> Self {
         Self { patterns, key_partitions, ..self }
@@ -188,7 +234,7 @@ impl Options {
 
     /// The name and value of each option that [`Options::parse`] reads.
     #[must_use]
-    pub fn values(&self) -> [(&'static str, String); 5] {
+    pub fn values(&self) -> [(&'static str, String); 7] {
         let mode = match self.mode {
             Mode::RoundRobin => "round_robin",
             Mode::KeyAffinity => "key_affinity",
@@ -198,12 +244,18 @@ impl Options {
             Start::Live => "live",
             Start::Earliest => "earliest",
         };
+        let when_full = match self.when_full {
+            WhenFull::DropOldest => "drop_oldest",
+            WhenFull::Reject => "reject",
+        };
         [
             ("mode", mode.to_owned()),
             ("start", start.to_owned()),
             ("ack_deadline_ms", self.ack_deadline.as_millis().to_string()),
             ("max_attempts", self.max_attempts.to_string()),
             ("dead_letter_key", self.dead_letter_key.clone()),
+            ("backlog_max", self.backlog_bytes_max.to_string()),
+            ("when_full", when_full.to_owned()),
         ]
     }
 
@@ -219,8 +271,24 @@ impl Options {
         &self.dead_letter_key
     }
 
-    /// Checks that the options of a member are the same as those of its group.
-    pub(crate) fn check_same(&self, member: &Self) -> Result<(), OptionError> {
+    /// The option `backlog_max`, in bytes. `None` when the group has the node's default.
+    #[must_use]
+    pub fn backlog_bytes_max(&self) -> Option<usize> {
+        Some(self.backlog_bytes_max).filter(|bytes| *bytes > 0)
+    }
+
+    /// What happens when the backlog is at its limit.
+    #[must_use]
+    pub fn when_full(&self) -> WhenFull {
+        self.when_full
+    }
+
+    /// Checks that the stated options are the same as these. Ignores `start`.
+    ///
+    /// # Errors
+    /// [`OptionError::Differs`] for the first difference.
+    pub fn check_same(&self, stated: &Stated) -> Result<(), OptionError> {
+        let member = Self { start: self.start, ..self.overlay(stated)? };
         let mut pairs = self.values().into_iter().zip(member.values());
         if let Some(((option, group), (_, member))) = pairs.find(|(group, member)| group != member) {
             return Err(OptionError::Differs { option, group, member });
@@ -261,15 +329,58 @@ impl Options {
                 self.ack_deadline = Duration::from_millis(ms);
             }
             "max_attempts" => {
-                self.max_attempts = value.parse().map_err(|_| error("max_attempts", "a number of deliveries"))?;
+                self.max_attempts = value.parse().map_err(|_| error("max_attempts", "a number of attempts"))?;
             }
             "dead_letter_key" if value.len() > KEY_BYTES_MAX => {
                 return Err(error("dead_letter_key", "a key of at most 4096 bytes"));
             }
             "dead_letter_key" => value.clone_into(&mut self.dead_letter_key),
+            "backlog_max" => {
+                let bytes = value.parse().ok().filter(|bytes| *bytes == 0 || *bytes >= BACKLOG_BYTES_MIN);
+                self.backlog_bytes_max =
+                    bytes.ok_or_else(|| error("backlog_max", "a number of bytes from 65536 on"))?;
+            }
+            "when_full" => {
+                self.when_full = match value {
+                    "drop_oldest" => WhenFull::DropOldest,
+                    "reject" => WhenFull::Reject,
+                    _ => return Err(error("when_full", "drop_oldest or reject")),
+                }
+            }
             unknown => return Err(OptionError::Unknown(unknown.to_owned())),
         }
         Ok(())
+    }
+}
+
+impl Stated {
+    /// Checks the names and values that [`Options::parse`] lists.
+    ///
+    /// # Errors
+    /// A name is unknown, or a value is invalid.
+    pub fn parse<'a>(values: impl IntoIterator<Item = (&'a str, &'a str)>) -> Result<Self, OptionError> {
+        let mut options = Options::default();
+        let check = |(name, value): (&str, &str)| options.set(name, value).map(|()| (name.into(), value.into()));
+        Ok(Self { values: values.into_iter().map(check).collect::<Result<_, _>>()?, ..Self::default() })
+    }
+
+    /// States the patterns and key_partitions too.
+    #[must_use]
+    pub fn reading(self, patterns: Vec<Bytes>, key_partitions: Vec<Bytes>) -> Self {
+        Self { patterns, key_partitions, ..self }
+    }
+
+    /// Whether the patterns are stated.
+    #[must_use]
+    pub fn has_patterns(&self) -> bool {
+        !self.patterns.is_empty()
+    }
+}
+
+impl From<Options> for Stated {
+    fn from(options: Options) -> Self {
+        let values = options.values().into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
+        Self { values, patterns: options.patterns, key_partitions: options.key_partitions }
     }
 }
 

@@ -3,6 +3,7 @@
 use broky_proto::id::{Offset, VBucketId};
 use bytes::Bytes;
 
+use crate::backlog::BacklogRecord;
 use crate::members::MemberId;
 use crate::message::DeadReason;
 use crate::record::{Progress, Roster};
@@ -18,14 +19,23 @@ pub struct Outbox {
     pub dead_letters: Vec<DeadLetter>,
     /// Lost messages to report: the member to notify, the vbucket, and the gap.
     pub gaps: Vec<(MemberId, VBucketId, Gap)>,
+    /// Records of the backlog to store before `progress`.
+    pub saved: Vec<BacklogRecord>,
     /// Records of the group's progress to store, one per vbucket. Each replaces the previous record of its vbucket.
-    /// When these records and the `roster` are committed, call [`Group::handle_stored`](crate::Group::handle_stored).
     pub progress: Vec<(VBucketId, Progress)>,
-    /// The record with the group's options and members. `None` when it need not be stored again.
+    /// The record with the group's options and members, to store after `progress`. `None` when it has not changed.
     pub roster: Option<Roster>,
-    /// Whether the coordinator must open its subscription again, at the offsets that
-    /// [`Group::positions`](crate::Group::positions) returns. Drop the deliveries of the old subscription.
-    pub must_reopen: bool,
+    /// Records of the backlog to store last. When the records of all four fields are committed, call
+    /// [`Group::handle_stored`](crate::Group::handle_stored).
+    pub settled: Vec<BacklogRecord>,
+}
+
+impl Outbox {
+    /// Whether there are records to store.
+    #[must_use]
+    pub fn has_records(&self) -> bool {
+        !self.saved.is_empty() || !self.progress.is_empty() || self.roster.is_some() || !self.settled.is_empty()
+    }
 }
 
 /// One delivery of a message to a member.
@@ -66,7 +76,8 @@ pub struct Gap {
     /// The offset after the last lost message. Not every message in `from..to` need be lost: members may have received
     /// some of them.
     pub to: Offset,
-    /// The number of lost offsets, including those of messages that do not match the group's patterns. A value of
+    /// The number of lost messages. For messages that the group could not read in time, it is the number of their
+    /// offsets, which includes messages that do not match the group's patterns. A value of
     /// [`COUNTED_GAP_MAX`](broky_proto::limits::COUNTED_GAP_MAX) or more means that the number is unknown.
     pub messages: u64,
 }

@@ -12,17 +12,12 @@
 //! failed message is settled. While a redelivery is delayed, or a dead letter is not yet committed, the group delivers
 //! nothing of that key_partition.
 //!
-//! The group keeps only the first messages that wait behind a failed one, so that they cannot use up its memory. It
-//! rereads the others from the log later ([`crate::postponed`]).
-//!
 //! Two key_partitions with the same token (hash) count as one. Each keeps its order, but a failure in one blocks both.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use broky_proto::id::Token;
 use broky_proto::planted::Bug;
-use broky_proto::time::Timestamp;
 
 use crate::members::{Member, Members};
 use crate::message::{Message, Queue, State};
@@ -55,18 +50,9 @@ pub(crate) struct Partition {
     /// The number of messages that wait for a delayed redelivery, or for the commit of their dead letter. Meanwhile,
     /// all messages of the key_partition wait.
     suspended: usize,
-    /// The time at which a failed message began to block this key_partition.
-    failed_at: Timestamp,
 }
 
 impl Partition {
-    fn add_retry(&mut self, now: Timestamp) {
-        if self.retries == 0 {
-            self.failed_at = now;
-        }
-        self.retries += 1;
-    }
-
     fn next(&self) -> Option<Key<Message>> {
         // Double the limit for redeliveries, to avoid a deadlock. Messages that follow the failed one may already fill
         // the normal limit. A member that processes in order cannot settle these messages until it receives the failed
@@ -88,43 +74,34 @@ pub(crate) struct Partitions {
 impl Partitions {
     /// Adds one unsettled message to the key_partition with this token (hash). Creates the key_partition's entry if
     /// needed.
-    pub(crate) fn admit(&mut self, token: Token, is_retry: bool, now: Timestamp) -> Key<Partition> {
-        let new = || Partition { token, outstanding_max: 1, failed_at: now, ..Partition::default() };
+    pub(crate) fn admit(&mut self, token: Token, is_retry: bool) -> Key<Partition> {
+        let new = || Partition { token, outstanding_max: 1, ..Partition::default() };
         let key = *self.by_token.entry(token).or_insert_with(|| self.all.insert(new()));
         let partition = &mut self.all[key];
         partition.unsettled += 1;
-        if is_retry {
-            partition.add_retry(now);
-        }
+        partition.retries += usize::from(is_retry);
         key
     }
 
     /// Records a message's first failed delivery. New messages of the key_partition `key` then wait until that message
     /// is settled.
-    pub(crate) fn handle_failed(&mut self, key: Key<Partition>, now: Timestamp) {
-        self.all[key].add_retry(now);
+    pub(crate) fn handle_failed(&mut self, key: Key<Partition>) {
+        self.all[key].retries += 1;
     }
 
-    /// The number of unsettled messages of the key_partition with this token (hash).
-    pub(crate) fn unsettled(&self, token: Token) -> usize {
-        self.by_token.get(&token).map_or(0, |key| self.all[*key].unsettled)
+    /// Whether a message that no member has received waits in the key_partition with this token (hash).
+    pub(crate) fn has_fresh(&self, token: Token) -> bool {
+        self.by_token.get(&token).is_some_and(|key| self.all[*key].queue.has_fresh())
     }
 
-    /// The time at which a failed message blocked the key_partition with this token (hash). `None` if the
-    /// key_partition is not blocked.
-    pub(crate) fn blocked_since(&self, token: Token) -> Option<Timestamp> {
-        let partition = self.by_token.get(&token).map(|key| &self.all[*key]);
-        partition.filter(|partition| partition.retries > 0).map(|partition| partition.failed_at)
+    /// The number of key_partitions with unsettled messages.
+    pub(crate) fn len(&self) -> usize {
+        self.all.len()
     }
 
-    /// The key_partitions that a failed message has blocked for at least this time.
-    pub(crate) fn blocked_for(&self, now: Timestamp, time: Duration) -> Vec<Key<Partition>> {
-        let is_blocked = |partition: &Partition| partition.retries > 0 && now.since(partition.failed_at) >= time;
-        self.all.iter().filter(|(_, partition)| is_blocked(partition)).map(|(key, _)| key).collect()
-    }
-
-    pub(crate) fn token(&self, key: Key<Partition>) -> Token {
-        self.all[key].token
+    /// Frees unused memory.
+    pub(crate) fn trim(&mut self) {
+        self.all.trim();
     }
 
     /// Whether `member` may hold a message of the key_partition with this token (hash). Returns false while another
@@ -135,8 +112,13 @@ impl Partitions {
     }
 
     /// Returns the next message to deliver, and the member that receives it. The key_partitions of a member take turns.
-    pub(crate) fn next(&mut self, members: &mut Members) -> Option<(Key<Message>, Key<Member>)> {
-        let (member, key) = members.next_with_partition()?;
+    /// A message for which `is_suspect` returns true waits until its member holds no other one.
+    pub(crate) fn next(
+        &mut self,
+        members: &mut Members,
+        is_suspect: impl Fn(Key<Message>) -> bool,
+    ) -> Option<(Key<Message>, Key<Member>)> {
+        let (member, key) = members.next_with_partition(|key| self.all[key].next().is_some_and(&is_suspect))?;
         let ready = &mut members.all[member].ready;
         ready.remove(&mut self.all, key);
         ready.push_back(&mut self.all, key);

@@ -1,14 +1,19 @@
-//! Entries with stable keys, and linked lists that run through them. An entry is in at most one list at a time. Moving
-//! an entry to another list takes constant time, and allocates no memory.
+//! Entries with stable keys, and linked lists that run through them. An entry has two pairs of links, so it can be in two
+//! lists at a time. Moving an entry to another list takes constant time, and allocates no memory.
 
 use std::marker::PhantomData;
+use std::num::NonZeroU32;
 use std::ops::{Index, IndexMut};
 
 use slab::Slab;
 
+/// [`Pool::trim`] keeps the memory for this many entries.
+const KEPT_ENTRIES: usize = 4_096;
+
 /// The key of an entry in a [`Pool`]. It is valid until the entry is removed.
 pub(crate) struct Key<T> {
-    index: usize,
+    /// The index plus one, so that an `Option<Key>` has four bytes.
+    number: NonZeroU32,
     of: PhantomData<fn() -> T>,
 }
 
@@ -22,69 +27,87 @@ impl<T> Copy for Key<T> {}
 
 impl<T> PartialEq for Key<T> {
     fn eq(&self, other: &Self) -> bool {
-        self.index == other.index
+        self.number == other.number
     }
 }
 
 impl<T> Key<T> {
     fn new(index: usize) -> Self {
-        Self { index, of: PhantomData }
+        let Some(number) = u32::try_from(index + 1).ok().and_then(NonZeroU32::new) else {
+            unreachable!("the limits of a group allow no {index} entries")
+        };
+        Self { number, of: PhantomData }
+    }
+
+    fn index(self) -> usize {
+        self.number.get() as usize - 1
     }
 }
 
 struct Node<T> {
     value: T,
+    links: [Links<T>; 2],
+}
+
+struct Links<T> {
     previous: Option<Key<T>>,
     next: Option<Key<T>>,
 }
 
-/// Stores entries of one type. Each entry has links to a previous and a next entry, so that a [`List`] can contain it.
-pub(crate) struct Pool<T>(Slab<Node<T>>);
+/// Stores entries of one type. Each entry has links to previous and next entries, so that a [`List`] can contain it.
+pub(crate) struct Pool<T> {
+    nodes: Slab<Node<T>>,
+    /// The highest number of entries that [`Pool::trim`] has seen since it last freed memory.
+    len_max: usize,
+}
 
 impl<T> Default for Pool<T> {
     fn default() -> Self {
-        Self(Slab::new())
+        Self { nodes: Slab::new(), len_max: 0 }
     }
 }
 
 impl<T> Pool<T> {
     pub(crate) fn insert(&mut self, value: T) -> Key<T> {
-        Key::new(self.0.insert(Node { value, previous: None, next: None }))
+        let links = [(); 2].map(|()| Links { previous: None, next: None });
+        Key::new(self.nodes.insert(Node { value, links }))
     }
 
     /// Removes an entry. The entry must not be in a list.
     pub(crate) fn remove(&mut self, key: Key<T>) -> T {
-        self.0.remove(key.index).value
+        self.nodes.remove(key.index()).value
+    }
+
+    /// Frees unused memory after most entries were removed.
+    pub(crate) fn trim(&mut self) {
+        self.len_max = self.len_max.max(self.len());
+        if self.len() < self.len_max / 64 && self.nodes.capacity() > KEPT_ENTRIES {
+            self.nodes.shrink_to_fit();
+            self.nodes.reserve(KEPT_ENTRIES.saturating_sub(self.len()));
+            self.len_max = self.len();
+        }
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.0.len()
+        self.nodes.len()
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (Key<T>, &T)> {
-        self.0.iter().map(|(index, node)| (Key::new(index), &node.value))
+        self.nodes.iter().map(|(index, node)| (Key::new(index), &node.value))
     }
 
     pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = (Key<T>, &mut T)> {
-        self.0.iter_mut().map(|(index, node)| (Key::new(index), &mut node.value))
-    }
-
-    pub(crate) fn next(&self, key: Key<T>) -> Option<Key<T>> {
-        self.node(key).next
-    }
-
-    pub(crate) fn previous(&self, key: Key<T>) -> Option<Key<T>> {
-        self.node(key).previous
+        self.nodes.iter_mut().map(|(index, node)| (Key::new(index), &mut node.value))
     }
 
     #[expect(clippy::indexing_slicing, reason = "keys are dropped with their entry, so a stale key is a bug")]
     fn node(&self, key: Key<T>) -> &Node<T> {
-        &self.0[key.index]
+        &self.nodes[key.index()]
     }
 
     #[expect(clippy::indexing_slicing, reason = "keys are dropped with their entry, so a stale key is a bug")]
     fn node_mut(&mut self, key: Key<T>) -> &mut Node<T> {
-        &mut self.0[key.index]
+        &mut self.nodes[key.index()]
     }
 }
 
@@ -102,19 +125,20 @@ impl<T> IndexMut<Key<T>> for Pool<T> {
     }
 }
 
-/// A doubly linked list through the entries of a [`Pool`].
-pub(crate) struct List<T> {
+/// A doubly linked list through the entries of a [`Pool`]. `LINKS` is 0 or 1, and selects the entries' pair of links.
+pub(crate) struct List<T, const LINKS: usize = 0> {
     first: Option<Key<T>>,
     last: Option<Key<T>>,
 }
 
-impl<T> Default for List<T> {
+impl<T, const LINKS: usize> Default for List<T, LINKS> {
     fn default() -> Self {
         Self { first: None, last: None }
     }
 }
 
-impl<T> List<T> {
+#[expect(clippy::indexing_slicing, reason = "the compiler checks the constant index")]
+impl<T, const LINKS: usize> List<T, LINKS> {
     pub(crate) fn first(&self) -> Option<Key<T>> {
         self.first
     }
@@ -123,23 +147,36 @@ impl<T> List<T> {
         self.last
     }
 
+    /// The entry after `key`, which must be in this list.
+    pub(crate) fn next(&self, pool: &Pool<T>, key: Key<T>) -> Option<Key<T>> {
+        pool.node(key).links[LINKS].next
+    }
+
+    /// The entry before `key`, which must be in this list.
+    pub(crate) fn previous(&self, pool: &Pool<T>, key: Key<T>) -> Option<Key<T>> {
+        pool.node(key).links[LINKS].previous
+    }
+
+    pub(crate) fn iter<'a>(&'a self, pool: &'a Pool<T>) -> impl Iterator<Item = Key<T>> {
+        std::iter::successors(self.first, |key| self.next(pool, *key))
+    }
+
     pub(crate) fn push_back(&mut self, pool: &mut Pool<T>, key: Key<T>) {
         self.insert_before(pool, None, key);
     }
 
     /// Inserts an entry before `next`. Without `next`, inserts the entry at the end of the list.
     pub(crate) fn insert_before(&mut self, pool: &mut Pool<T>, next: Option<Key<T>>, key: Key<T>) {
-        let previous = next.map_or(self.last, |next| pool.node(next).previous);
-        let node = pool.node_mut(key);
-        (node.previous, node.next) = (previous, next);
+        let previous = next.map_or(self.last, |next| self.previous(pool, next));
+        pool.node_mut(key).links[LINKS] = Links { previous, next };
         *self.next_of(pool, previous) = Some(key);
         *self.previous_of(pool, next) = Some(key);
     }
 
     /// Removes an entry, which must be in this list.
     pub(crate) fn remove(&mut self, pool: &mut Pool<T>, key: Key<T>) {
-        let node = pool.node_mut(key);
-        let (previous, next) = (node.previous.take(), node.next.take());
+        let links = &mut pool.node_mut(key).links[LINKS];
+        let (previous, next) = (links.previous.take(), links.next.take());
         *self.next_of(pool, previous) = next;
         *self.previous_of(pool, next) = previous;
     }
@@ -147,7 +184,7 @@ impl<T> List<T> {
     /// The link to the entry after `key`. Without a key: the link to the first entry.
     fn next_of<'a>(&'a mut self, pool: &'a mut Pool<T>, key: Option<Key<T>>) -> &'a mut Option<Key<T>> {
         match key {
-            Some(key) => &mut pool.node_mut(key).next,
+            Some(key) => &mut pool.node_mut(key).links[LINKS].next,
             None => &mut self.first,
         }
     }
@@ -155,7 +192,7 @@ impl<T> List<T> {
     /// The link to the entry before `key`. Without a key: the link to the last entry.
     fn previous_of<'a>(&'a mut self, pool: &'a mut Pool<T>, key: Option<Key<T>>) -> &'a mut Option<Key<T>> {
         match key {
-            Some(key) => &mut pool.node_mut(key).previous,
+            Some(key) => &mut pool.node_mut(key).links[LINKS].previous,
             None => &mut self.last,
         }
     }

@@ -1,20 +1,16 @@
 //! Handles the inputs from the coordinator's subscription: messages, gaps (lost messages) and cursors (read positions).
 
 use broky_proto::id::{Lineage, Offset, Token, VBucketId};
+use broky_proto::limits::BACKLOG_OVERHEAD_BYTES;
 use bytes::Bytes;
 
 use crate::group::Group;
 use crate::message::{Message, State};
 use crate::options::Mode;
 use crate::outbox::Gap;
+use crate::pool::Key;
 use crate::vbucket::Known;
 
-/// While the group reads only messages that do not match its patterns, it stores its read position once per this many
-/// offsets.
-///
-/// Storing every advance would loop forever. Each stored position is itself a message in the log, and skipping that
-/// message advances the position again.
-const CURSOR_STEP: u64 = 4_096;
 /// A message that matches the group's patterns.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Incoming {
@@ -24,6 +20,8 @@ pub struct Incoming {
     pub offset: Offset,
     /// The token (hash) of the message's `key_partition`.
     pub token: Token,
+    /// When the leader stored the message, in Unix nanoseconds.
+    pub stored_at: i64,
     /// The encoded message. The group keeps it until the message is settled.
     pub body: Bytes,
 }
@@ -31,7 +29,7 @@ pub struct Incoming {
 impl Group {
     /// Handles the next message of the group's subscription. Ignores offsets that the group has already read.
     pub fn handle_message(&mut self, incoming: Incoming) {
-        let Incoming { vbucket: id, offset, token, body } = incoming;
+        let Incoming { vbucket: id, offset, token, stored_at, body } = incoming;
         if self.vbuckets.at(id).is_restoring() {
             self.skip_to(id, offset);
         }
@@ -45,7 +43,14 @@ impl Group {
             Known::Settled if !is_returning => return self.skip_to(id, offset.plus(1)),
             Known::Settled | Known::Ahead => None,
         };
-        if known.is_none() && self.postpones(id, token, offset) {
+        let cost = body.len() + BACKLOG_OVERHEAD_BYTES;
+        if known.is_none() && stored_at < self.timeline.skips_before {
+            return self.skip_to(id, offset.plus(1));
+        }
+        self.stats.received += 1;
+        if known.is_none() && self.is_oversized(cost) {
+            self.stats.oversized += 1;
+            self.note_gap(id, Gap { from: offset, to: offset.plus(1), messages: 1 });
             return self.skip_to(id, offset.plus(1));
         }
         let key = known.unwrap_or_else(|| self.messages.insert(Message::new(id, offset, 0)));
@@ -58,18 +63,42 @@ impl Group {
         // A postponed message is an exception: the group skipped it on purpose, so later deliveries prove nothing. Such
         // a message is a redelivery only below `claimed`, where an earlier coordinator may have delivered it.
         let was_passed = vbucket.was_passed(offset) && (!is_returning || offset < vbucket.claimed);
-        self.stats.message_bytes_held += body.len();
         let message = &mut self.messages[key];
-        self.stats.message_bytes_held -= message.body.replace(body).map_or(0, |body| body.len());
-        if matches!(message.state, State::Unread) {
+        if message.holder().is_some() {
+            self.schedule.outstanding.bytes += body.len();
+        }
+        (message.token, message.stored_at, message.body) = (token, stored_at, Some(body));
+        let is_due = matches!(message.state, State::Unread) && self.take_over.is_none();
+        self.backlog.enter(&mut self.messages, key);
+        self.note_arrival(cost, stored_at);
+        if is_due {
+            self.queue_read(key, was_passed);
+        }
+    }
+
+    /// Queues a message of the backlog that is in the state [`State::Unread`]. `was_passed` says whether a member may have
+    /// received the message before.
+    pub(crate) fn queue_read(&mut self, key: Key<Message>, was_passed: bool) {
+        let message = &mut self.messages[key];
+        if message.body.is_none() {
+            return self.lose(key);
+        }
+        let until = self.delays.0.get(&(message.vbucket, message.offset)).copied();
+        if message.partition.is_none() {
             message.is_retry |= was_passed;
+            if self.options.mode == Mode::KeyAffinity {
+                self.enter_partition(key);
+            }
         }
-        if self.options.mode == Mode::KeyAffinity && message.partition.is_none() {
-            message.partition = Some(self.partitions.admit(token, message.is_retry, self.policy.now));
-        }
-        if matches!(message.state, State::Unread) {
-            self.release(key, None);
-        }
+        self.release(key, until);
+    }
+
+    /// Adds a message to its key_partition, after the earlier messages.
+    pub(crate) fn enter_partition(&mut self, key: Key<Message>) {
+        let message = &mut self.messages[key];
+        // Redeliveries come first, so this message would overtake an earlier one whose delivery was not recorded.
+        message.is_retry = message.is_retry && !self.partitions.has_fresh(message.token);
+        message.partition = Some(self.partitions.admit(message.token, message.is_retry));
     }
 
     /// Handles a gap in the group's subscription: reports the offsets `from..to` as lost. Leaves out messages that a
@@ -87,12 +116,14 @@ impl Group {
 
     /// Handles a cursor from the group's subscription: advances the vbucket's read position to `offset`, the next
     /// offset to read. In a new group, the first cursor also sets the start position in its vbucket.
+    ///
+    /// The group stores each advance, or the next coordinator would report a gap for evicted messages of other keys. A
+    /// stored position is itself a message, so the subscription must send no cursors for these messages alone.
     pub fn handle_cursor(&mut self, id: VBucketId, lineage: Lineage, offset: Offset) {
         self.skip_to(id, offset);
         let vbucket = self.vbuckets.at(id);
         let has_new_lineage = std::mem::replace(&mut vbucket.lineage, lineage) != lineage;
-        let is_far = vbucket.stored_end.is_none_or(|end| vbucket.next.since(end) >= CURSOR_STEP);
-        if has_new_lineage || is_far {
+        if has_new_lineage || vbucket.stored_end.is_none_or(|end| end < vbucket.next) && !vbucket.has_unsaved() {
             self.mark_dirty(id);
         }
     }
@@ -109,16 +140,17 @@ impl Group {
                 continue;
             };
             self.vbuckets.at(id).push(offset, key);
-            if matches!(self.messages[key].state, State::Unread) {
+            self.backlog.enter(&mut self.messages, key);
+            if matches!(self.messages[key].state, State::Unread) && self.take_over.is_none() {
                 self.lose(key);
             }
         }
         let vbucket = self.vbuckets.at(id);
-        let was_returning = vbucket.postponed.has_returning();
+        let was_returning = !vbucket.postponed.is_empty();
         vbucket.move_to(end);
         // If this step finished rereading the postponed messages, store the progress, so that it no longer lists them
         // as postponed. The next ack would also store the progress, but there may be no further ack.
-        if was_returning && !vbucket.postponed.has_returning() {
+        if was_returning && vbucket.postponed.is_empty() {
             self.mark_dirty(id);
         }
     }

@@ -1,4 +1,5 @@
-//! The records that a group stores: its [`Progress`] in each vbucket, and its [`Roster`].
+//! The records that a group stores: its [`Progress`] in each vbucket, and its [`Roster`]. [`crate::backlog`] has the
+//! records with saved messages.
 //!
 //! Both are encoded in protobuf, so that a later version can add fields. The version number in a record rises when an
 //! older version of broky would misread the record. A [`Progress`] without unsettled messages takes about 10 bytes.
@@ -10,10 +11,13 @@ use prost::Message as _;
 use thiserror::Error;
 
 use crate::members::{MEMBERS_MAX, MemberId};
-use crate::options::{OptionError, Options};
+use crate::options::{OptionError, Options, WhenFull};
 use crate::outbox::Gap;
 
-const VERSION: u32 = 1;
+/// The version of the records that broky 0.2 reads correctly.
+const FIRST_VERSION: u32 = 1;
+/// The version of the records that depend on a saved backlog.
+pub(crate) const VERSION: u32 = 2;
 /// The maximum number of unsettled messages in one record. A running group never reaches this limit. It prevents a
 /// damaged record from exhausting the memory.
 pub const UNSETTLED_MAX: u64 = 1 << 20;
@@ -23,11 +27,13 @@ pub const UNSETTLED_MAX: u64 = 1 << 20;
 pub struct Progress {
     /// The vbucket's lineage: a number that identifies the unbroken log history to which this record's offsets refer.
     pub lineage: Lineage,
-    /// Below this offset, each message is settled unless `unsettled` or `postponed` contains it. No message at or after
+    /// Below this offset, each message is settled or saved unless `unsettled` or `postponed` contains it. No message at or after
     /// this offset is settled.
     pub end: Offset,
     /// The unsettled messages below `end`, in ascending order.
     pub unsettled: Vec<UnsettledRun>,
+    /// The marks of the unsettled messages that have one, in ascending order.
+    pub marks: Vec<(Offset, Mark)>,
     /// The postponed `key_partition`s, each as its token (hash) and an offset. All messages of the key_partition from
     /// the offset on are unsettled, except those in `settled`.
     pub postponed: Vec<(Token, Offset)>,
@@ -36,6 +42,34 @@ pub struct Progress {
     pub settled: Vec<Offset>,
     /// Offsets that the group can no longer deliver. The record keeps this gap until a member confirms the gap notice.
     pub gap: Option<Gap>,
+    /// Whether the group has saved messages. A version of broky that does not know them must not use this record.
+    pub needs_backlog: bool,
+}
+
+/// What has gone wrong with a message so far.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub struct Mark {
+    /// The number of failures that count towards `max_attempts`.
+    pub failures: u32,
+    /// How often a member has died or hung while it held the message among others.
+    pub suspicions: u8,
+    /// When the delay of a nack ends, in Unix milliseconds. 0 without a delay.
+    pub due_unix_ms: u64,
+}
+
+/// The changes of a group. Times are in Unix nanoseconds, and 0 in a record of broky 0.2.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub struct Timeline {
+    /// The number of updates.
+    pub updates: u64,
+    /// The number of seeks.
+    pub seeks: u64,
+    /// When the group was created, or the time of the last seek. Older messages are its *history*.
+    pub started_at: i64,
+    /// The group skips the messages that were stored before this time.
+    pub skips_before: i64,
+    /// Since when the group has no members. 0 while it has members.
+    pub idle_since: i64,
 }
 
 /// Unsettled messages with contiguous offsets and the same number of deliveries.
@@ -56,6 +90,8 @@ pub struct Roster {
     pub options: Options,
     /// The id and name of each member.
     pub members: Vec<(MemberId, String)>,
+    /// The changes of the group.
+    pub timeline: Timeline,
 }
 
 /// Why stored bytes are not a valid record. After this error, the caller must not start the consumer group. Without its
@@ -107,6 +143,9 @@ struct ProgressRecord {
     /// The vbucket of this record. Only set when the record is a part of [`ProgressRecords`].
     #[prost(uint32, tag = "6")]
     vbucket: u32,
+    /// Four numbers for each of [`Progress::marks`]: the offset, and the fields of the mark.
+    #[prost(uint64, repeated, tag = "9")]
+    marks: Vec<u64>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -119,7 +158,7 @@ struct ProgressRecords {
 struct RosterRecord {
     #[prost(uint32, tag = "1")]
     version: u32,
-    /// The group's options: each name is followed by its value.
+    /// The options that broky 0.2 knows: each name is followed by its value. That version refuses other names here.
     #[prost(string, repeated, tag = "2")]
     options: Vec<String>,
     #[prost(fixed64, repeated, tag = "3")]
@@ -130,6 +169,33 @@ struct RosterRecord {
     patterns: Vec<Bytes>,
     #[prost(bytes = "bytes", repeated, tag = "6")]
     key_partitions: Vec<Bytes>,
+    /// The other options, in the form of `options`.
+    #[prost(string, repeated, tag = "7")]
+    later_options: Vec<String>,
+    #[prost(uint64, tag = "8")]
+    updates: u64,
+    #[prost(uint64, tag = "9")]
+    seeks: u64,
+    #[prost(sfixed64, tag = "10")]
+    started_at: i64,
+    #[prost(sfixed64, tag = "11")]
+    skips_before: i64,
+    #[prost(sfixed64, tag = "12")]
+    idle_since: i64,
+}
+
+/// The number of options in [`RosterRecord::options`].
+const FIRST_OPTIONS: usize = 5;
+
+impl Mark {
+    pub(crate) fn to_numbers(self) -> [u64; 3] {
+        [self.failures.into(), self.suspicions.into(), self.due_unix_ms]
+    }
+
+    pub(crate) fn of_numbers([failures, suspicions, due_unix_ms]: [u64; 3]) -> Self {
+        let (failures, suspicions) = (failures.try_into(), suspicions.try_into());
+        Self { failures: failures.unwrap_or(u32::MAX), suspicions: suspicions.unwrap_or(u8::MAX), due_unix_ms }
+    }
 }
 
 impl UnsettledRun {
@@ -140,7 +206,7 @@ impl UnsettledRun {
 }
 
 impl Progress {
-    /// The first offset that is not settled. After a failover, the next coordinator starts to read at this offset.
+    /// The first offset that is neither settled nor saved. After a failover, the next coordinator starts to read at this offset.
     #[must_use]
     pub fn floor(&self) -> Offset {
         let unsettled = self.unsettled.first().map(|run| run.first);
@@ -176,7 +242,9 @@ impl Progress {
         let previous = std::iter::once(&Offset::ZERO).chain(&self.settled);
         let settled = previous.zip(&self.settled).map(|(previous, offset)| offset.since(*previous)).collect();
         let (lineage, end) = (self.lineage.0, self.end.0);
-        ProgressRecord { version: VERSION, lineage, end, unsettled, gap, postponed, settled, vbucket: 0 }
+        let marks = self.marks.iter().flat_map(|(offset, mark)| [offset.0].into_iter().chain(mark.to_numbers()));
+        let version = if self.needs_backlog { VERSION } else { FIRST_VERSION };
+        ProgressRecord { version, lineage, end, unsettled, gap, postponed, settled, vbucket: 0, marks: marks.collect() }
     }
 
     /// Decodes a record.
@@ -220,7 +288,10 @@ impl Progress {
             _ => return Err(RecordError::Offsets),
         };
         let (lineage, end) = (Lineage(record.lineage), Offset(record.end));
-        Ok(Self { lineage, end, unsettled, postponed, settled, gap })
+        let (marks, []) = record.marks.as_chunks::<4>() else { return Err(RecordError::Offsets) };
+        let marks = marks.iter().map(|[offset, mark @ ..]| (Offset(*offset), Mark::of_numbers(*mark))).collect();
+        let needs_backlog = record.version > FIRST_VERSION;
+        Ok(Self { lineage, end, unsettled, marks, postponed, settled, gap, needs_backlog })
     }
 }
 
@@ -241,10 +312,27 @@ impl Roster {
     /// Encodes the options and members as a record.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let options = self.options.values().into_iter().flat_map(|(name, value)| [name.to_owned(), value]).collect();
+        let values = self.options.values().into_iter();
+        let mut options: Vec<_> = values.flat_map(|(name, value)| [name.to_owned(), value]).collect();
+        let later_options = options.split_off(2 * FIRST_OPTIONS);
         let (members, names) = self.members.iter().map(|(id, name)| (id.0, name.clone())).unzip();
-        let Options { patterns, key_partitions, .. } = self.options.clone();
-        RosterRecord { version: VERSION, options, members, names, patterns, key_partitions }.encode_to_vec()
+        let Options { patterns, key_partitions, when_full, .. } = self.options.clone();
+        let Timeline { updates, seeks, started_at, skips_before, idle_since } = self.timeline;
+        let record = RosterRecord {
+            version: if when_full == WhenFull::Reject || seeks > 0 { VERSION } else { FIRST_VERSION },
+            options,
+            members,
+            names,
+            patterns,
+            key_partitions,
+            later_options,
+            updates,
+            seeks,
+            started_at,
+            skips_before,
+            idle_since,
+        };
+        record.encode_to_vec()
     }
 
     /// Decodes a record.
@@ -257,19 +345,21 @@ impl Roster {
         if record.members.len() != record.names.len() || record.members.len() > MEMBERS_MAX {
             return Err(RecordError::Members);
         }
-        let (options, _) = record.options.as_chunks::<2>();
-        let options = Options::parse(options.iter().map(|[name, value]| (name.as_str(), value.as_str())))?;
+        let options = [&record.options, &record.later_options].into_iter().flat_map(|list| list.as_chunks::<2>().0);
+        let options = Options::parse(options.map(|[name, value]| (name.as_str(), value.as_str())))?;
         let options = options.reading(record.patterns, record.key_partitions);
-        Ok(Self { options, members: record.members.into_iter().map(MemberId).zip(record.names).collect() })
+        let RosterRecord { updates, seeks, started_at, skips_before, idle_since, .. } = record;
+        let timeline = Timeline { updates, seeks, started_at, skips_before, idle_since };
+        Ok(Self { options, members: record.members.into_iter().map(MemberId).zip(record.names).collect(), timeline })
     }
 }
 
-fn malformed(error: prost::DecodeError) -> RecordError {
+pub(crate) fn malformed(error: prost::DecodeError) -> RecordError {
     RecordError::Malformed(error.to_string())
 }
 
-fn check_version(version: u32) -> Result<(), RecordError> {
-    if version == VERSION { Ok(()) } else { Err(RecordError::Version(version)) }
+pub(crate) fn check_version(version: u32) -> Result<(), RecordError> {
+    if (FIRST_VERSION..=VERSION).contains(&version) { Ok(()) } else { Err(RecordError::Version(version)) }
 }
 
 #[cfg(test)]

@@ -9,8 +9,11 @@ fn progress() -> impl Strategy<Value = Progress> {
     let gap = prop::option::of((0_u64..100, 100_u64..=u64::MAX, any::<u64>()));
     let postponed = prop::collection::vec((any::<u32>().prop_map(Token), any::<u64>().prop_map(Offset)), 0..5);
     let settled = prop::collection::btree_set(any::<u64>(), 0..5);
-    (any::<u64>(), runs, 0_u64..1_000, postponed, settled, gap).prop_map(
-        |(lineage, runs, behind, postponed, settled, gap)| {
+    let mark =
+        |(offset, failures, suspicions, due_unix_ms)| (Offset(offset), Mark { failures, suspicions, due_unix_ms });
+    let marks = prop::collection::vec(any::<(u64, u32, u8, u64)>().prop_map(mark), 0..5);
+    (any::<(u64, bool)>(), runs, 0_u64..1_000, postponed, settled, gap, marks).prop_map(
+        |((lineage, needs_backlog), runs, behind, postponed, settled, gap, marks)| {
             let mut end = Offset::ZERO;
             let run = |(distance, count, attempts)| {
                 let run = UnsettledRun { first: end.plus(distance), count, attempts };
@@ -20,7 +23,8 @@ fn progress() -> impl Strategy<Value = Progress> {
             let unsettled = runs.into_iter().map(run).collect();
             let settled = settled.into_iter().map(Offset).collect();
             let gap = gap.map(|(from, to, messages)| Gap { from: Offset(from), to: Offset(to), messages });
-            Progress { lineage: Lineage(lineage), end: end.plus(behind), unsettled, postponed, settled, gap }
+            let (lineage, end) = (Lineage(lineage), end.plus(behind));
+            Progress { lineage, end, unsettled, marks, postponed, settled, gap, needs_backlog }
         },
     )
 }
@@ -57,20 +61,22 @@ proptest! {
 
 #[test]
 fn roster_round_trips() {
+    let first = [("mode", "key_affinity"), ("dead_letter_key", "dead"), ("max_attempts", "3")];
     let options =
-        Options::parse([("mode", "key_affinity"), ("dead_letter_key", "dead"), ("max_attempts", "3")]).unwrap();
+        Options::parse(first.into_iter().chain([("backlog_max", "100000"), ("when_full", "reject")])).unwrap();
     let options = options.reading(vec!["a.*".into(), vec![0xff].into()], vec!["p".into()]);
     let members = vec![(MemberId(u64::MAX), "a".to_owned()), (MemberId(0), String::new())];
-    let roster = Roster { options, members };
+    let timeline = Timeline { updates: 1, seeks: 2, started_at: 3, skips_before: -4, idle_since: i64::MAX };
+    let roster = Roster { options, members, timeline };
     assert_eq!(Roster::decode(&roster.encode()), Ok(roster));
 }
 
 #[test]
 fn records_of_a_later_version_are_refused() {
-    let progress = ProgressRecord { version: 2, ..ProgressRecord::default() }.encode_to_vec();
-    let roster = RosterRecord { version: 2, ..RosterRecord::default() }.encode_to_vec();
-    assert_eq!(Progress::decode(&progress), Err(RecordError::Version(2)));
-    assert_eq!(Roster::decode(&roster), Err(RecordError::Version(2)));
+    let progress = ProgressRecord { version: 3, ..ProgressRecord::default() }.encode_to_vec();
+    let roster = RosterRecord { version: 3, ..RosterRecord::default() }.encode_to_vec();
+    assert_eq!(Progress::decode(&progress), Err(RecordError::Version(3)));
+    assert_eq!(Roster::decode(&roster), Err(RecordError::Version(3)));
 }
 
 #[test]

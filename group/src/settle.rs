@@ -7,9 +7,10 @@ use broky_proto::id::{Epoch, Offset, VBucketId};
 use broky_proto::time::Timestamp;
 use thiserror::Error;
 
+use crate::attempts::Blame;
 use crate::group::Group;
 use crate::members::{Member, MemberId, Presence};
-use crate::message::{DeadReason, Message, State};
+use crate::message::{DeadReason, Message};
 use crate::pool::Key;
 use crate::vbucket::Known;
 
@@ -44,8 +45,9 @@ pub enum NackError {
 
 impl Group {
     /// Settles one message, because the member has processed it.
-    pub fn ack(&mut self, from: Session, vbucket: VBucketId, offset: Offset) {
+    pub fn ack(&mut self, now: Timestamp, from: Session, vbucket: VBucketId, offset: Offset) {
         if let Some(key) = self.held(from, vbucket, offset) {
+            self.note_work(now, key);
             self.stats.acks += 1;
             self.settle(key);
         }
@@ -64,7 +66,7 @@ impl Group {
 
     /// Settles all messages of a vbucket that the member holds, up to and including the offset `last`. When the group
     /// has not read the log up to `last`, the call has no effect.
-    pub fn ack_to(&mut self, from: Session, vbucket: VBucketId, last: Offset) {
+    pub fn ack_to(&mut self, now: Timestamp, from: Session, vbucket: VBucketId, last: Offset) {
         let Some(member) = self.sender(from) else { return };
         let Some(known) = self.vbuckets.get(vbucket).filter(|known| !matches!(known.find(last), Known::Ahead)) else {
             self.stats.unknown_acks += 1;
@@ -77,6 +79,7 @@ impl Group {
         }
         self.hear(member);
         for key in acked.drain(..) {
+            self.note_work(now, key);
             self.stats.acks += 1;
             self.settle(key);
         }
@@ -108,17 +111,19 @@ impl Group {
                 None
             }
         };
-        self.fail(key, until);
+        // The member has survived the message, so it is no suspect.
+        self.messages[key].suspicions = 0;
+        self.note_work(now, key);
+        self.fail(key, Blame::Certain, until);
         Ok(())
     }
 
-    /// Restarts the ack deadline of a message, if the member `from` holds the message.
+    /// Restarts the ack deadline of a message, if the member `from` holds the message. The deadlines of the member's
+    /// later messages begin anew too.
     pub fn extend(&mut self, now: Timestamp, from: Session, vbucket: VBucketId, offset: Offset) {
         let Some(key) = self.held(from, vbucket, offset) else { return };
-        if let Some(holder) = self.messages[key].holder() {
-            let deadline = now.plus(self.options.ack_deadline);
-            self.transition(key, State::Outstanding { holder, deadline });
-        }
+        self.messages[key].is_begun = true;
+        self.note_work(now, key);
     }
 
     /// Returns the message if the member `from` holds it. Otherwise returns `None`, and counts the ack in `stats` as

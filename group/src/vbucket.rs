@@ -11,10 +11,12 @@ use crate::message::Message;
 use crate::outbox::Gap;
 use crate::pool::{Key, Pool};
 use crate::postponed::Postponed;
-use crate::record::{Progress, UnsettledRun};
+use crate::record::{Mark, Progress, UnsettledRun};
 
 /// [`Ring::trim`] removes settled entries from the middle of a list only when the list has at least this many entries.
 const COMPACT_MIN: usize = 64;
+/// [`Ring::trim`] keeps the memory for this many entries.
+const KEPT_ENTRIES: usize = 256;
 
 struct Entry {
     offset: Offset,
@@ -46,23 +48,22 @@ pub(crate) struct VBucket {
     pub(crate) lineage: Lineage,
     /// The read position: the next offset that this coordinator reads.
     pub(crate) next: Offset,
-    /// The offset at which a reread ends, exclusive. The group had read this far before the last failover or rewind.
+    /// The offset at which a reread ends, exclusive. The group had read this far before the last failover.
     /// Each message below this offset is settled, unless `read`, `expected` or `postponed` lists it as unsettled.
     pub(crate) recorded: Offset,
     /// The offset after the last message that a member has received, as far as this coordinator knows.
     pub(crate) delivered: Offset,
-    /// The offset after the last message that an earlier coordinator is known to have delivered. The group never
-    /// postpones a message below this offset. Members may already hold later messages, so a postponed message would
-    /// arrive out of order.
+    /// The offset after the last message that an earlier coordinator is known to have delivered. A postponed message
+    /// below this offset counts as a redelivery.
     pub(crate) claimed: Offset,
+    /// The unsettled messages below this offset are saved in the backlog's records, so the progress omits them.
+    pub(crate) saved_end: Offset,
     /// Whether the group's progress in this vbucket has changed since the last progress record.
     pub(crate) is_dirty: bool,
     /// [`Progress::end`] of the last progress record that the group submitted for storage. `None` before the first one.
     pub(crate) stored_end: Option<Offset>,
-    /// All messages below this offset are settled, according to the latest committed progress record.
+    /// All messages below this offset are settled or saved, according to the latest committed progress record.
     pub(crate) stored_floor: Offset,
-    /// The postponed key_partitions, each blocked by a failed message. The group drops their later messages from
-    /// memory, and rereads these messages from the log when the failed message is settled.
     pub(crate) postponed: Postponed,
     read: Ring,
     /// Messages that the coordinator must still read or reread, but whose state it already knows. The key is the
@@ -87,13 +88,9 @@ impl Ring {
         self.entries.binary_search_by_key(&offset, |entry| entry.offset).ok()
     }
 
-    /// Removes the entries from an offset on. Returns those with unsettled messages.
-    fn split_off(&mut self, from: Offset) -> Vec<(Offset, Key<Message>)> {
-        let index = self.entries.partition_point(|entry| entry.offset < from);
-        let removed = self.entries.split_off(index);
-        let unsettled: Vec<_> = removed.iter().filter_map(|entry| Some((entry.offset, entry.message?))).collect();
-        self.settled -= removed.len() - unsettled.len();
-        unsettled
+    /// The index of the first entry at or after an offset.
+    fn index_from(&self, from: Offset) -> usize {
+        self.entries.partition_point(|entry| entry.offset < from)
     }
 
     fn settle(&mut self, index: usize) {
@@ -111,6 +108,9 @@ impl Ring {
         if self.entries.len() >= COMPACT_MIN && self.settled > self.entries.len() / 2 {
             self.entries.retain(|entry| entry.message.is_some());
             self.settled = 0;
+        }
+        if self.entries.capacity() > KEPT_ENTRIES && self.entries.len() < self.entries.capacity() / 8 {
+            self.entries.shrink_to(KEPT_ENTRIES.max(2 * self.entries.len()));
         }
     }
 }
@@ -130,8 +130,7 @@ impl VBucket {
         }
     }
 
-    /// Whether the coordinator is rereading offsets that the group has read before. That happens after a failover, and
-    /// for postponed messages.
+    /// Whether the coordinator is rereading offsets that the group has read before. That happens after a failover.
     pub(crate) fn is_restoring(&self) -> bool {
         self.next < self.recorded || !self.expected.is_empty()
     }
@@ -146,34 +145,42 @@ impl VBucket {
     pub(crate) fn move_to(&mut self, next: Offset) {
         self.next = self.next.max(next);
         if self.next >= self.recorded {
-            self.postponed.handle_returned();
+            self.postponed.clear();
         }
     }
 
-    /// Moves the read position back, to reread the postponed messages of key_partitions that are no longer blocked.
-    /// `is_free` identifies these key_partitions. Returns the number of their postponed messages, or `None` when there
-    /// is no such key_partition.
-    pub(crate) fn rewind(&mut self, is_free: impl Fn(Token) -> bool) -> Option<u64> {
-        let (first, messages) = self.postponed.release(self.next, is_free)?;
-        self.recorded = self.recorded.max(self.next);
-        self.next = self.next.min(first);
-        self.expected.extend(self.read.split_off(first).into_iter().map(|(offset, key)| (offset, Some(key))));
-        Some(messages)
+    /// Sets the read position after a seek. All unsettled messages from `next` on must be removed before.
+    pub(crate) fn restart(&mut self, lineage: Lineage, next: Offset) {
+        let index = self.read.index_from(next);
+        self.read.settled -= self.read.entries.len() - index;
+        self.read.entries.truncate(index);
+        (self.lineage, self.next, self.recorded) = (lineage, next, next);
+        for end in [&mut self.delivered, &mut self.claimed, &mut self.saved_end] {
+            *end = next.min(*end);
+        }
+        self.postponed.clear();
+        self.expected.clear();
     }
 
-    /// Whether this message was postponed, and is now due because no failed message blocks its key_partition any more.
+    /// Adds a saved message at a new coordinator. Offsets must ascend, and be below the read position.
+    pub(crate) fn restore(&mut self, offset: Offset, key: Key<Message>) {
+        self.read.entries.push_back(Entry { offset, message: Some(key) });
+        self.saved_end = offset.plus(1);
+    }
+
+    /// Whether this message was postponed.
     ///
     /// During a reread, a message that is not in the group's memory normally counts as settled, and is skipped. A
     /// postponed message is not in memory either. This check keeps the group from skipping it.
     pub(crate) fn is_returning(&self, token: Token, offset: Offset) -> bool {
-        self.postponed.is_returning(token, offset) && !self.expected.contains_key(&offset)
+        self.postponed.contains(token, offset) && !self.expected.contains_key(&offset)
     }
 
     /// The first offset that the group must still read from the log, as a new or a postponed message. When the log has
     /// a gap, the group counts lost messages from this offset on.
     pub(crate) fn first_unknown(&self) -> Offset {
         let unread = self.next.max(self.recorded);
-        self.postponed.first_returning(self.next).map_or(unread, |first| first.min(unread))
+        self.postponed.iter(self.next).map(|(_, from)| from).fold(unread, Offset::min)
     }
 
     /// Records that the message at `offset` is already settled, before this coordinator reads it. A new coordinator
@@ -190,9 +197,6 @@ impl VBucket {
     }
 
     /// Removes the entry for `offset` from `expected`. Call this after reading the message from the log.
-    ///
-    /// Also call this after postponing a message that was in memory. The group frees such a message with `settle`,
-    /// which can mark it as settled in `expected`. The reread would then skip the message.
     pub(crate) fn forget(&mut self, offset: Offset) {
         self.expected.remove(&offset);
     }
@@ -232,9 +236,19 @@ impl VBucket {
 
     /// The unsettled messages up to and including `last`.
     pub(crate) fn unsettled_to(&self, last: Offset) -> impl Iterator<Item = Key<Message>> {
-        let read = self.read.entries.iter().map(|entry| (entry.offset, entry.message));
-        let all = read.chain(self.expected.iter().map(|(offset, message)| (*offset, *message)));
-        all.take_while(move |(offset, _)| *offset <= last).filter_map(|(_, message)| message)
+        self.entries_from(0).take_while(move |(offset, _)| *offset <= last).filter_map(|(_, message)| message)
+    }
+
+    /// The entries of `read` from an index on, and then those of `expected`.
+    fn entries_from(&self, index: usize) -> impl Iterator<Item = (Offset, Option<Key<Message>>)> {
+        let read = self.read.entries.range(index..).map(|entry| (entry.offset, entry.message));
+        read.chain(self.expected.iter().map(|(offset, message)| (*offset, *message)))
+    }
+
+    /// Whether a message that the group has read is neither settled nor saved. Its settlement or saving stores the progress.
+    pub(crate) fn has_unsaved(&self) -> bool {
+        let mut unsaved = self.read.entries.range(self.read.index_from(self.saved_end)..);
+        unsaved.any(|entry| entry.message.is_some())
     }
 
     /// The number of unsettled messages.
@@ -246,11 +260,17 @@ impl VBucket {
     ///
     /// The record ends before any trailing messages that the group has read but never delivered. For example, if the
     /// group has read offsets 0 to 9 and delivered 0 to 5, the record's `end` is 6. After a failover, the next
-    /// coordinator reads 6 to 9 as new messages.
-    pub(crate) fn progress(&self, messages: &Pool<Message>, gap: Option<Gap>) -> Progress {
+    /// coordinator reads 6 to 9 as new messages. `mark` returns the mark of a message, if it has one.
+    pub(crate) fn progress(
+        &self,
+        messages: &Pool<Message>,
+        gap: Option<Gap>,
+        mark: impl Fn(&Message) -> Option<Mark>,
+    ) -> Progress {
         let mut end = self.next.max(self.recorded);
-        let mut unsettled = Vec::<UnsettledRun>::new();
-        for message in self.unsettled_to(Offset(u64::MAX)).map(|key| &messages[key]) {
+        let (mut unsettled, mut marks) = (Vec::<UnsettledRun>::new(), Vec::new());
+        let unsaved = self.entries_from(self.read.index_from(self.saved_end));
+        for message in unsaved.filter_map(|(_, key)| Some(&messages[key?])) {
             if message.offset >= end {
                 break;
             }
@@ -258,6 +278,7 @@ impl VBucket {
                 end = message.offset;
                 break;
             }
+            marks.extend(mark(message).map(|mark| (message.offset, mark)));
             match unsettled.last_mut() {
                 Some(run) if run.end() == message.offset && run.attempts == message.attempts => run.count += 1,
                 _ => unsettled.push(UnsettledRun { first: message.offset, count: 1, attempts: message.attempts }),
@@ -267,7 +288,7 @@ impl VBucket {
         let first = postponed.iter().map(|(_, from)| *from).min().unwrap_or(end);
         let settled = self.expected.range(first..end.max(first)).filter(|(_, message)| message.is_none());
         let settled = settled.map(|(offset, _)| *offset).collect();
-        Progress { lineage: self.lineage, end, unsettled, postponed, settled, gap }
+        Progress { lineage: self.lineage, end, unsettled, marks, postponed, settled, gap, needs_backlog: false }
     }
 }
 

@@ -47,6 +47,10 @@ pub enum Bug {
     StoreBeforeSettled,
     /// A key_partition of a consumer group moves to another member while the previous member still holds messages.
     MoveHeldPartition,
+    /// A consumer group's progress skips its saved messages, but their records are not stored.
+    ForgetChunks,
+    /// When a member dies or hangs, each of its messages uses an attempt.
+    BlameAll,
 }
 
 /// The bug was not planted, because only builds with debug assertions contain the deliberate bugs.
@@ -56,7 +60,7 @@ pub struct NotInThisBuild;
 
 impl Bug {
     /// Every bug that the simulator can plant.
-    pub const ALL: [Self; 14] = [
+    pub const ALL: [Self; 16] = [
         Self::AckBeforeIsr,
         Self::TruncateByHw,
         Self::ForgetProducers,
@@ -71,6 +75,8 @@ impl Bug {
         Self::GapsOfOnePart,
         Self::StoreBeforeSettled,
         Self::MoveHeldPartition,
+        Self::ForgetChunks,
+        Self::BlameAll,
     ];
 
     /// The name of the bug in `sim --plant NAME`.
@@ -91,6 +97,8 @@ impl Bug {
             Self::GapsOfOnePart => "gaps-of-one-part",
             Self::StoreBeforeSettled => "store-before-settled",
             Self::MoveHeldPartition => "move-held-partition",
+            Self::ForgetChunks => "forget-chunks",
+            Self::BlameAll => "blame-all",
         }
     }
 

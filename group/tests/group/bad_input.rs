@@ -33,6 +33,9 @@ fn unknown_options_and_values_are_refused() {
         ("ack_deadline_ms", "86400001"),
         ("ack_deadline_ms", "-1"),
         ("max_attempts", "4294967296"),
+        ("backlog_max", "65535"),
+        ("backlog_max", "1MiB"),
+        ("when_full", "block"),
         ("dead_letter_key", &"k".repeat(4_097)),
     ];
     for (option, value) in refused {
@@ -51,30 +54,33 @@ fn second_member_with_other_options_is_refused_with_the_option() {
         name: String::new(),
         weight: 1,
         credit: 1,
-        options: other,
+        options: other.into(),
         held: Vec::new(),
         confirms_gaps: true,
     };
     let error = coordinator.group.join(coordinator.now, join).unwrap_err();
-    assert_eq!(error.to_string(), "group option `ack_deadline_ms` is `500` in this group, not `600`");
+    assert_eq!(
+        error.to_string(),
+        "group option `ack_deadline_ms` is `500` in this group, not `600`; omit it, or update the group"
+    );
     assert_eq!(coordinator.group.members().count(), 2);
 }
 
 #[test]
 fn second_member_with_other_patterns_is_refused_with_both() {
     let reading = |pattern: &'static str| options(&[]).reading(vec![pattern.into()], Vec::new());
-    let mut group = Group::new(Epoch(1), reading("orders.*"));
-    let join = |options| Join {
+    let mut group = Group::new(Clock::default(), Epoch(1), reading("orders.*"));
+    let join = |options: Options| Join {
         id: MemberId(3),
         name: String::new(),
         weight: 1,
         credit: 1,
-        options,
+        options: options.into(),
         held: Vec::new(),
         confirms_gaps: true,
     };
     let error = group.join(Timestamp(1), join(reading("bills.*"))).unwrap_err();
-    assert_eq!(error.to_string(), "group option `patterns` is `orders.*` in this group, not `bills.*`");
+    assert!(error.to_string().starts_with("group option `patterns` is `orders.*` in this group, not `bills.*`"));
     assert_eq!(group.join(Timestamp(1), join(reading("orders.*"))), Ok(()));
 }
 
@@ -116,9 +122,9 @@ fn ack_of_a_message_that_was_never_delivered_has_no_effect() {
     let mut coordinator = two_messages();
     for offset in [2, u64::MAX] {
         coordinator.ack(A, offset);
-        coordinator.group.ack_to(coordinator.session(A), VB, Offset(offset));
+        coordinator.group.ack_to(coordinator.now, coordinator.session(A), VB, Offset(offset));
     }
-    coordinator.group.ack(coordinator.session(A), VBucketId(u16::MAX), Offset(0));
+    coordinator.group.ack(coordinator.now, coordinator.session(A), VBucketId(u16::MAX), Offset(0));
     assert_eq!(stray(&coordinator), [0, 0, 0, 5]);
 }
 
@@ -143,8 +149,8 @@ fn ack_of_a_message_of_another_member_has_no_effect() {
 fn ack_from_the_time_of_an_earlier_coordinator_has_no_effect() {
     let mut coordinator = two_messages();
     let old = Session { member: A, epoch: Epoch(0) };
-    coordinator.group.ack(old, VB, Offset(0));
-    coordinator.group.ack_to(old, VB, Offset(0));
+    coordinator.group.ack(coordinator.now, old, VB, Offset(0));
+    coordinator.group.ack_to(coordinator.now, old, VB, Offset(0));
     coordinator.group.extend(coordinator.now, old, VB, Offset(0));
     assert_eq!(stray(&coordinator), [3, 0, 0, 0]);
 }
@@ -163,7 +169,7 @@ fn ack_after_the_deadline_has_no_effect() {
 fn second_ack_has_no_effect() {
     let mut coordinator = two_messages();
     (0..2).for_each(|_| coordinator.ack(A, 0));
-    coordinator.group.ack_to(coordinator.session(A), VB, Offset(0));
+    coordinator.group.ack_to(coordinator.now, coordinator.session(A), VB, Offset(0));
     let stats = coordinator.group.stats();
     assert_eq!((stats.acks, stats.duplicate_acks, stats.messages_held), (1, 2, 1));
 }
@@ -216,12 +222,6 @@ fn member_that_never_settles_does_not_stop_the_others() {
 fn member_that_never_reads_holds_no_more_than_its_credit() {
     let mut coordinator = Coordinator::new(&[]);
     coordinator.join(A, 1, 5).unwrap();
-    let mut received = 0;
-    for _ in 0..2 * MESSAGES_HELD_MAX {
-        if !coordinator.group.wants_more() {
-            break;
-        }
-        received += coordinator.push(0).assignments.len();
-    }
-    assert_eq!((received, coordinator.group.stats().messages_held), (5, MESSAGES_HELD_MAX));
+    let received: usize = (0..1_000).map(|_| coordinator.push(0).assignments.len()).sum();
+    assert_eq!((received, coordinator.group.stats().messages_held), (5, 1_000));
 }

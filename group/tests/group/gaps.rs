@@ -72,7 +72,7 @@ fn late_confirmation_removes_the_gap() {
     coordinator.wait(DEADLINE);
     confirm(&mut coordinator, A, GAP);
     assert_eq!(coordinator.wait(DEADLINE).gaps, []);
-    assert_eq!(coordinator.progress[&VB].gap, None);
+    assert_eq!(coordinator.store.progress[&VB].gap, None);
 }
 
 #[test]
@@ -81,10 +81,10 @@ fn later_loss_is_stored_at_once_and_sent_after_the_confirmation() {
     let later = Gap { from: Offset(10), to: Offset(15), messages: 5 };
     coordinator.group.handle_gap(VB, later.from, later.to);
     assert_eq!(coordinator.wait(STORE_INTERVAL).gaps, []);
-    assert_eq!(coordinator.progress[&VB].gap, Some(Gap { from: GAP.from, to: later.to, messages: 15 }));
+    assert_eq!(coordinator.store.progress[&VB].gap, Some(Gap { from: GAP.from, to: later.to, messages: 15 }));
     confirm(&mut coordinator, A, GAP);
     assert_eq!(coordinator.wait(STORE_INTERVAL).gaps, [(A, VB, later)]);
-    assert_eq!(coordinator.progress[&VB].gap, Some(later));
+    assert_eq!(coordinator.store.progress[&VB].gap, Some(later));
 }
 
 #[test]
@@ -100,11 +100,11 @@ fn wrong_confirmations_have_no_effect() {
 #[test]
 fn member_that_does_not_confirm_gaps_is_notified_once() {
     let mut coordinator = Coordinator::new(&[]);
-    let (name, options) = (String::new(), coordinator.group.options().clone());
+    let (name, options) = (String::new(), coordinator.group.options().clone().into());
     let join = Join { id: A, name, weight: 1, credit: 1, options, held: Vec::new(), confirms_gaps: false };
     coordinator.group.join(coordinator.now, join).unwrap();
     coordinator.group.handle_gap(VB, GAP.from, GAP.to);
     assert_eq!(coordinator.flush().gaps, [(A, VB, GAP)]);
     assert_eq!(coordinator.wait(DEADLINE).gaps, []);
-    assert_eq!(coordinator.progress[&VB].gap, None);
+    assert_eq!(coordinator.store.progress[&VB].gap, None);
 }

@@ -2,11 +2,17 @@
 
 #![expect(clippy::unwrap_used, clippy::indexing_slicing, clippy::print_stdout, reason = "a test may fail")]
 
+mod attempts;
+mod backlog;
 mod bad_input;
+mod changes;
 mod coordinator;
 mod gaps;
+mod limit;
 mod model;
+mod records;
 mod settling;
 mod sharing;
+mod store;
 mod take_over;
 mod world;

@@ -1,14 +1,16 @@
-//! Random runs: members join, die, hang and return messages; logs evict; coordinators fail over. [`World`] checks each
-//! effect, and at the end that every message was settled or lost.
+//! Random runs: members join, die, hang and return messages; logs evict; backlogs fill; coordinators fail over, also in the
+//! middle of a batch of records; operators update and seek. [`World`] checks each effect, and at the end that every
+//! message was settled or lost.
 //!
 //! A failing run prints its seed. To repeat it, call [`run`] with this seed.
 
 use std::time::Duration;
 
-use broky_group::{MemberId, Nack, Options};
+use broky_group::{MemberId, Nack, Options, REJOIN_MAX, Room};
 use broky_proto::id::{Token, VBucketId};
 
-use crate::world::{Place, VBUCKETS, World};
+use crate::store::{Place, clock};
+use crate::world::{Coverage, VBUCKETS, World};
 
 const STEPS: usize = 2_000;
 const SEEDS: u64 = 100;
@@ -24,6 +26,10 @@ impl Rng {
         mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         (mixed ^ (mixed >> 31)) % end
+    }
+
+    fn pick<T: Copy>(&mut self, among: &[T]) -> T {
+        among[usize::try_from(self.below(among.len() as u64)).unwrap()]
     }
 
     fn vbucket(&mut self) -> VBucketId {
@@ -42,19 +48,43 @@ impl Drop for Seed {
     }
 }
 
-/// `waiting_max` is the number of messages that can wait behind a failed one before the group postpones their partition.
-/// Returns how often the group read postponed messages again.
-fn run(seed: u64, mode: &'static str, waiting_max: usize) -> usize {
+/// With `changes`, an operator updates the group and seeks.
+fn run(seed: u64, mode: &'static str, changes: bool) -> Coverage {
     let _seed = Seed(seed, mode);
     let mut rng = Rng(seed);
-    let values = [("mode", mode), ("ack_deadline_ms", "100"), ("max_attempts", "6"), ("dead_letter_key", "dead")];
-    let mut world = World::new(Options::parse(values).unwrap(), waiting_max);
+    let limits = [("ack_deadline_ms", rng.pick(&["100", "1000"])), ("max_attempts", rng.pick(&["0", "2", "6"]))];
+    let options = Options::parse([("mode", mode), ("dead_letter_key", "dead")].into_iter().chain(limits)).unwrap();
+    // With large messages, a batch has several chunks, and the group compacts them.
+    let body_bytes = rng.pick(&[4, 4, 40_000]);
+    let backlog_bytes = rng.pick(&[usize::MAX, 20 * (body_bytes + 160)]);
+    let room = Room { backlog_bytes, unsaved_messages: rng.pick(&[3, 20, usize::MAX]), ..Room::default() };
+    let mut world = World::new(options, room, body_bytes);
     for _ in 0..STEPS {
+        if changes && rng.below(100) == 0 {
+            change(&mut world, &mut rng);
+        }
         step(&mut world, &mut rng);
         world.flush();
     }
     drain(&mut world);
-    world.rewinds
+    world.coverage
+}
+
+fn change(world: &mut World, rng: &mut Rng) {
+    let ago_ns = i64::try_from(rng.below(1_000_000_000)).unwrap();
+    match rng.below(8) {
+        0 => world.seek(None),
+        1 => world.seek(Some(0)),
+        2 => world.seek(Some(clock(world.now).unix_ns - ago_ns)),
+        3 => world.update(&[("ack_deadline_ms", rng.pick(&["50", "500"]))]),
+        4 => world.update(&[("when_full", rng.pick(&["reject", "drop_oldest"]))]),
+        _ => {
+            if rng.below(4) > 0 {
+                (0..MEMBERS).for_each(|member| world.leave(MemberId(member)));
+            }
+            world.update(&[("mode", rng.pick(&["round_robin", "key_affinity"]))]);
+        }
+    }
 }
 
 fn step(world: &mut World, rng: &mut Rng) {
@@ -67,21 +97,22 @@ fn step(world: &mut World, rng: &mut Rng) {
             world.push(vbucket, (rng.below(4) > 0).then_some(Token(token)));
         }
         30..45 if world.group.wants_more() => world.read(rng.vbucket()),
-        45..47 => world.evict(rng.vbucket(), rng.below(10)),
-        47..50 if !world.members.contains(&member) => world.join(member, rng.below(20), Vec::new()),
+        45 => world.evict(rng.vbucket(), rng.below(20)),
+        46..50 if !world.members.contains(&member) => world.join(member, rng.below(20)),
         50 if world.members.contains(&member) => world.rejoin(member, |offset| offset.0 % 3 > 0),
         51 => world.leave(member),
         52..55 => world.group.grant(member, rng.below(10)),
         55..60 => world.wait(Duration::from_millis(rng.below(40))),
-        60..65 => world.commit_records(),
+        60..65 => world.commit_records(rng.pick(&[1, 2, usize::MAX, usize::MAX])),
         65..68 if !world.dead_letters.is_empty() => {
             let dead_letter = world.dead_letters.remove(0);
             world.commit_dead_letter(dead_letter);
         }
-        68 if world.is_stored() && rng.below(4) == 0 => {
-            let (is_committed, dead) = (rng.below(2) == 0, rng.below(1 << MEMBERS));
-            world.fail_over(is_committed, |member| dead >> member.0 & 1 == 1);
+        68 if rng.below(2) == 0 => {
+            let dead = rng.below(1 << MEMBERS) & rng.below(1 << MEMBERS);
+            world.fail_over(|member| dead >> member.0 & 1 == 1);
         }
+        68 if rng.below(2) == 0 => world.wait(REJOIN_MAX),
         69.. if !world.holdings.is_empty() => {
             let index = usize::try_from(rng.below(world.holdings.len() as u64)).unwrap();
             let (place, holding) = world.holdings.iter().nth(index).map(|(place, holding)| (*place, *holding)).unwrap();
@@ -101,17 +132,16 @@ fn settle(world: &mut World, rng: &mut Rng, member: MemberId, place: Place) {
         _ => world.nack(member, place, Nack::After(Duration::from_millis(rng.below(200)))),
     }
     // The second settlement of the same message has no effect.
-    world.group.ack(world.session(MemberId(u64::MAX)), place.0, place.1);
+    world.group.ack(world.now, world.session(MemberId(u64::MAX)), place.0, place.1);
 }
 
 /// Without further faults, the group settles all messages.
 fn drain(world: &mut World) {
     let member = MemberId(MEMBERS);
-    for member in std::mem::take(&mut world.members) {
-        world.leave(member);
-    }
-    world.join(member, u64::MAX, Vec::new());
-    for _ in 0..100 {
+    (0..MEMBERS).for_each(|member| world.leave(MemberId(member)));
+    world.wait(REJOIN_MAX);
+    world.join(member, u64::MAX);
+    for _ in 0..STEPS {
         (0..VBUCKETS).for_each(|vbucket| world.read(VBucketId(vbucket)));
         world.flush();
         while let Some(place) = world.holdings.keys().next().copied() {
@@ -120,24 +150,32 @@ fn drain(world: &mut World) {
         while let Some(place) = world.dead_letters.pop() {
             world.commit_dead_letter(place);
         }
-        world.commit_records();
+        world.commit_records(usize::MAX);
+        if world.group.stats().messages_held == 0 && world.group.is_stored() {
+            break;
+        }
         world.wait(Duration::from_millis(50));
     }
     world.check_drained();
 }
 
+fn run_all(mode: &'static str, changes: bool) {
+    let runs: Vec<_> = (0..SEEDS).map(|seed| run(seed, mode, changes)).collect();
+    let has = |count: fn(&Coverage) -> usize| runs.iter().map(count).sum::<usize>() > 100;
+    assert!(has(|run| run.rescued) && has(|run| run.partial_batches) && has(|run| run.dropped), "{runs:?}");
+}
+
 #[test]
 fn round_robin_keeps_its_promises_under_random_faults() {
-    (0..SEEDS).for_each(|seed| assert_eq!(run(seed, "round_robin", usize::MAX), 0));
+    run_all("round_robin", false);
 }
 
 #[test]
 fn key_affinity_keeps_its_promises_under_random_faults() {
-    (0..SEEDS).for_each(|seed| assert_eq!(run(seed, "key_affinity", usize::MAX), 0));
+    run_all("key_affinity", false);
 }
 
 #[test]
-fn postponed_messages_are_delivered_once_their_partition_is_free() {
-    let rewinds: usize = (0..SEEDS).map(|seed| run(seed, "key_affinity", 2)).sum();
-    assert!(rewinds > 1_000, "{rewinds} rewinds");
+fn group_keeps_its_promises_under_updates_and_seeks() {
+    run_all("key_affinity", true);
 }

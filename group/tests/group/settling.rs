@@ -43,7 +43,7 @@ fn expired_message_is_settled_and_uses_no_credit() {
 fn ack_to_settles_only_the_messages_of_its_sender() {
     let mut coordinator = Coordinator::with_two(&[]);
     (0..10).for_each(|_| drop(coordinator.push(0)));
-    coordinator.group.ack_to(coordinator.session(A), VB, Offset(6));
+    coordinator.group.ack_to(coordinator.now, coordinator.session(A), VB, Offset(6));
     assert_eq!((coordinator.group.stats().acks, coordinator.group.stats().messages_held), (4, 6));
 }
 
@@ -56,10 +56,10 @@ fn dead_letter_is_committed_before_the_message_is_settled() {
     coordinator.nack(B, 0, Nack::Now).unwrap();
     let dead = coordinator.wait(STORE_INTERVAL).dead_letters.remove(0);
     assert_eq!((dead.offset, dead.attempts, dead.reason), (Offset(0), 2, DeadReason::Attempts));
-    assert_eq!(coordinator.progress[&VB].floor(), Offset(0));
+    assert_eq!(coordinator.store.progress[&VB].floor(), Offset(0));
     coordinator.group.handle_dead_letter(VB, Offset(0));
     coordinator.wait(STORE_INTERVAL);
-    assert_eq!(coordinator.progress[&VB].floor(), Offset(1));
+    assert_eq!(coordinator.store.progress[&VB].floor(), Offset(1));
 }
 
 #[test]
@@ -78,14 +78,13 @@ fn idle_group_stores_a_settlement_at_once_and_a_busy_one_in_batches() {
 }
 
 #[test]
-fn cursor_of_a_vbucket_without_matches_causes_few_records() {
+fn cursor_is_stored_only_when_it_advances() {
     let mut coordinator = Coordinator::with_two(&[]);
-    let records = |coordinator: &mut Coordinator, offset| {
+    let records = |offset| {
         coordinator.group.handle_cursor(VB, Lineage(1), Offset(offset));
         coordinator.wait(STORE_INTERVAL).progress.len()
     };
-    assert_eq!(records(&mut coordinator, 0), 1);
-    assert_eq!((1..10_000).map(|offset| records(&mut coordinator, offset)).sum::<usize>(), 2);
+    assert_eq!([0, 0, 1, 1, 7].map(records), [1, 0, 1, 0, 1]);
 }
 
 #[test]

@@ -4,9 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use broky_group::{MEMBER_OUTSTANDING_MAX, MESSAGES_HELD_MAX, MemberId, Nack};
-use broky_proto::id::{Lineage, Offset, Token};
 
-use crate::coordinator::{A, B, Coordinator, VB};
+use crate::coordinator::{A, B, Coordinator};
 
 const C: MemberId = MemberId(3);
 
@@ -189,7 +188,7 @@ fn stuck_partition_leaves_credit_for_the_others() {
     assert_eq!((held, coordinator.push(2).assignments.len()), (4, 1));
     coordinator.ack(A, 0);
     assert_eq!(coordinator.flush().assignments[0].offset.0, 4);
-    // The next coordinator treats all waiting messages as retries.
+    // The next coordinator treats the waiting messages as retries, because a member has received a later one.
     coordinator.wait(broky_group::STORE_INTERVAL);
     coordinator.fail_over();
     coordinator.join(A, 1, 32).unwrap();
@@ -198,77 +197,30 @@ fn stuck_partition_leaves_credit_for_the_others() {
 }
 
 #[test]
-fn short_memory_postpones_the_messages_of_a_blocked_partition() {
-    let mut coordinator = Coordinator::new(&[("mode", "key_affinity")]);
-    coordinator.join(A, 1, 1).unwrap();
-    (0..1_000).for_each(|_| drop(coordinator.push(1)));
-    coordinator.nack(A, 0, Nack::Now).unwrap();
-    coordinator.wait(Duration::from_secs(1));
-    assert_eq!(coordinator.group.stats().messages_held, 1_000);
-    coordinator.group.set_memory_short(true);
-    coordinator.flush();
-    let stats = coordinator.group.stats();
-    assert_eq!((stats.messages_held, stats.messages_postponed), (65, 935));
-}
-
-#[test]
 fn blocked_partition_does_not_stop_the_group() {
     let mut coordinator = Coordinator::new(&[("mode", "key_affinity")]);
     coordinator.join(A, 1, u64::MAX).unwrap();
-    let partition = |offset: u64| u32::from(offset % 2 == 1);
-    coordinator.push(partition(0));
-    coordinator.nack(A, 0, Nack::Now).unwrap();
-    assert_eq!(coordinator.wait(std::time::Duration::from_secs(1)).assignments[0].offset.0, 0);
-    let end = 300_000;
+    coordinator.push(0);
+    coordinator.nack(A, 0, Nack::After(Duration::from_secs(10))).unwrap();
+    let end = 3 * MESSAGES_HELD_MAX as u64;
     for offset in 1..end {
-        let assignments = coordinator.push(partition(offset)).assignments;
-        assert_eq!(assignments.len(), usize::from(partition(offset) == 1), "offset {offset}");
+        assert!(coordinator.group.wants_more());
+        let is_free = offset % 2 == 1;
+        assert_eq!(coordinator.push(is_free.into()).assignments.len(), usize::from(is_free), "offset {offset}");
         coordinator.ack(A, offset);
     }
-    assert!(coordinator.group.wants_more());
-    let stats = coordinator.group.stats();
-    assert!(stats.messages_held < 2_000);
-    assert_eq!(stats.messages_held as u64 + stats.messages_postponed, end / 2);
-    coordinator.wait(broky_group::STORE_INTERVAL);
-    assert_eq!(coordinator.progress[&VB].floor().0, 0);
-    // A new coordinator continues, and then the blocking message is settled.
+    (0..3).for_each(|_| drop(coordinator.wait(broky_group::SAVE_PERIOD)));
     coordinator.fail_over();
+    assert_eq!(coordinator.next(), end);
     coordinator.join(A, 1, u64::MAX).unwrap();
     let mut received = Vec::new();
-    while coordinator.next() < end {
-        let out = coordinator.push(partition(coordinator.next()));
-        for assigned in out.assignments {
-            coordinator.ack(A, assigned.offset.0);
-            received.push(assigned.offset.0);
-        }
+    while let assignments = coordinator.wait(Duration::from_secs(10)).assignments
+        && !assignments.is_empty()
+    {
+        assignments.iter().for_each(|assigned| coordinator.ack(A, assigned.offset.0));
+        received.extend(assignments.iter().map(|assigned| assigned.offset.0));
     }
-    received.extend(coordinator.flush().assignments.iter().map(|assigned| assigned.offset.0));
-    assert!(received.iter().copied().eq((0..end).step_by(2)), "each blocked message once, in order");
-}
-
-#[test]
-fn full_group_postpones_the_messages_of_a_blocked_partition() {
-    let mut coordinator = Coordinator::new(&[("mode", "key_affinity")]);
-    coordinator.join(A, 1, 1).unwrap();
-    (0..MESSAGES_HELD_MAX).for_each(|_| drop(coordinator.push(1)));
-    coordinator.nack(A, 0, Nack::Now).unwrap();
-    coordinator.flush();
-    assert!(!coordinator.group.wants_more());
-    coordinator.group.grant(A, u64::MAX);
-    coordinator.wait(std::time::Duration::from_secs(1));
-    assert!(coordinator.group.wants_more());
-    let end = coordinator.next();
-    assert_eq!(coordinator.push(2).assignments.len(), 1);
-    coordinator.ack(A, end);
-    coordinator.ack(A, 0);
-    let mut received: Vec<_> = coordinator.flush().assignments.iter().map(|assigned| assigned.offset.0).collect();
-    while coordinator.next() < end {
-        for assigned in coordinator.push(1).assignments {
-            coordinator.ack(A, assigned.offset.0);
-            received.push(assigned.offset.0);
-        }
-    }
-    assert!(received.iter().copied().eq(1..end), "each blocked message once, in order");
+    assert!(received.into_iter().eq((0..end).step_by(2)), "each blocked message once, in order");
 }
 
 #[test]
@@ -289,31 +241,10 @@ fn member_without_credit_loses_its_partitions_until_it_grants_credit() {
     assert_eq!(coordinator.receiver(7), A);
     coordinator.ack(A, 0);
     assert!(coordinator.push(7).assignments.is_empty());
-    assert!(coordinator.wait(Duration::from_secs(29)).assignments.is_empty());
+    assert!((0..29).all(|_| coordinator.wait(Duration::from_secs(1)).assignments.is_empty()));
     assert_eq!(coordinator.group.next_timeout(), Some(coordinator.now.plus(Duration::from_secs(1))));
     assert_eq!(coordinator.wait(Duration::from_secs(1)).assignments[0].member, B);
     coordinator.ack(B, 1);
     coordinator.group.grant(A, 1);
     assert_eq!(coordinator.receiver(7), A);
-}
-
-#[test]
-fn record_lists_no_postponed_partition_once_its_messages_are_read_again() {
-    let mut coordinator = Coordinator::new(&[("mode", "key_affinity")]);
-    coordinator.group.set_postponement(1, Duration::ZERO);
-    coordinator.join(A, 1, 100).unwrap();
-    coordinator.push(7);
-    coordinator.nack(A, 0, Nack::Now).unwrap();
-    coordinator.push(7);
-    // The log continues with messages that the group does not want.
-    coordinator.group.handle_cursor(VB, Lineage(1), Offset(10));
-    coordinator.ack(A, 0);
-    assert!(coordinator.flush().must_reopen);
-    coordinator.push(7);
-    coordinator.ack(A, 1);
-    coordinator.wait(Duration::from_secs(1));
-    assert_eq!(coordinator.progress[&VB].postponed, [(Token(7), Offset(2))]);
-    coordinator.group.handle_cursor(VB, Lineage(1), Offset(10));
-    coordinator.wait(Duration::from_secs(1));
-    assert_eq!(coordinator.progress[&VB].postponed, []);
 }

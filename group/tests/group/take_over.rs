@@ -23,11 +23,8 @@ fn failed_over() -> Coordinator {
 fn living_member_keeps_its_messages_and_those_of_a_dead_one_are_redelivered() {
     let mut coordinator = failed_over();
     coordinator.join_with(A, 1, 100, [2, 4, 6, 8].map(held).to_vec()).unwrap();
-    assert!(!coordinator.group.wants_more());
-    coordinator.wait(REJOIN_MAX);
-    assert!(coordinator.group.wants_more());
-    let again: Vec<_> =
-        (1..10).flat_map(|_| coordinator.push(0).assignments).map(|a| (a.offset.0, a.attempt)).collect();
+    assert!((1..10).all(|_| coordinator.push(0).assignments.is_empty()), "B may still hold its messages");
+    let again: Vec<_> = coordinator.wait(REJOIN_MAX).assignments.iter().map(|a| (a.offset.0, a.attempt)).collect();
     assert_eq!(again, [(1, 2), (3, 2), (5, 2), (7, 2), (9, 2)]);
     [2, 4, 6, 8, 1, 3, 5, 7, 9].into_iter().for_each(|offset| coordinator.ack(A, offset));
     assert_eq!((coordinator.group.stats().acks, coordinator.group.stats().messages_held), (9, 0));
@@ -37,8 +34,9 @@ fn living_member_keeps_its_messages_and_those_of_a_dead_one_are_redelivered() {
 fn deliveries_continue_as_soon_as_all_members_are_back() {
     let mut coordinator = failed_over();
     coordinator.join(A, 1, 100).unwrap();
+    assert_eq!(coordinator.push(0).assignments, []);
     coordinator.group.leave(B);
-    assert!(coordinator.group.wants_more());
+    assert_eq!(coordinator.flush().assignments.len(), 1);
 }
 
 #[test]
@@ -103,7 +101,7 @@ fn awaited_members_count_towards_the_limit() {
     assert_eq!(coordinator.join(MemberId(u64::MAX), 1, 1), Err(JoinError::Full));
     assert_eq!(coordinator.join(A, 1, 1), Ok(()));
     coordinator.wait(STORE_INTERVAL);
-    assert!(Roster::decode(&coordinator.roster.encode()).is_ok());
+    assert!(Roster::decode(&coordinator.store.roster.encode()).is_ok());
     coordinator.wait(REJOIN_MAX);
     assert_eq!(coordinator.join(MemberId(u64::MAX), 1, 1), Ok(()));
 }
@@ -114,7 +112,7 @@ fn roster_drops_an_awaited_member_that_times_out() {
     coordinator.join(A, 1, 100).unwrap();
     coordinator.wait(STORE_INTERVAL);
     coordinator.wait(REJOIN_MAX);
-    assert_eq!(coordinator.roster.members, [(A, "member-1".to_owned())]);
+    assert_eq!(coordinator.store.roster.members, [(A, "member-1".to_owned())]);
 }
 
 #[test]
@@ -123,5 +121,5 @@ fn roster_drops_an_awaited_member_that_leaves() {
     coordinator.wait(STORE_INTERVAL);
     coordinator.group.leave(B);
     coordinator.wait(STORE_INTERVAL);
-    assert_eq!(coordinator.roster.members, [(A, "member-1".to_owned())]);
+    assert_eq!(coordinator.store.roster.members, [(A, "member-1".to_owned())]);
 }

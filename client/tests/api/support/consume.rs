@@ -44,7 +44,16 @@ pub(crate) struct Coordinator {
     pub(crate) dead_letters: Vec<u64>,
 }
 
-pub(crate) fn now() -> Timestamp {
+pub(crate) fn clock() -> broky_group::Clock {
+    broky_group::Clock { now: now(), unix_ns: 0 }
+}
+
+/// The mock keeps its whole log, so its group saves no messages.
+fn room() -> broky_group::Room {
+    broky_group::Room { may_save: false, ..broky_group::Room::default() }
+}
+
+fn now() -> Timestamp {
     static START: LazyLock<Instant> = LazyLock::new(Instant::now);
     Timestamp(1).plus(START.elapsed())
 }
@@ -52,7 +61,8 @@ pub(crate) fn now() -> Timestamp {
 impl Coordinator {
     fn new(options: Options, patterns: Vec<Bytes>, state: &State) -> Self {
         let is_live = options.start() == Start::Live;
-        let mut group = Group::new(Epoch(1), options);
+        let mut group = Group::new(clock(), Epoch(1), options);
+        group.set_room(room());
         for vbucket in 0..u16::try_from(VBUCKETS).unwrap() {
             let start = if is_live { state.log.next(vbucket) } else { 0 };
             group.handle_cursor(VBucketId(vbucket), Lineage(LINEAGE), Offset(start));
@@ -73,7 +83,8 @@ impl Coordinator {
     /// Replaces the coordinator by one that knows only the stored records. The streams of the members end.
     pub(crate) fn fail_over(&mut self) {
         let epoch = Epoch(self.group.epoch().0 + 1);
-        self.group = Group::take_over(now(), epoch, self.roster.clone(), self.progress.clone());
+        self.group = Group::take_over(clock(), epoch, self.roster.clone(), self.progress.clone(), &[]).unwrap();
+        self.group.set_room(room());
         self.members.clear();
         self.read = 0;
         self.loses_records = false;
@@ -90,6 +101,7 @@ impl Coordinator {
                 let (_, body) = stored_messages(&block).next().unwrap().unwrap();
                 let message = v1::Message::decode(body).unwrap();
                 self.group.handle_message(Incoming {
+                    stored_at: 0,
                     vbucket: VBucketId(stored.vbucket),
                     offset: Offset(stored.offset),
                     token: Token::of(&message.key_partition, &message.key),
@@ -161,7 +173,7 @@ impl Coordinator {
                     self.settle(from, settlement);
                 }
                 if settle.leave {
-                    self.group.leave_unstarted(member);
+                    self.group.leave_unstarted(member, &[]);
                 }
             }
         }
@@ -171,8 +183,8 @@ impl Coordinator {
         let (vbucket, offset) = (VBucketId(u16::try_from(settlement.vbucket).unwrap()), Offset(settlement.offset));
         let delay = Duration::from_millis(settlement.delay_ms.into());
         let nack = match settlement.kind() {
-            SettleKind::Ack => return self.group.ack(from, vbucket, offset),
-            SettleKind::AckTo => return self.group.ack_to(from, vbucket, offset),
+            SettleKind::Ack => return self.group.ack(now(), from, vbucket, offset),
+            SettleKind::AckTo => return self.group.ack_to(now(), from, vbucket, offset),
             SettleKind::Extend => return self.group.extend(now(), from, vbucket, offset),
             SettleKind::Nack if delay.is_zero() => Nack::Now,
             SettleKind::Nack => Nack::After(delay),
@@ -206,7 +218,7 @@ impl State {
                 name: join.name,
                 weight: join.weight.unwrap_or(1),
                 credit: join.credit,
-                options,
+                options: options.into(),
                 held: held.collect(),
                 confirms_gaps: join.confirms_gaps,
             },

@@ -22,7 +22,7 @@ mod replicas_agree;
 use broky_proto::id::{Member, VBucketCount, VBucketId};
 
 pub use self::coverage::{Coverage, GroupCoverage};
-pub(super) use self::groups::View;
+pub(super) use self::groups::{Stored, View};
 use super::message::MessageId;
 use super::worker::WorkerId;
 use super::world::World;

@@ -143,10 +143,10 @@ impl Running {
         for settlement in settle.settlements {
             let Settlement { vbucket, offset, delay_ms, .. } = settlement;
             let (vbucket, offset) = (VBucketId(u16::try_from(vbucket).unwrap()), Offset(offset));
-            let has_effect = from.epoch == self.group.epoch() && self.view.holds(member, vbucket, offset);
+            let has_effect = from.epoch == self.group.epoch() && self.view.note_work(now, member, vbucket, offset);
             let nack = match settlement.kind() {
                 SettleKind::Ack => {
-                    self.group.ack(from, vbucket, offset);
+                    self.group.ack(now, from, vbucket, offset);
                     if has_effect {
                         self.view.settle(vbucket, offset);
                     }
@@ -154,9 +154,6 @@ impl Running {
                 }
                 SettleKind::Extend => {
                     self.group.extend(now, from, vbucket, offset);
-                    if has_effect {
-                        self.view.extend(now, vbucket, offset);
-                    }
                     continue;
                 }
                 SettleKind::AckTo => unreachable!("the client library settles each message on its own"),
@@ -166,7 +163,7 @@ impl Running {
             };
             self.group.nack(now, from, vbucket, offset, nack).unwrap();
             if has_effect {
-                self.view.nack(vbucket, offset);
+                self.view.nack(member, vbucket, offset);
             }
         }
     }
@@ -298,6 +295,7 @@ impl World {
             coordinator.running = Some(self.start_group(at, group, coordinator.epoch));
         }
         let running = coordinator.running.as_mut().unwrap();
+        running.group.set_clock(self.group_clock(at));
         if !self.take_pushed(at, group, running) {
             return None;
         }
@@ -330,7 +328,7 @@ impl World {
     fn admit(&mut self, at: WorkerId, running: &mut Running, id: StreamId, join: v1::Join) {
         let now = self.clock(at);
         let group = join.group.clone();
-        let options = running.group.options().clone();
+        let options = running.group.options().clone().into();
         let held = join.held.iter().map(|held| broky_group::Held {
             vbucket: VBucketId(u16::try_from(held.vbucket).unwrap()),
             offset: Offset(held.offset),
@@ -380,7 +378,7 @@ impl World {
             let frame = response.into_frame();
             self.pass_to_member(at, running.members[&member], Some(frame));
         }
-        if !out.progress.is_empty() || out.roster.is_some() {
+        if out.has_records() {
             let request = self.records_of(group, &mut running.records, &mut out);
             self.push_for_group(at, Push::new(group, running.group.epoch(), Content::Records, request));
         }
@@ -389,10 +387,6 @@ impl World {
             let request = self.dead_letter_of(group, &letter);
             let content = Content::DeadLetter(letter.vbucket, letter.offset);
             self.push_for_group(at, Push::new(group, running.group.epoch(), content, request));
-        }
-        if out.must_reopen {
-            self.close_source(at, running);
-            running.reopen_at = now;
         }
     }
 

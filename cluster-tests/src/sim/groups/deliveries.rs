@@ -59,7 +59,8 @@ impl World {
             // Copy the bytes, because a slice would keep the node's whole block in memory.
             let body = Bytes::copy_from_slice(&delivery[start..span.start as usize + len]);
             let token = Token::of(fields.key_partition.of(message), fields.key.of(message));
-            messages.push(Incoming { vbucket: vbucket(fields.vbucket), offset: Offset(fields.offset), token, body });
+            let (vbucket, offset) = (vbucket(fields.vbucket), Offset(fields.offset));
+            messages.push(Incoming { vbucket, offset, token, stored_at: fields.ts_broker, body });
         });
         let rest = Delivery::decode(rest.unwrap().as_slice()).unwrap();
         for gap in &rest.gaps {

@@ -47,10 +47,12 @@ impl Push {
 }
 
 impl World {
-    /// Takes the group's changed state out of `out`, and encodes it as a push request with up to two records:
-    /// 1. The progress in all vbuckets.
-    /// 2. The options and members. A new coordinator takes this record as proof that the group exists. It comes last,
-    ///    so that an existing group always has stored progress.
+    /// Takes the group's records out of `out`, and encodes them as a push request, in this order:
+    /// 1. New chunks of the backlog.
+    /// 2. The progress in all vbuckets.
+    /// 3. The options and members. A new coordinator takes this record as proof that the group exists. It follows the
+    ///    progress, so that an existing group always has stored progress.
+    /// 4. The states and removals of older chunks.
     pub(super) fn records_of(
         &mut self,
         group: usize,
@@ -58,20 +60,21 @@ impl World {
         out: &mut Outbox,
     ) -> Bytes {
         let partition = &self.groups.all[group].records;
-        let record = |name: &str, payload: Vec<u8>| Message {
+        let record = |name: &str, payload: Bytes| Message {
             key_partition: partition.clone().into(),
             key: format!("{partition}/{name}").into(),
-            payload: payload.into(),
+            payload,
             retain: true,
             ..Message::default()
         };
-        let mut messages = Vec::new();
+        let mut messages: Vec<_> = out.saved.drain(..).map(|it| record(&it.name, it.payload)).collect();
         if !out.progress.is_empty() {
             records.extend(out.progress.drain(..));
             let all = Progress::encode_all(records.iter().map(|(vbucket, progress)| (*vbucket, progress)));
-            messages.push(record("progress/0", all));
+            messages.push(record("progress/0", all.into()));
         }
-        messages.extend(out.roster.take().map(|roster| record("roster", roster.encode())));
+        messages.extend(out.roster.take().map(|roster| record("roster", roster.encode().into())));
+        messages.extend(out.settled.drain(..).map(|it| record(&it.name, it.payload)));
         self.encode_push(messages)
     }
 

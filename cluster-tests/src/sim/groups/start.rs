@@ -3,14 +3,15 @@
 
 use std::collections::BTreeMap;
 
-use broky_group::{Group, Progress, Roster, Start};
+use broky_group::{BacklogRecord, CHUNK_PREFIX, Clock, Group, STATES_PREFIX, Start};
 use broky_proto::id::{Epoch, Offset, VBucketId};
 use broky_proto::v1::{self, Cursor, Earliest, Live, Open, Resume, start};
 use broky_proto::wire::{Fields, stored_messages};
 use broky_shard::ReaderId;
+use bytes::Bytes;
 
 use super::coordinator::Running;
-use crate::sim::checks::View;
+use crate::sim::checks::{Stored, View};
 use crate::sim::metadata::CLUSTER;
 use crate::sim::worker::WorkerId;
 use crate::sim::world::World;
@@ -26,49 +27,47 @@ impl World {
 
     /// Starts a group from its records, or creates it.
     pub(super) fn start_group(&mut self, at: WorkerId, group: usize, epoch: Epoch) -> Running {
-        let now = self.clock(at);
-        let (found, spec) = (self.find_records(at, group), &self.groups.all[group]);
-        let view = View::new(spec.ack_deadline, spec.has_affinity);
+        let clock = self.group_clock(at);
+        let (mut records, spec) = (self.find_records(at, group), &self.groups.all[group]);
+        let found = Stored::of(records.iter().map(|record| (record.name.as_str(), &record.payload)));
+        let mut view = View::new(spec.ack_deadline, spec.has_affinity);
         let options = spec.options.clone();
         // A worker with an outdated map can start a coordinator after the vbucket has moved on. It may find old records,
         // but cannot store any, because its epoch is fenced.
         if self.metadata.map().vbucket(spec.vbucket).is_some_and(|vbucket| vbucket.epoch == epoch) {
-            let sound = self.checks.groups.check_found(group, found.as_ref().map(|(_, records)| records));
+            let sound = self.checks.groups.check_found(group, &found);
             self.judge(sound);
         }
-        self.say(|| format!("{at} coordinates group {group} in epoch {epoch}, from {found:?}"));
-        match found {
-            Some((roster, records)) => {
-                self.checks.coverage.groups.take_overs += 1;
-                let members = roster.members.iter().map(|(id, _)| *id).collect();
-                let view = view.take_over(now, members, &records);
-                Running::new(Group::take_over(now, epoch, roster, records.clone()), view, records, now)
-            }
-            None => {
-                let mut running = Running::new(Group::new(epoch, options), view, BTreeMap::new(), now);
-                running.has_begun = false;
-                running
-            }
-        }
+        self.say(|| format!("{at} coordinates group {group} in epoch {epoch}, from {:?}", found.progress));
+        records.retain(|record| [CHUNK_PREFIX, STATES_PREFIX].iter().any(|prefix| record.name.starts_with(prefix)));
+        let Some(roster) = found.roster.clone() else {
+            let mut running = Running::new(Group::new(clock, epoch, options), view, BTreeMap::new(), clock.now);
+            running.has_begun = false;
+            return running;
+        };
+        self.checks.coverage.groups.take_overs += 1;
+        view.take_over(clock.now, &found);
+        let restored = Group::take_over(clock, epoch, roster, found.progress.clone(), &records).unwrap();
+        Running::new(restored, view, found.progress, clock.now)
     }
 
-    /// Reads a group's roster (options and members) and its progress per vbucket from the retained values of worker `at`.
-    /// `None` when there is no roster.
-    fn find_records(&self, at: WorkerId, group: usize) -> Option<(Roster, BTreeMap<VBucketId, Progress>)> {
+    /// The present time of a worker, on both clocks.
+    pub(super) fn group_clock(&self, at: WorkerId) -> Clock {
+        Clock { now: self.clock(at), unix_ns: self.wall_clock() }
+    }
+
+    /// Reads all records of a group from the retained values of worker `at`.
+    fn find_records(&self, at: WorkerId, group: usize) -> Vec<BacklogRecord> {
         let spec = &self.groups.all[group];
-        let (mut roster, mut records) = (None, BTreeMap::new());
         let retained = self.worker(at).shard.delivery().retained();
-        for (_, stored) in retained.from(spec.vbucket, Offset::ZERO) {
+        let record = |stored: &[u8]| {
             let (_, message) = stored_messages(stored).next()?.unwrap();
             let fields = Fields::scan(message).unwrap();
-            let payload = fields.payload.of(message);
-            match fields.key.of(message).strip_prefix(spec.records.as_bytes()) {
-                Some(b"/roster") => roster = Some(Roster::decode(payload).unwrap()),
-                Some(_) => records.extend(Progress::decode_all(payload).unwrap()),
-                None => {}
-            }
-        }
-        Some((roster?, records))
+            let name = fields.key.of(message).strip_prefix(spec.records.as_bytes())?.strip_prefix(b"/")?;
+            let payload = Bytes::copy_from_slice(fields.payload.of(message));
+            Some(BacklogRecord { name: String::from_utf8(name.to_vec()).unwrap(), payload })
+        };
+        retained.from(spec.vbucket, Offset::ZERO).filter_map(|(_, stored)| record(stored)).collect()
     }
 
     /// Opens the subscription from which a group gets its messages. For a new group, the option `start` selects either

@@ -20,8 +20,8 @@ pub(super) fn check(position: &Position, assigned: &Assignment) -> Result<(), Br
     for (other, message) in same {
         let is_earlier = *other < offset.0;
         let problem = match &message.holder {
-            Some(holder) if holder.member != *member => format!("{:?} holds", holder.member),
-            None if is_earlier && message.is_read && !message.may_be_lost => "no member holds".to_owned(),
+            Some(holder) if holder != member => format!("{holder:?} holds"),
+            None if is_earlier && message.is_read => "no member holds".to_owned(),
             Some(_) if is_earlier && is_new && message.has_failed => "had a failed delivery".to_owned(),
             Some(_) | None => continue,
         };

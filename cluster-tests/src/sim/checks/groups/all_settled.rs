@@ -16,18 +16,20 @@ impl Groups {
 }
 
 fn unsettled_of(facts: &Facts, offsets: &Offsets, vbuckets: VBucketCount) -> Option<String> {
-    if !facts.has_begun {
+    if facts.stored.roster.is_none() {
         return Some("has not begun".to_owned());
     }
+    if let Some(number) = facts.stored.first_chunk() {
+        return Some(format!("has not removed chunk {number}"));
+    }
     let unsettled = vbuckets.iter().find_map(|vbucket| {
-        let Some(stored) = facts.stored.get(&vbucket) else {
+        let Some(stored) = facts.stored.progress.get(&vbucket) else {
             return Some(format!("has no position in vbucket {vbucket}"));
         };
         if let Some(gap) = stored.gap {
             return Some(format!("has no confirmation of the notice that vbucket {vbucket} lost {gap:?}"));
         }
-        let postponed = stored.postponed.first().map(|(_, from)| from.0);
-        let listed = stored.unsettled.first().map(|run| run.first.0).or(postponed);
+        let listed = stored.unsettled.first().map(|run| run.first.0);
         let offset = listed.or_else(|| offsets.pushed(vbucket, facts.tag, stored.end.0, u64::MAX).next())?;
         Some(format!("has not settled offset {offset} of vbucket {vbucket}"))
     });

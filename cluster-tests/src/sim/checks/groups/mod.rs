@@ -2,7 +2,8 @@
 //! reports each loss.
 //!
 //! A group stores its state as *records*, which are retained messages. A progress record has the group's positions in
-//! the vbuckets. The *roster* record has the group's options and members.
+//! the vbuckets. The *roster* record has the group's options and members. *Chunks* have the messages that stay
+//! unsettled for long.
 //!
 //! - [`Facts`] tracks a group across all its coordinators. It has the processed messages, the dead letters, the lost
 //!   messages and the committed records.
@@ -15,15 +16,16 @@ mod gaps;
 mod one_holder;
 mod records;
 mod records_kept;
+mod stored;
 mod view;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::ops::Range;
 
-use broky_group::Progress;
 use broky_proto::id::VBucketId;
 use broky_proto::v1;
 
+pub(in crate::sim) use self::stored::Stored;
 pub(in crate::sim) use self::view::View;
 use super::offsets::Offsets;
 use super::{Broken, Place};
@@ -35,18 +37,12 @@ pub(in crate::sim) struct Facts {
     tag: Option<u8>,
     /// The vbucket in which the group stores its progress, options and members.
     vbucket: VBucketId,
-    /// Whether the group has committed the record of its options and members. A new group first stores its start
-    /// positions, and then that record. A group may start after older messages without settling them, so stored
-    /// progress is checked only once this is `true`.
-    has_begun: bool,
     /// The offset in `vbucket` after the newest record of the group's state that the checker has seen. The checker
     /// ignores records below this offset.
     records_end: u64,
-    /// For each vbucket: the newest progress that the group has committed.
-    stored: BTreeMap<VBucketId, Progress>,
-    /// For each vbucket: the offset at which [`records`] begins to check the group's next stored progress. The previous
-    /// stored progress marks all messages below this offset as settled.
-    checked: BTreeMap<VBucketId, u64>,
+    /// The committed records. A new group first stores its start positions, and then its roster. A group may start after
+    /// older messages without settling them, so its progress is checked only once it has a roster.
+    stored: Stored,
     /// The messages that a member has processed, or that have a committed dead letter.
     settled: BTreeSet<(VBucketId, u64)>,
     /// The offset ranges that the group's coordinators could not read, as `(vbucket, from, to)`. `to` is exclusive.
@@ -77,10 +73,8 @@ impl Groups {
         self.0.push(Facts {
             tag,
             vbucket,
-            has_begun: false,
             records_end: 0,
-            stored: BTreeMap::new(),
-            checked: BTreeMap::new(),
+            stored: Stored::default(),
             settled: BTreeSet::new(),
             lost: Vec::new(),
             skipped: BTreeSet::new(),
@@ -107,13 +101,13 @@ impl Groups {
     /// a dead letter. Checks a record, and marks the original message of a dead letter as settled.
     pub(super) fn see(&mut self, offsets: &Offsets, place: Place, message: &v1::Message) -> Result<(), Broken> {
         if let Some(rest) = message.key.strip_prefix(RECORDS.as_bytes()) {
-            let (number, name) = rest.split_first().unwrap();
+            let [number, b'/', name @ ..] = rest else { panic!("a record has the key {:?}", message.key) };
             let facts = &mut self.0[usize::from(number - b'0')];
             if place.offset < facts.records_end {
                 return Ok(());
             }
             facts.records_end = place.offset + 1;
-            return records::see(facts, offsets, name, &message.payload);
+            return records::see(facts, offsets, std::str::from_utf8(name).unwrap(), &message.payload);
         }
         let number = message.key.strip_prefix(DEAD_LETTERS.as_bytes()).and_then(<[u8]>::first).unwrap();
         let header = |name| std::str::from_utf8(message.headers.get(name)?).ok()?.parse::<u64>().ok();
@@ -126,9 +120,7 @@ impl Groups {
     /// vbucket has lost that progress, so the checker forgets the progress too.
     pub(super) fn lose(&mut self, vbucket: VBucketId, below: u64) {
         for facts in self.0.iter_mut().filter(|facts| facts.vbucket == vbucket) {
-            (facts.has_begun, facts.records_end) = (false, below);
-            facts.stored.clear();
-            facts.checked.clear();
+            (facts.stored, facts.records_end) = (Stored::default(), below);
             facts.skipped.clear();
         }
     }

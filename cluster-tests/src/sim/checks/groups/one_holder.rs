@@ -13,7 +13,7 @@ pub(super) fn check(position: &Position, assigned: &Assignment) -> Result<(), Br
         Some(message) => match &message.holder {
             None => return Ok(()),
             Some(holder) => {
-                format!("{member:?} gets offset {offset} of vbucket {vbucket}, which {:?} holds", holder.member)
+                format!("{member:?} gets offset {offset} of vbucket {vbucket}, which {holder:?} holds")
             }
         },
     };

@@ -1,36 +1,47 @@
-//! The stored progress of a group must not skip an unsettled message. A committed record may mark a message as settled
-//! in three cases only:
+//! The records of a group must not skip an unsettled message. The committed progress may pass a message in four cases
+//! only:
 //!
 //! - A member has processed the message.
 //! - The message's dead letter is committed.
+//! - A committed chunk has the message. The message is *saved*.
 //! - The log lost the message before the coordinator could read it.
+//!
+//! A saved message stays in a chunk until it is settled, whatever the log evicts.
 
 use broky_group::Progress;
 use broky_proto::id::VBucketId;
+use bytes::Bytes;
 
+use super::stored::Saved;
 use super::{Broken, Facts, Offsets};
 
 /// Checks a committed record of a consumer group, and adds it to `facts`. `name` is the end of the record's key, for
-/// example `/roster`.
-pub(super) fn see(facts: &mut Facts, offsets: &Offsets, name: &[u8], payload: &[u8]) -> Result<(), Broken> {
-    if name == b"/roster" {
-        facts.has_begun = true;
+/// example `roster`.
+pub(super) fn see(facts: &mut Facts, offsets: &Offsets, name: &str, payload: &Bytes) -> Result<(), Broken> {
+    let before = facts.stored.progress.clone();
+    let released = facts.stored.commit(name, payload);
+    if facts.stored.roster.is_none() {
         return Ok(());
     }
-    for (vbucket, progress) in Progress::decode_all(payload).unwrap() {
-        if facts.has_begun {
-            check(facts, offsets, vbucket, &progress)?;
-        }
-        facts.checked.insert(vbucket, progress.floor().0);
-        facts.stored.insert(vbucket, progress);
+    released.into_iter().try_for_each(|saved| check_released(facts, name, saved))?;
+    let changed = facts.stored.progress.iter().filter(|(vbucket, progress)| before.get(vbucket) != Some(progress));
+    for (vbucket, progress) in changed.map(|(vbucket, progress)| (*vbucket, progress.clone())).collect::<Vec<_>>() {
+        let from = before.get(&vbucket).map_or(0, |progress| progress.floor().0);
+        check_progress(facts, offsets, (vbucket, from), &progress)?;
     }
     Ok(())
 }
 
-fn check(facts: &mut Facts, offsets: &Offsets, vbucket: VBucketId, progress: &Progress) -> Result<(), Broken> {
-    let from = facts.checked.get(&vbucket).copied().unwrap_or_default();
+/// Checks the messages from the offset `from` on, below which the previous progress had no unsettled message.
+fn check_progress(
+    facts: &mut Facts,
+    offsets: &Offsets,
+    (vbucket, from): (VBucketId, u64),
+    progress: &Progress,
+) -> Result<(), Broken> {
     for offset in offsets.pushed(vbucket, facts.tag, from, progress.end.0) {
-        if is_listed(progress, offset) || facts.settled.contains(&(vbucket, offset)) {
+        let is_kept = is_listed(progress, offset) || facts.stored.is_saved(vbucket, offset);
+        if is_kept || facts.settled.contains(&(vbucket, offset)) {
             continue;
         }
         if !facts.is_lost(vbucket, offset) {
@@ -41,16 +52,22 @@ fn check(facts: &mut Facts, offsets: &Offsets, vbucket: VBucketId, progress: &Pr
     Ok(())
 }
 
-/// Whether the message at `offset` may be unsettled, according to the stored `progress`.
-///
-/// `progress` lists unsettled offsets. For a *postponed* key_partition, which a failed message blocks, it has only the
-/// offset from which the group must reread. This function does not know the message's key_partition. So if any
-/// key_partition is postponed from offset 10, all offsets from 10 on count as unsettled, except those in
-/// `progress.settled`.
+/// Checks a saved message that the record `name` has removed from the chunks.
+fn check_released(facts: &mut Facts, name: &str, saved: Saved) -> Result<(), Broken> {
+    let Saved { vbucket, offset, has_body, .. } = saved;
+    if facts.settled.contains(&(vbucket, offset)) {
+        return Ok(());
+    }
+    if has_body || !facts.is_lost(vbucket, offset) {
+        return Err(("saved is kept", format!("`{name}` removes offset {offset} of vbucket {vbucket}")));
+    }
+    facts.skipped.insert((vbucket, offset));
+    Ok(())
+}
+
+/// Whether `progress` lists the message at `offset` as unsettled.
 fn is_listed(progress: &Progress, offset: u64) -> bool {
-    let is_postponed = progress.postponed.iter().any(|(_, from)| from.0 <= offset);
     // Use a binary search: a record can list thousands of sorted offset ranges, and the caller checks every offset.
     let behind = progress.unsettled.partition_point(|run| run.first.0 <= offset);
-    let is_listed = progress.unsettled[..behind].last().is_some_and(|run| offset < run.first.0 + run.count);
-    is_listed || is_postponed && !progress.settled.contains(&broky_proto::id::Offset(offset))
+    progress.unsettled[..behind].last().is_some_and(|run| offset < run.first.0 + run.count)
 }

@@ -1,0 +1,151 @@
+//! Decides when a member is late with a message, and which failures count towards `max_attempts`.
+//!
+//! **Deadlines.** A member can hold many messages, and process them one after another. So the deadline of a message runs
+//! from its delivery, or from the member's last settlement or extension of an earlier message, whichever is later. The
+//! deadlines in a member's list ascend, and only the first one needs a timer.
+//!
+//! **Blame.** A failure counts only when the member has certainly begun the message. When a member dies or hangs with
+//! several messages, any of them can be the cause. Each becomes a *suspect*, and uses no attempt. After [`SUSPICIONS_MAX`]
+//! such events, a member gets the message alone, so that its next failure is certain. One event is not enough: most deaths
+//! have other causes, and members work more slowly on single messages.
+
+use std::collections::BTreeMap;
+
+use broky_proto::id::{Offset, VBucketId};
+use broky_proto::planted::Bug;
+use broky_proto::time::Timestamp;
+
+use crate::clock::Clock;
+use crate::group::Group;
+use crate::members::{Member, Presence};
+use crate::message::{Message, State};
+use crate::pool::Key;
+use crate::record::Mark;
+
+/// In a group with `max_attempts`, a message with this many suspicions is delivered alone.
+const SUSPICIONS_MAX: u8 = 2;
+const NS_PER_MS: i64 = 1_000_000;
+
+/// Whether a message has caused the failure of its delivery.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Blame {
+    /// The member has not begun the message.
+    None,
+    /// The message is one of several that may have caused the failure.
+    Suspect,
+    /// The member has begun the message, and has not finished it.
+    Certain,
+}
+
+impl Blame {
+    /// The blame of each message when a member fails with this many messages that it may have begun.
+    pub(crate) fn among(messages: usize) -> Self {
+        if messages == 1 || Bug::BlameAll.is_planted() { Self::Certain } else { Self::Suspect }
+    }
+}
+
+/// The ends of nack delays, for messages in the state [`State::Unread`].
+#[derive(Default)]
+pub(crate) struct Delays(pub(crate) BTreeMap<(VBucketId, Offset), Timestamp>);
+
+impl Delays {
+    /// A function that returns the mark of a message, if the message has one.
+    pub(crate) fn marks(&self, clock: Clock) -> impl Fn(&Message) -> Option<Mark> {
+        move |message| {
+            let until = match message.state {
+                State::Delayed { until } => Some(until),
+                State::Unread => self.0.get(&(message.vbucket, message.offset)).copied(),
+                State::Queued
+                | State::Outstanding { .. }
+                | State::DeadLetterDue
+                | State::DeadLetterSent
+                | State::Settled => None,
+            };
+            let due_unix_ms = until.map_or(0, |until| (clock.unix_ns_at(until) / NS_PER_MS + 1).unsigned_abs());
+            let mark = Mark { failures: message.failures, suspicions: message.suspicions, due_unix_ms };
+            (mark != Mark::default()).then_some(mark)
+        }
+    }
+}
+
+impl Message {
+    /// Whether a member must get this message alone, in a group with this `max_attempts`.
+    pub(crate) fn is_suspect(&self, max_attempts: u32) -> bool {
+        self.suspicions >= SUSPICIONS_MAX && max_attempts > 0
+    }
+}
+
+impl Group {
+    /// Applies the stored mark of a message at a new coordinator.
+    pub(crate) fn restore_mark(&mut self, key: Key<Message>, mark: Mark) {
+        let message = &mut self.messages[key];
+        (message.failures, message.suspicions) = (mark.failures, mark.suspicions);
+        let due_unix_ns = i64::try_from(mark.due_unix_ms).unwrap_or_default().saturating_mul(NS_PER_MS);
+        if let Some(until) = self.clock.time_at(due_unix_ns).filter(|_| due_unix_ns > 0) {
+            self.delays.0.insert((message.vbucket, message.offset), until);
+        }
+    }
+
+    /// Takes a message back from the member that holds it. The group redelivers the message at the time `until`, or at
+    /// once if `until` is `None`.
+    pub(crate) fn fail(&mut self, key: Key<Message>, blame: Blame, until: Option<Timestamp>) {
+        let message = &mut self.messages[key];
+        match blame {
+            Blame::None => {}
+            Blame::Suspect => message.suspicions = message.suspicions.saturating_add(1),
+            Blame::Certain => message.failures = message.failures.saturating_add(1),
+        }
+        message.is_begun = false;
+        message.last_holder = message.holder().map(|holder| self.members.all[holder].id);
+        if !std::mem::replace(&mut message.is_retry, true)
+            && let Some(partition) = message.partition
+        {
+            self.partitions.handle_failed(partition);
+        }
+        self.mark_changed(key);
+        self.release(key, until);
+    }
+
+    /// Records that the holder has worked on a message until `now`. The deadlines of this message and the holder's later
+    /// ones begin anew.
+    pub(crate) fn note_work(&mut self, now: Timestamp, key: Key<Message>) {
+        let State::Outstanding { holder, since } = &mut self.messages[key].state else { return };
+        *since = now.max(*since);
+        let holder = *holder;
+        if let Some(overtaken) = self.members.all[holder].held.previous(&self.messages, key) {
+            self.messages[overtaken].is_begun = true;
+        }
+    }
+
+    /// The earliest deadline of a member's messages.
+    pub(crate) fn deadline_of(&self, member: &Member) -> Option<Timestamp> {
+        let State::Outstanding { since, .. } = self.messages[member.held.first()?].state else {
+            unreachable!("member {:?} lists a message that it does not hold", member.id)
+        };
+        Some(since.plus(self.options.ack_deadline))
+    }
+
+    /// Takes back the messages that are past their deadline, and marks their members as silent.
+    pub(crate) fn take_back_late(&mut self, now: Timestamp) {
+        let is_late = |group: &Self, member: &Member| group.deadline_of(member).is_some_and(|deadline| deadline <= now);
+        let late = self.members.all.iter().filter(|(_, member)| is_late(self, member));
+        for member in late.map(|(key, _)| key).collect::<Vec<_>>() {
+            let blame = Blame::among(self.members.all[member].outstanding);
+            while let Some(key) = self.members.all[member].held.first()
+                && is_late(self, &self.members.all[member])
+            {
+                self.fail(key, if self.messages[key].is_begun { Blame::Certain } else { blame }, None);
+            }
+            if self.members.set_presence(member, Presence::Silent) {
+                self.partitions.handle_left(member, &mut self.members);
+            }
+        }
+    }
+
+    /// Whether a member holds a suspect, or the next message is one.
+    pub(crate) fn is_isolating(&self) -> bool {
+        let is_suspect = |key| self.messages[key].is_suspect(self.options.max_attempts);
+        let mut members = self.members.all.iter();
+        members.any(|(_, member)| member.is_isolated || self.schedule.first_queued().is_some_and(is_suspect))
+    }
+}

@@ -1,0 +1,235 @@
+//! The chunks of a backlog, as the coordinator tracks them.
+//!
+//! A chunk has two records. `jobs/N` holds up to 1,024 messages, and never changes. `states/N` is small, and says which of
+//! them are settled and which have failed. The group removes both when all messages of the chunk are settled.
+//!
+//! A few unsettled messages could keep many chunks in memory. So when the chunks are much larger than their unsettled
+//! messages, the group copies the messages of the emptiest chunks into a new one.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::Bytes;
+
+use super::codec::{BacklogRecord, States};
+use super::{Load, Place};
+use crate::message::Message;
+use crate::pool::{Key, Pool};
+use crate::record::Mark;
+
+/// The most messages in a chunk.
+pub(super) const MESSAGES_MAX: usize = 1_024;
+/// The messages of a chunk have at most this size, unless there is only one: 256 KiB.
+const BYTES_MAX: usize = 256 << 10;
+/// The memory of a chunk's two records at a node, besides their payloads.
+const OVERHEAD_BYTES: usize = 768;
+/// About this many bytes of a chunk describe one message.
+const HEAD_BYTES: usize = 24;
+/// One batch of records has about this many bytes of states: 512 KiB. The other states follow with the next batch.
+const STATES_BYTES_MAX: usize = 512 << 10;
+
+pub(crate) struct Chunk {
+    number: u64,
+    /// For each message of the record: its key while it is unsettled.
+    messages: Vec<Option<Key<Message>>>,
+    unsettled: Load,
+    /// The memory of the chunk's records, without `states_bytes`.
+    stored_bytes: usize,
+    /// The size of the last stored states.
+    states_bytes: usize,
+    /// Whether the chunk is in [`Chunks::dirty`].
+    is_dirty: bool,
+}
+
+#[derive(Default)]
+pub(super) struct Chunks {
+    all: Pool<Chunk>,
+    by_number: BTreeMap<u64, Key<Chunk>>,
+    /// The number of the next new chunk.
+    pub(super) next_number: u64,
+    /// The chunks whose stored states are outdated, the longest outdated first.
+    dirty: VecDeque<Key<Chunk>>,
+    /// Records that correct the stored chunks after a failover. They come first in the next batch.
+    pub(super) repairs: Vec<BacklogRecord>,
+    /// The sum of [`Chunk::stored_bytes`] over the chunks with unsettled messages.
+    stored_bytes: usize,
+    /// The sum of [`Chunk::states_bytes`]. A compaction does not shrink the states.
+    states_bytes: usize,
+    /// The sum of [`Chunk::needed_bytes`].
+    needed_bytes: usize,
+}
+
+impl Chunk {
+    /// Whether a message of `bytes` fits into a chunk that has this load.
+    pub(super) fn has_room(load: Load, bytes: usize) -> bool {
+        load.messages == 0 || load.messages < MESSAGES_MAX && load.bytes + bytes <= BYTES_MAX
+    }
+
+    /// The size of the unsettled messages in a chunk.
+    fn needed_bytes(&self) -> usize {
+        self.unsettled.bytes + self.unsettled.messages * HEAD_BYTES
+    }
+
+    fn states(&self, messages: &Pool<Message>, mark: impl Fn(&Message) -> Option<Mark>) -> States {
+        let mut states = States::default();
+        for (index, key) in self.messages.iter().enumerate() {
+            match key.map(|key| &messages[key]) {
+                None => states.settle(index),
+                Some(message) => states.add(index, message.attempts, mark(message)),
+            }
+        }
+        states
+    }
+}
+
+impl Chunks {
+    pub(super) fn is_empty(&self) -> bool {
+        self.all.len() == 0
+    }
+
+    pub(super) fn is_dirty(&self) -> bool {
+        !self.dirty.is_empty() || !self.repairs.is_empty()
+    }
+
+    pub(super) fn stored_bytes(&self) -> usize {
+        self.stored_bytes + self.states_bytes
+    }
+
+    /// Encodes the states of a chunk, and counts their memory in place of the earlier ones.
+    pub(super) fn encode_states(&mut self, key: Key<Chunk>, states: &States) -> BacklogRecord {
+        let chunk = &mut self.all[key];
+        let record = BacklogRecord::states(chunk.number, states);
+        self.states_bytes -= std::mem::replace(&mut chunk.states_bytes, record.payload.len());
+        self.states_bytes += chunk.states_bytes;
+        record
+    }
+
+    pub(super) fn find(&self, number: u64) -> Option<Key<Chunk>> {
+        self.by_number.get(&number).copied()
+    }
+
+    /// The unsettled message at an index of a chunk.
+    pub(super) fn message(&self, chunk: Key<Chunk>, index: u16) -> Option<Key<Message>> {
+        self.all[chunk].messages.get(usize::from(index)).copied().flatten()
+    }
+
+    /// Adds a chunk whose record has `payload_bytes`, and sets the place of its unsettled messages. It must have some.
+    pub(super) fn insert(
+        &mut self,
+        number: u64,
+        keys: Vec<Option<Key<Message>>>,
+        payload_bytes: usize,
+        messages: &mut Pool<Message>,
+    ) -> Key<Chunk> {
+        let stored_bytes = payload_bytes + OVERHEAD_BYTES;
+        let new = Chunk {
+            number,
+            messages: keys,
+            unsettled: Load::default(),
+            stored_bytes,
+            states_bytes: 0,
+            is_dirty: false,
+        };
+        let key = self.all.insert(new);
+        let chunk = &mut self.all[key];
+        for (message, index) in chunk.messages.iter().zip(0..).filter_map(|(message, index)| Some(((*message)?, index)))
+        {
+            messages[message].place = Place::Saved { chunk: key, index };
+            chunk.unsettled.add(&messages[message]);
+        }
+        assert!(chunk.unsettled.messages > 0, "chunk {number} has no unsettled message");
+        self.stored_bytes += stored_bytes;
+        self.needed_bytes += chunk.needed_bytes();
+        self.by_number.insert(number, key);
+        key
+    }
+
+    /// Adds a new chunk with these messages, and puts its records into `out`.
+    pub(super) fn create(
+        &mut self,
+        keys: &[Key<Message>],
+        payload: Bytes,
+        messages: &mut Pool<Message>,
+        mark: impl Fn(&Message) -> Option<Mark>,
+        out: &mut Vec<BacklogRecord>,
+    ) {
+        let number = self.next_number;
+        self.next_number += 1;
+        let chunk = self.insert(number, keys.iter().copied().map(Some).collect(), payload.len(), messages);
+        let states = self.all[chunk].states(messages, mark);
+        out.push(BacklogRecord::chunk(number, payload));
+        out.extend((states != States::default()).then(|| self.encode_states(chunk, &states)));
+    }
+
+    /// Removes a message with a body of `bytes` from a chunk.
+    pub(super) fn release(&mut self, key: Key<Chunk>, index: u16, bytes: usize) {
+        let chunk = &mut self.all[key];
+        let message = chunk.messages.get_mut(usize::from(index)).and_then(Option::take);
+        assert!(message.is_some(), "chunk {} has a message at {index}", chunk.number);
+        chunk.unsettled = Load { messages: chunk.unsettled.messages - 1, bytes: chunk.unsettled.bytes - bytes };
+        self.needed_bytes -= bytes + HEAD_BYTES;
+        if chunk.unsettled.messages == 0 {
+            self.stored_bytes -= chunk.stored_bytes;
+        }
+        self.mark_dirty(key);
+    }
+
+    pub(super) fn mark_dirty(&mut self, key: Key<Chunk>) {
+        if !std::mem::replace(&mut self.all[key].is_dirty, true) {
+            self.dirty.push_back(key);
+        }
+    }
+
+    /// When the chunks waste much memory, empties the emptiest ones. Returns their messages, which fit into one chunk. The
+    /// caller must save these messages in the same batch of records.
+    pub(super) fn take_sparse(&mut self) -> Vec<Key<Message>> {
+        if self.stored_bytes <= self.needed_bytes + self.needed_bytes / 4 + 2 * BYTES_MAX {
+            return Vec::new();
+        }
+        // The unsettled share of a chunk, in percent.
+        let share = |chunk: &Chunk| chunk.needed_bytes() * 100 / chunk.stored_bytes;
+        let used = self.all.iter().filter(|(_, chunk)| chunk.unsettled.messages > 0 && share(chunk) < 80);
+        let mut sparse: Vec<_> = used.map(|(key, chunk)| (share(chunk), key)).collect();
+        sparse.sort_by_key(|(share, _)| *share);
+        let (mut keys, mut bytes) = (Vec::new(), 0);
+        for (_, key) in sparse {
+            let chunk = &mut self.all[key];
+            bytes += chunk.unsettled.bytes;
+            if !keys.is_empty() && (keys.len() + chunk.unsettled.messages > MESSAGES_MAX || bytes > BYTES_MAX) {
+                break;
+            }
+            keys.extend(chunk.messages.iter_mut().filter_map(Option::take));
+            self.needed_bytes -= chunk.needed_bytes();
+            self.stored_bytes -= chunk.stored_bytes;
+            chunk.unsettled = Load::default();
+            self.mark_dirty(key);
+        }
+        keys
+    }
+
+    /// Puts the outdated states into `out`, and the removals of the chunks without unsettled messages.
+    pub(super) fn store_states(
+        &mut self,
+        messages: &Pool<Message>,
+        mark: impl Fn(&Message) -> Option<Mark>,
+        out: &mut Vec<BacklogRecord>,
+    ) {
+        let mut bytes = 0;
+        for key in std::mem::take(&mut self.dirty) {
+            let chunk = &mut self.all[key];
+            if chunk.unsettled.messages == 0 {
+                let Chunk { number, states_bytes, .. } = self.all.remove(key);
+                self.states_bytes -= states_bytes;
+                self.by_number.remove(&number);
+                out.extend(BacklogRecord::removals(number));
+            } else if bytes < STATES_BYTES_MAX {
+                chunk.is_dirty = false;
+                let states = chunk.states(messages, &mark);
+                let record = self.encode_states(key, &states);
+                bytes += record.payload.len();
+                out.push(record);
+            } else {
+                self.dirty.push_back(key);
+            }
+        }
+    }
+}

@@ -1,0 +1,171 @@
+//! The two records of a chunk, in protobuf. The bodies of a decoded chunk are slices of its record.
+
+use std::collections::BTreeMap;
+
+use broky_proto::id::{Offset, Token, VBucketId};
+use broky_proto::limits::BATCH_BYTES_MAX;
+use bytes::{Bytes, BytesMut};
+use prost::Message as _;
+
+use super::chunks::MESSAGES_MAX;
+use crate::message::Message;
+use crate::record::{Mark, RecordError, VERSION, check_version, malformed};
+
+/// The name of a record with saved messages is this prefix and the number of its chunk.
+pub const CHUNK_PREFIX: &str = "jobs/";
+/// The name of a record with the states of saved messages is this prefix and the number of their chunk.
+pub const STATES_PREFIX: &str = "states/";
+/// A record must fit into one push. A chunk omits a longer body, so a failover reports that message as lost.
+const BODY_BYTES_MAX: usize = BATCH_BYTES_MAX - 1_024 - 512;
+
+/// One record of a backlog.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct BacklogRecord {
+    /// The record's name within its group, such as `jobs/7`.
+    pub name: String,
+    /// The content. An empty payload removes the record.
+    pub payload: Bytes,
+}
+
+/// A message in a chunk.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct SavedMessage {
+    /// The message's vbucket.
+    pub vbucket: VBucketId,
+    /// The message's offset.
+    pub offset: Offset,
+    /// The token (hash) of the message's `key_partition`.
+    pub token: Token,
+    /// When the leader stored the message, in Unix nanoseconds.
+    pub stored_at: i64,
+    /// The encoded message. Empty when only a member had it.
+    pub body: Bytes,
+}
+
+/// The states of a chunk's messages, by their index.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub(super) struct States {
+    /// One bit for each message, the lowest first. It is set when the message is settled.
+    settled: Vec<u8>,
+    /// The number of deliveries and the mark of each unsettled message that has any.
+    tried: BTreeMap<usize, (u32, Mark)>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct ChunkRecord {
+    #[prost(uint32, tag = "1")]
+    version: u32,
+    /// Five numbers for each message: vbucket, offset, token, time and length. The time is the difference to that of the
+    /// previous message, modulo 2^64.
+    #[prost(uint64, repeated, tag = "2")]
+    heads: Vec<u64>,
+    #[prost(bytes = "bytes", tag = "3")]
+    bodies: Bytes,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct StatesRecord {
+    #[prost(uint32, tag = "1")]
+    version: u32,
+    #[prost(bytes = "vec", tag = "2")]
+    settled: Vec<u8>,
+    /// Five numbers for each entry of [`States::tried`]: the index, the deliveries, and the fields of the mark.
+    #[prost(uint64, repeated, tag = "3")]
+    tried: Vec<u64>,
+}
+
+impl BacklogRecord {
+    pub(super) fn chunk(number: u64, payload: Bytes) -> Self {
+        Self { name: format!("{CHUNK_PREFIX}{number}"), payload }
+    }
+
+    pub(super) fn states(number: u64, states: &States) -> Self {
+        let numbers = |(index, (attempts, mark)): (&usize, &(u32, Mark))| {
+            [*index as u64, u64::from(*attempts)].into_iter().chain(mark.to_numbers())
+        };
+        let tried = states.tried.iter().flat_map(numbers).collect();
+        let record = StatesRecord { version: VERSION, settled: states.settled.clone(), tried };
+        Self { name: format!("{STATES_PREFIX}{number}"), payload: record.encode_to_vec().into() }
+    }
+
+    /// Removes a chunk. The states go last, because a chunk without them has only unsettled messages.
+    pub(super) fn removals(number: u64) -> [Self; 2] {
+        [CHUNK_PREFIX, STATES_PREFIX].map(|prefix| Self { name: format!("{prefix}{number}"), payload: Bytes::new() })
+    }
+
+    /// The number of the chunk, if this record has its messages.
+    #[must_use]
+    pub fn chunk_number(&self) -> Option<u64> {
+        self.name.strip_prefix(CHUNK_PREFIX)?.parse().ok()
+    }
+
+    /// The number of the chunk, if this record has its states.
+    pub(super) fn states_number(&self) -> Option<u64> {
+        self.name.strip_prefix(STATES_PREFIX)?.parse().ok()
+    }
+}
+
+impl States {
+    pub(super) fn decode(payload: &[u8]) -> Result<Self, RecordError> {
+        let StatesRecord { version, settled, tried } = StatesRecord::decode(payload).map_err(malformed)?;
+        check_version(version)?;
+        let (tried, []) = tried.as_chunks::<5>() else { return Err(RecordError::Offsets) };
+        let entry = |[index, attempts, mark @ ..]: &[u64; 5]| {
+            Some((usize::try_from(*index).ok()?, (u32::try_from(*attempts).ok()?, Mark::of_numbers(*mark))))
+        };
+        Ok(Self { settled, tried: tried.iter().map(entry).collect::<Option<_>>().ok_or(RecordError::Offsets)? })
+    }
+
+    pub(super) fn is_settled(&self, index: usize) -> bool {
+        self.settled.get(index / 8).is_some_and(|bits| bits >> (index % 8) & 1 == 1)
+    }
+
+    pub(super) fn settle(&mut self, index: usize) {
+        self.settled.resize(self.settled.len().max(index / 8 + 1), 0);
+        self.settled.iter_mut().skip(index / 8).take(1).for_each(|bits| *bits |= 1 << (index % 8));
+    }
+
+    /// Records the deliveries and the mark of an unsettled message.
+    pub(super) fn add(&mut self, index: usize, attempts: u32, mark: Option<Mark>) {
+        if attempts > 0 || mark.is_some() {
+            self.tried.insert(index, (attempts, mark.unwrap_or_default()));
+        }
+    }
+
+    /// The deliveries and the mark of an unsettled message.
+    pub(super) fn tried(&self, index: usize) -> (u32, Mark) {
+        self.tried.get(&index).copied().unwrap_or_default()
+    }
+}
+
+pub(super) fn encode_chunk<'a>(messages: impl Iterator<Item = &'a Message> + Clone) -> Bytes {
+    let (mut heads, mut previous) = (Vec::new(), 0);
+    let mut bodies = BytesMut::with_capacity(messages.clone().map(Message::body_len).sum());
+    for message in messages {
+        let body = message.body.as_deref().filter(|body| body.len() <= BODY_BYTES_MAX).unwrap_or_default();
+        let time = message.stored_at.wrapping_sub(std::mem::replace(&mut previous, message.stored_at));
+        let (vbucket, token) = (message.vbucket.0.into(), message.token.0.into());
+        heads.extend([vbucket, message.offset.0, token, time.cast_unsigned(), body.len() as u64]);
+        bodies.extend_from_slice(body);
+    }
+    ChunkRecord { version: VERSION, heads, bodies: bodies.freeze() }.encode_to_vec().into()
+}
+
+/// Decodes the messages of a chunk, settled or not.
+///
+/// # Errors
+/// See [`RecordError`].
+pub fn saved_messages(payload: &Bytes) -> Result<Vec<SavedMessage>, RecordError> {
+    let ChunkRecord { version, heads, mut bodies } = ChunkRecord::decode(payload.clone()).map_err(malformed)?;
+    check_version(version)?;
+    let (heads, []) = heads.as_chunks::<5>() else { return Err(RecordError::Offsets) };
+    let mut stored_at = 0_i64;
+    let decode = |[vbucket, offset, token, time, len]: &[u64; 5]| {
+        stored_at = stored_at.wrapping_add(time.cast_signed());
+        let len = usize::try_from(*len).ok().filter(|len| *len <= bodies.len())?;
+        let (vbucket, token) = (VBucketId(u16::try_from(*vbucket).ok()?), Token(u32::try_from(*token).ok()?));
+        Some(SavedMessage { vbucket, offset: Offset(*offset), token, stored_at, body: bodies.split_to(len) })
+    };
+    let messages: Option<Vec<_>> = heads.iter().map(decode).collect();
+    messages.filter(|messages| messages.len() <= MESSAGES_MAX).ok_or(RecordError::Offsets)
+}

@@ -1,0 +1,178 @@
+//! Keeps a backlog within its limit.
+//!
+//! With `drop_oldest`, a new message beyond the limit displaces as many bytes of the oldest waiting messages. A limit that
+//! falls below the backlog's size costs no message by itself. With `reject`, the group drops nothing: the coordinator lets
+//! the nodes admit only [`Group::free_bytes`]. Messages that were already under way may exceed the limit by a margin.
+//!
+//! *History* is the messages from before the group's creation or last seek. The coordinator reads it faster than any member
+//! works. So while it reads history, it pauses at the limit, and drops nothing.
+
+use broky_proto::limits::BACKLOG_OVERHEAD_BYTES;
+
+use crate::group::{Group, MESSAGE_BYTES_HELD_MAX, MESSAGES_HELD_MAX};
+use crate::message::State;
+use crate::options::WhenFull;
+
+/// With `reject`, the coordinator stops reading when this many bytes, plus half the limit, have arrived beyond the limit.
+const MARGIN_BYTES: usize = 4 << 20;
+/// The memory of a key_partition with unsettled messages, in the mode `key_affinity`.
+const PARTITION_BYTES: usize = 128;
+
+/// The limits that the coordinator's node sets for a group.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Room {
+    /// The backlog's limit in bytes, unless the option `backlog_max` is lower.
+    pub backlog_bytes: usize,
+    /// The group assigns no more messages while its members hold this many bytes.
+    pub outstanding_bytes: usize,
+    /// When this many messages are unsaved, the group saves them at once. At most [`MESSAGES_HELD_MAX`].
+    pub unsaved_messages: usize,
+    /// Whether all nodes can read saved messages. If not, the group saves and drops nothing, and pauses at its limits.
+    pub may_save: bool,
+}
+
+/// A limit that keeps a group from reading or delivering.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Stop {
+    /// The backlog is full, and further messages wait in the log.
+    Backlog,
+    /// Too many messages are not saved yet.
+    Unsaved,
+    /// The members hold [`Room::outstanding_bytes`].
+    Outstanding,
+    /// The next message is a suspect, which a member must get alone.
+    Suspect,
+}
+
+/// How a backlog has filled.
+#[derive(Default)]
+pub(crate) struct Fill {
+    /// The bytes that have arrived beyond the limit, and have displaced nothing yet.
+    excess_bytes: usize,
+    /// The group counts as reading history until this many bytes of newer messages have arrived in a row. Shards finish
+    /// their history at different times.
+    history_bytes: usize,
+}
+
+impl Default for Room {
+    fn default() -> Self {
+        let (backlog_bytes, outstanding_bytes) = (usize::MAX, MESSAGE_BYTES_HELD_MAX);
+        Self { backlog_bytes, outstanding_bytes, unsaved_messages: MESSAGES_HELD_MAX, may_save: true }
+    }
+}
+
+impl Group {
+    /// Sets the node's limits for this group. They apply from the next call on.
+    pub fn set_room(&mut self, room: Room) {
+        self.room = room;
+    }
+
+    /// Whether the coordinator should read more messages from the log. It reads in batches, so the group may exceed its
+    /// limits by one batch.
+    #[must_use]
+    pub fn wants_more(&self) -> bool {
+        !self.is_paused() && !self.backlog.is_crowded(&self.room)
+    }
+
+    /// The limit that keeps the group from reading or delivering, if there is one.
+    #[must_use]
+    pub fn stop(&self) -> Option<Stop> {
+        let is_waiting =
+            self.backlog.saved.messages + self.backlog.unsaved.messages > self.schedule.outstanding.messages;
+        let stops = [
+            (self.is_paused(), Stop::Backlog),
+            (self.backlog.is_crowded(&self.room), Stop::Unsaved),
+            (is_waiting && self.schedule.outstanding.bytes >= self.room.outstanding_bytes, Stop::Outstanding),
+            (is_waiting && self.is_isolating(), Stop::Suspect),
+        ];
+        stops.into_iter().find_map(|(applies, stop)| applies.then_some(stop))
+    }
+
+    /// The present limit of the backlog, in bytes.
+    #[must_use]
+    pub fn backlog_bytes_max(&self) -> usize {
+        self.options.backlog_bytes_max().unwrap_or(usize::MAX).min(self.room.backlog_bytes)
+    }
+
+    /// The size of the backlog, as its limit counts it.
+    #[must_use]
+    pub fn backlog_bytes(&self) -> usize {
+        let (saved, unsaved) = (self.backlog.saved, self.backlog.unsaved);
+        saved.bytes + unsaved.bytes + (saved.messages + unsaved.messages) * BACKLOG_OVERHEAD_BYTES
+    }
+
+    /// The bytes of new messages for which the backlog has room. 0 while the coordinator should not read.
+    #[must_use]
+    pub fn free_bytes(&self) -> usize {
+        if self.wants_more() { self.backlog_bytes_max().saturating_sub(self.backlog_bytes()) } else { 0 }
+    }
+
+    /// The memory of the backlog at the coordinator, besides the committed records.
+    #[must_use]
+    pub fn heap_bytes(&self) -> usize {
+        self.backlog_bytes() - self.backlog.saved.bytes + self.partitions.len() * PARTITION_BYTES
+    }
+
+    /// The memory of the backlog's records at each replica.
+    #[must_use]
+    pub fn record_bytes(&self) -> usize {
+        self.backlog.record_bytes()
+    }
+
+    fn is_paused(&self) -> bool {
+        let limit = self.backlog_bytes_max();
+        let has_margin =
+            self.options.when_full == WhenFull::DropOldest || self.fill.excess_bytes < limit / 2 + MARGIN_BYTES;
+        self.backlog_bytes() >= limit && (self.fill.history_bytes > 0 || !self.room.may_save || !has_margin)
+    }
+
+    /// Whether the group must drop a message of this cost at once, because it could never wait in the backlog.
+    pub(crate) fn is_oversized(&self, cost: usize) -> bool {
+        self.options.when_full == WhenFull::DropOldest && self.options.backlog_bytes_max().is_some_and(|max| cost > max)
+    }
+
+    /// Records that a message of this cost has entered the backlog.
+    pub(crate) fn note_arrival(&mut self, cost: usize, stored_at: i64) {
+        let limit = self.backlog_bytes_max();
+        if stored_at < self.timeline.started_at {
+            self.fill.history_bytes = (limit / 2).min(MARGIN_BYTES);
+        } else if self.fill.history_bytes > 0 {
+            self.fill.history_bytes = self.fill.history_bytes.saturating_sub(cost);
+        } else {
+            self.fill.excess_bytes += self.backlog_bytes().saturating_sub(limit).min(cost);
+        }
+    }
+
+    /// Drops the oldest waiting messages for those that have arrived beyond the limit.
+    pub(crate) fn enforce_limit(&mut self) {
+        let (size, limit) = (self.backlog_bytes(), self.backlog_bytes_max());
+        self.fill.excess_bytes = self.fill.excess_bytes.min(size.saturating_sub(limit));
+        if self.options.when_full == WhenFull::Reject {
+            return;
+        }
+        let target = size - std::mem::take(&mut self.fill.excess_bytes);
+        let mut next = self.backlog.arrivals.first().filter(|_| self.room.may_save);
+        while let Some(key) = next.filter(|_| self.backlog_bytes() > target) {
+            next = self.backlog.arrivals.next(&self.messages, key);
+            match self.messages[key].state {
+                State::Unread | State::Queued | State::Delayed { .. } => {
+                    self.stats.dropped += 1;
+                    self.lose(key);
+                }
+                State::Outstanding { .. } | State::DeadLetterDue | State::DeadLetterSent | State::Settled => {}
+            }
+        }
+    }
+
+    /// Settles the oldest messages while they wait, and `is_expired` returns true for their body. Without this call, expired
+    /// messages would leave the backlog only when a member is ready for them.
+    pub fn expire_oldest(&mut self, is_expired: impl Fn(&[u8]) -> bool) {
+        while let Some(key) = self.backlog.arrivals.first()
+            && matches!(self.messages[key].state, State::Queued | State::Delayed { .. })
+            && self.messages[key].body.as_deref().is_some_and(&is_expired)
+        {
+            self.stats.expired += 1;
+            self.settle(key);
+        }
+    }
+}
