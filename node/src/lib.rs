@@ -13,6 +13,7 @@ mod accept;
 mod access;
 mod admin;
 mod advertise;
+mod backlogs;
 mod certificate;
 mod config;
 mod gateway;

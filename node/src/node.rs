@@ -27,6 +27,7 @@ use crate::access;
 use crate::admin::report::Journal;
 use crate::admin::{self, Admin};
 use crate::advertise::advertised;
+use crate::backlogs::{self, Definitions, Errand, Hub};
 use crate::certificate::keep_fresh;
 use crate::config::{NodeConfig, StartError};
 use crate::gateway::{ClientPort, StandardServices};
@@ -111,6 +112,7 @@ impl Node {
         let control = runtime.block_on(launch)?;
         let client_port = Port::clients();
         let inboxes = Arc::new(OnceLock::new());
+        let (hub, errands) = Hub::new(Definitions::open(config.data_dir.as_deref()));
         let admin = Admin {
             name: config.name.clone(),
             control: control.clone(),
@@ -121,6 +123,7 @@ impl Node {
             admin_port: Port::admin(),
             started: Instant::now(),
             journal: Journal::default(),
+            hub: hub.clone(),
         };
         let (report, started) = oneshot::channel();
         let workers = config.threads();
@@ -131,8 +134,9 @@ impl Node {
             inboxes: inboxes.clone(),
             client_port,
             data_connections,
+            hub,
         };
-        let thread = shell.spawn(runtime, clients, admins, admin, report)?;
+        let thread = shell.spawn(runtime, clients, admins, (admin, errands), report)?;
         let (started, thread) = (Some(started), Some(thread));
         Ok(Self { client_address, peer_address, admin_address, control, workers, inboxes, started, thread })
     }
@@ -234,6 +238,7 @@ struct Shell {
     inboxes: Arc<OnceLock<Vec<Inbox>>>,
     client_port: Arc<Port>,
     data_connections: mpsc::UnboundedReceiver<DataConnection>,
+    hub: Arc<Hub>,
 }
 
 /// The control thread's ends of its channels to running workers.
@@ -249,7 +254,7 @@ impl Shell {
         runtime: Runtime,
         clients: std::net::TcpListener,
         admins: std::net::TcpListener,
-        admin: Admin,
+        (admin, errands): (Admin, mpsc::UnboundedReceiver<Errand>),
         report: oneshot::Sender<Result<(), StartError>>,
     ) -> Result<(oneshot::Sender<()>, JoinHandle<()>), StartError> {
         let (stop, stopped) = oneshot::channel();
@@ -260,7 +265,9 @@ impl Shell {
                 return tracing::error!("the listeners cannot be registered with the runtime");
             };
             let address = admin.address.clone();
-            let serving = tokio::spawn(admin::serve(admins, Arc::new(admin)));
+            let admin = Arc::new(admin);
+            let _backlogs = AbortOnDrop(tokio::spawn(backlogs::serve(admin.clone(), errands)));
+            let serving = tokio::spawn(admin::serve(admins, admin));
             let _permissions = AbortOnDrop(tokio::spawn(access::keep_fresh(self.config.access.clone())));
             let _fresh = self.config.tls.clone().map(|tls| AbortOnDrop(tokio::spawn(keep_fresh(tls, address))));
             let (mut workers, mut channels) = (Vec::new(), None);
@@ -423,6 +430,7 @@ impl Shell {
             group_idle: self.config.group_idle,
             tls: self.config.tls.clone(),
             access: self.config.access.clone(),
+            hub: self.hub.clone(),
         };
         let mut by_thread = BTreeMap::<u16, Vec<_>>::new();
         for (shard, inbox) in (0..).zip(receivers) {

@@ -209,7 +209,6 @@ impl Access {
 ///
 /// # Errors
 /// The text names the first missing right.
-#[cfg_attr(not(test), expect(dead_code, reason = "coordinators do not check rights yet"))]
 pub(crate) fn check_rights(rights: &Rights, patterns: &[Bytes], dead_letter_key: &str) -> Result<(), String> {
     let (subscribe, push) = (Permission::parse(&rights.subscribe)?, Permission::parse(&rights.push)?);
     if let Some(pattern) = patterns.iter().find(|pattern| !subscribe.allows_pattern(pattern)) {

@@ -2,6 +2,7 @@
 //!
 //! [`routes`] lists every URL with its handler, and [`json`] has the types of the answers.
 
+mod groups;
 pub mod json;
 mod messages;
 mod metrics;
@@ -24,6 +25,7 @@ use self::report::events::keep_watching;
 use self::report::{Journal, keep_history};
 use self::routes::Answer;
 use crate::advertise::split;
+use crate::backlogs::Hub;
 use crate::config::NodeConfig;
 use crate::process::host_name;
 use crate::task::AbortOnDrop;
@@ -44,6 +46,7 @@ pub(crate) struct Admin {
     pub(crate) admin_port: Arc<Port>,
     pub(crate) started: Instant,
     pub(crate) journal: Journal,
+    pub(crate) hub: Arc<Hub>,
 }
 
 /// Serves the requests to the admin port. Never returns.

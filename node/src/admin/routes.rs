@@ -25,8 +25,8 @@ use percent_encoding::percent_decode_str;
 use serde::Serialize;
 use serde_json::Value;
 
-use super::{Admin, json, messages, metrics, page};
-use crate::worker::{Deletion, ToWorker, WorkerStats, group_name};
+use super::{Admin, groups, json, messages, metrics, page};
+use crate::worker::{ToWorker, WorkerStats};
 
 type Node = State<Arc<Admin>>;
 
@@ -79,7 +79,10 @@ pub(super) fn router(admin: Arc<Admin>) -> Router {
         .route("/groups", get(async |State(admin): Node| Answer::json(&admin.all_groups().await)))
         .route("/explain", get(explain))
         .route("/nodes/{name}/can-stop", get(can_stop))
-        .route("/groups/{name}/delete", post(delete_group).route_layer(from_own_page.clone()))
+        .route("/groups/{name}/create", post(groups::create).route_layer(from_own_page.clone()))
+        .route("/groups/{name}/update", post(groups::update).route_layer(from_own_page.clone()))
+        .route("/groups/{name}/seek", post(groups::seek).route_layer(from_own_page.clone()))
+        .route("/groups/{name}/delete", post(groups::delete).route_layer(from_own_page.clone()))
         .route("/nodes/{name}/drain", post(drain).route_layer(from_own_page.clone()))
         .route("/nodes/{name}/forget", post(forget).route_layer(from_own_page))
         .layer(from_fn(reject_empty_names))
@@ -182,21 +185,6 @@ async fn status(State(admin): Node) -> Answer {
         cluster,
     };
     Answer::json(&status)
-}
-
-async fn delete_group(State(admin): Node, Path(name): Path<String>) -> Answer {
-    let name = match group_name(&name) {
-        Ok(name) => name,
-        Err(refusal) => return Answer::text(StatusCode::BAD_REQUEST, refusal.reason),
-    };
-    match admin.delete_group(name).await {
-        Deletion::Deleted => Answer::text(StatusCode::OK, "deleted"),
-        Deletion::Unknown => Answer::text(StatusCode::NOT_FOUND, "no group has this name"),
-        Deletion::InUse { members } => {
-            Answer::text(StatusCode::CONFLICT, format_args!("the group has members: {}", members.join(", ")))
-        }
-        Deletion::Failed { reason } => Answer::text(StatusCode::SERVICE_UNAVAILABLE, reason),
-    }
 }
 
 /// Returns one entry for each vbucket log on this node: the vbucket's number, its lineage, the first offset and the end

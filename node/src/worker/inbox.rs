@@ -6,11 +6,13 @@ use std::sync::Arc;
 
 use broky_control::DataConnection;
 use broky_delivery::DeliveryStats;
-use broky_group::GroupName;
+use broky_group::{GroupName, Options};
 use broky_net::port::Permit;
+use broky_proto::error::Refusal;
 use broky_proto::id::{Lineage, Offset, VBucketId};
+use broky_proto::v1::{ConsumeResponse, GroupChange};
 use broky_ring::map::ClusterMap;
-use broky_shard::{Post, ShardStats};
+use broky_shard::{Gate, Post, ShardStats};
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::spawn_local;
@@ -18,6 +20,7 @@ use tokio::task::spawn_local;
 use super::progress::{PartReports, Question};
 use super::search::{Search, Searched};
 use super::{Deletion, Gateway, GroupReport, Lag, Latencies, MemberCall, ReaderReport, Worker, now_unix_ns};
+use crate::backlogs::NodeRoom;
 
 /// A worker's inbox. It is unbounded, but its senders limit their requests in flight: a worker stops reading push
 /// streams when too many bytes wait for outcomes.
@@ -53,6 +56,14 @@ pub(crate) enum ToWorker {
     Groups { is_running: bool, answer: oneshot::Sender<Vec<GroupReport>> },
     /// Delete a group that this worker coordinates.
     DeleteGroup { group: GroupName, answer: oneshot::Sender<Deletion> },
+    /// Pass the change of a group to its coordinator.
+    ChangeGroup { change: Box<GroupChange>, answer: oneshot::Sender<Result<ConsumeResponse, Refusal>> },
+    /// Report the node's memory for groups.
+    GroupRoom(oneshot::Sender<NodeRoom>),
+    /// Report the options of the groups whose records this worker holds, each with the lineage of their vbucket.
+    Definitions(oneshot::Sender<Vec<(GroupName, Lineage, Options)>>),
+    /// Limit pushes by these gates from now on.
+    Gates(Vec<Arc<Gate>>),
     /// Store the messages of this encoded `PushRequest`, which comes from the node itself. No client waits for the
     /// outcome.
     Publish(Bytes),
@@ -151,6 +162,10 @@ impl Worker {
                     let worker = self.clone();
                     reply(answer, async move { worker.delete_group(&group).await });
                 }
+                ToWorker::ChangeGroup { change, answer } => reply(answer, self.clone().pass_change(*change)),
+                ToWorker::GroupRoom(answer) => drop(answer.send(self.group_room())),
+                ToWorker::Definitions(answer) => drop(answer.send(self.definitions())),
+                ToWorker::Gates(gates) => self.shard.write().set_gates(gates),
                 ToWorker::Publish(request) => drop(spawn_local(self.clone().publish(request))),
                 ToWorker::Stop => return,
             }

@@ -41,7 +41,7 @@ use tokio::sync::Notify;
 pub(crate) use self::peer::replicate::FromWorker;
 pub(crate) use connection::{Connection, Gateway};
 pub use excerpt::{Excerpt, FoundMessage};
-pub(crate) use groups::{Deletion, MemberCall, group_name, vbucket_of_group};
+pub(crate) use groups::{Deletion, MemberCall, NO_SUCH_GROUP, group_name, vbucket_of_group};
 pub use groups::{GroupReport, MemberReport};
 pub(crate) use inbox::{HeldLog, Inbox, ToWorker, WorkerStats};
 pub(crate) use latency::Latencies;
@@ -91,7 +91,7 @@ impl Worker {
             peers: Peers::new(config),
             forwards: Forwards::default(),
             relays: Relays::default(),
-            groups: Groups::default(),
+            groups: Groups::new(config.hub.clone()),
             spin: Spin::new(config.has_own_core),
             has_expiring_values: Notify::new(),
         }

@@ -16,6 +16,7 @@ use tokio::sync::{mpsc, watch};
 
 use super::{InTransit, Worker, WorkerConfig};
 use crate::access::Access;
+use crate::backlogs::{Definitions, Hub};
 
 pub(super) fn apply(state: &mut ClusterState, command: Command) -> Outcome {
     state.apply(LogIndex(state.applied().0 + 1), command)
@@ -52,6 +53,7 @@ pub(super) fn found(state: &mut ClusterState, access: Access) -> Rc<Worker> {
         group_idle: Duration::MAX,
         tls: None,
         access: Arc::new(access),
+        hub: Hub::new(Definitions::default()).0,
     };
     let worker = Rc::new(Worker::new(&config));
     worker.take_map(config.map);

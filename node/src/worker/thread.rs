@@ -16,6 +16,7 @@ use tokio::task::{JoinHandle, LocalSet, spawn_local};
 use super::inbox::{Inbox, ToWorker};
 use super::{FromWorker, Gateway, InTransit, Worker};
 use crate::access::Access;
+use crate::backlogs::Hub;
 
 /// When the node stops, the worker waits at most this long for open calls to end.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
@@ -46,6 +47,8 @@ pub(crate) struct WorkerConfig {
     pub tls: Option<Arc<NodeTls>>,
     /// The users and their permissions.
     pub access: Arc<Access>,
+    /// The state that coordinators share with the control thread.
+    pub hub: Arc<Hub>,
 }
 
 /// Starts the thread with this number. It runs `workers`, each with its settings, its gateway and its inbox.
@@ -84,7 +87,7 @@ async fn run(config: WorkerConfig, gateway: impl Gateway, mut inbox: mpsc::Unbou
         spawn_local(worker.clone().keep_rerouting()),
         spawn_local(worker.clone().keep_noticing()),
         spawn_local(worker.clone().keep_ticking()),
-        spawn_local(worker.clone().keep_ending_groups(config.group_idle)),
+        spawn_local(worker.clone().keep_groups(config.group_idle)),
         spawn_local(worker.clone().keep_checking_users()),
     ];
     worker.keep_receiving(&mut inbox, &Rc::new(gateway)).await;

@@ -147,7 +147,6 @@ pub(crate) fn known_events<'de, D: Deserializer<'de>>(list: D) -> Result<Vec<Eve
 
 impl Admin {
     /// Notes and publishes that a group has ended for lack of members, while `jobs` messages waited for it.
-    #[expect(dead_code, reason = "no worker reports the end of a group yet")]
     pub(crate) fn announce_group_ended(&self, group: &str, jobs: u64) {
         self.announce(Kind::GroupEnded { group: group.to_owned(), jobs });
     }

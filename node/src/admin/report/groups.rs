@@ -1,13 +1,31 @@
-//! Lists the consumer groups of the cluster, and deletes them.
+//! Lists the consumer groups of the cluster, changes them, and deletes them.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use broky_group::GroupName;
+use broky_proto::error::Refusal;
+use broky_proto::id::Offset;
+use broky_proto::v1::{ConsumeResponse, GroupChange};
+use broky_ring::map::Node;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot;
 
 use super::{Question, gather};
 use crate::admin::json::Groups;
 use crate::admin::{Admin, ask};
-use crate::worker::{Deletion, GroupReport, ToWorker, vbucket_of_group};
+use crate::backlogs::Starts;
+use crate::worker::{Deletion, GroupReport, ToWorker, shutting_down, vbucket_of_group};
+
+/// One node's answer to [`Question::Starts`].
+#[derive(Serialize, Deserialize, Debug)]
+pub(super) struct OwnStarts {
+    /// The first offset of each log, by the number of its vbucket.
+    offsets: BTreeMap<u16, u64>,
+    /// When the node's oldest message was stored, in Unix nanoseconds.
+    oldest_stored_at: Option<i64>,
+}
 
 impl Admin {
     /// The consumer groups that this node coordinates, sorted by name. If `is_running` is true, lists only running
@@ -26,6 +44,48 @@ impl Admin {
         Groups { groups, silent }
     }
 
+    /// Creates, updates or moves a group, at the node that coordinates it. Returns the coordinator's response.
+    pub(crate) async fn change_group(&self, change: GroupChange) -> Result<ConsumeResponse, Refusal> {
+        let (answer, answered) = oneshot::channel();
+        if let Some(inbox) = self.inboxes.get().and_then(|inboxes| inboxes.first()) {
+            let _ = inbox.send(ToWorker::ChangeGroup { change: Box::new(change), answer });
+        } else {
+            return Err(Refusal::new(broky_proto::v1::ErrorCode::NotReady, "this node is in no cluster yet"));
+        }
+        answered.await.unwrap_or_else(|_| Err(shutting_down()))
+    }
+
+    /// Asks one node, which may be this one. `None` when it does not answer.
+    pub(crate) async fn ask_node<T: DeserializeOwned>(&self, node: &Node, question: &Question) -> Option<T> {
+        let answer = match node.name == self.name {
+            true => self.report(question.clone()).await,
+            false => self.ask_peer(&node.addresses.peer, question).await,
+        };
+        serde_json::from_value(answer?).ok()
+    }
+
+    /// Where the logs start at their leaders. `None` when a vbucket has no leader that answers.
+    pub(crate) async fn all_starts(self: &Arc<Self>) -> Option<Starts> {
+        let map = self.control.map().borrow().clone();
+        let answers: BTreeMap<_, _> = self.ask_all::<OwnStarts>(&Question::Starts).await.into_iter().collect();
+        let offsets = map.vbuckets().map(|(id, vbucket)| {
+            let own = answers.get(map.name_of(vbucket.leader?.node))?.as_ref()?;
+            Some((id, Offset(*own.offsets.get(&id.0)?)))
+        });
+        let oldest_stored_at = answers.values().filter_map(|own| own.as_ref()?.oldest_stored_at).min();
+        Some(Starts { offsets: offsets.collect::<Option<_>>()?, oldest_stored_at })
+    }
+
+    pub(super) async fn own_starts(&self) -> Option<OwnStarts> {
+        let oldest_stored_at =
+            self.ask_workers(ToWorker::Stats).await?.iter().filter_map(|it| it.oldest_stored_at).min();
+        let logs = self.ask_workers(ToWorker::Logs).await?;
+        Some(OwnStarts {
+            offsets: logs.iter().flatten().map(|log| (log.vbucket.0, log.start.0)).collect(),
+            oldest_stored_at,
+        })
+    }
+
     /// Deletes a group that has no members, at the node that coordinates it.
     pub(crate) async fn delete_group(&self, group: GroupName) -> Deletion {
         let map = self.control.map().borrow().clone();
@@ -34,11 +94,7 @@ impl Admin {
         let Some(node) = leader else {
             return Deletion::Failed { reason: "no node coordinates the group at present".to_owned() };
         };
-        if node.name == self.name {
-            return self.delete_own_group(group).await;
-        }
-        let answer = self.ask_peer(&node.addresses.peer, &Question::DeleteGroup(group.to_string())).await;
-        answer.and_then(|answer| serde_json::from_value(answer).ok()).unwrap_or_else(|| Deletion::Failed {
+        self.ask_node(node, &Question::DeleteGroup(group.to_string())).await.unwrap_or_else(|| Deletion::Failed {
             reason: format!("node {}, which coordinates the group, does not answer", node.name),
         })
     }

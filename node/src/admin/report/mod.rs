@@ -27,10 +27,11 @@ use self::events::Event;
 use self::messages::Wanted;
 use super::Admin;
 use super::json::{Explained, Log, NodeAnswer, NodeOverview, OnNode, Overview, Replica, Storage, Subscribers};
+use crate::backlogs::Round;
 use crate::topology::leaders;
 use crate::worker::{HeldLog, Lag, ReaderReport, ToWorker, WorkerStats};
 
-/// A request to one node. Each variant asks for a report about that node, except `DeleteGroup`.
+/// A request to one node. Each variant asks for a report about that node, except `DeleteGroup` and `Round`.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Question {
@@ -42,6 +43,10 @@ pub(crate) enum Question {
     Groups,
     /// Delete the group of this name, which the node coordinates.
     DeleteGroup(String),
+    /// Renew the allowances for the asking node's groups, and report the room for backlogs.
+    Round(Round),
+    /// The first offsets of the node's logs.
+    Starts,
     /// The subscribers that get messages with this key and key_partition. Also the node's log offsets in the vbucket
     /// that stores such messages.
     Key { key: Vec<u8>, key_partition: Vec<u8> },
@@ -107,6 +112,8 @@ impl Admin {
             Question::DeleteGroup(name) => {
                 serde_json::to_value(self.delete_own_group(GroupName::new(&name).ok()?).await).ok()
             }
+            Question::Round(round) => serde_json::to_value(self.answer_round(round).await?).ok(),
+            Question::Starts => serde_json::to_value(self.own_starts().await?).ok(),
             Question::Messages(wanted) => serde_json::to_value(self.own_messages(wanted).await?).ok(),
             Question::Key { key, key_partition } => {
                 let count = self.control.map().borrow().vbucket_count()?;

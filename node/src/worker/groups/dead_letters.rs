@@ -21,9 +21,10 @@ const BATCH_BYTES: usize = 1 << 20;
 impl Worker {
     /// Pushes dead letters until all of them are committed, or until the group ends.
     pub(super) async fn push_dead_letters(self: Rc<Self>, group: Rc<Running>, mut letters: Vec<DeadLetter>) {
-        let key = group.dead_letter_key();
         let mut pause = BACKOFF_MIN;
         while !letters.is_empty() && !group.is_over() {
+            // An update can replace a key that takes no messages.
+            let key = group.look(|state| state.group.options().dead_letter_key().to_owned().into());
             let mut batch: Vec<_> = letters.drain(..batch_len(&letters)).collect();
             let messages = batch.iter().map(|letter| message(letter, &key)).collect();
             let request = PushRequest { messages, ..PushRequest::default() }.encode_to_vec();
@@ -35,13 +36,11 @@ impl Worker {
                     for outcome in committed.into_iter().rev() {
                         let (first, count) = (outcome.first as usize, outcome.count as usize);
                         let settled = batch.drain(first..(first + count).min(batch.len()));
-                        settled.for_each(|letter| group.handle_dead_letter(&letter));
+                        group.change(|group| settled.for_each(|it| group.handle_dead_letter(it.vbucket, it.offset)));
                     }
-                    if let Some(outcome) = failed.first() {
-                        report(&group, &failure(outcome));
-                    }
+                    report(&group, failed.first().map(|outcome| failure(outcome)));
                 }
-                Err(refusal) => report(&group, &refusal),
+                Err(refusal) => report(&group, Some(refusal)),
             }
             if batch.is_empty() {
                 pause = BACKOFF_MIN;
@@ -55,8 +54,9 @@ impl Worker {
     }
 }
 
-fn report(group: &Running, refusal: &broky_proto::error::Refusal) {
-    tracing::warn!(group = %group.name, %refusal, "dead letters are not stored yet");
+/// Records why the latest dead letters are not committed, or that they are.
+fn report(group: &Running, failure: Option<broky_proto::error::Refusal>) {
+    group.change_state(|state| state.problems.dead_letter_failure = failure.map(|refusal| refusal.to_string()));
 }
 
 /// The number of dead letters at the start of the list that fit into one push: at least one.

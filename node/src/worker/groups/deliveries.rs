@@ -1,12 +1,13 @@
 //! Passes the deliveries of a consumer group's subscription to the group, and encodes the responses to its members.
 
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use broky_group::{Group, GroupName, Incoming, Options};
 use broky_proto::error::Refusal;
 use broky_proto::frame::{Deframer, PREFIX_LEN, prefix};
 use broky_proto::id::{Lineage, Offset, Token, VBucketId};
-use broky_proto::limits::{COUNTED_GAP_MAX, DELIVERY_BYTES_MAX};
+use broky_proto::limits::{BACKLOG_OVERHEAD_BYTES, COUNTED_GAP_MAX, DELIVERY_BYTES_MAX};
 use broky_proto::v1::{self, ConsumeResponse, Delivery, ErrorCode, GapReason, Open};
 use broky_proto::wire::{Fields, scan_delivery, stored_messages};
 use broky_shard::ReaderId;
@@ -76,35 +77,45 @@ impl Drop for Source {
     }
 }
 
+/// The messages of a delivery.
+#[derive(Default)]
+pub(super) struct Taken {
+    /// Whether any of the messages has a time to live.
+    pub(super) has_ttl: bool,
+    /// The size of the messages, as a backlog counts it.
+    pub(super) bytes: usize,
+}
+
 /// A message in a delivery.
 struct Found {
     vbucket: VBucketId,
     offset: Offset,
     token: Token,
+    stored_at: i64,
     /// `start..end` is the range of the message in the delivery, including its protobuf tag and length.
     start: usize,
     end: usize,
 }
 
-/// Passes the messages, gaps and cursors of a delivery to the group. `framed` includes the gRPC prefix. Returns whether
-/// any of the messages has a time to live.
+/// Passes the messages, gaps and cursors of a delivery to the group. `framed` includes the gRPC prefix.
 ///
 /// # Errors
 /// The delivery is invalid, which is a bug of this node.
-pub(super) fn take_delivery(group: &mut Group, framed: Bytes) -> Result<bool, Refusal> {
+pub(super) fn take_delivery(group: &mut Group, framed: Bytes) -> Result<Taken, Refusal> {
     let invalid = |error: String| Refusal::new(ErrorCode::Unspecified, format!("an invalid delivery: {error}"));
     let mut deframer = Deframer::new(usize::MAX);
     deframer.push(framed);
-    let mut has_ttl = false;
+    let mut taken = Taken::default();
     while let Some(delivery) = deframer.next_message().map_err(|error| invalid(error.to_string()))? {
         let mut messages = Vec::new();
         let rest = scan_delivery(&delivery, |span, message, fields, _| {
             let len = span.len as usize;
-            has_ttl |= fields.ttl_ms > 0;
+            taken.has_ttl |= fields.ttl_ms > 0;
             messages.push(Found {
                 vbucket: vbucket(fields.vbucket),
                 offset: Offset(fields.offset),
                 token: Token::of(fields.key_partition.of(message), fields.key.of(message)),
+                stored_at: fields.ts_broker,
                 start: span.start as usize - prost::length_delimiter_len(len) - 1,
                 end: span.start as usize + len,
             });
@@ -114,12 +125,25 @@ pub(super) fn take_delivery(group: &mut Group, framed: Bytes) -> Result<bool, Re
         for gap in rest.gaps {
             group.handle_gap(vbucket(gap.vbucket), Offset(gap.from), Offset(gap.to));
         }
+        taken.bytes += messages.iter().map(|found| found.end - found.start + BACKLOG_OVERHEAD_BYTES).sum::<usize>();
         take_messages(group, &delivery, &messages);
         for cursor in rest.cursors {
             group.handle_cursor(vbucket(cursor.vbucket), Lineage(cursor.lineage), Offset(cursor.offset));
         }
     }
-    Ok(has_ttl)
+    Ok(taken)
+}
+
+/// The start positions in the first delivery of a subscription.
+///
+/// # Errors
+/// The delivery is invalid, which is a bug of this node.
+pub(super) fn start_positions(framed: &[u8]) -> Result<BTreeMap<VBucketId, (Lineage, Offset)>, Refusal> {
+    let delivery = Delivery::decode(framed.get(PREFIX_LEN..).unwrap_or_default());
+    let delivery =
+        delivery.map_err(|error| Refusal::new(ErrorCode::Unspecified, format!("an invalid delivery: {error}")))?;
+    let position = |cursor: v1::Cursor| (vbucket(cursor.vbucket), (Lineage(cursor.lineage), Offset(cursor.offset)));
+    Ok(delivery.cursors.into_iter().map(position).collect())
 }
 
 /// Passes messages to the group. The group can keep them for long, so they are copied: a slice of the delivery would
@@ -137,9 +161,9 @@ fn take_messages(group: &mut Group, delivery: &[u8], mut messages: &[Found]) {
         }
         let (copied, later) = messages.split_at(count);
         let mut copy = copy.freeze();
-        for Found { vbucket, offset, token, start, end } in copied {
+        for &Found { vbucket, offset, token, stored_at, start, end } in copied {
             let body = copy.split_to(end - start);
-            group.handle_message(Incoming { vbucket: *vbucket, offset: *offset, token: *token, body });
+            group.handle_message(Incoming { vbucket, offset, token, stored_at, body });
         }
         messages = later;
     }
@@ -233,13 +257,13 @@ mod tests {
             (0..50_u8).map(|offset| stored(offset.into(), vec![7; 97 * usize::from(offset)])).collect();
         let delivery = [bodies.concat(), Delivery { has_latest: true, ..Delivery::default() }.encode_to_vec()].concat();
         let framed = [prefix(delivery.len()).as_slice(), &delivery].concat();
-        let mut group = Group::new(Epoch(1), Options::default());
+        let mut group = Group::new(broky_group::Clock::default(), Epoch(1), Options::default());
         let join = broky_group::Join {
             id: broky_group::MemberId(1),
             name: String::new(),
             weight: 1,
             credit: 100,
-            options: Options::default(),
+            options: broky_group::Stated::default(),
             held: Vec::new(),
             confirms_gaps: false,
         };

@@ -1,15 +1,16 @@
-//! Validates the request with which a member joins.
+//! Validates the request with which a member joins, and the definition of a group.
 
 use broky_delivery::pattern::PatternKind;
 use broky_delivery::{InterestKey, Pattern};
-use broky_group::{GroupName, Held, Join, JoinError, MemberId, NameError, OptionError, Options, WEIGHT_MAX};
+use broky_group::{GroupName, Held, Join, JoinError, MemberId, NameError, OptionError, Options, Stated, WEIGHT_MAX};
 use broky_proto::error::Refusal;
 use broky_proto::id::{Offset, Token, VBucketId};
 use broky_proto::limits::{KEY_PARTITIONS_MAX, NAME_BYTES_MAX, PATTERNS_MAX};
-use broky_proto::v1::{self, ErrorCode};
+use broky_proto::v1::{self, ErrorCode, Rights};
 use bytes::Bytes;
 
 use super::records::PREFIX;
+use crate::access::check_rights;
 
 /// The limit for the total size of a group's patterns and key_partitions. It is low, because the group stores them
 /// again whenever a member joins or leaves.
@@ -22,6 +23,12 @@ const REASON_BYTES_MAX: usize = 2_000;
 pub(super) struct Joining {
     pub(super) group: GroupName,
     pub(super) join: Join,
+    /// The stated patterns and key_partitions, without the options.
+    pub(super) interest: Stated,
+    /// When the member connects again: the number of seeks that it has seen.
+    pub(super) rejoin: Option<u64>,
+    /// The permissions of the member's user. A node of broky 0.2 sends none.
+    pub(super) rights: Option<Rights>,
 }
 
 impl Joining {
@@ -45,22 +52,57 @@ impl Joining {
         if !(1..=WEIGHT_MAX).contains(&weight) {
             return Err(of_join(&group, &JoinError::Weight(weight)));
         }
-        let values = join.options.iter().map(|(name, value)| (name.as_str(), value.as_str()));
-        let options = Options::parse(values).map_err(|error| of_options(&group, &error))?;
-        let (patterns, key_partitions) = interest(&group, &join.patterns, &join.key_partitions)?;
-        check_dead_letter_key(&group, options.dead_letter_key(), &patterns)?;
+        let (options, interest) = stated(&group, &join.options, &join.patterns, &join.key_partitions)?;
+        let (rejoin, rights) = (join.is_rejoin.then_some(join.seeks), join.rights);
         let end = join.name.floor_char_boundary(NAME_BYTES_MAX);
         let join = Join {
             id: MemberId(join.member_id),
             name: join.name.get(..end).unwrap_or_default().to_owned(),
             weight,
             credit: join.credit,
-            options: options.reading(patterns, key_partitions),
+            options,
             held: join.held.iter().filter_map(|held| held_message(held, vbuckets)).collect(),
             confirms_gaps: join.confirms_gaps,
         };
-        Ok(Self { group, join })
+        Ok(Self { group, join, interest, rejoin, rights })
     }
+}
+
+/// Validates what a request states about a group. Returns all of it, and then the patterns and key_partitions alone.
+pub(super) fn stated<'a>(
+    group: &GroupName,
+    options: impl IntoIterator<Item = (&'a String, &'a String)>,
+    patterns: &[Bytes],
+    key_partitions: &[Bytes],
+) -> Result<(Stated, Stated), Refusal> {
+    let values = options.into_iter().map(|(name, value)| (name.as_str(), value.as_str()));
+    let options = Stated::parse(values).map_err(|error| of_options(group, &error))?;
+    if patterns.is_empty() && key_partitions.is_empty() {
+        return Ok((options, Stated::default()));
+    }
+    let (patterns, key_partitions) = interest(group, patterns, key_partitions)?;
+    let interest = Stated::default().reading(patterns.clone(), key_partitions.clone());
+    Ok((options.reading(patterns, key_partitions), interest))
+}
+
+/// The options of a group that has had the options `base`, after the stated ones have replaced theirs.
+///
+/// # Errors
+/// The options contradict one another, or lack patterns.
+pub(super) fn define(group: &GroupName, base: &Options, stated: &Stated) -> Result<Options, Refusal> {
+    let options = base.with(stated).map_err(|error| of_options(group, &error))?;
+    if options.patterns().is_empty() {
+        let reason = "the group does not exist, and a new group needs at least one pattern".to_owned();
+        return Err(refusal(ErrorCode::BadPattern, group, reason));
+    }
+    check_dead_letter_key(group, options.dead_letter_key(), options.patterns())?;
+    Ok(options)
+}
+
+/// Checks that a user with these rights may read a group with these options, and may push its dead letters.
+pub(super) fn check_access(group: &GroupName, rights: Option<&Rights>, options: &Options) -> Result<(), Refusal> {
+    let checked = rights.map_or(Ok(()), |rights| check_rights(rights, options.patterns(), options.dead_letter_key()));
+    checked.map_err(|reason| refusal(ErrorCode::Denied, group, reason))
 }
 
 /// Parses the name of a consumer group.
@@ -88,7 +130,7 @@ pub(super) fn of_join(group: &GroupName, error: &JoinError) -> Refusal {
     refusal(code, group, error.to_string())
 }
 
-fn of_options(group: &GroupName, error: &OptionError) -> Refusal {
+pub(super) fn of_options(group: &GroupName, error: &OptionError) -> Refusal {
     let code = match error {
         OptionError::Unknown(_) | OptionError::Value { .. } | OptionError::NoDeadLetterKey => ErrorCode::Malformed,
         OptionError::Differs { .. } => ErrorCode::GroupMismatch,
@@ -174,7 +216,8 @@ mod tests {
     fn refused(change: impl FnOnce(&mut v1::Join)) -> (ErrorCode, String) {
         let mut join = join();
         change(&mut join);
-        let refusal = Joining::parse(join, 16).unwrap_err();
+        let created = Joining::parse(join, 16).and_then(|it| define(&it.group, &Options::default(), &it.join.options));
+        let refusal = created.unwrap_err();
         (refusal.code, refusal.reason)
     }
 

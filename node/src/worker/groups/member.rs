@@ -9,15 +9,22 @@ use broky_proto::error::Refusal;
 use broky_proto::id::{Epoch, Offset, VBucketId};
 use broky_proto::time::Timestamp;
 use broky_proto::v1::consume_request::Request;
-use broky_proto::v1::{ConsumeRequest, ErrorCode, Join, Settle, SettleKind, Settlement};
+use broky_proto::v1::{ConsumeRequest, ErrorCode, GroupChange, Join, Settle, SettleKind, Settlement};
 use bytes::Bytes;
 use prost::Message as _;
 use tokio::sync::mpsc;
 
 use super::call::{MemberCall, ResponseSender};
-use super::join::{Joining, refusal};
-use super::running::{CallId, Running};
+use super::join::{Joining, of_options, refusal};
+use super::running::Running;
+use super::seats::CallId;
 use crate::worker::Worker;
+
+/// The first request of a `Consume` call.
+pub(crate) enum First {
+    Join(Join),
+    Change(GroupChange),
+}
 
 /// A member that has joined a group. Dropping this value removes the member from the group.
 struct Seat {
@@ -40,8 +47,16 @@ impl Worker {
         responses: ResponseSender,
     ) -> Result<(), Refusal> {
         let Some(first) = requests.recv().await else { return Ok(()) };
-        let joining = Joining::parse(MemberCall::decode_join(first)?, self.shard.read().config().vbuckets.get())?;
-        let group = self.group_of(&joining).await?;
+        let joining = match MemberCall::decode_first(first)? {
+            First::Join(join) => Joining::parse(join, self.shard.read().config().vbuckets.get())?,
+            First::Change(change) => {
+                responses.send(broky_proto::frame::encode(&self.change_group(change).await?)).await;
+                return Ok(());
+            }
+        };
+        let new = async || self.new_options(&joining.group, &joining.join.options).await;
+        let group = self.group_of(&joining.group, new, joining.rejoin.is_some()).await?;
+        self.check_patterns(&group, &joining).await?;
         let (id, call) = group.join(self, joining, responses)?;
         let seat = Seat { group, id, call };
         while let Some(request) = requests.recv().await {
@@ -52,6 +67,18 @@ impl Worker {
         }
         Ok(())
     }
+
+    /// A node of broky 0.2 checks the user's permission for the stated patterns only, and passes on any `rights` that the
+    /// client has set. So while such a node may run, a member must state the patterns of its group.
+    async fn check_patterns(&self, group: &Running, joining: &Joining) -> Result<(), Refusal> {
+        let same = group.look(|state| state.group.options().check_same(&joining.interest));
+        let is_stated = joining.interest.has_patterns();
+        if is_stated && same.is_ok() || joining.rights.is_some() && self.groups.hub.await_upgraded().await {
+            return Ok(());
+        }
+        same.map_err(|error| of_options(&group.name, &error))?;
+        Err(refusal(ErrorCode::BadPattern, &group.name, "state the patterns until all nodes are upgraded".to_owned()))
+    }
 }
 
 impl Seat {
@@ -59,7 +86,7 @@ impl Seat {
     fn handle(&self, now: Timestamp, request: Bytes) -> Result<ControlFlow<()>, Refusal> {
         // When the member has reconnected, end this old call. Otherwise its late requests would change the credit and
         // settle the messages of the new call.
-        if !self.group.is_current(self.id, self.call) {
+        if !self.group.look(|state| state.seats.is_current(self.id, self.call)) {
             return Ok(ControlFlow::Break(()));
         }
         match decode(request)? {
@@ -79,6 +106,8 @@ impl Seat {
             let Ok(vbucket) = u16::try_from(gap.vbucket) else { continue };
             group.confirm_gap(from, VBucketId(vbucket), Offset(gap.from)..Offset(gap.to));
         }
+        // A member that leaves returns all its open messages. It may not have begun them, so the group decides on the blame.
+        let mut returned = Vec::new();
         for settlement in settle.settlements {
             let Settlement { vbucket, offset, delay_ms, .. } = settlement;
             let kind = SettleKind::try_from(settlement.kind);
@@ -89,16 +118,17 @@ impl Seat {
             let mut nack =
                 |how| group.nack(now, from, vbucket, offset, how).map_err(|error| self.violation(&error.to_string()));
             match kind {
-                SettleKind::Ack => group.ack(from, vbucket, offset),
-                SettleKind::AckTo => group.ack_to(from, vbucket, offset),
+                SettleKind::Ack => group.ack(now, from, vbucket, offset),
+                SettleKind::AckTo => group.ack_to(now, from, vbucket, offset),
                 SettleKind::Extend => group.extend(now, from, vbucket, offset),
+                SettleKind::Nack if delay_ms == 0 && settle.leave => returned.push((vbucket, offset)),
                 SettleKind::Nack if delay_ms == 0 => nack(Nack::Now)?,
                 SettleKind::Nack => nack(Nack::After(Duration::from_millis(delay_ms.into())))?,
                 SettleKind::DeadLetter => nack(Nack::DeadLetter)?,
             }
         }
         if settle.leave {
-            group.leave_unstarted(self.id);
+            group.leave_unstarted(self.id, &returned);
             return Ok(ControlFlow::Break(()));
         }
         Ok(ControlFlow::Continue(()))
@@ -110,12 +140,13 @@ impl Seat {
 }
 
 impl MemberCall {
-    /// Decodes the first request of a member.
-    pub(crate) fn decode_join(request: Bytes) -> Result<Join, Refusal> {
+    /// Decodes the first request of a call.
+    pub(crate) fn decode_first(request: Bytes) -> Result<First, Refusal> {
         match decode(request)? {
-            Some(Request::Join(join)) => Ok(join),
-            Some(Request::Settle(_) | Request::Credit(_) | Request::Change(_)) | None => {
-                Err(Refusal::new(ErrorCode::ProtocolViolation, "the first request must be `join`"))
+            Some(Request::Join(join)) => Ok(First::Join(join)),
+            Some(Request::Change(change)) => Ok(First::Change(change)),
+            Some(Request::Settle(_) | Request::Credit(_)) | None => {
+                Err(Refusal::new(ErrorCode::ProtocolViolation, "the first request must be `join` or `change`"))
             }
         }
     }

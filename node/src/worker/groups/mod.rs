@@ -2,22 +2,28 @@
 //! The group runs at its *coordinator*: the worker that leads this vbucket.
 //!
 //! The records are retained values, so each in-sync replica of the vbucket has them. After a leader change, the new
-//! coordinator restarts the group from the records when the first member joins.
+//! coordinator restarts the group from the records. A group runs also without members, because it must read its messages
+//! before the log evicts them.
 //!
 //! **Invariant:** a running group belongs to one leader epoch of this vbucket, and an epoch has only one leader. When
 //! the epoch changes, the old coordinator ends the members' calls. The shard rejects any records that the group still
 //! pushes in the old epoch.
 
 mod call;
+mod change;
 mod dead_letters;
 mod deliveries;
 mod end;
 mod join;
+mod keeper;
 mod member;
+mod problems;
 mod records;
 mod relay;
 mod report;
+mod room;
 mod running;
+mod seats;
 mod start;
 #[cfg(test)]
 mod tests;
@@ -25,9 +31,10 @@ mod tests;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::time::Duration;
 
-use broky_group::GroupName;
+use broky_group::{Clock, GroupName, Options};
 use broky_proto::error::Refusal;
 use broky_proto::id::{Epoch, Member, VBucketId};
 use broky_proto::v1::ErrorCode;
@@ -36,37 +43,37 @@ use bytes::Bytes;
 pub(crate) use call::{MemberCall, ResponseReceiver};
 pub(crate) use end::Deletion;
 pub(crate) use join::group_name;
+pub(crate) use member::First;
 pub(crate) use records::vbucket_of as vbucket_of_group;
 pub use report::{GroupReport, MemberReport};
-use tokio::sync::{OnceCell, mpsc};
+pub(crate) use start::NO_SUCH_GROUP;
+use tokio::sync::{Notify, OnceCell, mpsc};
 use tokio::task::spawn_local;
 
-use self::join::Joining;
 use self::running::Running;
-use super::Worker;
 use super::inbox::ToWorker;
+use super::{Worker, now_unix_ns};
+use crate::backlogs::Hub;
 use crate::worker::shutting_down;
 
 /// The most groups that run at one worker.
 const GROUPS_MAX: usize = 1_024;
-/// The timeout for starting a group when its first member joins.
+/// The timeout for starting a group.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A group that runs, or that is being started by one of its members.
+/// A group that runs, or that is being started.
 type Slot = Rc<OnceCell<Rc<Running>>>;
 
 /// The groups that this worker coordinates.
-#[derive(Default)]
 pub(super) struct Groups {
+    hub: Arc<Hub>,
     slots: RefCell<BTreeMap<GroupName, Slot>>,
     /// Groups that are being deleted. No member can join them.
     blocked: RefCell<BTreeSet<GroupName>>,
-    /// For each group that is stored but not running: the leader epoch of its vbucket, and when this worker first saw
-    /// the group idle. When the epoch changes, the entry is removed, because the group may run at another node and so
-    /// may no longer be idle.
-    idle_since: RefCell<BTreeMap<GroupName, (Epoch, Instant)>>,
-    /// Bytes of the messages that all groups hold.
-    held_bytes: Cell<usize>,
+    /// The memory of all backlogs, besides their records.
+    heap_bytes: Cell<usize>,
+    /// Wakes [`Worker::keep_groups`] after a new cluster map.
+    map_changed: Notify,
 }
 
 /// While this guard exists, no member can join the named group.
@@ -79,6 +86,11 @@ impl Drop for Blocked<'_> {
 }
 
 impl Groups {
+    pub(super) fn new(hub: Arc<Hub>) -> Self {
+        let (slots, blocked) = (RefCell::default(), RefCell::default());
+        Self { hub, slots, blocked, heap_bytes: Cell::new(0), map_changed: Notify::new() }
+    }
+
     /// Keeps members from joining. `None` when the group is blocked already.
     fn block(&self, name: &GroupName) -> Option<Blocked<'_>> {
         self.blocked.borrow_mut().insert(name.clone()).then(|| Blocked(self, name.clone()))
@@ -93,13 +105,24 @@ impl Groups {
         if self.blocked.borrow().contains(name) {
             return Err(Refusal::new(ErrorCode::NotReady, format!("group {name} is being deleted")));
         }
-        self.idle_since.borrow_mut().remove(name);
-        let mut slots = self.slots.borrow_mut();
-        if slots.len() >= GROUPS_MAX && !slots.contains_key(name) {
-            let reason = format!("group {name} cannot start: {GROUPS_MAX} groups run here, which is the limit");
-            return Err(Refusal::new(ErrorCode::Overloaded, reason));
+        if self.is_full() && !self.slots.borrow().contains_key(name) {
+            // A group without members and messages can rest until a member joins. It loses only what the log evicts.
+            let resting = self.running().into_iter().filter_map(|group| Some((group.unused_since()?, group)));
+            let Some((_, group)) = resting.min_by_key(|(since, _)| *since) else {
+                let reason = format!("group {name} cannot start: {GROUPS_MAX} groups run here, which is the limit");
+                return Err(Refusal::new(ErrorCode::Overloaded, reason));
+            };
+            tracing::warn!(group = %group.name, "an unused group stops, because too many groups run; delete unused groups");
+            self.end(
+                &group,
+                &Refusal::new(ErrorCode::NotReady, format!("group {} has stopped; join again", group.name)),
+            );
         }
-        Ok(slots.entry(name.clone()).or_default().clone())
+        Ok(self.slots.borrow_mut().entry(name.clone()).or_default().clone())
+    }
+
+    fn is_full(&self) -> bool {
+        self.slots.borrow().len() >= GROUPS_MAX
     }
 
     /// Removes the slot of a group that has failed to start, unless another member is still trying to start the group.
@@ -114,9 +137,8 @@ impl Groups {
         self.slots.borrow().values().filter_map(|slot| slot.get().cloned()).collect()
     }
 
-    /// Updates `held_bytes` after one group's part of that total has changed from `before` to `now`.
-    fn note_held(&self, before: usize, now: usize) {
-        self.held_bytes.set(self.held_bytes.get() - before + now);
+    fn find(&self, name: &GroupName) -> Option<Rc<Running>> {
+        self.slots.borrow().get(name)?.get().cloned()
     }
 
     /// Stops a running group, and fails the calls of its members with `refusal`.
@@ -125,7 +147,6 @@ impl Groups {
         let mut slots = self.slots.borrow_mut();
         if slots.get(&group.name).and_then(|slot| slot.get()).is_some_and(|running| Rc::ptr_eq(running, group)) {
             slots.remove(&group.name);
-            self.idle_since.borrow_mut().remove(&group.name);
         }
     }
 }
@@ -156,13 +177,6 @@ impl Worker {
         MemberCall::new(self.shard.read().config().memory.share_bytes())
     }
 
-    /// Whether a group that has `held_bytes` of messages in memory may read more from the log. All groups together may
-    /// hold a quarter of the shard's share of the memory. A group that holds nothing may always read one delivery, so that other
-    /// groups cannot starve it.
-    fn may_read(&self, held_bytes: usize) -> bool {
-        held_bytes == 0 || self.groups.held_bytes.get() < self.shard.read().config().memory.share_bytes() / 4
-    }
-
     /// Serves a member of a group that this worker coordinates.
     pub(crate) fn serve_member(self: &Rc<Self>, call: MemberCall) {
         let worker = self.clone();
@@ -174,11 +188,19 @@ impl Worker {
         });
     }
 
-    /// The running group that a member wants to join. Starts it when it does not run yet.
-    async fn group_of(self: &Rc<Self>, joining: &Joining) -> Result<Rc<Running>, Refusal> {
-        let name = &joining.group;
+    /// The running group of this name. Starts it when it does not run yet. When it does not exist, creates it with the
+    /// options that `new` returns. `is_lost` says that such a group has existed before, and has lost its position.
+    async fn group_of(
+        self: &Rc<Self>,
+        name: &GroupName,
+        new: impl AsyncFnOnce() -> Result<Options, Refusal>,
+        is_lost: bool,
+    ) -> Result<Rc<Running>, Refusal> {
+        if self.clients.stop.is_stopping() {
+            return Err(shutting_down());
+        }
         let slot = self.groups.slot(name)?;
-        let starting = slot.get_or_try_init(|| self.start_group(joining));
+        let starting = slot.get_or_try_init(|| self.start_group(name, new, is_lost));
         let started = tokio::time::timeout(START_TIMEOUT, starting).await.map_or_else(
             |_| Err(Refusal::new(ErrorCode::NotReady, format!("group {name} did not start within {START_TIMEOUT:?}"))),
             |started| started.cloned(),
@@ -189,19 +211,19 @@ impl Worker {
         started
     }
 
-    /// How long this worker has seen a group idle (not running). The first call for a group starts the clock. Zero when
-    /// this worker is not the coordinator.
-    fn idle_time(&self, name: &GroupName) -> Duration {
-        let Some(epoch) = self.led_epoch(self.vbucket_of_group(name)) else { return Duration::ZERO };
-        let (_, since) = *self.groups.idle_since.borrow_mut().entry(name.clone()).or_insert((epoch, Instant::now()));
-        since.elapsed()
+    /// The running group of this name. Starts it when it does not run yet, but does not create it.
+    async fn existing_group(self: &Rc<Self>, name: &GroupName) -> Result<Rc<Running>, Refusal> {
+        self.group_of(name, async || Err(start::no_such_group(name)), false).await
     }
 
-    /// Ends each group that this worker no longer coordinates: its vbucket has another leader, or another epoch.
-    /// Also forgets the idle times of such groups.
+    fn clock(&self) -> Clock {
+        Clock { now: self.peers.now(), unix_ns: now_unix_ns() }
+    }
+
+    /// Ends each group that this worker no longer coordinates: its vbucket has another leader, or another epoch. Then the
+    /// worker looks for groups that it coordinates now.
     pub(super) fn end_lost_groups(&self) {
-        let is_current = |name: &GroupName, epoch| self.led_epoch(self.vbucket_of_group(name)) == Some(epoch);
-        self.groups.idle_since.borrow_mut().retain(|name, (epoch, _)| is_current(name, *epoch));
+        self.groups.map_changed.notify_one();
         for group in self.groups.running() {
             if self.led_epoch(group.vbucket) != Some(group.epoch) {
                 let reason = format!("another node coordinates group {}", group.name);

@@ -5,6 +5,8 @@
 //! |---|---|
 //! | `!system/group/NAME/roster` | the options and members |
 //! | `!system/group/NAME/progress/N` | the positions in 32 vbuckets, from vbucket `32 * N` on |
+//! | `!system/group/NAME/jobs/N` | saved messages of the backlog |
+//! | `!system/group/NAME/states/N` | which of these messages are settled, or have failed |
 //!
 //! All records of a group have the key_partition `!system/group/NAME`, so they are in one log, in order. In each push,
 //! the roster comes after the positions. So a coordinator that finds a roster also finds a position for each vbucket
@@ -14,9 +16,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use broky_group::{Group, GroupName, Outbox, Progress, Roster};
+use broky_group::{BacklogRecord, CHUNK_PREFIX, GroupName, Outbox, Progress, Roster, STATES_PREFIX};
 use broky_proto::error::Refusal;
-use broky_proto::id::{Epoch, Offset, Token, VBucketCount, VBucketId};
+use broky_proto::id::{Epoch, Token, VBucketCount, VBucketId};
 use broky_proto::v1::{ErrorCode, Message, Outcome, OutcomeKind, PushRequest};
 use broky_proto::wire::{Fields, stored_messages};
 use broky_shard::ValueLimit;
@@ -39,6 +41,16 @@ const VBUCKETS_PER_RECORD: u16 = 32;
 pub(super) const BACKOFF_MIN: Duration = Duration::from_millis(20);
 pub(super) const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
+/// One push of records has at most this many bytes, unless it has only one record: 1 MiB.
+const REQUEST_BYTES_MAX: usize = 1 << 20;
+
+/// The stored state of a group.
+pub(super) struct Records {
+    pub(super) roster: Roster,
+    pub(super) positions: Positions,
+    pub(super) backlog: Vec<BacklogRecord>,
+}
+
 /// The positions of a group, as they were last stored.
 #[derive(Clone, Default)]
 pub(super) struct Positions(pub(super) BTreeMap<VBucketId, Progress>);
@@ -53,32 +65,52 @@ pub(crate) fn vbucket_of(group: &GroupName, vbuckets: VBucketCount) -> VBucketId
     vbuckets.vbucket_of(Token::of(key_partition(group).as_bytes(), &[]))
 }
 
-/// An encoded `PushRequest` that removes the records with these names.
+/// An encoded `PushRequest` that removes the records with these names. The roster goes first, because a group without it
+/// does not exist.
 pub(super) fn removal_of(group: &GroupName, names: &[String]) -> Bytes {
-    let messages = names.iter().map(|name| record(group, name, Vec::new())).collect();
+    let (roster, others): (Vec<_>, Vec<_>) = names.iter().partition(|name| *name == ROSTER);
+    let messages = roster.into_iter().chain(others).map(|name| record(group, name, Bytes::new())).collect();
     PushRequest { messages, ..PushRequest::default() }.encode_to_vec().into()
 }
 
 /// The message that stores the record `name`. An empty payload removes the record.
-fn record(group: &GroupName, name: &str, payload: Vec<u8>) -> Message {
+fn record(group: &GroupName, name: &str, payload: Bytes) -> Message {
     let partition = key_partition(group);
     let key = format!("{partition}/{name}").into();
-    Message { key_partition: partition.into(), key, payload: payload.into(), retain: true, ..Message::default() }
+    Message { key_partition: partition.into(), key, payload, retain: true, ..Message::default() }
+}
+
+/// The payload of a retained value, as a slice of it, and the time at which the leader stored the value.
+fn payload_of(stored: &Bytes) -> Option<(Bytes, i64)> {
+    let (_, message) = stored_messages(stored).next()?.ok()?;
+    let fields = Fields::scan(message).ok()?;
+    Some((stored.slice_ref(fields.payload.of(message)), fields.ts_broker))
 }
 
 impl Positions {
-    /// Removes the changed positions and the roster from `out`, and returns an encoded `PushRequest` that stores them.
-    /// `None` when there is nothing to store.
-    pub(super) fn take_request(&mut self, group: &GroupName, out: &mut Outbox) -> Option<Bytes> {
+    /// Removes the records from `out`, and returns encoded `PushRequest`s that store them. Each request must be committed
+    /// before the next one is pushed.
+    pub(super) fn take_requests(&mut self, group: &GroupName, out: &mut Outbox) -> Vec<Bytes> {
         let changed: BTreeSet<u16> = out.progress.iter().map(|(vbucket, _)| vbucket.0 / VBUCKETS_PER_RECORD).collect();
         self.0.extend(out.progress.drain(..));
-        let mut messages: Vec<_> = changed
-            .into_iter()
-            .map(|number| record(group, &format!("{PROGRESS}{number}"), self.encode(number)))
-            .collect();
-        messages.extend(out.roster.take().map(|roster| record(group, ROSTER, roster.encode())));
-        let request = PushRequest { messages, ..PushRequest::default() };
-        (!request.messages.is_empty()).then(|| request.encode_to_vec().into())
+        let of_backlog = |BacklogRecord { name, payload }| record(group, &name, payload);
+        let of_progress = |number| record(group, &format!("{PROGRESS}{number}"), self.encode(number).into());
+        let messages = (out.saved.drain(..).map(of_backlog))
+            .chain(changed.into_iter().map(of_progress))
+            .chain(out.roster.take().map(|roster| record(group, ROSTER, roster.encode().into())))
+            .chain(out.settled.drain(..).map(of_backlog));
+        let (mut requests, mut bytes) = (Vec::<PushRequest>::new(), 0);
+        for message in messages {
+            bytes += message.encoded_len();
+            match requests.last_mut().filter(|_| bytes <= REQUEST_BYTES_MAX) {
+                Some(request) => request.messages.push(message),
+                None => {
+                    bytes = message.encoded_len();
+                    requests.push(PushRequest { messages: vec![message], ..PushRequest::default() });
+                }
+            }
+        }
+        requests.into_iter().map(|request| request.encode_to_vec().into()).collect()
     }
 
     /// Encodes the payload of the record `progress/{number}`.
@@ -90,57 +122,60 @@ impl Positions {
 }
 
 impl Worker {
-    /// Calls `visit` for each consumer group record that this vbucket holds. The arguments are the group's name, the
-    /// record's name, the encoded message, and its fields.
-    pub(super) fn visit_records(&self, vbucket: VBucketId, mut visit: impl FnMut(&str, &str, &[u8], &Fields)) {
+    /// The groups that have a roster in this vbucket, each with the roster's payload and the time of its last change.
+    pub(super) fn rosters(&self, vbucket: VBucketId) -> Vec<(GroupName, Bytes, i64)> {
         let shard = self.shard.read();
-        for (_, stored) in shard.delivery().retained().from(vbucket, Offset::ZERO) {
-            let Some(Ok((_, message))) = stored_messages(stored).next() else { continue };
-            let Ok(fields) = Fields::scan(message) else { continue };
-            let partition = fields.key_partition.of(message);
-            let Some(group) = partition.strip_prefix(PREFIX.as_bytes()) else { continue };
-            let Some([b'/', name @ ..]) = fields.key.of(message).strip_prefix(partition) else { continue };
-            if let (Ok(group), Ok(name)) = (std::str::from_utf8(group), std::str::from_utf8(name)) {
-                visit(group, name, message, &fields);
-            }
-        }
+        let roster = |(partition, key, stored): (&[u8], &[u8], &Bytes)| {
+            key.strip_prefix(partition)?.strip_prefix(b"/").filter(|name| *name == ROSTER.as_bytes())?;
+            let name = GroupName::new(std::str::from_utf8(partition.strip_prefix(PREFIX.as_bytes())?).ok()?).ok()?;
+            payload_of(stored).map(|(payload, stored_at)| (name, payload, stored_at))
+        };
+        shard.delivery().retained().with_prefix(vbucket, PREFIX.as_bytes()).filter_map(roster).collect()
+    }
+
+    /// The records of a group, with their names. The payloads are slices of the node's retained values.
+    fn records_of(&self, group: &GroupName) -> Vec<(String, Bytes)> {
+        let (shard, own) = (self.shard.read(), key_partition(group));
+        let record = |(partition, key, stored): (&[u8], &[u8], &Bytes)| {
+            let name = key.strip_prefix(partition).filter(|_| partition == own.as_bytes())?.strip_prefix(b"/")?;
+            Some((std::str::from_utf8(name).ok()?.to_owned(), payload_of(stored)?.0))
+        };
+        shard
+            .delivery()
+            .retained()
+            .with_prefix(self.vbucket_of_group(group), own.as_bytes())
+            .filter_map(record)
+            .collect()
+    }
+
+    pub(super) fn record_names(&self, group: &GroupName) -> Vec<String> {
+        self.records_of(group).into_iter().map(|(name, _)| name).collect()
     }
 
     /// The stored state of a group. `None` when there is none: the group is new.
-    pub(super) fn group_records(
-        &self,
-        group: &GroupName,
-        vbucket: VBucketId,
-    ) -> Result<Option<(Roster, Positions)>, Refusal> {
-        let (mut roster, mut positions, mut invalid) = (None, Positions::default(), None);
+    pub(super) fn group_records(&self, group: &GroupName) -> Result<Option<Records>, Refusal> {
+        let (mut roster, mut positions, mut backlog) = (None, Positions::default(), Vec::new());
         let vbuckets = self.shard.read().config().vbuckets.get();
-        self.visit_records(vbucket, |of, name, message, fields| {
-            if of != group.as_str() {
-                return;
-            }
-            let payload = fields.payload.of(message);
-            let read = if name == ROSTER {
-                Roster::decode(payload).map(|decoded| roster = Some(decoded))
-            } else if name.starts_with(PROGRESS) {
-                Progress::decode_all(payload).map(|progress| {
-                    positions.0.extend(progress.into_iter().filter(|(vbucket, _)| vbucket.0 < vbuckets));
-                })
-            } else {
-                Ok(())
+        for (name, payload) in self.records_of(group) {
+            let unreadable = |error| {
+                let reason = format!("the record `{name}` cannot be read, so the group cannot continue: {error}");
+                refusal(ErrorCode::Unspecified, group, reason)
             };
-            if let Err(error) = read {
-                invalid = Some(format!("the record `{name}` cannot be read, so the group cannot continue: {error}"));
+            if name == ROSTER {
+                roster = Some(Roster::decode(&payload).map_err(unreadable)?);
+            } else if name.starts_with(PROGRESS) {
+                let progress = Progress::decode_all(&payload).map_err(unreadable)?;
+                positions.0.extend(progress.into_iter().filter(|(vbucket, _)| vbucket.0 < vbuckets));
+            } else if name.starts_with(CHUNK_PREFIX) || name.starts_with(STATES_PREFIX) {
+                backlog.push(BacklogRecord { name, payload });
             }
-        });
-        if let Some(reason) = invalid {
-            return Err(refusal(ErrorCode::Unspecified, group, reason));
         }
-        Ok(roster.map(|roster| (roster, positions)))
+        Ok(roster.map(|roster| Records { roster, positions, backlog }))
     }
 
     /// Stores a group's records, and waits until they are committed.
     ///
-    /// `value_limit` says whether the memory limit for retained values applies. Enforce it only for a new group. An
+    /// `value_limit` says whether the memory limit for records applies. Enforce it only for a new group. An
     /// existing group must always be able to store its progress. Otherwise it would restart from outdated positions,
     /// and redeliver settled messages.
     ///
@@ -161,20 +196,34 @@ impl Worker {
         }
     }
 
-    /// Stores the records of a running group. Repeats that until they are committed, or until the group ends.
-    pub(super) async fn keep_storing(self: Rc<Self>, group: Rc<Running>, request: Bytes) {
+    /// Stores the records of a running group. Repeats that until they are committed, or until the group ends. `chunks` has
+    /// the names of the records with newly saved messages.
+    pub(super) async fn keep_storing(self: Rc<Self>, group: Rc<Running>, requests: Vec<Bytes>, chunks: Vec<String>) {
         let mut pause = BACKOFF_MIN;
-        while let Err(refusal) = self.store_records(request.clone(), group.epoch, ValueLimit::Ignored).await {
-            if group.is_over() {
-                return;
+        for request in requests {
+            // The records of a deleted group must not return.
+            while !group.is_over()
+                && let Err(refusal) = self.store_records(request.clone(), group.epoch, ValueLimit::Ignored).await
+            {
+                if pause == BACKOFF_MIN && !group.is_over() {
+                    tracing::warn!(group = %group.name, %refusal, "the progress of a group is not stored yet");
+                }
+                tokio::time::sleep(pause).await;
+                pause = (pause * 2).min(BACKOFF_MAX);
             }
-            if pause == BACKOFF_MIN {
-                tracing::warn!(group = %group.name, %refusal, "the progress of a group is not stored yet");
-            }
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(BACKOFF_MAX);
         }
-        group.change(Group::handle_stored);
+        if group.is_over() {
+            return;
+        }
+        for name in chunks {
+            let Message { key_partition, key, .. } = record(&group.name, &name, Bytes::new());
+            let stored =
+                self.shard.read().delivery().retained().get(group.vbucket, key_partition, key).and_then(payload_of);
+            if let Some((payload, _)) = stored {
+                group.change(|group| group.share_record(&BacklogRecord { name, payload }));
+            }
+        }
+        group.change(broky_group::Group::handle_stored);
     }
 }
 
@@ -193,17 +242,31 @@ mod tests {
         let mut out = Outbox { progress, roster: Some(Roster::default()), ..Outbox::default() };
         let group = GroupName::new("g").unwrap();
         let mut positions = Positions::default();
-        let request = PushRequest::decode(positions.take_request(&group, &mut out).unwrap()).unwrap();
+        let request = PushRequest::decode(positions.take_requests(&group, &mut out).remove(0)).unwrap();
         let keys: Vec<_> = request.messages.iter().map(|message| message.key.clone()).collect();
         let progress = |number| format!("!system/group/g/progress/{number}");
         assert_eq!(keys, [progress(0), progress(1), progress(31), "!system/group/g/roster".to_owned()]);
         assert!(request.messages.iter().all(|message| message.retain && message.key_partition == "!system/group/g"));
-        assert_eq!(positions.take_request(&group, &mut out), None);
+        assert!(positions.take_requests(&group, &mut out).is_empty());
         // When the position in one vbucket changes, the rewritten record keeps the positions in the other vbuckets.
         out.progress.push((VBucketId(1), Progress::default()));
-        let request = PushRequest::decode(positions.take_request(&group, &mut out).unwrap()).unwrap();
+        let request = PushRequest::decode(positions.take_requests(&group, &mut out).remove(0)).unwrap();
         let [record] = request.messages.as_slice() else { panic!("{request:?}") };
         let stored = Progress::decode_all(&record.payload).unwrap();
         assert_eq!(stored.iter().map(|(vbucket, _)| vbucket.0).collect::<Vec<_>>(), [0, 1, 31]);
+    }
+
+    #[test]
+    fn large_batch_becomes_several_requests_in_order() {
+        let record = |name: &str, bytes| BacklogRecord { name: name.to_owned(), payload: vec![1; bytes].into() };
+        let (saved, settled) = (vec![record("jobs/1", 600_000), record("jobs/2", 2 << 20)], vec![record("jobs/0", 0)]);
+        let mut out = Outbox { saved, roster: Some(Roster::default()), settled, ..Outbox::default() };
+        let requests = Positions::default().take_requests(&GroupName::new("g").unwrap(), &mut out);
+        let names = |request: Bytes| {
+            let messages = PushRequest::decode(request).unwrap().messages;
+            messages.into_iter().map(|message| message.key.slice("!system/group/g/".len()..)).collect::<Vec<_>>()
+        };
+        let requests: Vec<_> = requests.into_iter().map(names).collect();
+        assert_eq!(requests, [vec!["jobs/1"], vec!["jobs/2"], vec!["roster", "jobs/0"]]);
     }
 }

@@ -3,11 +3,13 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use broky_group::{Group, MemberStatus, Options, Stats};
+use broky_group::{MemberStatus, Options, Roster, Stats};
 use serde::{Deserialize, Serialize};
 
-use super::running::Running;
-use crate::worker::Worker;
+use super::GROUPS_MAX;
+use super::problems::is_rejecting;
+use super::running::{Running, State};
+use crate::worker::{Worker, now_unix_ns};
 
 /// How many patterns of a group a report shows at most.
 const PATTERNS_SHOWN: usize = 16;
@@ -18,7 +20,7 @@ const PATTERNS_SHOWN: usize = 16;
 pub struct GroupReport {
     /// The name of the group.
     pub name: String,
-    /// Whether the group runs. It stops some time after its last member has left, and keeps its position.
+    /// Whether the group runs. A group that does not run keeps its position, and has a problem that says why.
     pub is_running: bool,
     /// The patterns as text. Bytes that are not UTF-8 are replaced.
     pub patterns: Vec<String>,
@@ -89,12 +91,31 @@ impl Worker {
     pub(in crate::worker) async fn report_groups(self: Rc<Self>) -> Vec<GroupReport> {
         let unread = if self.groups.running().is_empty() { BTreeMap::new() } else { self.unread_messages().await };
         let report = |group: &Rc<Running>| {
-            group.look(|state, source| {
-                let unread_messages = source.and_then(|source| unread.get(&source).copied()).unwrap_or_default();
+            group.look(|state| {
+                let unread_messages = state.source.and_then(|source| unread.get(&source).copied()).unwrap_or_default();
                 report(group.name.to_string(), state, unread_messages)
             })
         };
         self.groups.running().iter().map(report).collect()
+    }
+
+    /// Reports all groups that this worker coordinates: running groups, and those that exist only as records.
+    pub(in crate::worker) async fn report_all_groups(self: Rc<Self>) -> Vec<GroupReport> {
+        let mut groups = self.clone().report_groups().await;
+        for (name, roster, _) in self.led_groups().into_iter().filter(|(name, ..)| self.groups.find(name).is_none()) {
+            let problem = match self.group_records(&name) {
+                Err(refusal) => format!("{}; delete the group", refusal.reason),
+                Ok(_) if self.groups.is_full() => {
+                    format!(
+                        "the group reads nothing, because {GROUPS_MAX} groups run at its worker; delete unused groups"
+                    )
+                }
+                Ok(_) => "the group is starting at a new coordinator".to_owned(),
+            };
+            let options = Roster::decode(&roster).unwrap_or_default().options;
+            groups.push(GroupReport { problems: vec![problem], ..GroupReport::of_idle(name.to_string(), &options) });
+        }
+        groups
     }
 }
 
@@ -114,7 +135,7 @@ impl GroupReport {
     }
 }
 
-fn report(name: String, group: &Group, unread_messages: u64) -> GroupReport {
+fn report(name: String, State { group, problems, .. }: &State, unread_messages: u64) -> GroupReport {
     let stats: Stats = group.stats();
     let members: Vec<_> = group.members().map(MemberReport::from).collect();
     let outstanding_messages = members.iter().map(|member| member.outstanding_messages).sum();
@@ -122,9 +143,15 @@ fn report(name: String, group: &Group, unread_messages: u64) -> GroupReport {
     GroupReport {
         is_running: true,
         backlog_messages: stats.messages_held as u64,
-        backlog_bytes: stats.message_bytes_held as u64,
+        backlog_bytes: group.backlog_bytes() as u64,
+        backlog_max_bytes: group.backlog_bytes_max() as u64,
+        oldest_seconds: stats.oldest_stored_at.map_or(0.0, |at| now_unix_ns().saturating_sub(at).max(0) as f64 / 1e9),
+        delayed_messages: stats.messages_delayed as u64,
+        received_messages: stats.received,
+        is_rejecting: is_rejecting(group),
+        problems: problems.shown.clone(),
         members,
-        lag_messages: Some(unread_messages + waiting_messages + stats.messages_postponed),
+        lag_messages: Some(unread_messages + waiting_messages),
         outstanding_messages,
         is_stored: group.is_stored(),
         delivered_messages: stats.deliveries,

@@ -1,34 +1,35 @@
 //! A running group: its state, and the task that reads its messages, sends them to members, and stores its progress.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use broky_group::{DeadLetter, Group, GroupName, MemberId, Outbox};
+use broky_group::{BacklogRecord, Group, GroupName, MemberId, Outbox};
 use broky_proto::error::Refusal;
 use broky_proto::frame;
-use broky_proto::id::{Epoch, Lineage, VBucketId};
+use broky_proto::id::{Epoch, VBucketId};
 use broky_proto::time::Timestamp;
-use broky_proto::v1::{ConsumeResponse, ErrorCode, Heartbeat, Joined};
+use broky_proto::v1::{ConsumeResponse, Heartbeat, Joined};
 use broky_shard::ReaderId;
 use bytes::Bytes;
 use tokio::sync::Notify;
 use tokio::task::spawn_local;
 
 use super::call::ResponseSender;
-use super::deliveries::{Response, Source, is_expired, take_delivery};
-use super::join::{Joining, of_join, refusal};
+use super::deliveries::{Source, is_expired, take_delivery};
+use super::join::{Joining, check_access, of_join};
+use super::problems::{Facts, Problems};
 use super::records::Positions;
+use super::room::Share;
+use super::seats::{CallId, Seats, definition};
 use crate::worker::{Worker, now_unix_ns};
 
 /// The interval between heartbeats to the members. A member with unread responses gets no heartbeat.
 const HEARTBEAT_PERIOD: Duration = Duration::from_millis(900);
 /// The minimum time between two attempts to reopen the subscription from which the group reads its messages.
 const REOPEN_PERIOD: Duration = Duration::from_millis(100);
-/// The worker stops a group that has had no members for this long. When a member joins later, the group restarts from
-/// its stored state.
-const IDLE_MAX: Duration = Duration::from_secs(30);
+/// How often [`Running::until_stored`] checks its condition.
+const STORED_PERIOD: Duration = Duration::from_millis(5);
 
 /// A group that this worker coordinates.
 pub(super) struct Running {
@@ -42,53 +43,38 @@ pub(super) struct Running {
     changed: Notify,
 }
 
-struct State {
-    group: Group,
-    positions: Positions,
-    members: BTreeMap<MemberId, Connected>,
-    next_call: CallId,
-    out: Outbox,
-    /// The number of dead letters that are not committed yet.
-    dead_letters: usize,
-    /// Bytes of the messages that the group held after its last flush.
-    held_bytes: usize,
-    /// Whether the group has read messages with a time to live.
-    has_ttl: bool,
+pub(super) struct State {
+    pub(super) group: Group,
+    pub(super) seats: Seats,
+    pub(super) share: Share,
+    pub(super) problems: Problems,
     /// The subscription with which the group reads.
-    source: Option<ReaderId>,
+    pub(super) source: Option<ReaderId>,
+    /// Whether the subscription has outdated patterns or positions.
+    pub(super) must_reopen: bool,
+    positions: Positions,
+    out: Outbox,
+    /// Whether the group may hold messages with a time to live.
+    has_ttl: bool,
     heartbeat_at: Timestamp,
-    /// The last time at which the group had a member, or had something to store.
-    busy_at: Timestamp,
     /// Why the group has ended. `None` while the group runs.
     end: Option<Refusal>,
-}
-
-/// Identifies a call of a member. When a member connects again, its new call replaces the old one.
-#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub(super) struct CallId(u64);
-
-/// The open `Consume` call of a member. `next` collects the messages and gaps for the next response to the member.
-struct Connected {
-    call: CallId,
-    responses: ResponseSender,
-    next: Response,
 }
 
 impl Running {
     pub(super) fn new(name: GroupName, vbucket: VBucketId, group: Group, positions: Positions) -> Self {
         let epoch = group.epoch();
         let state = State {
+            has_ttl: group.record_bytes() > 0,
             group,
-            positions,
-            members: BTreeMap::new(),
-            next_call: CallId::default(),
-            out: Outbox::default(),
-            dead_letters: 0,
-            held_bytes: 0,
-            has_ttl: false,
+            seats: Seats::default(),
+            share: Share::default(),
+            problems: Problems::default(),
             source: None,
+            must_reopen: false,
+            positions,
+            out: Outbox::default(),
             heartbeat_at: Timestamp::default(),
-            busy_at: Timestamp::default(),
             end: None,
         };
         Self { name, vbucket, epoch, state: RefCell::new(state), changed: Notify::new() }
@@ -98,123 +84,126 @@ impl Running {
     pub(super) fn join(
         &self,
         worker: &Worker,
-        joining: Joining,
+        Joining { mut join, rejoin, rights, .. }: Joining,
         responses: ResponseSender,
     ) -> Result<(MemberId, CallId), Refusal> {
-        let state = &mut *self.state.borrow_mut();
-        if let Some(end) = &state.end {
-            return Err(end.clone());
+        self.check_running()?;
+        let State { group, seats, .. } = &mut *self.state.borrow_mut();
+        check_access(&self.name, rights.as_ref(), group.options())?;
+        let (id, seeks) = (join.id, group.timeline().seeks);
+        if let Some(seen_seeks) = rejoin {
+            join.options = broky_group::Stated::default();
+            join.held.retain(|_| seen_seeks == seeks);
         }
-        let id = joining.join.id;
-        state.group.join(worker.peers.now(), joining.join).map_err(|error| of_join(&self.name, &error))?;
+        group.join(worker.peers.now(), join).map_err(|error| of_join(&self.name, &error))?;
         let cluster_id = worker.shard.read().config().cluster.0.to_vec().into();
-        let lineage = worker.peers.map().vbucket(self.vbucket).map(|vbucket| vbucket.lineage.0);
-        let joined = Some(Joined { epoch: self.epoch.0, cluster_id, lineage });
+        // A client that does not know seeks takes one for a lost position, and so forgets its settlements too.
+        let lineage = worker.peers.map().vbucket(self.vbucket).map(|vbucket| vbucket.lineage.0.wrapping_add(seeks));
+        let (joined, definition) = (Some(Joined { epoch: self.epoch.0, cluster_id, lineage }), Some(definition(group)));
         // This send cannot fail, because the response queue of a new call is empty.
-        let _ = responses.try_send(frame::encode(&ConsumeResponse { joined, ..ConsumeResponse::default() }));
-        let call = state.next_call;
-        state.next_call = CallId(call.0 + 1);
-        let earlier = state.members.insert(id, Connected { call, responses, next: Response::default() });
-        if let Some(earlier) = earlier {
-            // The code must allow a retry. A join that the member has given up can arrive late through another node, and
-            // then replaces the call that the member uses.
-            let reason = "the member has joined again on another call".to_owned();
-            earlier.responses.end(refusal(ErrorCode::NotReady, &self.name, reason));
-        }
+        let _ =
+            responses.try_send(frame::encode(&ConsumeResponse { joined, definition, ..ConsumeResponse::default() }));
         self.changed.notify_one();
-        Ok((id, call))
+        Ok((id, seats.add(&self.name, id, responses, rights)))
     }
 
     /// Removes a member, unless it has connected again.
     pub(super) fn leave(&self, id: MemberId, call: CallId) {
-        if self.is_current(id, call) {
-            let state = &mut *self.state.borrow_mut();
-            state.members.remove(&id);
-            state.group.leave(id);
-            self.changed.notify_one();
+        if self.look(|state| state.seats.is_current(id, call)) {
+            self.change_state(|state| {
+                state.seats.remove(id);
+                state.group.leave(id);
+            });
         }
-    }
-
-    /// Whether the member is still connected with this call.
-    pub(super) fn is_current(&self, id: MemberId, call: CallId) -> bool {
-        self.state.borrow().members.get(&id).is_some_and(|member| member.call == call)
     }
 
     /// Changes the group, and wakes its task, which then assigns messages and stores progress.
     pub(super) fn change<T>(&self, change: impl FnOnce(&mut Group) -> T) -> T {
+        self.change_state(|state| change(&mut state.group))
+    }
+
+    /// Like [`Running::change`], with access to the members' calls.
+    pub(super) fn change_state<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         self.changed.notify_one();
-        change(&mut self.state.borrow_mut().group)
+        change(&mut self.state.borrow_mut())
     }
 
-    /// Records that a dead letter is committed.
-    pub(super) fn handle_dead_letter(&self, letter: &DeadLetter) {
-        self.state.borrow_mut().dead_letters -= 1;
-        self.change(|group| group.handle_dead_letter(letter.vbucket, letter.offset));
-    }
-
-    pub(super) fn dead_letter_key(&self) -> Bytes {
-        self.state.borrow().group.options().dead_letter_key().to_owned().into()
+    pub(super) fn look<T>(&self, look: impl FnOnce(&State) -> T) -> T {
+        look(&self.state.borrow())
     }
 
     /// Ends the group and the calls of its members. Its stored state remains, so it can start again.
     pub(super) fn end(&self, refusal: &Refusal) {
-        let state = &mut *self.state.borrow_mut();
-        state.end = Some(refusal.clone());
-        std::mem::take(&mut state.members).into_values().for_each(|member| member.responses.end(refusal.clone()));
-        self.changed.notify_one();
+        self.change_state(|state| {
+            state.end = Some(refusal.clone());
+            state.seats.end(refusal);
+        });
     }
 
     pub(super) fn is_over(&self) -> bool {
         self.state.borrow().end.is_some()
     }
 
-    /// Sends assigned messages to the members, stores the group's state, and pushes its dead letters. Returns whether
-    /// the group must reopen its subscription.
-    fn flush(self: &Rc<Self>, worker: &Rc<Worker>) -> bool {
+    /// Fails with the reason why the group has ended.
+    pub(super) fn check_running(&self) -> Result<(), Refusal> {
+        self.state.borrow().end.clone().map_or(Ok(()), Err)
+    }
+
+    /// Since when the group has no members, in Unix nanoseconds. `None` when it has members or messages.
+    pub(super) fn unused_since(&self) -> Option<i64> {
+        let State { group, seats, .. } = &*self.state.borrow();
+        let is_unused = seats.is_empty() && group.is_stored() && group.stats().messages_held == 0;
+        Some(group.timeline().idle_since).filter(|since| is_unused && *since != 0)
+    }
+
+    /// Waits until the present state of the group is committed.
+    ///
+    /// # Errors
+    /// The group has ended before that.
+    pub(super) async fn until_stored(&self) -> Result<(), Refusal> {
+        let (requested, _) = self.look(|state| state.group.batches());
+        while !self.look(|state| state.group.is_stored() || state.group.batches().1 > requested) {
+            self.check_running()?;
+            tokio::time::sleep(STORED_PERIOD).await;
+        }
+        Ok(())
+    }
+
+    /// Sends assigned messages to the members, stores the group's state, and pushes its dead letters. Returns the group's
+    /// memory in the node's budget, before and now.
+    fn flush(self: &Rc<Self>, worker: &Rc<Worker>) -> (usize, usize) {
         let state = &mut *self.state.borrow_mut();
-        let now = worker.peers.now();
-        state.group.set_memory_short(!worker.may_read(state.held_bytes));
+        let (now, room) = (worker.peers.now(), state.share.room(worker, &state.group, !state.seats.is_empty()));
+        let is_reading = state.source.is_some_and(|source| worker.has_begun(source));
+        state.group.set_room(room);
+        if state.heartbeat_at <= now {
+            state.heartbeat_at = now.plus(HEARTBEAT_PERIOD);
+            let backlog_bytes_max = worker.backlog_bytes_max(state.group.options());
+            state.tick(worker, &self.name, &Facts { backlog_bytes_max, may_save: room.may_save, is_reading });
+        }
         state.group.handle_timeout(now);
         state.group.flush(now, &mut state.out);
-        if state.drop_expired() | state.respond(worker, now, &self.name) {
+        if state.drop_expired() | state.seats.respond(&self.name, &mut state.group, &mut state.out) {
             self.changed.notify_one();
         }
-        if let Some(request) = state.positions.take_request(&self.name, &mut state.out) {
-            spawn_local(worker.clone().keep_storing(self.clone(), request));
+        if state.out.has_records() {
+            let chunks = state.out.saved.iter().filter(|record| record.chunk_number().is_some());
+            let chunks = chunks.map(|BacklogRecord { name, .. }| name.clone()).collect();
+            let requests = state.positions.take_requests(&self.name, &mut state.out);
+            spawn_local(worker.clone().keep_storing(self.clone(), requests, chunks));
         }
-        let dead_letters = std::mem::take(&mut state.out.dead_letters);
-        if !dead_letters.is_empty() {
-            state.dead_letters += dead_letters.len();
-            spawn_local(worker.clone().push_dead_letters(self.clone(), dead_letters));
+        if !state.out.dead_letters.is_empty() {
+            spawn_local(worker.clone().push_dead_letters(self.clone(), std::mem::take(&mut state.out.dead_letters)));
         }
-        if !state.members.is_empty() || state.dead_letters > 0 || !state.group.is_stored() {
-            state.busy_at = now;
-        }
-        let held_bytes = state.group.stats().message_bytes_held;
-        worker.groups.note_held(std::mem::replace(&mut state.held_bytes, held_bytes), held_bytes);
-        std::mem::take(&mut state.out.must_reopen)
+        state.share.report(worker, self, &state.group, is_reading)
     }
 
     fn take_delivery(&self, delivery: Bytes) -> Result<(), Refusal> {
         let state = &mut *self.state.borrow_mut();
-        state.has_ttl |= take_delivery(&mut state.group, delivery)?;
+        let taken = take_delivery(&mut state.group, delivery)?;
+        state.has_ttl |= taken.has_ttl;
+        state.share.arrived_bytes += taken.bytes;
         Ok(())
-    }
-
-    /// Whether the group should read the next delivery from its subscription. It must be below its own limits, and the
-    /// memory limit that all groups of the worker share must allow the read.
-    ///
-    /// The group is not woken when another group frees memory. Its task checks again at the next heartbeat, at the
-    /// latest.
-    fn wants_more(&self, worker: &Worker) -> bool {
-        let state = self.state.borrow();
-        state.group.wants_more() && worker.may_read(state.held_bytes)
-    }
-
-    /// Calls `look` with the group's state and the id of the subscription with which the group reads.
-    pub(super) fn look<T>(&self, look: impl FnOnce(&Group, Option<ReaderId>) -> T) -> T {
-        let state = self.state.borrow();
-        look(&state.group, state.source)
     }
 
     /// The next time at which the group has something to do.
@@ -225,6 +214,18 @@ impl Running {
 }
 
 impl State {
+    /// Does the work that is due once per heartbeat.
+    fn tick(&mut self, worker: &Worker, name: &GroupName, facts: &Facts) {
+        let clock = worker.clock();
+        self.group.set_clock(clock);
+        if self.has_ttl {
+            self.group.expire_oldest(|body| is_expired(body, clock.unix_ns));
+        }
+        self.problems.check(clock.now, name, &self.group, facts);
+        let heartbeat = Some(Heartbeat { map_version: worker.peers.map().version().0 });
+        self.seats.send_heartbeat(&ConsumeResponse { heartbeat, ..ConsumeResponse::default() });
+    }
+
     /// Settles assigned messages that are past their time to live, instead of sending them. Returns true if a message
     /// had expired: the group can then assign another message in its place.
     fn drop_expired(&mut self) -> bool {
@@ -235,58 +236,6 @@ impl State {
         let expired = self.out.assignments.extract_if(.., |message| is_expired(&message.body, now));
         expired.map(|message| self.group.expire(message.member, message.vbucket, message.offset)).count() > 0
     }
-
-    /// Sends the assigned messages, gaps and heartbeats to the members. Removes each member that has a full response
-    /// queue. Returns true if a member was removed: the group can then reassign that member's messages.
-    fn respond(&mut self, worker: &Worker, now: Timestamp, name: &GroupName) -> bool {
-        let mut slow = Vec::new();
-        for message in self.out.assignments.drain(..) {
-            // The lookup should always succeed, because the group assigns messages only to connected members.
-            let Some(member) = self.members.get_mut(&message.member) else { continue };
-            if !member.next.has_room(message.body.len()) && member.send().is_err() {
-                slow.push(message.member);
-            }
-            member.next.push(message.body, message.attempt);
-        }
-        if !self.out.gaps.is_empty() {
-            let lineages: BTreeMap<VBucketId, Lineage> =
-                self.group.positions().map(|(vbucket, lineage, _)| (vbucket, lineage)).collect();
-            for (id, vbucket, gap) in self.out.gaps.drain(..) {
-                if let Some(member) = self.members.get_mut(&id) {
-                    member.next.push_gap(vbucket, lineages.get(&vbucket).copied().unwrap_or_default(), gap);
-                }
-            }
-        }
-        for (id, member) in &mut self.members {
-            if !member.next.is_empty() && member.send().is_err() {
-                slow.push(*id);
-            }
-        }
-        let has_removed = !slow.is_empty();
-        for id in slow {
-            if let Some(member) = self.members.remove(&id) {
-                let reason = "the member does not read its messages".to_owned();
-                member.responses.end(refusal(ErrorCode::SlowSubscriber, name, reason));
-                self.group.leave(id);
-            }
-        }
-        if self.heartbeat_at <= now {
-            self.heartbeat_at = now.plus(HEARTBEAT_PERIOD);
-            let heartbeat = Some(Heartbeat { map_version: worker.peers.map().version().0 });
-            let framed = frame::encode(&ConsumeResponse { heartbeat, ..ConsumeResponse::default() });
-            for member in self.members.values().filter(|member| member.responses.is_empty()) {
-                // This send cannot fail, because the queue is empty.
-                let _ = member.responses.try_send(framed.clone());
-            }
-        }
-        has_removed
-    }
-}
-
-impl Connected {
-    fn send(&mut self) -> Result<(), super::call::Full> {
-        self.responses.try_send(self.next.take())
-    }
 }
 
 impl Worker {
@@ -294,48 +243,45 @@ impl Worker {
     /// this task tries to open a subscription that resumes where the group stopped reading.
     pub(super) async fn run_group(self: Rc<Self>, group: Rc<Running>, mut source: Option<Source>) {
         let mut reopen_at = Timestamp::default();
-        group.state.borrow_mut().busy_at = self.peers.now();
         while !group.is_over() {
+            if std::mem::take(&mut group.state.borrow_mut().must_reopen) {
+                (source, reopen_at) = (None, Timestamp::default());
+            }
             let now = self.peers.now();
             if source.is_none() && reopen_at <= now {
                 let opened = Source::resume(&self, &group.name, &group.state.borrow().group);
                 source = opened.inspect_err(|refusal| tracing::debug!(group = %group.name, %refusal, "no source")).ok();
                 reopen_at = now.plus(REOPEN_PERIOD);
             }
-            let next = if source.is_none() { group.next_timeout().min(reopen_at) } else { group.next_timeout() };
             group.state.borrow_mut().source = source.as_ref().map(Source::id);
-            let wants_more = group.wants_more(&self);
-            let mut has_read = false;
-            tokio::select! {
+            let next = if source.is_none() { group.next_timeout().min(reopen_at) } else { group.next_timeout() };
+            let wants_more = group.look(|state| state.group.wants_more());
+            // Reading comes first. Busy members change the group all the time, and the log does not wait.
+            let delivery = tokio::select! {
                 biased;
-                () = group.changed.notified() => {}
-                delivery = next_delivery(source.as_ref()), if wants_more && source.is_some() => {
-                    let taken = delivery.and_then(|delivery| group.take_delivery(delivery));
-                    if let Err(refusal) = taken {
-                        tracing::info!(group = %group.name, %refusal, "a group reads again from its position");
-                        source = None;
-                    }
-                    has_read = true;
-                }
-                () = tokio::time::sleep(next.since(now)) => {}
-            }
+                delivery = next_delivery(source.as_ref()), if wants_more => Some(delivery),
+                () = group.changed.notified() => None,
+                () = tokio::time::sleep(next.since(now)) => None,
+            };
             if group.is_over() {
                 break;
             }
-            if group.flush(&self) {
+            let has_read = delivery.is_some();
+            if let Some(delivery) = delivery.filter(|_| !group.look(|state| state.must_reopen))
+                && let Err(refusal) = delivery.and_then(|delivery| group.take_delivery(delivery))
+            {
+                tracing::info!(group = %group.name, %refusal, "a group reads again from its position");
                 source = None;
             }
+            let (before, heap_bytes) = group.flush(&self);
+            self.count_heap(before, heap_bytes);
             if has_read {
                 // Let the tasks of members and other connections run before the next delivery.
                 tokio::task::yield_now().await;
             }
-            let busy_at = group.state.borrow().busy_at;
-            if self.peers.now().since(busy_at) > IDLE_MAX {
-                let reason = "the group has ended for lack of members; join again".to_owned();
-                self.groups.end(&group, &refusal(ErrorCode::NotReady, &group.name, reason));
-            }
         }
-        self.groups.note_held(group.state.borrow().held_bytes, 0);
+        let heap_bytes = group.state.borrow_mut().share.end();
+        self.count_heap(heap_bytes, 0);
     }
 }
 

@@ -14,38 +14,40 @@ use super::*;
 use crate::access::Access;
 use crate::worker::testing::{found, register};
 
-/// Runs `test` with a worker that has stored a consumer group. The group's idle timer is already running.
+/// Runs `test` with a worker that has stored a consumer group.
 async fn with_idle_group(test: impl AsyncFnOnce(ClusterState, Rc<Worker>, GroupName)) {
     let run = async {
         let (mut state, name) = (ClusterState::new(), GroupName::new("g").unwrap());
         let worker = found(&mut state, Access::open());
         let mut out = Outbox { roster: Some(Roster::default()), ..Outbox::default() };
-        let request = Positions::default().take_request(&name, &mut out).unwrap();
+        let request = Positions::default().take_requests(&name, &mut out).remove(0);
         let epoch = worker.led_epoch(worker.vbucket_of_group(&name)).unwrap();
         worker.store_records(request, epoch, ValueLimit::Ignored).await.unwrap();
-        worker.idle_time(&name);
         test(state, worker, name).await;
     };
     LocalSet::new().run_until(tokio::time::timeout(Duration::from_secs(30), run)).await.unwrap();
 }
 
 #[tokio::test]
-async fn idle_time_ends_when_the_group_is_deleted() {
+async fn deletion_removes_all_records() {
     with_idle_group(async |_, worker, name| {
+        worker.existing_group(&name).await.ok().unwrap();
         assert_eq!(worker.delete_group(&name).await, Deletion::Deleted);
-        assert!(worker.groups.idle_since.borrow().is_empty());
+        assert!(worker.record_names(&name).is_empty() && worker.groups.running().is_empty());
+        assert_eq!(worker.delete_group(&name).await, Deletion::Unknown);
     })
     .await;
 }
 
 #[tokio::test]
-async fn idle_time_ends_when_the_lead_moves() {
+async fn group_ends_when_the_lead_moves() {
     with_idle_group(async |mut state, worker, name| {
+        let group = worker.existing_group(&name).await.ok().unwrap();
         worker.take_map(Arc::new(state.map().clone()));
-        assert!(worker.groups.idle_since.borrow().contains_key(&name), "the epoch is the same");
+        assert!(!group.is_over(), "the epoch is the same");
         register(&mut state, BootId([2; 16]));
         worker.take_map(Arc::new(state.map().clone()));
-        assert!(worker.groups.idle_since.borrow().is_empty());
+        assert_eq!(group.check_running().unwrap_err().code, ErrorCode::NotLeader);
     })
     .await;
 }
@@ -67,8 +69,8 @@ async fn requests_of_a_replaced_call_have_no_effect() {
         replaced.send(encode(consume_request::Request::Credit(5))).await.unwrap();
         drop(replaced);
         task.await.unwrap().unwrap();
-        let group = worker.group_of(&Joining::parse(join.clone(), 16).unwrap()).await.unwrap();
-        assert_eq!(group.look(|group, _| group.members().next().unwrap().credit), 1);
+        let group = worker.groups.find(&GroupName::new("h").unwrap()).unwrap();
+        assert_eq!(group.look(|state| state.group.members().next().unwrap().credit), 1);
     })
     .await;
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use broky_proto::error::Refusal;
 use broky_proto::limits::SUBSCRIBE_REQUEST_BYTES_MAX;
 use broky_proto::v1::consume_request::Request;
-use broky_proto::v1::{ConsumeRequest, ErrorCode};
+use broky_proto::v1::{ConsumeRequest, ErrorCode, GroupChange, Join};
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use prost::Message as _;
@@ -15,7 +15,7 @@ use tokio::task::spawn_local;
 
 use super::{Requests, Session};
 use crate::worker::StopWatch;
-use crate::worker::groups::{MemberCall, ResponseReceiver, group_name};
+use crate::worker::groups::{First, MemberCall, ResponseReceiver, group_name};
 
 /// A client must send its first request within this time.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -27,8 +27,8 @@ pub(crate) struct Membership {
 }
 
 impl Session {
-    /// Serves a member of a consumer group. `requests` are encoded `ConsumeRequest`s, and the first one must be a join.
-    /// `agent` names the client's program.
+    /// Serves a member of a consumer group. `requests` are encoded `ConsumeRequest`s, and the first one must be a join or a
+    /// change. `agent` names the client's program.
     ///
     /// A separate task reads the requests. So the client's acks reach the coordinator also while the client reads no
     /// responses.
@@ -82,6 +82,9 @@ async fn read(
 
 /// Passes the call to the coordinator of the consumer group. The first request names the group. If the client sends no
 /// name for the member, the name is `agent`.
+///
+/// A request need not state the group's patterns, and an update can change them. So the coordinator gets the user's rights,
+/// and checks them against the group's definition.
 async fn join(
     Session { worker, user, .. }: &Session,
     first: Bytes,
@@ -89,15 +92,22 @@ async fn join(
     call: MemberCall,
     requests: &mpsc::Sender<Bytes>,
 ) -> Result<(), Refusal> {
-    let mut join = MemberCall::decode_join(first.clone())?;
-    let group = group_name(&join.group)?;
-    worker.clients.access.check_join(user, &join)?;
-    let first = if join.name.is_empty() {
-        agent.clone_into(&mut join.name);
-        ConsumeRequest { request: Some(Request::Join(join)) }.encode_to_vec().into()
-    } else {
-        first
+    let (access, rights) = (&worker.clients.access, Some(user.rights()));
+    let (group, request) = match MemberCall::decode_first(first)? {
+        First::Join(join) => {
+            let group = group_name(&join.group)?;
+            access.check_join(user, &join)?;
+            let name = if join.name.is_empty() { agent.to_owned() } else { join.name };
+            (group, Request::Join(Join { name, rights, ..join }))
+        }
+        First::Change(change) => {
+            let group = group_name(&change.group)?;
+            let GroupChange { group: name, patterns, options, .. } = change.clone();
+            access.check_join(user, &Join { group: name, patterns, options, ..Join::default() })?;
+            (group, Request::Change(GroupChange { rights, ..change }))
+        }
     };
+    let first = ConsumeRequest { request: Some(request) }.encode_to_vec().into();
     // Queue the join request for the coordinator. No task reads the channel yet, but the send cannot block, because the
     // channel is still empty.
     let _ = requests.send(first).await;

@@ -1,0 +1,198 @@
+//! Keeps the definitions of groups in the data directory, so that they survive a restart of all nodes.
+//!
+//! Each replica of a group's records writes the group's options into the file `groups.json`, with the lineage of the records'
+//! vbucket. When that vbucket has another lineage, the records are lost. Its leader then creates the group again from the
+//! file. Positions and messages stay in memory only.
+
+use std::collections::BTreeMap;
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use broky_group::{GroupName, Options, Roster};
+use broky_proto::id::{ClusterId, Lineage};
+use broky_ring::map::ClusterMap;
+use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
+
+use super::lock;
+use crate::admin::Admin;
+use crate::worker::{ToWorker, vbucket_of_group};
+
+const FILE: &str = "groups.json";
+const VERSION: u32 = 1;
+/// How often a node looks for changed definitions. The coordinator of a group does not wait for this period.
+const PERIOD: Duration = Duration::from_secs(2);
+/// A node keeps the definition of a lost group for this long after the group's vbucket has got a leader again.
+const RESTORE_WAIT: Duration = Duration::from_secs(60);
+
+/// The definitions of the groups whose records this node holds, or has held. Empty without a data directory.
+#[derive(Default)]
+pub(crate) struct Definitions {
+    file: Option<PathBuf>,
+    known: Mutex<BTreeMap<GroupName, Definition>>,
+    changed: Notify,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+struct Definition {
+    options: Options,
+    cluster: ClusterId,
+    /// The lineage of the vbucket with the group's records.
+    lineage: Lineage,
+}
+
+#[derive(Serialize, Deserialize)]
+struct File {
+    version: u32,
+    groups: Vec<Entry>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Entry {
+    name: String,
+    cluster: [u8; 16],
+    lineage: u64,
+    /// A roster without members, in Base64.
+    roster: String,
+}
+
+impl Definitions {
+    /// Reads the file in a data directory. A damaged file causes a warning, because the node can run without it.
+    pub(crate) fn open(data_dir: Option<&Path>) -> Self {
+        let Some(file) = data_dir.map(|directory| directory.join(FILE)) else { return Self::default() };
+        let known = match std::fs::read(&file).and_then(|bytes| decode(&bytes)) {
+            Ok(known) => known,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => BTreeMap::new(),
+            Err(error) => {
+                tracing::warn!(file = %file.display(), %error, "the definitions of groups cannot be read");
+                BTreeMap::new()
+            }
+        };
+        Self { file: Some(file), known: Mutex::new(known), changed: Notify::new() }
+    }
+
+    /// The groups that have lost their records.
+    pub(crate) fn all_lost(&self, map: &ClusterMap) -> Vec<GroupName> {
+        let known = lock(&self.known);
+        known.iter().filter(|(name, definition)| definition.is_lost(name, map)).map(|(name, _)| name.clone()).collect()
+    }
+
+    /// The options of a group that has lost its records.
+    pub(crate) fn lost(&self, name: &GroupName, map: &ClusterMap) -> Option<Options> {
+        lock(&self.known).get(name).filter(|it| it.is_lost(name, map)).map(|it| it.options.clone())
+    }
+
+    /// Call this at the coordinator when it has stored or removed the roster of a group.
+    pub(crate) fn note_changed(&self, name: &GroupName) {
+        lock(&self.known).remove(name);
+        self.changed.notify_one();
+    }
+}
+
+impl Definition {
+    fn is_lost(&self, name: &GroupName, map: &ClusterMap) -> bool {
+        let vbucket = map.vbucket_count().and_then(|count| map.vbucket(vbucket_of_group(name, count)));
+        self.cluster != map.cluster() || vbucket.is_some_and(|vbucket| vbucket.lineage != self.lineage)
+    }
+}
+
+/// Writes the file whenever the definitions have changed. Never returns, unless the node has no data directory.
+pub(super) async fn keep_writing(admin: &Admin) {
+    let Definitions { file: Some(file), known, changed } = &admin.hub.definitions else { return };
+    let (mut written, mut missed_since, mut has_failed) = (lock(known).clone(), BTreeMap::new(), false);
+    loop {
+        let _ = tokio::time::timeout(PERIOD, changed.notified()).await;
+        let Some(held) = admin.ask_workers(ToWorker::Definitions).await.filter(|held| !held.is_empty()) else {
+            continue;
+        };
+        let map = admin.control.map().borrow().clone();
+        let current = {
+            let mut known = lock(known);
+            let held: BTreeMap<_, _> = held.into_iter().flatten().map(|(name, at, it)| (name, (at, it))).collect();
+            known.retain(|name, it| !held.contains_key(name) && is_needed(admin, &map, name, it, &mut missed_since));
+            missed_since.retain(|name, _| known.contains_key(name));
+            let cluster = map.cluster();
+            known.extend(
+                held.into_iter().map(|(name, (lineage, options))| (name, Definition { options, cluster, lineage })),
+            );
+            known.clone()
+        };
+        if current == written {
+            continue;
+        }
+        let (path, bytes) = (file.clone(), encode(&current));
+        match tokio::task::spawn_blocking(move || write(&path, &bytes)).await.map_err(io::Error::other).flatten() {
+            Ok(()) => (written, has_failed) = (current, false),
+            Err(_) if std::mem::replace(&mut has_failed, true) => {}
+            Err(error) => tracing::warn!(file = %file.display(), %error, "the definitions of groups are not saved"),
+        }
+    }
+}
+
+/// Whether to keep the definition of a group whose records this node does not hold.
+fn is_needed(
+    admin: &Admin,
+    map: &ClusterMap,
+    name: &GroupName,
+    definition: &Definition,
+    missed_since: &mut BTreeMap<GroupName, Instant>,
+) -> bool {
+    let vbucket = map.vbucket_count().and_then(|count| map.vbucket(vbucket_of_group(name, count)));
+    let Some((vbucket, me)) = vbucket.filter(|vbucket| vbucket.leader.is_some()).zip(admin.control.me()) else {
+        return true;
+    };
+    if definition.is_lost(name, map) {
+        return missed_since.entry(name.clone()).or_insert_with(Instant::now).elapsed() < RESTORE_WAIT;
+    }
+    // A replica that is not in sync may not have received the records yet. Otherwise the group is deleted, or has moved.
+    vbucket.replicas.contains(&me.node) && !vbucket.isr.contains(&me)
+}
+
+fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let draft = path.with_extension("unfinished");
+    let mut file = std::fs::File::create(&draft)?;
+    file.write_all(bytes)?;
+    file.sync_all()?;
+    std::fs::rename(draft, path)
+}
+
+fn encode(known: &BTreeMap<GroupName, Definition>) -> Vec<u8> {
+    let entry = |(name, Definition { options, cluster, lineage }): (&GroupName, &Definition)| {
+        let roster = STANDARD.encode(Roster { options: options.clone(), ..Roster::default() }.encode());
+        Entry { name: name.to_string(), cluster: cluster.0, lineage: lineage.0, roster }
+    };
+    // Strings and numbers always have a JSON form.
+    serde_json::to_vec(&File { version: VERSION, groups: known.iter().map(entry).collect() }).unwrap_or_default()
+}
+
+fn decode(bytes: &[u8]) -> io::Result<BTreeMap<GroupName, Definition>> {
+    let File { version, groups } = serde_json::from_slice(bytes)?;
+    if version != VERSION {
+        return Err(io::Error::other(format!("the file has version {version}; this is version {VERSION}")));
+    }
+    let definition = |Entry { name, cluster, lineage, roster }| {
+        let roster = Roster::decode(&STANDARD.decode(roster).map_err(io::Error::other)?).map_err(io::Error::other)?;
+        let definition = Definition { options: roster.options, cluster: ClusterId(cluster), lineage: Lineage(lineage) };
+        Ok((GroupName::new(&name).map_err(io::Error::other)?, definition))
+    };
+    groups.into_iter().map(definition).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn definitions_round_trip_and_no_truncation_decodes() {
+        let options = Options::parse([("when_full", "reject")]).unwrap().reading(vec![b"\xff*"[..].into()], Vec::new());
+        let definition = Definition { options, cluster: ClusterId([7; 16]), lineage: Lineage(u64::MAX) };
+        let known = BTreeMap::from([(GroupName::new("g").unwrap(), definition)]);
+        let bytes = encode(&known);
+        assert_eq!(decode(&bytes).unwrap(), known);
+        assert!((0..bytes.len()).all(|len| decode(&bytes[..len]).is_err()));
+    }
+}

@@ -1,0 +1,118 @@
+//! The part of consumer groups that concerns the whole node, or other nodes. It runs on the control thread.
+//!
+//! A group's coordinator is a worker, and owns the backlog. But three things are beyond a worker:
+//!
+//! - Each leader must reject pushes for a full group, and each replica must have room for the group's records. The group
+//!   states its [`Demand`], and [`rounds`] exchanges it with the other nodes, which keep [`gates`].
+//! - A group may save messages only when all nodes can read them. An answer in a round proves that.
+//! - The [`definitions`] of groups survive in the data directory.
+//!
+//! Workers and the control thread share the [`Hub`]. No message of a client passes through it.
+
+mod definitions;
+mod demand;
+mod gates;
+mod rounds;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use broky_group::GroupName;
+use broky_proto::id::{Offset, VBucketId};
+use tokio::sync::{mpsc, oneshot, watch};
+
+pub(crate) use self::definitions::Definitions;
+pub(crate) use self::demand::{Demand, NodeRoom, Rejects};
+use self::gates::Gates;
+pub(crate) use self::gates::Round;
+use crate::admin::Admin;
+
+/// How long a request waits for the proof that all nodes are upgraded.
+const UPGRADED_WAIT: Duration = Duration::from_secs(2);
+
+/// The state that the coordinators of a node share with its control thread.
+pub(crate) struct Hub {
+    /// Whether all living nodes know backlogs. It never becomes false again.
+    is_upgraded: watch::Sender<bool>,
+    /// Changes whenever a round is due. False until this node has to do with a group.
+    is_wanted: watch::Sender<bool>,
+    demands: Mutex<demand::Demands>,
+    gates: Mutex<Gates>,
+    pub(crate) definitions: Definitions,
+    errands: mpsc::UnboundedSender<Errand>,
+}
+
+/// A request of a coordinator to the control thread. A coordinator has at most one open for each call of a client, and one
+/// for each group that ends.
+pub(crate) enum Errand {
+    /// Announce that a group has ended for lack of members, with this many waiting messages.
+    Ended(GroupName, u64),
+    /// Ask the nodes where their logs start. The answer is `None` when a leader is silent.
+    Starts(oneshot::Sender<Option<Starts>>),
+}
+
+/// The oldest messages of the cluster.
+pub(crate) struct Starts {
+    /// The first offset of each vbucket at its leader.
+    pub(crate) offsets: BTreeMap<VBucketId, Offset>,
+    /// When the oldest message of any node was stored, in Unix nanoseconds.
+    pub(crate) oldest_stored_at: Option<i64>,
+}
+
+impl Hub {
+    /// Creates the hub, and the queue for [`serve`].
+    pub(crate) fn new(definitions: Definitions) -> (Arc<Self>, mpsc::UnboundedReceiver<Errand>) {
+        let (errands, queue) = mpsc::unbounded_channel();
+        let (is_upgraded, is_wanted) = (watch::Sender::new(false), watch::Sender::new(false));
+        let hub =
+            Self { is_upgraded, is_wanted, demands: Mutex::default(), gates: Mutex::default(), definitions, errands };
+        (Arc::new(hub), queue)
+    }
+
+    /// Whether all living nodes know backlogs. When that is not known yet, the node begins to find out.
+    pub(crate) fn is_upgraded(&self) -> bool {
+        let is_upgraded = *self.is_upgraded.borrow();
+        if !is_upgraded {
+            self.is_wanted.send_if_modified(|is_wanted| !std::mem::replace(is_wanted, true));
+        }
+        is_upgraded
+    }
+
+    /// Like [`Hub::is_upgraded`], but gives the other nodes some time to answer.
+    pub(crate) async fn await_upgraded(&self) -> bool {
+        let mut known = self.is_upgraded.subscribe();
+        self.is_upgraded() || tokio::time::timeout(UPGRADED_WAIT, known.wait_for(|is_so| *is_so)).await.is_ok()
+    }
+
+    /// Passes an errand to the control thread. It is dropped when the node stops.
+    pub(crate) fn send(&self, errand: Errand) {
+        let _ = self.errands.send(errand);
+    }
+
+    fn request_round(&self) {
+        self.is_wanted.send_replace(true);
+    }
+}
+
+/// Does the control thread's work for groups. Never returns.
+pub(crate) async fn serve(admin: Arc<Admin>, mut errands: mpsc::UnboundedReceiver<Errand>) {
+    let running_errands = async {
+        while let Some(errand) = errands.recv().await {
+            match errand {
+                Errand::Ended(group, jobs) => admin.announce_group_ended(group.as_str(), jobs),
+                Errand::Starts(answer) => drop(answer.send(admin.all_starts().await)),
+            }
+        }
+    };
+    tokio::join!(
+        running_errands,
+        rounds::keep_exchanging(&admin),
+        gates::keep_expiring(&admin),
+        definitions::keep_writing(&admin)
+    );
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

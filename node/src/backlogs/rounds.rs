@@ -1,0 +1,79 @@
+//! Sends the demands of this node's groups to each living node, this one included.
+//!
+//! Each node has a task of its own, so a silent node delays no other one. A node whose groups keep up, and do not reject,
+//! sends one round to each node, to learn that all are upgraded. After that it sends nothing.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use broky_proto::id::Member;
+use tokio::sync::mpsc;
+
+use super::gates::Answer;
+use super::lock;
+use crate::admin::Admin;
+use crate::admin::report::Question;
+use crate::task::AbortOnDrop;
+
+/// The shortest pause between two rounds to one node.
+const PAUSE: Duration = Duration::from_millis(8);
+/// The pause before the next round while admitted messages are under way.
+const DEBT_PAUSE: Duration = Duration::from_millis(50);
+/// The longest pause between two rounds while a group has a demand.
+const RENEWAL: Duration = Duration::from_secs(2);
+/// The longest pause after a round without an answer.
+const RETRY_MAX: Duration = Duration::from_secs(1);
+
+/// Keeps one task for each living node, and notices when all of them have answered. Never returns.
+pub(super) async fn keep_exchanging(admin: &Arc<Admin>) {
+    // The wait cannot fail, because the hub has the sender.
+    let _ = admin.hub.is_wanted.subscribe().wait_for(|is_wanted| *is_wanted).await;
+    // Each task sends its member once.
+    let (answered, mut answers) = mpsc::unbounded_channel();
+    let (mut maps, mut tasks) = (admin.control.map(), BTreeMap::<Member, (AbortOnDrop, bool)>::new());
+    loop {
+        let map = maps.borrow_and_update().clone();
+        tasks.retain(|member, _| map.is_alive(*member));
+        for member in map.nodes().filter_map(|(node, _)| map.alive(node)) {
+            let start = || (AbortOnDrop(tokio::spawn(exchange(admin.clone(), member, answered.clone()))), false);
+            tasks.entry(member).or_insert_with(start);
+        }
+        if !tasks.is_empty() && tasks.values().all(|(_, has_answered)| *has_answered) {
+            admin.hub.is_upgraded.send_replace(true);
+        }
+        tokio::select! {
+            Ok(()) = maps.changed() => {}
+            Some(member) = answers.recv() => tasks.get_mut(&member).into_iter().for_each(|task| task.1 = true),
+        }
+    }
+}
+
+/// Sends rounds to one process.
+async fn exchange(admin: Arc<Admin>, member: Member, answered: mpsc::UnboundedSender<Member>) {
+    let (mut wanted, mut answered, mut pause) = (admin.hub.is_wanted.subscribe(), Some(answered), PAUSE);
+    loop {
+        wanted.mark_unchanged();
+        if answered.is_none() && lock(&admin.hub.demands).is_empty() {
+            let _ = wanted.changed().await;
+            continue;
+        }
+        let map = admin.control.map().borrow().clone();
+        let nodes = map.nodes().filter(|(node, _)| map.alive(*node).is_some()).count();
+        let (round, has_debt) = lock(&admin.hub.demands).round(Instant::now(), nodes);
+        let Some(node) = map.node(member.node) else { return };
+        let Some(Answer { admitted, room }) = admin.ask_node(node, &Question::Round(round)).await else {
+            pause = (pause * 2).min(RETRY_MAX);
+            tokio::time::sleep(pause).await;
+            continue;
+        };
+        lock(&admin.hub.demands).handle_answer(&map, member.node, &admitted, room);
+        if let Some(answered) = answered.take() {
+            // The send fails only when the node stops.
+            let _ = answered.send(member);
+        }
+        pause = PAUSE;
+        tokio::time::sleep(PAUSE).await;
+        let _ = tokio::time::timeout(if has_debt { DEBT_PAUSE } else { RENEWAL }, wanted.changed()).await;
+    }
+}

@@ -1,0 +1,130 @@
+//! Finds what keeps a group from working normally, for its report and for the log.
+
+use std::time::Duration;
+
+use broky_group::{Group, GroupName, Stats, Stop, WhenFull};
+use broky_proto::time::Timestamp;
+
+/// A loss counts as a problem for this long.
+const LOSS_SHOWN: Duration = Duration::from_secs(60);
+/// The log has each problem of a group at most once in this time.
+const LOG_PERIOD: Duration = Duration::from_secs(60);
+
+/// A kind of problem.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Problem {
+    Rejecting,
+    Dropping,
+    Oversized,
+    NoRoom,
+    NotUpgraded,
+    NotReading,
+    DeadLetters,
+    Stopped(Stop),
+}
+
+/// The facts about a group that only its node knows.
+pub(super) struct Facts {
+    /// The backlog's limit while the nodes have room.
+    pub(super) backlog_bytes_max: usize,
+    pub(super) may_save: bool,
+    /// Whether the group's subscription has begun.
+    pub(super) is_reading: bool,
+}
+
+/// The problems of one group.
+#[derive(Default)]
+pub(super) struct Problems {
+    /// Why the latest dead letters are not committed.
+    pub(super) dead_letter_failure: Option<String>,
+    /// The problems of the last check.
+    found: Vec<Problem>,
+    /// The texts of the problems that the last two checks have both found.
+    pub(super) shown: Vec<String>,
+    logged: Vec<(Problem, Timestamp)>,
+    stats: Stats,
+    dropped_at: Option<Timestamp>,
+    oversized_at: Option<Timestamp>,
+}
+
+/// Whether the nodes reject pushes for this group. Members free some room all the time, so the backlog need not be quite full.
+pub(super) fn is_rejecting(group: &Group) -> bool {
+    group.options().when_full() == WhenFull::Reject && is_full(group)
+}
+
+fn is_full(group: &Group) -> bool {
+    group.backlog_bytes() >= group.backlog_bytes_max() - group.backlog_bytes_max() / 16
+}
+
+impl Problems {
+    /// Checks a group, and logs its lasting problems. Call this about once a second.
+    pub(super) fn check(&mut self, now: Timestamp, name: &GroupName, group: &Group, facts: &Facts) {
+        let before = std::mem::replace(&mut self.stats, group.stats());
+        self.dropped_at = (self.stats.dropped > before.dropped).then_some(now).or(self.dropped_at);
+        self.oversized_at = (self.stats.oversized > before.oversized).then_some(now).or(self.oversized_at);
+        let is_recent = |at: Option<Timestamp>| at.is_some_and(|at| now.since(at) < LOSS_SHOWN);
+        let conditions = [
+            (is_rejecting(group), Problem::Rejecting),
+            (is_recent(self.dropped_at), Problem::Dropping),
+            (is_recent(self.oversized_at), Problem::Oversized),
+            (is_full(group) && group.backlog_bytes_max() < facts.backlog_bytes_max, Problem::NoRoom),
+            (!facts.may_save && self.stats.messages_held > 0, Problem::NotUpgraded),
+            (!facts.is_reading, Problem::NotReading),
+            (self.dead_letter_failure.is_some(), Problem::DeadLetters),
+        ];
+        let found = conditions.into_iter().filter_map(|(applies, problem)| applies.then_some(problem));
+        let earlier = std::mem::replace(&mut self.found, found.chain(group.stop().map(Problem::Stopped)).collect());
+        self.logged.retain(|(_, at)| now.since(*at) < LOG_PERIOD);
+        self.shown.clear();
+        for problem in self.found.iter().copied().filter(|problem| earlier.contains(problem)) {
+            let text = self.text(problem, group, facts);
+            if !self.logged.iter().any(|(logged, _)| *logged == problem) {
+                tracing::warn!(group = %name, problem = text, "a group has a problem");
+                self.logged.push((problem, now));
+            }
+            self.shown.push(text);
+        }
+    }
+
+    fn text(&self, problem: Problem, group: &Group, facts: &Facts) -> String {
+        let (limit, wanted) = (group.backlog_bytes_max(), facts.backlog_bytes_max);
+        let cure = match group.members().next() {
+            Some(_) => "add members, or raise backlog_max",
+            None => "no member runs: start one, raise backlog_max, or delete the group",
+        };
+        match problem {
+            Problem::Rejecting => format!("the backlog is full, so the nodes reject matching pushes; {cure}"),
+            Problem::Dropping => format!("the backlog was full, so the group has dropped its oldest messages; {cure}"),
+            Problem::Oversized => {
+                format!("a message larger than backlog_max ({wanted} bytes) was dropped; raise backlog_max")
+            }
+            Problem::NoRoom => format!(
+                "the backlogs of all groups fill a third of a node's memory, so this one is limited to {limit} of {wanted} \
+                 bytes; raise --memory, or delete unused groups"
+            ),
+            Problem::NotUpgraded => {
+                "a node has an older version or does not answer, so the backlog is not saved; upgrade all nodes"
+                    .to_owned()
+            }
+            Problem::NotReading => {
+                "a vbucket is not available, so the group reads nothing; see `broky status`".to_owned()
+            }
+            Problem::DeadLetters => {
+                let cause = self.dead_letter_failure.as_deref().unwrap_or_default();
+                format!("dead letters are not stored: {cause}; remove the cause, or set another dead_letter_key")
+            }
+            Problem::Stopped(Stop::Backlog) => {
+                format!("the backlog is full, and further messages wait in the log until it evicts them; {cure}")
+            }
+            Problem::Stopped(Stop::Unsaved) => {
+                "messages arrive faster than the group saves them, and wait in the log; see `broky status`".to_owned()
+            }
+            Problem::Stopped(Stop::Outstanding) => {
+                "the members hold as many bytes as they may; settle messages sooner, or lower their credit".to_owned()
+            }
+            Problem::Stopped(Stop::Suspect) => {
+                "members have died or hung repeatedly, so they get the suspect messages one at a time".to_owned()
+            }
+        }
+    }
+}
