@@ -142,3 +142,43 @@ async fn every_call_checks_the_identity_and_the_permissions() {
     }
     node.stop().await;
 }
+
+#[tokio::test]
+async fn patterns_of_a_group_need_a_permission_even_when_the_request_omits_them() {
+    use broky_proto::v1::GroupAction::{Create, SeekLive, Update};
+    use broky_proto::v1::consume_request::Request::{Change, Join};
+
+    use crate::backlog::change;
+
+    let path = std::env::temp_dir().join(format!("broky-access-groups-{}.toml", std::process::id()));
+    write_access(&path, ACCESS);
+    let access = Arc::new(Access::new(path.clone()).unwrap());
+    std::fs::remove_file(&path).unwrap();
+    let node = TestNode::start_with(1, |config| config.access = access);
+    let mut connection = Connection::open(node.address()).await;
+    let mut request = async |token, request| {
+        let mut call = begin(&mut connection, "Consume", Some(token)).await;
+        call.send_message(&v1::ConsumeRequest { request: Some(request) });
+        call.next::<v1::ConsumeResponse>().await.map(|_| call).map_err(|end| end.code)
+    };
+    let all = vec!["*".to_owned(), "!system*".to_owned()];
+    let rights = Some(v1::Rights { subscribe: all.clone(), push: all });
+    let join = v1::Join { group: "billing".into(), member_id: 1, credit: 1, rights, ..v1::Join::default() };
+    request("entitled", Change(change(Create, "billing", &["orders"], &[]))).await.unwrap();
+    let mut member = request("entitled", Join(join.clone())).await.unwrap();
+    request("ops", Change(change(Update, "billing", &["refunds"], &[]))).await.unwrap();
+    let end = loop {
+        if let Err(end) = member.next::<v1::ConsumeResponse>().await {
+            break end;
+        }
+    };
+    end.assert_refused(ErrorCode::Denied, "refunds");
+    for denied in [
+        Join(join.clone()),
+        Join(v1::Join { patterns: vec!["orders".into()], is_rejoin: true, ..join }),
+        Change(change(Update, "billing", &["orders"], &[])),
+        Change(change(SeekLive, "billing", &[], &[])),
+    ] {
+        assert_eq!(request("entitled", denied).await.err(), Some(ErrorCode::Denied));
+    }
+}

@@ -5,6 +5,7 @@
 #![expect(clippy::type_complexity, reason = "tables of cases")]
 
 mod access;
+mod backlog;
 mod capacity;
 mod control;
 mod credit;
