@@ -9,6 +9,69 @@
 groups:
   - name: broky
     rules:
+      # The rules for groups drop the label `instance`, so that a change of the coordinator does not reset them.
+      - alert: BrokyGroupWithoutMembers
+        expr: max by (group) (broky_group_lag_messages) > 0 and max by (group) (broky_group_members) == 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $value }} jobs wait for group {{ $labels.group }}, and no member runs"
+          action: "Start a member. If the group is not needed any more, run `broky groups delete {{ $labels.group }}`."
+
+      # Raise the limit if jobs wait longer on purpose, for example after a nack with a long delay.
+      - alert: BrokyGroupJobTooOld
+        expr: max by (group) (broky_group_oldest_seconds) > 900
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "the oldest job of group {{ $labels.group }} is {{ $value | humanizeDuration }} old"
+          action: "`broky groups show {{ $labels.group }}` lists the members. Add members, or look for a job that keeps failing."
+
+      - alert: BrokyGroupBacklogNearlyFull
+        expr: max by (group) (broky_group_backlog_bytes / (broky_group_backlog_max_bytes > 0)) > 0.8
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "the backlog of group {{ $labels.group }} is {{ $value | humanizePercentage }} full"
+          action: "Add members, or raise the group's backlog_max or --memory. A full backlog drops jobs or rejects pushes."
+
+      - alert: BrokyGroupRejectsPushes
+        expr: max by (group) (max_over_time(broky_group_rejecting[1m])) > 0
+        for: 5m
+        labels: {severity: page}
+        annotations:
+          summary: "the backlog of group {{ $labels.group }} is full, so producers have to wait"
+          action: "Add members, or raise the group's backlog_max or --memory."
+
+      # The last part finds losses before the first scrape at a new coordinator, which `increase` does not see.
+      - alert: BrokyGroupLosesMessages
+        expr: >-
+          sum by (group) (
+            increase(broky_group_lost_messages_total[5m]) > 0
+            or increase(broky_group_uncounted_gaps_total[5m]) > 0
+            or (broky_group_lost_messages_total + broky_group_uncounted_gaps_total > 0
+              unless last_over_time(broky_group_lost_messages_total[1h] offset 5m)))
+        labels: {severity: page}
+        annotations:
+          summary: "group {{ $labels.group }} has lost messages"
+          action: "`broky groups` counts them. Add members, raise backlog_max or --memory, or set when_full to reject."
+
+      - alert: BrokyRetainedNearlyFull
+        expr: broky_retained_bytes / broky_retained_max_bytes > 0.8
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "retained values use {{ $value | humanizePercentage }} of their room at {{ $labels.instance }}"
+          action: "Remove values, give them a time to live, or raise --memory. At the limit, new values are rejected."
+
+      - alert: BrokyUserRetainedNearlyFull
+        expr: max by (user) (broky_retained_user_bytes / (broky_retained_user_max_bytes > 0)) > 0.8
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "retained values of {{ $labels.user }} use {{ $value | humanizePercentage }} of this user's limit"
+          action: "Remove values, or raise the user's retained_max in the access file."
+
       - alert: BrokyNodeUnreachable
         expr: up{job="broky"} == 0
         for: 2m

@@ -137,3 +137,126 @@ tests:
             exp_annotations:
               summary: "a:7402 loses lines of its log"
               action: "The disk of the log is full, or its reader is slow or has stopped."
+  # The group mail moves to another node while its jobs wait. The groups busy and empty are well.
+  - interval: 1m
+    input_series:
+      - {series: 'broky_group_lag_messages{group="mail", instance="a:7402"}', values: '50x3 stale'}
+      - {series: 'broky_group_members{group="mail", instance="a:7402"}', values: '0x3 stale'}
+      - {series: 'broky_group_lag_messages{group="mail", instance="b:7402"}', values: '_x4 50x6'}
+      - {series: 'broky_group_members{group="mail", instance="b:7402"}', values: '_x4 0x6'}
+      - {series: 'broky_group_lag_messages{group="busy", instance="a:7402"}', values: '9x10'}
+      - {series: 'broky_group_members{group="busy", instance="a:7402"}', values: '1x10'}
+      - {series: 'broky_group_lag_messages{group="empty", instance="a:7402"}', values: '0x10'}
+      - {series: 'broky_group_members{group="empty", instance="a:7402"}', values: '0x10'}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: BrokyGroupWithoutMembers, exp_alerts: []}
+      - eval_time: 6m
+        alertname: BrokyGroupWithoutMembers
+        exp_alerts:
+          - exp_labels: {severity: "ticket", group: "mail"}
+            exp_annotations:
+              summary: "50 jobs wait for group mail, and no member runs"
+              action: "Start a member. If the group is not needed any more, run `broky groups delete mail`."
+  - interval: 1m
+    input_series:
+      - {series: 'broky_group_oldest_seconds{group="mail", instance="a:7402"}', values: '0+60x30'}
+    alert_rule_test:
+      - {eval_time: 20m, alertname: BrokyGroupJobTooOld, exp_alerts: []}
+      - eval_time: 22m
+        alertname: BrokyGroupJobTooOld
+        exp_alerts:
+          - exp_labels: {severity: "ticket", group: "mail"}
+            exp_annotations:
+              summary: "the oldest job of group mail is 22m 0s old"
+              action: "`broky groups show mail` lists the members. Add members, or look for a job that keeps failing."
+  - interval: 1m
+    input_series:
+      - {series: 'broky_group_backlog_bytes{group="mail", instance="a:7402"}', values: '70x5 90x10'}
+      - {series: 'broky_group_backlog_max_bytes{group="mail", instance="a:7402"}', values: '100x16'}
+    alert_rule_test:
+      - {eval_time: 9m, alertname: BrokyGroupBacklogNearlyFull, exp_alerts: []}
+      - eval_time: 12m
+        alertname: BrokyGroupBacklogNearlyFull
+        exp_alerts:
+          - exp_labels: {severity: "ticket", group: "mail"}
+            exp_annotations:
+              summary: "the backlog of group mail is 90% full"
+              action: "Add members, or raise the group's backlog_max or --memory. A full backlog drops jobs or rejects pushes."
+  - interval: 1m
+    input_series:
+      - {series: 'broky_group_rejecting{group="mail", instance="a:7402"}', values: '0 0 1x10'}
+    alert_rule_test:
+      - {eval_time: 5m, alertname: BrokyGroupRejectsPushes, exp_alerts: []}
+      - eval_time: 8m
+        alertname: BrokyGroupRejectsPushes
+        exp_alerts:
+          - exp_labels: {severity: "page", group: "mail"}
+            exp_annotations:
+              summary: "the backlog of group mail is full, so producers have to wait"
+              action: "Add members, or raise the group's backlog_max or --memory."
+  - interval: 1m
+    input_series:
+      - {series: 'broky_group_lost_messages_total{group="mail", instance="a:7402"}', values: '0x9 5x10'}
+      - {series: 'broky_group_uncounted_gaps_total{group="mail", instance="a:7402"}', values: '0x20'}
+    alert_rule_test:
+      - {eval_time: 9m, alertname: BrokyGroupLosesMessages, exp_alerts: []}
+      - eval_time: 11m
+        alertname: BrokyGroupLosesMessages
+        exp_alerts:
+          - exp_labels: {severity: "page", group: "mail"}
+            exp_annotations:
+              summary: "group mail has lost messages"
+              action: "`broky groups` counts them. Add members, raise backlog_max or --memory, or set when_full to reject."
+  - interval: 1m
+    input_series:
+      - {series: 'broky_group_lost_messages_total{group="mail", instance="a:7402"}', values: '0x20'}
+      - {series: 'broky_group_uncounted_gaps_total{group="mail", instance="a:7402"}', values: '0x9 1x10'}
+    alert_rule_test:
+      - {eval_time: 9m, alertname: BrokyGroupLosesMessages, exp_alerts: []}
+      - eval_time: 11m
+        alertname: BrokyGroupLosesMessages
+        exp_alerts:
+          - exp_labels: {severity: "page", group: "mail"}
+            exp_annotations:
+              summary: "group mail has lost messages"
+              action: "`broky groups` counts them. Add members, raise backlog_max or --memory, or set when_full to reject."
+  # The loss comes before the first scrape. The alert ends after five minutes.
+  - interval: 1m
+    input_series:
+      - {series: 'broky_group_lost_messages_total{group="mail", instance="a:7402"}', values: '_x3 5x20'}
+      - {series: 'broky_group_uncounted_gaps_total{group="mail", instance="a:7402"}', values: '_x3 0x20'}
+    alert_rule_test:
+      - {eval_time: 10m, alertname: BrokyGroupLosesMessages, exp_alerts: []}
+      - eval_time: 4m
+        alertname: BrokyGroupLosesMessages
+        exp_alerts:
+          - exp_labels: {severity: "page", group: "mail"}
+            exp_annotations:
+              summary: "group mail has lost messages"
+              action: "`broky groups` counts them. Add members, raise backlog_max or --memory, or set when_full to reject."
+  - interval: 1m
+    input_series:
+      - {series: 'broky_retained_bytes{instance="a:7402"}', values: '70x5 90x10'}
+      - {series: 'broky_retained_max_bytes{instance="a:7402"}', values: '100x16'}
+    alert_rule_test:
+      - {eval_time: 9m, alertname: BrokyRetainedNearlyFull, exp_alerts: []}
+      - eval_time: 12m
+        alertname: BrokyRetainedNearlyFull
+        exp_alerts:
+          - exp_labels: {severity: "ticket", instance: "a:7402"}
+            exp_annotations:
+              summary: "retained values use 90% of their room at a:7402"
+              action: "Remove values, give them a time to live, or raise --memory. At the limit, new values are rejected."
+  - interval: 1m
+    input_series:
+      - {series: 'broky_retained_user_bytes{user="feed", instance="a:7402"}', values: '70x5 90x10'}
+      - {series: 'broky_retained_user_max_bytes{user="feed", instance="a:7402"}', values: '100x16'}
+    alert_rule_test:
+      - {eval_time: 9m, alertname: BrokyUserRetainedNearlyFull, exp_alerts: []}
+      - eval_time: 12m
+        alertname: BrokyUserRetainedNearlyFull
+        exp_alerts:
+          - exp_labels: {severity: "ticket", user: "feed"}
+            exp_annotations:
+              summary: "retained values of feed use 90% of this user's limit"
+              action: "Remove values, or raise the user's retained_max in the access file."
