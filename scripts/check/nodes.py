@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import subprocess
+import tempfile
 import time
 import urllib.request
 from collections.abc import Callable
@@ -75,6 +77,25 @@ class Cluster:
         process = subprocess.Popen([self.binary, *command, "--server", ",".join(self.clients)], **options)
         self.others.append(process)
         return process
+
+    def push(self, data: bytes, *arguments: str) -> None:
+        """Pushes this input, and waits until all of it is committed."""
+        push = self.run("push", *arguments, stdin=subprocess.PIPE)
+        push.communicate(data)
+        assert push.returncode == 0, f"push {arguments}: exit code {push.returncode}"
+
+    def keep_pushing(self, data: bytes, *arguments: str) -> subprocess.Popen[bytes]:
+        """Starts to push this input, and does not wait."""
+        with tempfile.TemporaryFile() as file:
+            file.write(data)
+            file.seek(0)
+            return self.run("push", *arguments, stdin=file)
+
+    def create_group(self, name: str, pattern: str, **options: str) -> None:
+        """Creates a group without members."""
+        body = json.dumps({"patterns": [pattern], "options": options}).encode()
+        url, headers = f"http://{self.admins[0]}/groups/{name}/create", {"content-type": "application/json"}
+        urllib.request.urlopen(urllib.request.Request(url, body, headers), timeout=15).close()
 
     def is_ready(self) -> bool:
         return all(get(admin, "/readyz") is not None for admin in self.admins)
