@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test may fail")]
 #![expect(clippy::print_stderr, reason = "the test runner shows it when a test fails")]
 
+mod back_pressure;
 mod blocked;
 mod cluster;
 mod coordinator;
@@ -13,6 +14,7 @@ mod events;
 mod expiry;
 mod fields;
 mod first;
+mod group_changes;
 mod group_end;
 mod groups;
 mod json;
@@ -44,3 +46,4 @@ mod then;
 mod tools;
 mod unreachable;
 mod views;
+mod workers;

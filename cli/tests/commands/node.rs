@@ -6,7 +6,7 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use crate::process::{Process, Signal, command, until};
+use crate::process::{Ended, Process, Signal, command, run, until};
 
 /// The arguments of a `broky serve` with these flags. It listens on free ports, unless the flags name others.
 pub(crate) fn serve_on_free_ports<'a>(flags: &[&'a str]) -> Vec<&'a str> {
@@ -105,6 +105,21 @@ impl ServedNode {
             let report: Value = serde_json::from_str(report.split_once("\r\n\r\n")?.1).ok()?;
             (report["groups"][0]["members"].as_array()?.len() == count).then_some(())
         });
+    }
+
+    /// Runs `broky groups` with these arguments at this node's admin port.
+    pub(crate) fn groups(&self, args: &[&str]) -> Ended {
+        run(&[&["groups", "--admin", &self.admin], args].concat())
+    }
+
+    /// Waits until a field in the report of the node's only group has this value. Returns the report.
+    pub(crate) fn until_group(&self, field: &str, value: impl Into<Value>) -> Value {
+        let value = value.into();
+        until(&format!("the group has {field} = {value}"), || {
+            let answer = crate::cluster::http(&self.admin, "GET /groups HTTP/1.0\r\n\r\n");
+            let mut answer: Value = serde_json::from_str(answer.split_once("\r\n\r\n")?.1).ok()?;
+            Some(answer["groups"].get_mut(0)?.take()).filter(|report| report[field] == value)
+        })
     }
 
     /// Stops the node with SIGTERM, as an init system does, and expects exit code 0.

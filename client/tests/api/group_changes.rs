@@ -3,13 +3,18 @@
 use std::collections::HashMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use broky_client::{ErrorCode, GroupChangeError, GroupSeek, WhenFull};
-use broky_proto::v1::GroupAction;
+use broky_client::{ErrorCode, GroupChangeError, GroupMessage, GroupSeek, GroupStart, WhenFull};
+use broky_proto::v1::{self, GroupAction};
 
-use crate::group::start;
+use crate::group::{next, numbers, push, start, take, until_settled};
+use crate::support::in_time;
 
 fn options(pairs: &[(&str, &str)]) -> HashMap<String, String> {
     pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
+}
+
+fn definition(pairs: &[(&str, &str)], seeks: u64) -> v1::GroupDefinition {
+    v1::GroupDefinition { patterns: vec!["*".into()], key_partitions: Vec::new(), options: options(pairs), seeks }
 }
 
 #[tokio::test]
@@ -52,4 +57,69 @@ async fn refused_change_has_a_typed_error() {
         broker.lock().refuse_changes.push_back(code);
         assert_eq!(client.seek_group("g", GroupSeek::Live).await.unwrap_err(), expected);
     }
+}
+
+#[tokio::test]
+async fn rejoin_has_the_latest_definition_without_defaults_that_old_nodes_refuse() {
+    let (broker, client) = start().await;
+    let member = client.group("g", ["*"]).await.unwrap();
+    let pairs = [("ack_deadline_ms", "5000"), ("backlog_max", "0"), ("when_full", "reject"), ("future", "1")];
+    broker.lock().groups["g"].announce(&definition(&pairs, 0));
+    in_time(async {
+        while member.definition().ack_deadline() != Duration::from_secs(5) {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    })
+    .await;
+    broker.cut_all();
+    broker.until("the member joins again", |state| state.joins.len() >= 2).await;
+    let joins = broker.lock().joins.clone();
+    assert_eq!((joins[0].1.is_rejoin, joins[0].1.options.len(), joins[1].1.is_rejoin), (false, 0, true));
+    assert_eq!(joins[1].1.options, options(&[("ack_deadline_ms", "5000"), ("when_full", "reject")]));
+}
+
+#[tokio::test]
+async fn member_uses_the_dead_letter_key_that_the_group_reports() {
+    let (broker, client) = start().await;
+    // The member states a key, but the group reports that it has none.
+    broker.lock().definition = Some(definition(&[("dead_letter_key", "")], 0));
+    let mut member = client.group("g", ["*"]).dead_letter_key("dead").await.unwrap();
+    push(&client, 0..1).await;
+    next(&mut member).await.dead_letter();
+    let again = next(&mut member).await;
+    broker.lock().groups["g"].announce(&definition(&[("dead_letter_key", "dead")], 0));
+    push(&client, 1..2).await;
+    next(&mut member).await.ack();
+    again.dead_letter();
+    broker.until("the dead letter", |state| state.groups["g"].dead_letters == [0]).await;
+}
+
+#[tokio::test]
+async fn member_sees_the_replay_after_a_seek() {
+    let (broker, client) = start().await;
+    broker.lock().definition = Some(definition(&[("start", "earliest")], 0));
+    let mut member = client.group("g", ["*"]).start(GroupStart::Earliest).await.unwrap();
+    push(&client, 0..20).await;
+    take(&mut member, 15).await.into_iter().for_each(GroupMessage::ack);
+    {
+        // A new group that starts with the oldest messages stands for the seek.
+        let mut state = broker.lock();
+        state.definition = Some(definition(&[("start", "earliest")], 1));
+        let rewound = state.groups["g"].rewound(&state);
+        state.groups.insert("g".to_owned(), rewound);
+    }
+    broker.until("the member joins again", |state| state.joins.len() == 2).await;
+    in_time(async {
+        while member.definition().seeks == 0 {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    })
+    .await;
+    let replay = take(&mut member, 20).await;
+    assert_eq!(numbers(&replay), (0..20).collect::<Vec<_>>());
+    replay.into_iter().for_each(GroupMessage::ack);
+    assert_eq!(until_settled(&broker, 20).await.acks, 20);
+    broker.cut_all();
+    broker.until("the member joins again", |state| state.joins.len() == 3).await;
+    assert_eq!(broker.lock().joins.iter().map(|(_, join)| join.seeks).collect::<Vec<_>>(), [0, 0, 1]);
 }

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use self::fake::Entry::{Hole, Marker, Record};
 use self::fake::Kafka;
+use crate::back_pressure::{node_with_small_backlog, take, until_slowed};
 use crate::node::ServedNode;
 use crate::process::{Process, Signal, run, until};
 
@@ -32,6 +33,16 @@ fn offsets_without_records_are_no_obstacle() {
     let (before, since) = (kafka.fetches(), Instant::now());
     until("it fetches three times", || (kafka.fetches() >= before + 3).then_some(()));
     assert!(since.elapsed() > Duration::from_millis(100), "three fetches in {:?}", since.elapsed());
+}
+
+#[test]
+fn source_waits_for_a_group_with_a_full_backlog() {
+    let node = node_with_small_backlog("t");
+    let records: Vec<_> = (0..300).map(|n| &*format!("{n:01000}").leak()).collect();
+    let kafka = Kafka::start(&records.iter().map(|record| Record(record)).collect::<Vec<_>>());
+    let source = start(&node, &kafka.address);
+    until_slowed(&source);
+    assert!(take(&node, 300).lines().eq(records));
 }
 
 #[test]

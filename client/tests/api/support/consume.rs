@@ -90,6 +90,20 @@ impl Coordinator {
         self.loses_records = false;
     }
 
+    /// A coordinator with the same options that has settled nothing, and has no members.
+    pub(crate) fn rewound(&self, state: &State) -> Self {
+        Self::new(self.group.options().clone(), self.patterns.clone(), state)
+    }
+
+    /// Sends a changed definition to the members.
+    pub(crate) fn announce(&self, definition: &v1::GroupDefinition) {
+        for (_, stream) in self.members.values() {
+            stream
+                .send(ConsumeResponse { definition: Some(definition.clone()), ..ConsumeResponse::default() })
+                .unwrap();
+        }
+    }
+
     /// Reads new messages, and carries out everything that the group requests.
     fn run(&mut self, log: &super::log::Log) {
         let now = now();
