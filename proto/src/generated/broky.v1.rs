@@ -460,7 +460,7 @@ pub struct ConsumeResponse {
     #[prost(message, optional, tag = "5")]
     pub heartbeat: ::core::option::Option<Heartbeat>,
     /// In the first response, after each update, and in the response to a change. Older nodes omit it.
-    #[prost(message, optional, tag = "6")]
+    #[prost(message, optional, tag = "8")]
     pub definition: ::core::option::Option<GroupDefinition>,
     /// In the response to a change: a remark for people, such as that a seek reaches beyond the oldest message.
     #[prost(string, tag = "7")]
