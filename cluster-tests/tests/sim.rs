@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use broky_cluster_tests::sim::{self, Coverage, How, Options};
+use broky_cluster_tests::sim::{self, Coverage, GroupCoverage, How, Options};
 
 #[test]
 fn one_seed_is_one_run() {
@@ -55,4 +55,7 @@ fn everything_that_can_happen_does_and_breaks_no_rule() {
             .all(|count| count > 0),
         "{all}"
     );
+    let GroupCoverage { processed, redelivered, dead_letters, restored, dropped, rejected, changes, .. } = all.groups;
+    let counts = [processed, redelivered, dead_letters, restored, dropped, rejected, changes];
+    assert!(counts.into_iter().all(|count| count > 0), "{all}");
 }

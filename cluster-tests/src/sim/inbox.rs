@@ -66,7 +66,7 @@ impl World {
         self.worker_mut(at).map = map.clone();
         self.act(at, |shard, out, _| shard.handle_map(&map, out));
         self.route(at, |router, now, out| router.handle_map(now, &map, out));
-        self.end_lost_groups(at);
+        self.follow_map_with_groups(at);
         let forwards = self.worker(at).forwarding.outgoing.clone();
         for (member, stream) in forwards.into_iter().filter(|(member, _)| !map.is_alive(*member)) {
             self.worker_mut(at).forwarding.outgoing.remove(&member);

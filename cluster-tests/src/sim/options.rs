@@ -87,6 +87,16 @@ pub struct Options {
     pub churn_every_ms: u64,
     /// The number of consumer groups, 0 to 9.
     pub groups: u64,
+    /// A group saves its messages at once when it has this many unsaved ones. 0 means the group's own limit.
+    pub unsaved_max: u64,
+    /// A backlog has room for about this many messages. 0 means no limit.
+    pub backlog_messages: u64,
+    /// The probability that a group rejects pushes when its backlog is full, in thousandths.
+    pub reject_per_mille: u64,
+    /// The mean time between two updates or seeks of a group, in milliseconds. 0 means never.
+    pub change_every_ms: u64,
+    /// The mean time until a member of a group restarts, after it has left or died, in milliseconds.
+    pub member_restart_ms: u64,
 }
 
 impl Options {
@@ -116,6 +126,11 @@ impl Options {
             stall_every_ms: if of_workers.chance(400) { of_workers.between(500, 10_000) } else { 0 },
             resubscribe_per_mille: if of_workers.chance(400) { of_workers.between(20, 300) } else { 5 },
             groups: if of_groups.chance(500) { of_groups.between(1, 2) } else { 0 },
+            unsaved_max: of_groups.pick(&[0, 0, 8, 64]).unwrap(),
+            backlog_messages: of_groups.pick(&[0, 0, 30, 300]).unwrap(),
+            reject_per_mille: 400,
+            change_every_ms: if of_groups.chance(400) { of_groups.between(1_000, 8_000) } else { 0 },
+            member_restart_ms: of_groups.pick(&[100, 1_000, 8_000]).unwrap(),
             kill_every_ms: often(500, 1_500, 15_000),
             pause_every_ms: often(400, 2_000, 15_000),
             cut_every_ms: often(400, 1_000, 10_000),
@@ -152,7 +167,7 @@ impl Options {
         Duration::from_secs(self.seconds)
     }
 
-    fn fields(&mut self) -> [(&'static str, &mut u64); 34] {
+    fn fields(&mut self) -> [(&'static str, &mut u64); 39] {
         [
             ("nodes", &mut self.nodes),
             ("shards", &mut self.shards),
@@ -188,6 +203,11 @@ impl Options {
             ("leaderless_every_ms", &mut self.leaderless_every_ms),
             ("churn_every_ms", &mut self.churn_every_ms),
             ("groups", &mut self.groups),
+            ("unsaved_max", &mut self.unsaved_max),
+            ("backlog_messages", &mut self.backlog_messages),
+            ("reject_per_mille", &mut self.reject_per_mille),
+            ("change_every_ms", &mut self.change_every_ms),
+            ("member_restart_ms", &mut self.member_restart_ms),
         ]
     }
 
@@ -225,7 +245,7 @@ mod tests {
         let mut again = Options { seed: 7, ..Options::of(8) };
         options.to_string().split(' ').skip(1).for_each(|assignment| again.set(assignment).unwrap());
         assert_eq!(again, options);
-        assert_eq!(options.to_string().split(' ').count(), 35);
+        assert_eq!(options.to_string().split(' ').count(), 40);
         assert!(again.set("nodes").is_err() && again.set("nodes=x").is_err() && again.set("node=1").is_err());
     }
 }

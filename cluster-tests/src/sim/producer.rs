@@ -250,6 +250,7 @@ impl World {
                     self.say(|| {
                         format!("producer {at}: {:?} is rejected, {:?}: {}", message.id, told.code(), told.reason)
                     });
+                    self.checks.coverage.groups.rejected += u64::from(told.code() == v1::ErrorCode::BacklogFull);
                     self.retry_or_end(at, message, told.retry);
                 }
                 Some((OutcomeKind::Unknown, told)) => {

@@ -55,6 +55,14 @@ pub struct GroupCoverage {
     pub gaps_received: u64,
     /// Number of times that a new coordinator restored a consumer group from stored records.
     pub take_overs: u64,
+    /// Number of saved messages that new coordinators found in the records.
+    pub restored: u64,
+    /// Number of messages that full backlogs dropped.
+    pub dropped: u64,
+    /// Number of times that a full backlog rejected the push of a message.
+    pub rejected: u64,
+    /// Number of updates and seeks.
+    pub changes: u64,
 }
 
 impl Coverage {
@@ -93,6 +101,10 @@ impl GroupCoverage {
             (&mut self.gaps_sent, other.gaps_sent),
             (&mut self.gaps_received, other.gaps_received),
             (&mut self.take_overs, other.take_overs),
+            (&mut self.restored, other.restored),
+            (&mut self.dropped, other.dropped),
+            (&mut self.rejected, other.rejected),
+            (&mut self.changes, other.changes),
         ];
         pairs.into_iter().for_each(|(sum, more)| *sum += more);
     }
@@ -107,9 +119,11 @@ impl fmt::Display for Coverage {
             f,
             "{posts} posts between shards, {relayed} frames relayed, {histories} histories fetched, {gaps} gaps; "
         )?;
-        let GroupCoverage { processed, redelivered, dead_letters, gaps_sent, gaps_received, take_overs } = self.groups;
+        let GroupCoverage { processed, redelivered, dead_letters, gaps_sent, gaps_received, .. } = self.groups;
+        let GroupCoverage { take_overs, restored, dropped, rejected, changes, .. } = self.groups;
         write!(f, "groups: {processed} processed, {redelivered} redelivered, {dead_letters} dead letters, ")?;
-        write!(f, "{gaps_received} of {gaps_sent} gap notices received, {take_overs} coordinators replaced; ")?;
+        write!(f, "{gaps_received} of {gaps_sent} gap notices received, {take_overs} coordinators replaced, ")?;
+        write!(f, "{restored} saved messages restored, {dropped} dropped, {rejected} rejected, {changes} changes; ")?;
         write!(f, "{faults} faults, {stalls} stalls, {deaths} deaths, {elections} elections, {lineages} lineages lost")
     }
 }

@@ -3,39 +3,33 @@
 //! work.
 //!
 //! A *turn* is one run of the coordinator, after an input or a timeout. In a turn, the coordinator passes the messages
-//! of its subscription to the group, and carries out the group's actions. The coordinator ends when the vbucket gets
-//! another leader or epoch.
+//! of its subscription to the group, and carries out the group's actions. The coordinator starts when its worker leads
+//! the vbucket, and ends when the vbucket gets another leader or epoch.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
-use broky_delivery::Poll;
-use broky_group::{Group, MemberId, Nack, Outbox, Progress, Session};
+use broky_group::{BacklogRecord, Group, MemberId, Nack, Progress, Session};
 use broky_proto::frame;
 use broky_proto::id::{Epoch, Offset, VBucketId};
 use broky_proto::time::Timestamp;
 use broky_proto::v1::consume_request::Request;
 use broky_proto::v1::{self, ConsumeRequest, ConsumeResponse, Joined, Settle, SettleKind, Settlement};
-use broky_shard::ReaderId;
+use broky_shard::{Gate, ReaderId};
 use bytes::Bytes;
 use prost::Message as _;
 
-use super::deliveries::Response;
-use super::pushes::{Content, Push};
+use super::pushes::Push;
 use crate::sim::checks::View;
 use crate::sim::metadata::CLUSTER;
 use crate::sim::streams::StreamId;
 use crate::sim::worker::WorkerId;
 use crate::sim::world::{Event, World};
 
-/// The interval between two heartbeats to each member.
-const HEARTBEAT_PERIOD: Duration = Duration::from_millis(900);
 /// The pause before the group opens its subscription again.
-const REOPEN_PERIOD: Duration = Duration::from_millis(100);
-/// A coordinator ends after its group has been idle and without members for this time. A real node waits longer than
-/// most simulated runs last, so the simulator uses a shorter time.
-const IDLE_MAX: Duration = Duration::from_secs(2);
-/// Time limit for a coordinator to load its group, or to store the start positions of a new group.
+pub(super) const REOPEN_PERIOD: Duration = Duration::from_millis(100);
+/// Time limit for a coordinator to store the start positions of a new group.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often a new coordinator checks whether the stored state of its group is readable yet.
 const START_PERIOD: Duration = Duration::from_millis(2);
@@ -53,13 +47,14 @@ pub(in crate::sim) struct Coordinators {
     /// The pushes that this node's coordinators have in progress, by request number. They carry a group's state or a
     /// dead letter.
     pub(super) pushes: BTreeMap<usize, Push>,
+    /// The gates of the worker's process, by the number of their group.
+    pub(super) gates: BTreeMap<usize, Arc<Gate>>,
     /// When each coordinator runs next.
     turns: BTreeMap<usize, Timestamp>,
 }
 
 pub(super) struct Coordinator {
     pub(super) epoch: Epoch,
-    begun_at: Timestamp,
     /// The log end offset of the vbucket that stores the group's state, taken when this coordinator started. The
     /// coordinator loads the state only once the log is readable up to this offset. An earlier read could return
     /// outdated progress.
@@ -74,6 +69,11 @@ pub(super) struct Running {
     pub(super) group: Group,
     pub(super) view: View,
     pub(super) records: BTreeMap<VBucketId, Progress>,
+    /// The removals of records that an earlier attempt to create the group has left.
+    pub(super) remains: Vec<BacklogRecord>,
+    /// The requests of the current batch of records that wait for the commit of an earlier one.
+    pub(super) unsent: VecDeque<Bytes>,
+    started_at: Timestamp,
     /// Whether the start positions of the group are stored. Before that, no member can join.
     pub(super) has_begun: bool,
     /// Whether the coordinator has received at least one delivery from the group's subscription. The first delivery
@@ -81,13 +81,14 @@ pub(super) struct Running {
     pub(super) has_read: bool,
     pub(super) source: Option<ReaderId>,
     pub(super) reopen_at: Timestamp,
-    members: BTreeMap<MemberId, StreamId>,
+    pub(super) members: BTreeMap<MemberId, StreamId>,
     /// Pushes that failed, with the time of the next attempt.
     pub(super) again: Vec<(Timestamp, Push)>,
-    /// The number of dead letters that are not committed.
-    pub(super) dead_letters: usize,
-    heartbeat_at: Timestamp,
-    busy_at: Timestamp,
+    pub(super) heartbeat_at: Timestamp,
+    /// When the operator changes the group next.
+    pub(super) change_at: Option<Timestamp>,
+    /// When the nodes get their next allowances. `None` unless the group rejects pushes.
+    pub(super) grant_at: Option<Timestamp>,
 }
 
 impl Coordinators {
@@ -108,15 +109,18 @@ impl Running {
             group,
             view,
             records,
+            remains: Vec::new(),
+            unsent: VecDeque::new(),
+            started_at: now,
             has_begun: true,
             has_read: false,
             source: None,
             reopen_at: now,
             members: BTreeMap::new(),
             again: Vec::new(),
-            dead_letters: 0,
             heartbeat_at: now,
-            busy_at: now,
+            change_at: None,
+            grant_at: None,
         }
     }
 
@@ -172,7 +176,8 @@ impl Running {
     fn next_turn(&self) -> Timestamp {
         let again = self.again.iter().map(|(at, _)| *at);
         let reopen = self.source.is_none().then_some(self.reopen_at);
-        again.chain(reopen).chain(self.group.next_timeout()).fold(self.heartbeat_at, Timestamp::min)
+        let timers = [reopen, self.group.next_timeout(), self.change_at, self.grant_at];
+        again.chain(timers.into_iter().flatten()).fold(self.heartbeat_at, Timestamp::min)
     }
 }
 
@@ -194,21 +199,22 @@ impl World {
         (known.leader == Some(worker.shard.config().me)).then_some(known.epoch)
     }
 
+    /// The coordinator of a group at this worker, which this call starts if necessary. `None` when the worker does not lead
+    /// the group's vbucket.
+    fn coordinator(&mut self, at: WorkerId, group: usize) -> Option<&mut Coordinator> {
+        let vbucket = self.groups.all[group].vbucket;
+        let epoch = self.led_epoch(at, vbucket).filter(|_| self.worker(at).shard.config().owns(vbucket))?;
+        let worker = self.worker_mut(at);
+        let log_end = worker.shard.log(vbucket).map_or(Offset::ZERO, broky_replication::Log::end);
+        let new = || Coordinator { epoch, log_end, joining: Vec::new(), running: None };
+        Some(worker.coordinators.all.entry(group).or_insert_with(new))
+    }
+
     /// Handles a request of a member. Returns false when this node does not coordinate the group.
     pub(super) fn take_consume(&mut self, at: WorkerId, id: StreamId, member: usize, message: Bytes) -> bool {
         let group = self.groups.members[member].group;
-        let vbucket = self.groups.all[group].vbucket;
-        let Some(epoch) = self.led_epoch(at, vbucket) else { return false };
         let now = self.clock(at);
-        let worker = self.worker_mut(at);
-        let log_end = worker.shard.log(vbucket).map_or(Offset::ZERO, broky_replication::Log::end);
-        let coordinator = worker.coordinators.all.entry(group).or_insert_with(|| Coordinator {
-            epoch,
-            begun_at: now,
-            log_end,
-            joining: Vec::new(),
-            running: None,
-        });
+        let Some(coordinator) = self.coordinator(at, group) else { return false };
         let request = ConsumeRequest::decode(message).unwrap().request.unwrap();
         if let Request::Join(join) = request {
             coordinator.joining.push((id, join));
@@ -235,8 +241,9 @@ impl World {
         self.give_turn(at, group, Duration::ZERO);
     }
 
-    /// Ends each group that a node no longer coordinates: its vbucket has another leader, or another epoch.
-    pub(in crate::sim) fn end_lost_groups(&mut self, at: WorkerId) {
+    /// Ends each group that a node no longer coordinates: its vbucket has another leader, or another epoch. Then starts
+    /// the groups whose vbuckets the worker leads.
+    pub(in crate::sim) fn follow_map_with_groups(&mut self, at: WorkerId) {
         let worker = self.worker(at);
         let epochs: Vec<_> = worker.coordinators.all.iter().map(|(group, it)| (*group, it.epoch)).collect();
         for (group, epoch) in epochs {
@@ -244,6 +251,11 @@ impl World {
                 let worker = self.worker_mut(at);
                 let coordinator = worker.coordinators.all.remove(&group).unwrap();
                 self.end_coordinator(at, coordinator);
+            }
+        }
+        for group in 0..self.groups.all.len() {
+            if self.coordinator(at, group).is_some() {
+                self.give_turn(at, group, Duration::ZERO);
             }
         }
     }
@@ -281,26 +293,25 @@ impl World {
     }
 
     /// Does everything that a coordinator can do now. Returns the time of its next run by the node's clock. `None` when
-    /// the coordinator must end, because it is idle or has failed to start.
+    /// the coordinator must end, because its group does not exist or has failed to start.
     fn turn(&mut self, at: WorkerId, group: usize, coordinator: &mut Coordinator) -> Option<Timestamp> {
         let now = self.clock(at);
-        let has_begun = coordinator.running.as_ref().is_some_and(|running| running.has_begun);
-        if !has_begun && now.since(coordinator.begun_at) > START_TIMEOUT {
-            return None;
-        }
         if coordinator.running.is_none() {
             if !self.are_records_readable(at, group, coordinator.log_end) {
                 return Some(now.plus(START_PERIOD));
             }
-            coordinator.running = Some(self.start_group(at, group, coordinator.epoch));
+            coordinator.running = self.start_group(at, group, coordinator.epoch, !coordinator.joining.is_empty());
         }
-        let running = coordinator.running.as_mut().unwrap();
+        let running = coordinator.running.as_mut()?;
+        running.group.set_room(self.room());
         running.group.set_clock(self.group_clock(at));
-        if !self.take_pushed(at, group, running) {
+        if !self.take_pushed(at, group, running) || !running.has_begun && now.since(running.started_at) > START_TIMEOUT
+        {
             return None;
         }
         if running.has_begun {
             coordinator.joining.drain(..).for_each(|(id, join)| self.admit(at, running, id, join));
+            self.change_group(at, group, running);
         }
         loop {
             running.group.handle_timeout(now);
@@ -318,10 +329,8 @@ impl World {
         if !running.has_begun {
             return Some(now.plus(REOPEN_PERIOD));
         }
-        if !running.members.is_empty() || running.dead_letters > 0 || !running.group.is_stored() {
-            running.busy_at = now;
-        }
-        (now.since(running.busy_at) <= IDLE_MAX).then(|| running.next_turn())
+        self.grant_allowances(at, group, running);
+        Some(running.next_turn())
     }
 
     /// Adds a member to its group, and confirms that to the member.
@@ -329,7 +338,8 @@ impl World {
         let now = self.clock(at);
         let group = join.group.clone();
         let options = running.group.options().clone().into();
-        let held = join.held.iter().map(|held| broky_group::Held {
+        let seeks = running.group.timeline().seeks;
+        let held = join.held.iter().filter(|_| join.seeks == seeks).map(|held| broky_group::Held {
             vbucket: VBucketId(u16::try_from(held.vbucket).unwrap()),
             offset: Offset(held.offset),
             token: broky_proto::id::Token(held.token),
@@ -344,83 +354,11 @@ impl World {
         running.group.join(now, join).unwrap();
         let joined =
             Some(Joined { epoch: running.group.epoch().0, cluster_id: CLUSTER.0.to_vec().into(), ..Joined::default() });
-        let response = frame::encode(&ConsumeResponse { joined, ..ConsumeResponse::default() });
+        let definition = Some(v1::GroupDefinition { seeks, ..v1::GroupDefinition::default() });
+        let response = frame::encode(&ConsumeResponse { joined, definition, ..ConsumeResponse::default() });
         self.pass_to_member(at, id, Some(response));
         if let Some(earlier) = running.members.insert(member, id) {
             self.pass_to_member(at, earlier, None);
-        }
-    }
-
-    /// Carries out all actions that the group requests, and checks them.
-    fn flush_group(&mut self, at: WorkerId, group: usize, running: &mut Running) {
-        let (now, mut out) = (self.clock(at), Outbox::default());
-        running.group.flush(now, &mut out);
-        let mut responses = BTreeMap::<MemberId, Response>::new();
-        for assigned in out.assignments.drain(..) {
-            let sound = running.view.assign(now, &assigned);
-            self.judge_group(group, sound);
-            self.checks.coverage.groups.redelivered += u64::from(assigned.attempt > 1);
-            responses.entry(assigned.member).or_default().push(&assigned);
-        }
-        for (member, vbucket, gap) in out.gaps.drain(..) {
-            self.checks.coverage.groups.gaps_sent += 1;
-            let sound = running.view.report_gap(vbucket, gap);
-            self.judge_group(group, sound);
-            responses.entry(member).or_default().push_gap(vbucket, gap);
-        }
-        if running.heartbeat_at <= now {
-            running.heartbeat_at = now.plus(HEARTBEAT_PERIOD);
-            for member in running.members.keys() {
-                responses.entry(*member).or_default();
-            }
-        }
-        for (member, response) in responses {
-            let frame = response.into_frame();
-            self.pass_to_member(at, running.members[&member], Some(frame));
-        }
-        if out.has_records() {
-            let request = self.records_of(group, &mut running.records, &mut out);
-            self.push_for_group(at, Push::new(group, running.group.epoch(), Content::Records, request));
-        }
-        for letter in out.dead_letters {
-            running.dead_letters += 1;
-            let request = self.dead_letter_of(group, &letter);
-            let content = Content::DeadLetter(letter.vbucket, letter.offset);
-            self.push_for_group(at, Push::new(group, running.group.epoch(), content, request));
-        }
-    }
-
-    fn judge_group(&mut self, group: usize, sound: Result<(), (&'static str, String)>) {
-        let name = &self.groups.all[group].name;
-        let sound = sound.map_err(|(rule, words)| (rule, format!("group {name}: {words}")));
-        self.judge(sound);
-    }
-
-    /// Reads the next delivery of the group's subscription. Returns false if no delivery is ready, or if the group
-    /// accepts no more messages now.
-    fn read_next(&mut self, at: WorkerId, group: usize, running: &mut Running) -> bool {
-        let now = self.clock(at);
-        if running.source.is_none() && running.reopen_at <= now {
-            running.reopen_at = now.plus(REOPEN_PERIOD);
-            running.source = self.open_source(at, group, running);
-        }
-        let wants_more = if running.has_begun { running.group.wants_more() } else { !running.has_read };
-        let Some(source) = running.source.filter(|_| wants_more) else { return false };
-        match self.poll_subscription(at, source) {
-            Poll::Frame(frame) => {
-                running.has_read = true;
-                self.take_read(group, running, frame);
-                true
-            }
-            Poll::Pending => false,
-            Poll::Yield => {
-                self.give_turn(at, group, Duration::ZERO);
-                false
-            }
-            Poll::Done | Poll::Ended(_) => {
-                self.close_source(at, running);
-                false
-            }
         }
     }
 }

@@ -70,7 +70,9 @@ impl World {
             running.group.handle_gap(vbucket, Offset(gap.from), Offset(gap.to));
         }
         for incoming in messages {
-            running.view.handle_message(incoming.vbucket, incoming.offset.0, incoming.token);
+            if running.view.handle_message(&incoming) {
+                self.checks.groups.note_skipped(group, incoming.vbucket, incoming.offset.0..incoming.offset.0 + 1);
+            }
             running.group.handle_message(incoming);
         }
         for cursor in &rest.cursors {

@@ -24,8 +24,6 @@ use crate::sim::world::{Event, World};
 const FIRST_CLIENT: usize = 800;
 /// After this time without a response, a member joins again on another connection.
 const SILENCE: Duration = Duration::from_secs(3);
-/// The mean time until a member restarts, after it has left the group or died.
-const RESTART: Duration = Duration::from_secs(1);
 
 pub(super) struct Member {
     pub(super) group: usize,
@@ -36,6 +34,8 @@ pub(super) struct Member {
     stream: Option<StreamId>,
     /// The epoch of the coordinator that confirmed the join. `None` while the member has not joined.
     epoch: Option<u64>,
+    /// The number of the group's seeks when the member last joined. `None` before the first join of the program.
+    seeks: Option<u64>,
     /// When the latest response arrived, or when the current connection began.
     heard: Timestamp,
     /// Tracks which acks and nacks the coordinator may not have stored yet. The member resends these when it joins
@@ -81,6 +81,7 @@ impl Member {
             ledger: Ledger::new(credit),
             stream: None,
             epoch: None,
+            seeks: None,
             heard: now,
             unstored: Unstored::default(),
             work: Vec::new(),
@@ -95,7 +96,13 @@ impl Member {
     /// Restarts the simulated application. The application forgets all messages that it has received, and gets a new
     /// member id.
     fn restart(&mut self, rng: &mut Rng) {
-        (self.id, self.ledger) = (rng.next().max(1), Ledger::new(self.credit));
+        self.id = rng.next().max(1);
+        self.forget();
+    }
+
+    /// Forgets all messages and settlements.
+    fn forget(&mut self) {
+        (self.ledger, self.seeks) = (Ledger::new(self.credit), None);
         (self.epoch, self.unstored) = (None, Unstored::default());
         self.work.clear();
         self.acked.clear();
@@ -162,7 +169,7 @@ impl World {
         let mean = match incident {
             Incident::Hang => 2 * deadline,
             Incident::Break => return,
-            Incident::Leave | Incident::Die => RESTART,
+            Incident::Leave | Incident::Die => Duration::from_millis(self.options.member_restart_ms),
         };
         this.idle_until = now.plus(self.groups.rng.around(mean));
         if incident != Incident::Hang {
@@ -195,8 +202,9 @@ impl World {
         let instant = self.groups.instant(self.now());
         let this = &mut self.groups.members[at];
         let (held, credit) = this.ledger.rejoin(this.unstored.since(), instant);
+        let (member_id, seeks) = (this.id, this.seeks.unwrap_or_default());
         let join =
-            Request::Join(Join { group, member_id: this.id, credit, held, confirms_gaps: true, ..Join::default() });
+            Request::Join(Join { group, member_id, credit, held, seeks, confirms_gaps: true, ..Join::default() });
         let request = frame::encode(&ConsumeRequest { request: Some(join) });
         self.send(id, Side::Listener, Item::Frame(request));
     }
@@ -221,6 +229,11 @@ impl World {
         this.heard = now;
         this.unstored.handle_response(instant, response.joined.is_some());
         if let Some(joined) = response.joined {
+            let seeks = response.definition.unwrap().seeks;
+            if this.seeks.replace(seeks).is_some_and(|known| known != seeks) {
+                this.forget();
+                return self.close(id, Side::Dialler, false);
+            }
             this.epoch = Some(joined.epoch);
         }
         self.checks.coverage.groups.gaps_received += response.gaps.len() as u64;
@@ -233,7 +246,7 @@ impl World {
             let Groups { members, all, rng, .. } = &mut self.groups;
             let this = &mut members[at];
             let Some(delivery) = this.ledger.handle_message(id, token, attempt, instant) else { continue };
-            if this.acked.contains(&id) {
+            if this.acked.contains(&id) && !all[this.group].has_sought {
                 let words = format!("member {at} gets {id:?} again, which it has acknowledged");
                 self.fail("settled once", words);
                 continue;

@@ -2,7 +2,8 @@
 //!
 //! The coordinators run the real [`broky_group::Group`], and get their messages from ordinary subscriptions of their
 //! node ([`coordinator`]). As in a real node, a coordinator stores the group's *records* (progress, options and
-//! members) as retained values. The shard accepts these records only in the coordinator's epoch.
+//! members) as retained values. The shard accepts these records only in the coordinator's epoch. A group runs
+//! also without members. An operator updates it and seeks ([`changes`]), and a full group can reject pushes ([`gates`]).
 //!
 //! Members track their messages with the client library's own code ([`member`]). At random, they ack or nack messages,
 //! extend or miss deadlines, hang, leave, die and join again.
@@ -11,8 +12,11 @@
 //! the calls of members.
 
 mod calls;
+mod changes;
 mod coordinator;
 mod deliveries;
+mod effects;
+mod gates;
 mod member;
 mod pushes;
 mod start;
@@ -27,8 +31,9 @@ mod recent;
 
 use std::time::{Duration, Instant};
 
-use broky_group::{GroupName, Options};
+use broky_group::{GroupName, Options, Room};
 use broky_proto::id::{Token, VBucketCount, VBucketId};
+use broky_proto::limits::BACKLOG_OVERHEAD_BYTES;
 use broky_proto::time::Timestamp;
 
 pub(super) use self::calls::Call;
@@ -45,9 +50,11 @@ pub(super) struct Spec {
     records: String,
     /// The vbucket with the group's records. Its leader is the coordinator.
     vbucket: VBucketId,
+    /// The options at the group's creation.
     options: Options,
     ack_deadline: Duration,
-    has_affinity: bool,
+    /// Whether a coordinator has moved the group's position, so that members may get settled messages again.
+    has_sought: bool,
     /// The key under which the group pushes its dead letters. `None` if the group has no dead-letter queue.
     dead_letter_key: Option<String>,
 }
@@ -75,7 +82,7 @@ impl Groups {
 impl Spec {
     /// Chooses random options for a group. Also returns a one-byte prefix: the group reads only keys with this prefix,
     /// or all keys for `None`.
-    fn draw(number: usize, rng: &mut Rng, vbuckets: VBucketCount) -> (Self, Option<u8>) {
+    fn draw(number: usize, rng: &mut Rng, vbuckets: VBucketCount, reject_per_mille: u64) -> (Self, Option<u8>) {
         let (mut values, mut dead_letter_key) = (Vec::new(), None);
         let has_affinity = rng.chance(500);
         let deadline_ms = rng.pick(&[300, 1_000, 4_000]).unwrap();
@@ -88,6 +95,7 @@ impl Spec {
             values.push(("max_attempts", rng.pick(&[0, 2, 5]).unwrap().to_string()));
             dead_letter_key = Some(key);
         }
+        values.push(("when_full", if rng.chance(reject_per_mille) { "reject" } else { "drop_oldest" }.to_owned()));
         let tag = rng.chance(400).then_some(b'a');
         // Producers' keys begin with `a` or `b`. To read them all, list both prefixes: `*` would also match the group's
         // own dead letters.
@@ -100,7 +108,7 @@ impl Spec {
             records,
             options: options.reading(patterns, Vec::new()),
             ack_deadline: Duration::from_millis(deadline_ms),
-            has_affinity,
+            has_sought: false,
             dead_letter_key,
         };
         (spec, tag)
@@ -111,7 +119,7 @@ impl World {
     /// Adds a consumer group and its members.
     pub(super) fn add_group(&mut self) {
         let group = self.groups.all.len();
-        let (spec, tag) = Spec::draw(group, &mut self.groups.rng, self.vbuckets);
+        let (spec, tag) = Spec::draw(group, &mut self.groups.rng, self.vbuckets, self.options.reject_per_mille);
         self.checks.groups.add(tag, spec.vbucket);
         self.groups.all.push(spec);
         for _ in 0..self.groups.rng.between(1, 4) {
@@ -120,5 +128,13 @@ impl World {
             self.groups.members.push(member);
             self.schedule.after(Duration::from_millis(at as u64), Event::Member(at));
         }
+    }
+
+    /// The limits that the nodes set for each group.
+    fn room(&self) -> Room {
+        let limit = |value: u64| usize::try_from(value).ok().filter(|value| *value > 0).unwrap_or(usize::MAX);
+        let message_bytes = self.options.payload_bytes + 50 + BACKLOG_OVERHEAD_BYTES as u64;
+        let backlog_bytes = limit(self.options.backlog_messages * message_bytes);
+        Room { backlog_bytes, unsaved_messages: limit(self.options.unsaved_max), ..Room::default() }
     }
 }

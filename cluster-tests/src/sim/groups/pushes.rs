@@ -1,7 +1,7 @@
 //! The pushes of a coordinator: the records of its group, and dead letters. A push that fails is repeated until it is
 //! committed, or until the group ends.
 
-use std::collections::BTreeMap;
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use broky_group::{DeadLetter, Outbox, Progress};
@@ -23,7 +23,7 @@ const RETRY: Duration = Duration::from_millis(50);
 /// The content of a push.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Content {
-    /// The records (progress and members) that the group produced in one flush.
+    /// Records that the group produced in one flush: all of them, or the next part.
     Records,
     /// The dead letter of the message at this offset.
     DeadLetter(VBucketId, Offset),
@@ -47,18 +47,16 @@ impl Push {
 }
 
 impl World {
-    /// Takes the group's records out of `out`, and encodes them as a push request, in this order:
+    /// Takes the group's records out of `out`, and encodes them as push requests, in this order:
     /// 1. New chunks of the backlog.
     /// 2. The progress in all vbuckets.
     /// 3. The options and members. A new coordinator takes this record as proof that the group exists. It follows the
     ///    progress, so that an existing group always has stored progress.
     /// 4. The states and removals of older chunks.
-    pub(super) fn records_of(
-        &mut self,
-        group: usize,
-        records: &mut BTreeMap<VBucketId, Progress>,
-        out: &mut Outbox,
-    ) -> Bytes {
+    ///
+    /// The requests end at random records, so that failovers find each part of a batch.
+    pub(super) fn records_of(&mut self, group: usize, running: &mut Running, out: &mut Outbox) -> VecDeque<Bytes> {
+        let records = &mut running.records;
         let partition = &self.groups.all[group].records;
         let record = |name: &str, payload: Bytes| Message {
             key_partition: partition.clone().into(),
@@ -67,7 +65,8 @@ impl World {
             retain: true,
             ..Message::default()
         };
-        let mut messages: Vec<_> = out.saved.drain(..).map(|it| record(&it.name, it.payload)).collect();
+        let saved = running.remains.drain(..).chain(out.saved.drain(..));
+        let mut messages: Vec<_> = saved.map(|it| record(&it.name, it.payload)).collect();
         if !out.progress.is_empty() {
             records.extend(out.progress.drain(..));
             let all = Progress::encode_all(records.iter().map(|(vbucket, progress)| (*vbucket, progress)));
@@ -75,7 +74,20 @@ impl World {
         }
         messages.extend(out.roster.take().map(|roster| record("roster", roster.encode().into())));
         messages.extend(out.settled.drain(..).map(|it| record(&it.name, it.payload)));
-        self.encode_push(messages)
+        let mut requests = VecDeque::new();
+        while !messages.is_empty() {
+            let (rng, all) = (&mut self.groups.rng, messages.len() as u64);
+            let count = usize::try_from(if rng.chance(500) { all } else { rng.between(1, all) }).unwrap();
+            requests.push_back(self.encode_push(messages.drain(..count).collect()));
+        }
+        requests
+    }
+
+    /// Pushes the next part of the records that the group has requested. Returns false when all parts are committed.
+    pub(super) fn push_next_records(&mut self, at: WorkerId, group: usize, running: &mut Running) -> bool {
+        let Some(request) = running.unsent.pop_front() else { return false };
+        self.push_for_group(at, Push::new(group, running.group.epoch(), Content::Records, request));
+        true
     }
 
     /// The request that pushes a dead letter. Its headers identify the original message.
@@ -143,15 +155,17 @@ impl World {
                     }
                     running.again.push((now.plus(RETRY), push));
                 }
+                Content::Records if self.push_next_records(at, group, running) => {}
                 Content::Records => {
                     running.group.handle_stored();
                     running.has_begun = true;
                 }
                 Content::DeadLetter(vbucket, offset) => {
-                    running.dead_letters -= 1;
                     self.checks.coverage.groups.dead_letters += 1;
-                    running.view.settle(vbucket, offset);
                     running.group.handle_dead_letter(vbucket, offset);
+                    if running.view.is_dying(vbucket, offset) {
+                        running.view.settle(vbucket, offset);
+                    }
                 }
             }
         }

@@ -25,12 +25,18 @@ impl World {
         worker.shard.delivery().feed().view(self.groups.all[group].vbucket).log().end() >= log_end
     }
 
-    /// Starts a group from its records, or creates it.
-    pub(super) fn start_group(&mut self, at: WorkerId, group: usize, epoch: Epoch) -> Running {
+    /// Starts a group from its records. Without records, creates the group if `may_create`.
+    pub(super) fn start_group(
+        &mut self,
+        at: WorkerId,
+        group: usize,
+        epoch: Epoch,
+        may_create: bool,
+    ) -> Option<Running> {
         let clock = self.group_clock(at);
         let (mut records, spec) = (self.find_records(at, group), &self.groups.all[group]);
         let found = Stored::of(records.iter().map(|record| (record.name.as_str(), &record.payload)));
-        let mut view = View::new(spec.ack_deadline, spec.has_affinity);
+        let mut view = View::new(&spec.options);
         let options = spec.options.clone();
         // A worker with an outdated map can start a coordinator after the vbucket has moved on. It may find old records,
         // but cannot store any, because its epoch is fenced.
@@ -43,12 +49,15 @@ impl World {
         let Some(roster) = found.roster.clone() else {
             let mut running = Running::new(Group::new(clock, epoch, options), view, BTreeMap::new(), clock.now);
             running.has_begun = false;
-            return running;
+            // A creation that was cut short can have left chunks.
+            running.remains = records.into_iter().map(|it| BacklogRecord { payload: Bytes::new(), ..it }).collect();
+            return may_create.then_some(running);
         };
         self.checks.coverage.groups.take_overs += 1;
+        self.checks.coverage.groups.restored += found.saved().count() as u64;
         view.take_over(clock.now, &found);
         let restored = Group::take_over(clock, epoch, roster, found.progress.clone(), &records).unwrap();
-        Running::new(restored, view, found.progress, clock.now)
+        Some(Running::new(restored, view, found.progress, clock.now))
     }
 
     /// The present time of a worker, on both clocks.

@@ -3,7 +3,7 @@
 use broky_group::Assignment;
 
 use super::Broken;
-use super::view::Position;
+use super::position::Position;
 
 /// Checks a delivery to a member against the other messages of the same key_partition:
 /// - No other member holds a message of the key_partition.
@@ -21,7 +21,7 @@ pub(super) fn check(position: &Position, assigned: &Assignment) -> Result<(), Br
         let is_earlier = *other < offset.0;
         let problem = match &message.holder {
             Some(holder) if holder != member => format!("{holder:?} holds"),
-            None if is_earlier && message.is_read => "no member holds".to_owned(),
+            None if is_earlier && message.is_read() => "no member holds".to_owned(),
             Some(_) if is_earlier && is_new && message.has_failed => "had a failed delivery".to_owned(),
             Some(_) | None => continue,
         };

@@ -34,7 +34,7 @@ fn unsettled_of(facts: &Facts, offsets: &Offsets, vbuckets: VBucketCount) -> Opt
         Some(format!("has not settled offset {offset} of vbucket {vbucket}"))
     });
     unsettled.or_else(|| {
-        let mut lost = facts.skipped.difference(&facts.settled);
+        let mut lost = facts.skipped.iter().filter(|(vbucket, offset)| !facts.is_done(*vbucket, *offset));
         let (vbucket, offset) = lost.find(|(vbucket, offset)| !facts.is_notified(*vbucket, *offset))?;
         Some(format!("lost offset {offset} of vbucket {vbucket}, and no member has received a gap notice"))
     })

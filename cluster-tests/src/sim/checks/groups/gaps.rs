@@ -4,7 +4,7 @@ use broky_group::Gap;
 use broky_proto::id::VBucketId;
 
 use super::Broken;
-use super::view::Position;
+use super::position::Position;
 
 /// Checks that a resent gap notice is unchanged, and that a new notice has the right number of lost messages.
 pub(super) fn check(position: &mut Position, vbucket: VBucketId, gap: Gap) -> Result<(), Broken> {

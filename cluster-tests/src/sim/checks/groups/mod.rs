@@ -12,14 +12,18 @@
 
 mod affinity;
 mod all_settled;
+mod attempts;
+mod backlog;
 mod gaps;
 mod one_holder;
+mod position;
 mod records;
 mod records_kept;
+mod seek;
 mod stored;
 mod view;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use broky_proto::id::VBucketId;
@@ -47,6 +51,14 @@ pub(in crate::sim) struct Facts {
     settled: BTreeSet<(VBucketId, u64)>,
     /// The offset ranges that the group's coordinators could not read, as `(vbucket, from, to)`. `to` is exclusive.
     lost: Vec<(VBucketId, u64, u64)>,
+    /// The messages that a full backlog has dropped.
+    dropped: BTreeSet<(VBucketId, u64)>,
+    /// The offsets that seeks have skipped.
+    sought: BTreeMap<VBucketId, Vec<Range<u64>>>,
+    /// The messages that a seek has removed from the backlog, to read them from the log again.
+    rewound: BTreeSet<(VBucketId, u64)>,
+    /// How often a member has certainly failed to process each message, under all coordinators.
+    failures: BTreeMap<(VBucketId, u64), u32>,
     /// The lost messages that the group's stored progress has moved past. For each of these messages, some member must
     /// receive a gap notice.
     skipped: BTreeSet<(VBucketId, u64)>,
@@ -55,6 +67,12 @@ pub(in crate::sim) struct Facts {
 }
 
 impl Facts {
+    /// Whether the message is settled, or a seek has skipped it.
+    fn is_done(&self, vbucket: VBucketId, offset: u64) -> bool {
+        self.settled.contains(&(vbucket, offset))
+            || self.sought.get(&vbucket).is_some_and(|ranges| ranges.iter().any(|range| range.contains(&offset)))
+    }
+
     fn is_lost(&self, vbucket: VBucketId, offset: u64) -> bool {
         self.lost.iter().any(|(of, from, to)| *of == vbucket && (*from..*to).contains(&offset))
     }
@@ -77,6 +95,10 @@ impl Groups {
             stored: Stored::default(),
             settled: BTreeSet::new(),
             lost: Vec::new(),
+            dropped: BTreeSet::new(),
+            sought: BTreeMap::new(),
+            rewound: BTreeSet::new(),
+            failures: BTreeMap::new(),
             skipped: BTreeSet::new(),
             notices: Vec::new(),
         });

@@ -3,7 +3,7 @@
 use broky_group::Assignment;
 
 use super::Broken;
-use super::view::Position;
+use super::position::Position;
 
 /// Checks that a delivered message is not already settled, lost, or held by a member.
 pub(super) fn check(position: &Position, assigned: &Assignment) -> Result<(), Broken> {

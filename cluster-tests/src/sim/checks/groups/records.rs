@@ -1,12 +1,15 @@
-//! The records of a group must not skip an unsettled message. The committed progress may pass a message in four cases
+//! The records of a group must not skip an unsettled message. The committed progress may pass a message in these cases
 //! only:
 //!
 //! - A member has processed the message.
 //! - The message's dead letter is committed.
 //! - A committed chunk has the message. The message is *saved*.
 //! - The log lost the message before the coordinator could read it.
+//! - A full backlog has dropped the message.
+//! - A seek has skipped the message.
 //!
-//! A saved message stays in a chunk until it is settled, whatever the log evicts.
+//! A saved message stays in a chunk until it is settled, dropped or skipped, whatever the log evicts. Only after a seek
+//! backwards does it depend on the log again.
 
 use broky_group::Progress;
 use broky_proto::id::VBucketId;
@@ -41,10 +44,10 @@ fn check_progress(
 ) -> Result<(), Broken> {
     for offset in offsets.pushed(vbucket, facts.tag, from, progress.end.0) {
         let is_kept = is_listed(progress, offset) || facts.stored.is_saved(vbucket, offset);
-        if is_kept || facts.settled.contains(&(vbucket, offset)) {
+        if is_kept || facts.is_done(vbucket, offset) {
             continue;
         }
-        if !facts.is_lost(vbucket, offset) {
+        if !facts.dropped.contains(&(vbucket, offset)) && !facts.is_lost(vbucket, offset) {
             return Err(("no record skips", format!("offset {offset} of vbucket {vbucket} in {progress:?}")));
         }
         facts.skipped.insert((vbucket, offset));
@@ -54,11 +57,12 @@ fn check_progress(
 
 /// Checks a saved message that the record `name` has removed from the chunks.
 fn check_released(facts: &mut Facts, name: &str, saved: Saved) -> Result<(), Broken> {
-    let Saved { vbucket, offset, has_body, .. } = saved;
-    if facts.settled.contains(&(vbucket, offset)) {
+    let Saved { vbucket, offset, bytes, .. } = saved;
+    if facts.is_done(vbucket, offset) {
         return Ok(());
     }
-    if has_body || !facts.is_lost(vbucket, offset) {
+    let needs_log = bytes == 0 || facts.rewound.contains(&(vbucket, offset));
+    if !(facts.dropped.contains(&(vbucket, offset)) || needs_log && facts.is_lost(vbucket, offset)) {
         return Err(("saved is kept", format!("`{name}` removes offset {offset} of vbucket {vbucket}")));
     }
     facts.skipped.insert((vbucket, offset));

@@ -23,12 +23,13 @@ pub(in crate::sim) struct Stored {
 
 /// A message in a chunk.
 #[derive(Clone, Copy, PartialEq, Debug)]
-pub(super) struct Saved {
+pub(in crate::sim) struct Saved {
     pub(super) vbucket: VBucketId,
     pub(super) offset: u64,
     pub(super) token: Token,
-    /// False when the log had evicted the message, and only a member had it.
-    pub(super) has_body: bool,
+    pub(super) stored_at: i64,
+    /// The size of the message. 0 when the log had evicted the message, and only a member had it.
+    pub(super) bytes: usize,
 }
 
 /// The part of a `states/N` record that says which messages are settled.
@@ -82,7 +83,7 @@ impl Stored {
     }
 
     /// The messages that the next coordinator finds in the chunks.
-    pub(super) fn saved(&self) -> impl Iterator<Item = Saved> {
+    pub(in crate::sim) fn saved(&self) -> impl Iterator<Item = Saved> {
         let unsettled = self.chunks.keys().flat_map(|number| self.unsettled_in(*number));
         unsettled.filter(|saved| self.is_passed(saved.vbucket, saved.offset))
     }
@@ -108,6 +109,12 @@ impl Stored {
 fn decode_chunk(payload: &Bytes) -> Vec<Saved> {
     let messages = saved_messages(payload).unwrap().into_iter();
     messages
-        .map(|it| Saved { vbucket: it.vbucket, offset: it.offset.0, token: it.token, has_body: !it.body.is_empty() })
+        .map(|it| Saved {
+            vbucket: it.vbucket,
+            offset: it.offset.0,
+            token: it.token,
+            stored_at: it.stored_at,
+            bytes: it.body.len(),
+        })
         .collect()
 }

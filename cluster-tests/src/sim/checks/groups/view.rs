@@ -6,28 +6,17 @@
 //! After a failover, the new coordinator starts from the records that the previous one stored. Members join again, and
 //! list the messages that they still hold. An evicted message is lost only when no member has claimed it in time.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
-use broky_group::{Assignment, Gap, Held, MemberId, Progress, REJOIN_MAX};
-use broky_proto::id::{Offset, Token, VBucketId};
+use broky_group::{Assignment, Gap, Held, Incoming, MemberId, Options, Progress, REJOIN_MAX};
+use broky_proto::id::{Offset, VBucketId};
 use broky_proto::time::Timestamp;
 
+use super::position::{Message, Position};
+use super::stored::Saved;
 use super::{Broken, Stored, affinity, gaps, one_holder};
-
-/// An unsettled message.
-#[derive(Default)]
-pub(super) struct Message {
-    /// The hash of the message's key_partition, or `None` while it is unknown. The coordinator learns the hash from the
-    /// log, from a chunk, or from a rejoining member that holds the message.
-    pub(super) token: Option<Token>,
-    pub(super) holder: Option<MemberId>,
-    /// Whether this coordinator has read the message, from the log or from a chunk.
-    pub(super) is_read: bool,
-    /// Whether a member returned the message, or did not settle it in time.
-    pub(super) has_failed: bool,
-}
 
 /// A message that a member holds.
 #[derive(Clone, Copy)]
@@ -36,35 +25,28 @@ struct Holding {
     offset: u64,
     /// When the deadline began: at the delivery, or when the member last worked on this message or an earlier one.
     since: Timestamp,
+    /// Whether the member has extended this message, or has worked on a later one.
+    is_begun: bool,
 }
 
-/// The coordinator's position in a vbucket, and the unsettled messages there.
-#[derive(Default)]
-pub(super) struct Position {
-    /// The next offset that the coordinator reads.
-    next: u64,
-    /// The offset up to which the previous coordinator stored the group's progress; 0 for a new group. Messages below
-    /// this offset are settled, except those in `open`.
-    recorded: u64,
-    /// The offset after the highest offset that any member may have got.
-    pub(super) delivered: u64,
-    /// The unsettled messages that the coordinator knows, by offset.
-    pub(super) open: BTreeMap<u64, Message>,
-    /// Offsets that members settled before this coordinator read them. The members got these messages from the previous
-    /// coordinator.
-    settled: BTreeSet<u64>,
-    /// The number of lost offsets that the group has not reported to a member.
-    pub(super) lost: u64,
-    /// The gap that this coordinator has reported to a member, and that no member has confirmed yet.
-    pub(super) unconfirmed: Option<Gap>,
+/// The options of a group that the checks depend on.
+pub(super) struct Rules {
+    ack_deadline: Duration,
+    has_affinity: bool,
+    pub(super) attempts_max: u32,
+    /// Whether a full backlog drops messages.
+    pub(super) drops: bool,
 }
 
 /// A model of a group's unsettled messages under one coordinator.
 pub(in crate::sim) struct View {
-    ack_deadline: Duration,
-    has_affinity: bool,
-    positions: BTreeMap<VBucketId, Position>,
-    /// The messages of each member, in the order of their delivery.
+    pub(super) rules: Rules,
+    /// After a seek, the group skips the messages that were stored before this time.
+    pub(super) skips_before: i64,
+    /// The messages that members have certainly failed to process, once for each failure.
+    pub(super) failures: Vec<(VBucketId, u64)>,
+    pub(super) positions: BTreeMap<VBucketId, Position>,
+    /// The members, each with its messages in the order of their delivery.
     holdings: BTreeMap<MemberId, Vec<Holding>>,
     /// After a failover: the members that have not rejoined yet, and the deadline for rejoining. While this is `Some`,
     /// a joining member can keep messages that it got from the previous coordinator. `None` once no member is missing,
@@ -72,9 +54,26 @@ pub(in crate::sim) struct View {
     awaited: Option<(Vec<MemberId>, Timestamp)>,
 }
 
+impl Rules {
+    fn of(options: &Options) -> Self {
+        let values = BTreeMap::from(options.values());
+        Self {
+            ack_deadline: Duration::from_millis(values["ack_deadline_ms"].parse().unwrap()),
+            has_affinity: values["mode"] == "key_affinity",
+            attempts_max: values["max_attempts"].parse().unwrap(),
+            drops: values["when_full"] == "drop_oldest",
+        }
+    }
+}
+
 impl View {
-    pub(in crate::sim) fn new(ack_deadline: Duration, has_affinity: bool) -> Self {
-        Self { ack_deadline, has_affinity, positions: BTreeMap::new(), holdings: BTreeMap::new(), awaited: None }
+    pub(in crate::sim) fn new(options: &Options) -> Self {
+        let (positions, holdings) = (BTreeMap::new(), BTreeMap::new());
+        Self { rules: Rules::of(options), skips_before: 0, failures: Vec::new(), positions, holdings, awaited: None }
+    }
+
+    pub(in crate::sim) fn update(&mut self, options: &Options) {
+        self.rules = Rules::of(options);
     }
 
     /// Starts the view of a new coordinator from the records that the previous coordinator stored.
@@ -91,40 +90,55 @@ impl View {
             }
         };
         self.positions = stored.progress.iter().map(|(vbucket, progress)| (*vbucket, position(progress))).collect();
-        for saved in stored.saved() {
-            let (token, is_read) = (saved.has_body.then_some(saved.token), saved.has_body);
-            self.position(saved.vbucket).open.insert(saved.offset, Message { token, is_read, ..Message::default() });
+        for Saved { vbucket, offset, token, stored_at, bytes } in stored.saved() {
+            let message = Message { token: (bytes > 0).then_some(token), bytes, stored_at, ..Message::default() };
+            self.position(vbucket).open.insert(offset, message);
         }
-        let members = stored.roster.iter().flat_map(|roster| &roster.members).map(|(id, _)| *id).collect();
-        self.awaited = Some((members, now.plus(REJOIN_MAX)));
+        let roster = stored.roster.as_ref().unwrap();
+        (self.rules, self.skips_before) = (Rules::of(&roster.options), roster.timeline.skips_before);
+        self.awaited = Some((roster.members.iter().map(|(id, _)| *id).collect(), now.plus(REJOIN_MAX)));
         self.end_wait_if(|members, _| members.is_empty());
     }
 
-    pub(in crate::sim) fn handle_message(&mut self, vbucket: VBucketId, offset: u64, token: Token) {
+    /// Takes all messages back from the members, and waits until the members have joined again.
+    pub(super) fn await_members_again(&mut self, now: Timestamp) {
+        let mut members: Vec<_> = self.holdings.keys().copied().collect();
+        members.iter().for_each(|member| self.take_back(*member, |_| true));
+        self.holdings.clear();
+        members.extend(self.awaited.iter().flat_map(|(awaited, _)| awaited));
+        self.end_wait_if(|_, _| true);
+        self.awaited = (!members.is_empty()).then(|| (members, now.plus(REJOIN_MAX)));
+    }
+
+    /// Handles a message of the coordinator's subscription. Returns true if a seek skips it.
+    pub(in crate::sim) fn handle_message(&mut self, incoming: &Incoming) -> bool {
+        let Incoming { vbucket, offset: Offset(offset), token, stored_at, .. } = *incoming;
+        let is_old = stored_at < self.skips_before;
         let position = self.position(vbucket);
-        if offset >= position.next && !position.is_settled(offset) {
+        let is_skipped = is_old && !position.open.contains_key(&offset);
+        if offset >= position.next && !position.is_settled(offset) && !is_skipped {
             let message = position.open.entry(offset).or_default();
-            (message.token, message.is_read) = (Some(token), true);
+            (message.token, message.bytes, message.stored_at) = (Some(token), incoming.body.len(), stored_at);
         }
-        position.move_to(offset + 1);
+        self.handle_cursor(vbucket, offset + 1);
+        is_skipped
     }
 
     /// Handles a gap notice on the coordinator's subscription, and counts the lost messages.
     pub(in crate::sim) fn handle_gap(&mut self, vbucket: VBucketId, from: u64, to: u64) {
-        let is_waiting = self.awaited.is_some();
         let position = self.position(vbucket);
         let unknown = position.next.max(position.recorded).max(from).min(to)..to;
         let known = position.open.range(unknown.clone()).count() + position.settled.range(unknown.clone()).count();
         position.lost = position.lost.saturating_add(unknown.end - unknown.start - known as u64);
-        let passed = position.next..to.max(position.next);
-        position.move_to(to);
-        if !is_waiting {
-            position.lose_unclaimed(passed);
-        }
+        self.handle_cursor(vbucket, to);
     }
 
     pub(in crate::sim) fn handle_cursor(&mut self, vbucket: VBucketId, offset: u64) {
-        self.position(vbucket).move_to(offset);
+        let position = self.positions.entry(vbucket).or_default();
+        if self.awaited.is_none() {
+            position.lose_unclaimed(position.next..offset.max(position.next));
+        }
+        position.move_to(offset);
     }
 
     /// Adds a member, or reconnects it. `held` lists the messages that the member still holds. The group takes back the
@@ -139,6 +153,9 @@ impl View {
     }
 
     pub(in crate::sim) fn leave(&mut self, member: MemberId) {
+        if let Some([only]) = self.holdings.get(&member).map(Vec::as_slice) {
+            self.failures.push((only.vbucket, only.offset));
+        }
         self.take_back(member, |_| true);
         self.holdings.remove(&member);
         self.no_longer_await(member);
@@ -146,10 +163,13 @@ impl View {
 
     pub(in crate::sim) fn handle_timeout(&mut self, now: Timestamp) {
         self.end_wait_if(|_, until| until <= now);
-        let deadline = self.ack_deadline;
+        let deadline = self.rules.ack_deadline;
         let is_late = |holding: &Holding| holding.since.plus(deadline) <= now;
         let late = self.holdings.iter().filter(|(_, holdings)| holdings.first().is_some_and(is_late));
         for member in late.map(|(member, _)| *member).collect::<Vec<_>>() {
+            let holdings = &self.holdings[&member];
+            let certain = holdings.iter().filter(|it| is_late(it) && (it.is_begun || holdings.len() == 1));
+            self.failures.extend(certain.map(|it| (it.vbucket, it.offset)));
             self.take_back(member, is_late);
         }
     }
@@ -167,6 +187,7 @@ impl View {
         let index = holdings.iter().position(|it| (it.vbucket, it.offset) == (vbucket, offset.0));
         let Some(index) = index else { return false };
         holdings[index..].iter_mut().for_each(|holding| holding.since = now);
+        holdings[..=index].iter_mut().for_each(|holding| holding.is_begun = true);
         true
     }
 
@@ -181,8 +202,19 @@ impl View {
         }
     }
 
+    /// Notes that the coordinator pushes the dead letter of a message.
+    pub(in crate::sim) fn note_dying(&mut self, vbucket: VBucketId, offset: Offset) {
+        self.position(vbucket).open.entry(offset.0).and_modify(|message| message.is_dying = true);
+    }
+
+    /// Whether a committed dead letter settles this message. After a seek, the group may have read the message anew.
+    pub(in crate::sim) fn is_dying(&self, vbucket: VBucketId, offset: Offset) -> bool {
+        self.positions[&vbucket].open.get(&offset.0).is_some_and(|message| message.is_dying)
+    }
+
     /// Handles a nack: the member returns the message to the group.
     pub(in crate::sim) fn nack(&mut self, member: MemberId, vbucket: VBucketId, offset: Offset) {
+        self.failures.push((vbucket, offset.0));
         self.take_back(member, |it| (it.vbucket, it.offset) == (vbucket, offset.0));
     }
 
@@ -190,7 +222,7 @@ impl View {
     pub(in crate::sim) fn assign(&mut self, now: Timestamp, assigned: &Assignment) -> Result<(), Broken> {
         let position = self.positions.entry(assigned.vbucket).or_default();
         one_holder::check(position, assigned)?;
-        if self.has_affinity {
+        if self.rules.has_affinity {
             affinity::check(position, assigned)?;
         }
         self.hold(now, assigned.member, assigned.vbucket, assigned.offset);
@@ -232,7 +264,7 @@ impl View {
         let Held { vbucket, offset, token, .. } = held;
         let position = self.positions.entry(vbucket).or_default();
         let is_taken = |it: &Message| it.token == Some(token) && it.holder.is_some_and(|holder| holder != member);
-        if position.is_settled(offset.0) || self.has_affinity && position.open.values().any(is_taken) {
+        if position.is_settled(offset.0) || self.rules.has_affinity && position.open.values().any(is_taken) {
             return;
         }
         let message = position.open.entry(offset.0).or_default();
@@ -246,47 +278,13 @@ impl View {
         let position = self.position(vbucket);
         position.delivered = position.delivered.max(offset + 1);
         position.open.entry(offset).or_default().holder = Some(member);
-        self.holdings.entry(member).or_default().push(Holding { vbucket, offset, since: now });
+        self.holdings.entry(member).or_default().push(Holding { vbucket, offset, since: now, is_begun: false });
     }
 
     /// Returns each message of a member that `is_returned` selects to the group.
     fn take_back(&mut self, member: MemberId, is_returned: impl Fn(&Holding) -> bool) {
         for holding in self.holdings.entry(member).or_default().extract_if(.., |holding| is_returned(holding)) {
             self.positions.entry(holding.vbucket).or_default().take_back(holding.offset);
-        }
-    }
-}
-
-impl Position {
-    fn is_settled(&self, offset: u64) -> bool {
-        !self.open.contains_key(&offset) && (offset < self.next.max(self.recorded) || self.settled.contains(&offset))
-    }
-
-    /// Counts the messages at these offsets as lost, if the coordinator has not read them and no member holds them.
-    fn lose_unclaimed(&mut self, offsets: Range<u64>) {
-        let lost = self.open.extract_if(offsets, |_, message| !message.is_read && message.holder.is_none()).count();
-        self.lost = self.lost.saturating_add(lost as u64);
-    }
-
-    /// Takes a message back from its holder. The message is lost if the coordinator can no longer read it.
-    fn take_back(&mut self, offset: u64) {
-        let Some(message) = self.open.get_mut(&offset) else { return };
-        (message.holder, message.has_failed) = (None, true);
-        let is_lost = !message.is_read && offset < self.next;
-        self.lost = self.lost.saturating_add(u64::from(is_lost));
-        // A member can hold a message from the previous coordinator that this coordinator has not read. Stop tracking
-        // such a message in two cases:
-        // - The coordinator has already passed its offset, so the message is lost.
-        // - Its offset is at least `recorded`, so the coordinator will read it as a new message.
-        if is_lost || !message.is_read && offset >= self.recorded {
-            self.open.remove(&offset);
-        }
-    }
-
-    fn move_to(&mut self, next: u64) {
-        self.next = self.next.max(next);
-        if !self.settled.is_empty() {
-            self.settled = self.settled.split_off(&self.next);
         }
     }
 }
