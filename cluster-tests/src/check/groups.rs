@@ -7,6 +7,9 @@
 //! The checker judges these rules only for a *drained* group. A group is drained when its members have waited until no
 //! more messages arrived.
 //!
+//! A seek excuses the messages that it skips. A seek backwards makes messages due again: a member must settle them after
+//! the seek.
+//!
 //! A group may deliver a message again. For each repetition, the checker looks for the reason ([`Repeat`]). Without a
 //! reason, the repetition is a violation.
 //!
@@ -27,7 +30,7 @@ use super::facts::Facts;
 use super::filter::Matches;
 use super::finding::{Finding, Findings};
 use super::kind::Kind;
-use super::memberships::Group;
+use super::memberships::{Group, Seek};
 use super::told::Ranges;
 use super::vbucket::Log;
 use crate::history::{Decision, GroupStart, LeaveReason, Nanos};
@@ -36,6 +39,8 @@ use crate::percentile::show;
 /// The checker assumes that a coordinator stores a member's ack or rejection within this time. The value allows for a
 /// slow failover on a busy machine.
 const STORED_WITHIN: Duration = Duration::from_secs(20);
+/// The checker assumes that a member notices a seek within this time after its confirmation.
+const QUEUED_WITHIN: Duration = Duration::from_secs(2);
 
 /// Why a group delivered a message again.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -55,6 +60,8 @@ pub enum Repeat {
     /// A node died. Its death may have broken the member's connection before the coordinator stored the message as
     /// settled.
     NodeDied,
+    /// An operator moved the group's position back.
+    Seek,
     /// No record explains the repetition.
     Unexplained,
 }
@@ -70,6 +77,7 @@ impl Repeat {
             Self::Deadline => "deadline passed",
             Self::NewCoordinator => "new coordinator",
             Self::NodeDied => "connection lost with a node",
+            Self::Seek => "seek",
             Self::Unexplained => "no reason",
         }
     }
@@ -182,7 +190,7 @@ impl Judge<'_> {
 
     fn is_allowed(&self, repeat: Repeat) -> bool {
         match repeat {
-            Repeat::Returned | Repeat::MemberDied | Repeat::MemberLeft | Repeat::Deadline => true,
+            Repeat::Returned | Repeat::MemberDied | Repeat::MemberLeft | Repeat::Deadline | Repeat::Seek => true,
             Repeat::NewCoordinator | Repeat::NodeDied => self.group.has_lost_members,
             Repeat::Unexplained => false,
         }
@@ -193,6 +201,11 @@ impl Judge<'_> {
     fn reason(&self, before: &GroupStep, settled: Option<&GroupStep>, again: &GroupStep) -> Repeat {
         if settled.is_some_and(|settled| matches!(settled.what, GroupStepKind::Settle(Decision::Nack))) {
             return Repeat::Returned;
+        }
+        // The application can get a message from before a seek a little later, from the client's queue.
+        let is_between = |seek: &Seek| seek.begun <= again.at && before.at <= seek.confirmed.plus(QUEUED_WITHIN);
+        if self.facts.groups.seeks_of(self.group).iter().any(|seek| seek.since.is_some() && is_between(seek)) {
+            return Repeat::Seek;
         }
         let settled = settled.map(|settled| settled.at);
         // Whether the stored progress of the group may still show the message as unsettled at the time `at`. The
@@ -263,10 +276,8 @@ impl Judge<'_> {
                 continue;
             };
             let (filters, keys) = (&self.facts.sessions.filters, &self.facts.keys);
-            if !self.is_due(entry, drained)
-                || gaps.contains(place.offset)
-                || !matches.wants(filters, keys, self.group.filter, entry)
-            {
+            let Some(due) = self.due_since(entry, drained) else { continue };
+            if gaps.contains(place.offset) || !matches.wants(filters, keys, self.group.filter, entry) {
                 continue;
             }
             let first = self.steps.partition_point(|step| step.offset < place.offset);
@@ -279,9 +290,11 @@ impl Judge<'_> {
             }
             let is_settled = steps
                 .iter()
+                .filter(|step| step.at >= due)
                 .any(|step| matches!(step.what, GroupStepKind::Settle(Decision::Ack | Decision::DeadLetter)));
             let (kind, words) = match delivered {
                 None => (Kind::NotDelivered, "reached no member"),
+                Some(_) if !is_settled && due > Nanos(0) => (Kind::NotSettled, "was not settled again after a seek"),
                 Some(_) if !is_settled => (Kind::NotSettled, "was delivered, and no member settled it"),
                 Some(_) => continue,
             };
@@ -297,14 +310,19 @@ impl Judge<'_> {
         }
     }
 
-    /// Whether the group had to deliver the message. `drained` is the time at which the members stopped waiting for
-    /// messages.
-    fn is_due(&self, entry: &Entry, drained: Nanos) -> bool {
+    /// The time after which a member had to settle the message. `None` when the group did not have to deliver it. `drained`
+    /// is the time at which the members stopped waiting for messages.
+    fn due_since(&self, entry: &Entry, drained: Nanos) -> Option<Nanos> {
         let is_after_start = match self.group.start {
             GroupStart::Earliest => true,
             GroupStart::Live => entry.invoked >= Some(self.group.since),
         };
-        is_after_start && entry.settled.is_some_and(|settled| settled <= drained)
+        entry.settled.filter(|settled| *settled <= drained)?;
+        // Only the last seek after the push matters.
+        match self.facts.groups.seeks_of(self.group).last().filter(|seek| entry.invoked <= Some(seek.confirmed)) {
+            Some(seek) => seek.since.filter(|since| entry.invoked >= Some(*since)).map(|_| seek.begun),
+            None => is_after_start.then_some(Nanos(0)),
+        }
     }
 }
 

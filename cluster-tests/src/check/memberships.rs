@@ -11,7 +11,7 @@ use broky_proto::id::{Epoch, Token};
 use super::error::Fault;
 use super::finding::Origin;
 use super::names::{ClusterNo, FilterNo, GroupNo, MemberNo, Names};
-use crate::history::{GroupJoin, GroupStart, LeaveReason, Nanos};
+use crate::history::{GroupJoin, GroupSeek, GroupStart, LeaveReason, Nanos};
 
 /// The largest number of groups in a run, and the largest number of memberships.
 const MEMBERSHIPS_MAX: usize = 1 << 24;
@@ -48,6 +48,14 @@ pub(crate) struct Membership {
     origin: Origin,
 }
 
+/// A confirmed seek: see [`GroupSeek`].
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Seek {
+    pub(crate) begun: Nanos,
+    pub(crate) confirmed: Nanos,
+    pub(crate) since: Option<Nanos>,
+}
+
 /// Every group and membership of a run.
 #[derive(Default, Debug)]
 pub(crate) struct Groups {
@@ -55,6 +63,8 @@ pub(crate) struct Groups {
     numbers: BTreeMap<(ClusterNo, String), GroupNo>,
     names: Names,
     memberships: Vec<Membership>,
+    /// The seeks of each group name, in the order of their confirmations.
+    seeks: BTreeMap<String, Vec<Seek>>,
 }
 
 impl Groups {
@@ -111,6 +121,16 @@ impl Groups {
             LeaveReason::Done => group.drained = Some(group.drained.map_or(at, |drained| drained.min(at))),
             LeaveReason::Left | LeaveReason::Died | LeaveReason::Refused => group.has_lost_members = true,
         }
+    }
+
+    pub(crate) fn seek(&mut self, confirmed: Nanos, seek: &GroupSeek) {
+        let seeks = self.seeks.entry(seek.group.clone()).or_default();
+        let index = seeks.partition_point(|earlier| earlier.confirmed <= confirmed);
+        seeks.insert(index, Seek { begun: seek.begun_ns, confirmed, since: seek.since_ns });
+    }
+
+    pub(crate) fn seeks_of(&self, group: &Group) -> &[Seek] {
+        self.seeks.get(&group.name).map_or(&[], Vec::as_slice)
     }
 
     /// Notes that a member got a message at the time `at`, from the coordinator with the epoch `coordinator`.

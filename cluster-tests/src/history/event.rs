@@ -12,7 +12,7 @@ use serde::de::{Error, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::audit::{AckSent, Append, ChainHash, HwAdvance, IncarnationStart, Meta, RoleChange, Truncate};
-use super::group::{GroupDeliver, GroupGap, GroupJoin, GroupLeave, GroupSettle};
+use super::group::{GroupDeliver, GroupGap, GroupJoin, GroupLeave, GroupSeek, GroupSettle};
 use super::push::{PushFail, PushInvoke, PushOk, PushUnknown};
 use super::read::{Advance, Close, Confirmed, Deliver, Gap, Heartbeat, Subscribe};
 use super::run::{FileHead, Run};
@@ -96,6 +96,8 @@ events! {
     GroupGap(GroupGap<'a>),
     /// A membership in a group ends.
     GroupLeave(GroupLeave),
+    /// An operator has moved the position of a group.
+    GroupSeek(GroupSeek),
     /// A cluster registered a process.
     IncarnationStart(IncarnationStart),
     /// An entry of the control plane's raft log changed the state of a vbucket.

@@ -10,7 +10,7 @@ use broky_proto::id::{Epoch, Lineage, Offset, ProducerId, Sequence, VBucketId};
 use serde::{Deserialize, Serialize};
 
 use super::read::GapReason;
-use super::unit::Hash64;
+use super::unit::{Hash64, Nanos};
 
 /// A client has joined a consumer group.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -115,6 +115,21 @@ pub struct GroupGap<'a> {
     pub to: Offset,
     /// The reason why the messages are missing.
     pub reason: GapReason,
+}
+
+/// An operator has moved the position of a group, and the coordinator has confirmed that. The record's time is that of the
+/// confirmation.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct GroupSeek {
+    /// The name of the group.
+    pub group: String,
+    /// When the operator first requested the seek.
+    pub begun_ns: Nanos,
+    /// The group continues with the messages that were pushed from this time on. The nodes must still have them. Absent
+    /// when the group continues with new messages.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub since_ns: Option<Nanos>,
 }
 
 /// A membership ends. The member writes this record before its connection to the node closes.

@@ -32,7 +32,9 @@ mod writer;
 pub use self::audit::{AckSent, Append, ChainHash, HwAdvance, IncarnationStart, Meta, Role, RoleChange, Truncate};
 pub use self::error::HistoryError;
 pub use self::event::{Event, Record};
-pub use self::group::{Decision, GroupDeliver, GroupGap, GroupJoin, GroupLeave, GroupSettle, GroupStart, LeaveReason};
+pub use self::group::{
+    Decision, GroupDeliver, GroupGap, GroupJoin, GroupLeave, GroupSeek, GroupSettle, GroupStart, LeaveReason,
+};
 pub use self::push::{Position, PushFail, PushInvoke, PushOk, PushUnknown};
 pub use self::read::{
     Advance, Close, CloseReason, Confirmed, Cursor, Deliver, Gap, GapReason, Heartbeat, ReaderRole, Start, Subscribe,

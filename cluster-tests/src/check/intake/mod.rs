@@ -165,6 +165,7 @@ impl Intake {
             Event::GroupDeliver(deliver) => self.take_group_deliver(origin, at, deliver)?,
             Event::GroupSettle(settle) => self.take_group_settle(origin, at, settle)?,
             Event::GroupGap(gap) => self.take_group_gap(origin, at, gap)?,
+            Event::GroupSeek(seek) => self.groups.seek(at, seek),
             Event::GroupLeave(leave) => self.take_group_leave(origin, at, leave)?,
             Event::IncarnationStart(start) => self.take_incarnation(origin, at, start)?,
             Event::Meta(meta) => self.take_meta(origin, at, meta)?,
