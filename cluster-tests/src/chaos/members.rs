@@ -4,6 +4,7 @@
 //! member's runtime. All tasks of the client stop at once, and its connections close. For the nodes, the effect is that
 //! of a killed process: messages stay unsettled, and the latest settlements can be lost.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -26,7 +27,7 @@ use crate::history::{
 use crate::journal::{Folder, Journal};
 use crate::secure::connect;
 
-const GROUP: &str = "chaos";
+pub(super) const GROUP: &str = "chaos";
 /// The key_partition of the records in which the group stores its progress. The group's coordinator is the leader of
 /// this key_partition's vbucket.
 const RECORDS: &str = "!system/group/chaos";
@@ -38,6 +39,8 @@ const WORK_MAX: Duration = Duration::from_millis(20);
 const CREDIT: u64 = 32;
 /// The pause after a failed attempt to join the group.
 const REJOIN_PAUSE: Duration = Duration::from_millis(100);
+/// How often a wait checks its condition.
+const POLL_PERIOD: Duration = Duration::from_millis(50);
 /// When the members settle no new message for this time, the harness stops waiting for unsettled messages. The time is
 /// longer than `ACK_DEADLINE`, so the group can redeliver a message before the harness gives up.
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -47,12 +50,17 @@ const PATIENCE: Duration = Duration::from_secs(20);
 pub(super) struct Members {
     phase: watch::Sender<Phase>,
     shared: Arc<Shared>,
+    is_sparse: bool,
+    /// The group skips the messages that were pushed before this time, because of a seek.
+    since: Option<Instant>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Phase {
     /// If the scenario sets `member_life_max`, members leave or die at random, and new members replace them.
     Changing,
+    /// All members leave, and no member joins.
+    Absent,
     /// No member leaves or dies.
     Staying,
     /// The harness no longer waits for unsettled messages, and all members leave.
@@ -63,6 +71,8 @@ enum Phase {
 struct Shared {
     /// Vbucket and offset of each settled message.
     settled: Mutex<FxHashSet<(u16, u64)>>,
+    /// The number of members that have joined, or try to.
+    present: AtomicUsize,
     /// Memberships that ended with an error.
     refused: Mutex<Violations>,
 }
@@ -78,7 +88,8 @@ impl Members {
         folder: &Folder,
         cluster: &str,
     ) -> Result<Self, HarnessError> {
-        let members = Self { phase: watch::Sender::new(Phase::Changing), shared: Arc::default() };
+        let (phase, is_sparse) = (watch::Sender::new(Phase::Changing), setup.group.is_sparse);
+        let members = Self { phase, shared: Arc::default(), is_sparse, since: None };
         let journal = (setup.group.members > 0).then(|| folder.journal("members")).transpose()?;
         for (number, journal) in (0..setup.group.members).zip(journal.iter().cycle()) {
             let mut addresses = addresses.to_vec();
@@ -89,6 +100,7 @@ impl Members {
                 addresses,
                 cluster: cluster.to_owned(),
                 journal: journal.clone(),
+                pattern: if is_sparse { "*00" } else { "*" },
                 life_max: setup.group.member_life_max,
                 random: SmallRng::seed_from_u64(setup.conditions.seed ^ (number as u64) << 32),
                 phase: members.phase.subscribe(),
@@ -105,25 +117,59 @@ impl Members {
         self.phase.send_replace(Phase::Staying);
     }
 
-    /// Waits until the members have settled every message that was pushed successfully, or until [`PATIENCE`] passes
-    /// without progress. Then all members leave.
-    pub(super) async fn drain(&self, workload: &Workload) {
-        if self.phase.receiver_count() == 0 {
-            return;
+    /// Makes all members leave, and waits until they have left. New members join after [`Members::stay`].
+    pub(super) async fn dismiss(&self) {
+        self.phase.send_replace(Phase::Absent);
+        let since = Instant::now();
+        while self.shared.present.load(Ordering::SeqCst) > 0 && since.elapsed() < PATIENCE {
+            tokio::time::sleep(POLL_PERIOD).await;
         }
-        let mut missing = Vec::new();
+    }
+
+    /// Notes a seek to the messages that are pushed from the time `since` on. The members must settle these again.
+    pub(super) fn expect_since(&mut self, since: Instant) {
+        self.since = Some(since);
+        self.shared.settled().clear();
+    }
+
+    /// Vbucket and offset of the group's messages that were pushed successfully, and that no member has settled.
+    pub(super) fn unsettled(&self, workload: &Workload) -> Vec<(u16, u64)> {
+        let mut unsettled = Vec::new();
         workload.for_each(|attempt| {
-            missing.extend(attempt.position.map(|position| (position.vbucket.0, position.offset.0)));
+            let is_matched = !self.is_sparse || attempt.sequence.0 > 0 && attempt.sequence.0.is_multiple_of(100);
+            let position = attempt.position.filter(|_| is_matched && Some(attempt.pushed) >= self.since);
+            unsettled.extend(position.map(|position| (position.vbucket.0, position.offset.0)));
         });
+        self.remove_settled(&mut unsettled);
+        unsettled
+    }
+
+    pub(super) fn remove_settled(&self, messages: &mut Vec<(u16, u64)>) {
+        let settled = self.shared.settled();
+        messages.retain(|message| !settled.contains(message));
+    }
+
+    /// Waits until the members have settled every message that was pushed successfully before this call, or until
+    /// [`PATIENCE`] passes without progress. Returns the number of unsettled messages.
+    pub(super) async fn catch_up(&self, workload: &Workload) -> usize {
+        let mut missing = self.unsettled(workload);
         let (mut known, mut since) = (missing.len(), Instant::now());
         while !missing.is_empty() && since.elapsed() < PATIENCE {
-            tokio::time::sleep(Duration::from_millis(50)).await;
-            let settled = self.shared.settled();
-            missing.retain(|message| !settled.contains(message));
+            tokio::time::sleep(POLL_PERIOD).await;
+            self.remove_settled(&mut missing);
             if missing.len() != known {
                 (known, since) = (missing.len(), Instant::now());
             }
         }
+        missing.len()
+    }
+
+    /// Waits until the members have caught up. Then all members leave.
+    pub(super) async fn drain(&self, workload: &Workload) {
+        if self.phase.receiver_count() == 0 {
+            return;
+        }
+        self.catch_up(workload).await;
         // When the coordinator has missed a settlement, it redelivers the message after `ACK_DEADLINE`. Wait until the
         // deadline has passed, so that the history contains these redeliveries.
         tokio::time::sleep(ACK_DEADLINE + Duration::from_secs(1)).await;
@@ -149,6 +195,7 @@ struct Seat {
     addresses: Vec<String>,
     cluster: String,
     journal: Journal,
+    pattern: &'static str,
     /// The longest time that a member stays. `None` when members stay for the whole run.
     life_max: Option<Duration>,
     random: SmallRng,
@@ -164,13 +211,19 @@ impl Seat {
             if *self.phase.borrow() == Phase::Over || self.phase.has_changed().is_err() {
                 return;
             }
+            if *self.phase.borrow() == Phase::Absent {
+                std::thread::sleep(POLL_PERIOD);
+                continue;
+            }
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             // Building a runtime can fail while the process is out of file descriptors. Retry until one is free.
             let Ok(runtime) = runtime else { continue };
             let name = format!("member-{}-{life}", self.number);
             // The end of `block_on` simulates the end of the member's process: the client's tasks no longer run.
             // Dropping the runtime then closes the client's connections.
+            self.shared.present.fetch_add(1, Ordering::SeqCst);
             runtime.block_on(self.live(&name));
+            self.shared.present.fetch_sub(1, Ordering::SeqCst);
         }
     }
 
@@ -186,7 +239,7 @@ impl Seat {
             member: name.to_owned(),
             group: GROUP.to_owned(),
             cluster: self.cluster.clone(),
-            patterns: vec!["*".to_owned()],
+            patterns: vec![self.pattern.to_owned()],
             start: history::GroupStart::Earliest,
             ack_deadline_ms: u64::try_from(ACK_DEADLINE.as_millis()).unwrap_or(u64::MAX),
         }));
@@ -220,7 +273,8 @@ impl Seat {
 
     async fn join(&self) -> Result<(Client, GroupMember), GroupError> {
         let client = connect(self.addresses.clone()).await.map_err(GroupError::Connect)?;
-        let group = client.group(GROUP, ["*"]).start(GroupStart::Earliest).ack_deadline(ACK_DEADLINE).credit(CREDIT);
+        let group =
+            client.group(GROUP, [self.pattern]).start(GroupStart::Earliest).ack_deadline(ACK_DEADLINE).credit(CREDIT);
         let member = group.await?;
         Ok((client, member))
     }
@@ -278,7 +332,11 @@ async fn end(phase: &mut watch::Receiver<Phase>, life: Option<(Duration, LeaveRe
         return reason;
     }
     // `wait_for` fails when the harness aborts the run and drops `Members`.
-    phase.wait_for(|phase| *phase == Phase::Over).await.map_or(LeaveReason::Died, |_| LeaveReason::Done)
+    match phase.wait_for(|phase| matches!(phase, Phase::Over | Phase::Absent)).await {
+        Ok(phase) if *phase == Phase::Absent => LeaveReason::Left,
+        Ok(_) => LeaveReason::Done,
+        Err(_) => LeaveReason::Died,
+    }
 }
 
 impl Arena {

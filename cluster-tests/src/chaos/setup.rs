@@ -89,8 +89,10 @@ pub struct Subscribers {
 /// The consumer group of a run. With 0 members, the run has no group.
 #[derive(Clone, Copy, Debug)]
 pub struct GroupSetup {
-    /// Number of members of a consumer group that reads all messages. Default 0.
+    /// Number of members of a consumer group. Default 0.
     pub members: usize,
+    /// Whether the group reads only a hundredth of the keys. Default: it reads all keys.
+    pub is_sparse: bool,
     /// The longest time that a member stays in the group. Then it leaves or dies, and another member joins. Default:
     /// members stay for the whole run.
     pub member_life_max: Option<Duration>,
@@ -108,7 +110,7 @@ impl Setup {
             },
             load: Load { producers: 8, rate_per_second: 5_000, payload_bytes: 1_024 },
             subscribers: Subscribers { readers: 4, filtered: 2, slow: 0, herd: 0 },
-            group: GroupSetup { members: 0, member_life_max: None },
+            group: GroupSetup { members: 0, is_sparse: false, member_life_max: None },
             warm: Duration::from_secs(5),
             expect: Expectations::default(),
             faults: Vec::new(),

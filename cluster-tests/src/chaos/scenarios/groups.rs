@@ -55,6 +55,6 @@ async fn run(arena: &mut Arena, with_leaders: bool) -> Result<(), HarnessError> 
     Ok(())
 }
 
-fn judge(report: &Report, verdict: &mut Verdict) {
+pub(super) fn judge(report: &Report, verdict: &mut Verdict) {
     verdict.rule("no gap notice to the group", report.groups.gaps, report.groups.gaps == 0);
 }

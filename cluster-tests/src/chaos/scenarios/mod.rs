@@ -1,7 +1,9 @@
 //! The chaos scenarios. Each scenario has its own file.
 
+mod backlog;
 mod between;
 mod bounce;
+mod changes;
 mod choreography;
 mod churn;
 mod disk;
@@ -51,6 +53,8 @@ pub const SCENARIOS: &[Scenario] = &[
     touch::SCENARIO,
     groups::SCENARIO,
     groups::COORDINATORS,
+    backlog::SCENARIO,
+    changes::SCENARIO,
     jitter::SCENARIO,
     slow::SCENARIO,
     herd::SCENARIO,

@@ -17,6 +17,8 @@ use crate::journal::Journal;
 #[derive(Clone, Debug)]
 pub(in crate::chaos) struct Attempt {
     pub(in crate::chaos) vbucket: VBucketId,
+    /// The number of the message among those of its producer. The key ends with this number.
+    pub(in crate::chaos) sequence: Sequence,
     /// Time at which the producer passed the message to the client library.
     pub(in crate::chaos) pushed: Instant,
     /// Whether the outcome is known.
@@ -60,7 +62,7 @@ impl Attempts {
     pub(super) fn begin(&self, vbucket: VBucketId) -> Stamp {
         let mut all = self.lock();
         let sequence = Sequence(all.len() as u64);
-        all.push(Attempt { vbucket, pushed: Instant::now(), is_settled: false, acked: None, position: None });
+        all.push(Attempt { vbucket, sequence, pushed: Instant::now(), is_settled: false, acked: None, position: None });
         Stamp { producer: self.producer, sequence }
     }
 
