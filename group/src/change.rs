@@ -60,6 +60,10 @@ impl Group {
         if removes_key && self.messages.iter().any(|(_, message)| message.dead.is_some()) {
             return Err(UpdateError::DeadLetters);
         }
+        if options.patterns != self.options.patterns {
+            // The next coordinator would not find these messages in the log with the new patterns.
+            self.backlog.hasten();
+        }
         self.options = options;
         if changes_mode {
             self.requeue();

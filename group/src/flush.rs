@@ -53,6 +53,7 @@ impl Group {
             self.push_dead_letters(out);
         }
         self.enforce_limit();
+        self.watch_history(now);
         if self.take_over.is_none() {
             self.report_gaps(now, out);
         }
@@ -157,7 +158,7 @@ impl Group {
         let deadline = now.plus(self.options.ack_deadline);
         self.members.waits_until = None;
         self.members.note_ready(now);
-        while self.schedule.outstanding.bytes < self.room.outstanding_bytes
+        while self.may_assign()
             && let Some((key, holder)) = self.next_assignment(now)
         {
             let message = &mut self.messages[key];

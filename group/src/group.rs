@@ -107,6 +107,8 @@ pub(crate) struct Schedule {
     queue: Queue,
     /// The messages that members hold. Each member has the list of its own.
     pub(crate) outstanding: Load,
+    /// The dead letters that wait for their commit.
+    pub(crate) dying: Load,
     /// Messages that members returned with a delay, sorted by the time of their redelivery.
     delayed: BTreeSet<(Timestamp, VBucketId, Offset)>,
     /// Messages that the next [`Group::flush`] pushes as dead letters.
@@ -237,8 +239,9 @@ impl Group {
                 self.schedule.delayed.remove(&(until, vbucket, offset));
             }
             State::DeadLetterDue => self.schedule.dead_letters.remove(&mut self.messages, key),
+            State::DeadLetterSent => self.schedule.dying.subtract(&self.messages[key]),
             State::Unread if !self.delays.0.is_empty() => drop(self.delays.0.remove(&(vbucket, offset))),
-            State::Unread | State::DeadLetterSent | State::Settled => {}
+            State::Unread | State::Settled => {}
         }
         match to {
             State::Queued => match partition {
@@ -255,7 +258,8 @@ impl Group {
                 self.schedule.delayed.insert((until, vbucket, offset));
             }
             State::DeadLetterDue => self.schedule.dead_letters.push_back(&mut self.messages, key),
-            State::Unread | State::DeadLetterSent | State::Settled => {}
+            State::DeadLetterSent => self.schedule.dying.add(&self.messages[key]),
+            State::Unread | State::Settled => {}
         }
         if let Some(partition) = partition {
             self.partitions.handle_transition(partition, from, to, &mut self.members);

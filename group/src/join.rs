@@ -104,6 +104,11 @@ impl Group {
         self.remove_member(id, |_| blame);
     }
 
+    /// Removes a member whose node stops. The member has not failed, so its messages are not to blame.
+    pub fn disconnect(&mut self, id: MemberId) {
+        self.remove_member(id, |_| Blame::None);
+    }
+
     /// Removes a member that leaves on purpose. `begun` lists the unsettled messages that it may have begun to process. Its
     /// other messages were only queued or in transit, so their latest delivery does not count.
     pub fn leave_unstarted(&mut self, id: MemberId, begun: &[(VBucketId, Offset)]) {

@@ -46,8 +46,7 @@ pub enum NackError {
 impl Group {
     /// Settles one message, because the member has processed it.
     pub fn ack(&mut self, now: Timestamp, from: Session, vbucket: VBucketId, offset: Offset) {
-        if let Some(key) = self.held(from, vbucket, offset) {
-            self.note_work(now, key);
+        if let Some(key) = self.worked_on(now, from, vbucket, offset) {
             self.stats.acks += 1;
             self.settle(key);
         }
@@ -102,7 +101,7 @@ impl Group {
         if nack == Nack::DeadLetter && self.options.dead_letter_key.is_empty() {
             return Err(NackError::NoDeadLetterKey);
         }
-        let Some(key) = self.held(from, vbucket, offset) else { return Ok(()) };
+        let Some(key) = self.worked_on(now, from, vbucket, offset) else { return Ok(()) };
         let until = match nack {
             Nack::Now => None,
             Nack::After(delay) => Some(now.plus(delay)),
@@ -113,7 +112,6 @@ impl Group {
         };
         // The member has survived the message, so it is no suspect.
         self.messages[key].suspicions = 0;
-        self.note_work(now, key);
         self.fail(key, Blame::Certain, until);
         Ok(())
     }
@@ -121,9 +119,20 @@ impl Group {
     /// Restarts the ack deadline of a message, if the member `from` holds the message. The deadlines of the member's
     /// later messages begin anew too.
     pub fn extend(&mut self, now: Timestamp, from: Session, vbucket: VBucketId, offset: Offset) {
-        let Some(key) = self.held(from, vbucket, offset) else { return };
-        self.messages[key].is_begun = true;
-        self.note_work(now, key);
+        if let Some(key) = self.worked_on(now, from, vbucket, offset) {
+            self.messages[key].is_begun = true;
+        }
+    }
+
+    /// Like [`Group::held`], and records the member's progress. A member can still work through messages that the group has
+    /// taken back. Its present messages wait behind those, so their deadlines begin anew.
+    fn worked_on(&mut self, now: Timestamp, from: Session, vbucket: VBucketId, offset: Offset) -> Option<Key<Message>> {
+        let held = self.held(from, vbucket, offset);
+        let member = self.members.find(from.member).filter(|_| from.epoch == self.epoch)?;
+        if let Some(key) = held.or(self.members.all[member].held.first()) {
+            self.note_work(now, key);
+        }
+        held
     }
 
     /// Returns the message if the member `from` holds it. Otherwise returns `None`, and counts the ack in `stats` as

@@ -41,8 +41,7 @@ fn push_waits_for_the_group_and_loses_nothing() {
     let node = node_with_small_backlog("job");
     let push = slowed(&node, &["push", "job"], 1_000);
     node.push_lines("other", b"is not affected\n");
-    let listed = node.groups(&[]).with_code(0);
-    assert!(listed.stderr.contains("broky: slow: "), "the list names the problem: {}", listed.stderr);
+    until("the list names the problem", || node.groups(&[]).stderr.contains("broky: slow: ").then_some(()));
     assert!(take(&node, 1_000) == jobs(1_000));
     let ended = push.wait().with_code(0);
     assert_eq!(ended.stderr.matches("pushes wait").count(), 1, "{}", ended.stderr);

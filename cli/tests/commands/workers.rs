@@ -148,11 +148,17 @@ fn automatic_acks_blame_no_job_for_a_signal_or_a_closed_pipe() {
     assert_eq!((rest.stdout.len(), dead_letters(&node)), (10 * job.len(), String::new()));
 }
 
+/// Starts a member that runs this command for each request.
+fn responder_for(node: &ServedNode, program: &[&str]) -> Process {
+    let args = [&["reply", "--group", "g", "--server", &node.address, "--"], program].concat();
+    Process::start(&mut crate::process::command(&args))
+}
+
 #[test]
 fn request_that_kills_its_responder_is_the_only_dead_letter() {
     let node = start(20, &[], &REQUEST);
     let script = "read n; if [ $n = 7 ]; then kill -9 $PPID; fi";
-    let respond = || node.run(&["reply", "--group", "g", "--", "/bin/sh", "-c", script]);
+    let respond = || responder_for(&node, &["/bin/sh", "-c", script]);
     for _ in 0..3 {
         assert_eq!(respond().wait().code, None);
     }
@@ -166,7 +172,7 @@ fn responder_that_is_ended_at_once_blames_no_request() {
     for _ in 0..4 {
         // The command runs until the responder has ended.
         let script = "echo begun >&2; while kill -0 $PPID; do /bin/sleep 0.05; done";
-        let responder = node.run(&["reply", "--group", "g", "--", "/bin/sh", "-c", script]);
+        let responder = responder_for(&node, &["/bin/sh", "-c", script]);
         until("the command runs", || responder.stderr().contains("begun").then_some(()));
         responder.signal(Signal::TERM);
         until("it waits", || responder.stderr().contains("waiting for 1").then_some(()));
@@ -175,6 +181,6 @@ fn responder_that_is_ended_at_once_blames_no_request() {
     }
     // The command needs longer than the deadline, so the responder must extend it.
     node.groups(&["update", "g", "--ack-deadline", "600ms", "--max-attempts", "1"]).with_code(0);
-    let _responder = node.run(&["reply", "--group", "g", "--", "/bin/sleep", "1.5"]);
+    let _responder = responder_for(&node, &["/bin/sleep", "1.5"]);
     assert_eq!(dead_letters(&node), "");
 }

@@ -204,13 +204,16 @@ impl Ledger {
         self.extended.clear();
         self.unsent.clear();
         self.recent.drop_index();
-        let current = self.held.iter().filter(|(_, held)| !held.is_outdated);
-        let mut reported: Vec<_> = current.map(|(id, held)| held_message(*id, held.token, held.attempt)).collect();
+        let mut reported = Vec::new();
         for settled in self.recent.since(since) {
             let Some(decision) = settled.to_repeat(now) else { continue };
             reported.push(held_message(settled.id, settled.token, settled.attempt));
             self.unsent.push(settlement(settled.id, decision));
         }
+        // The coordinator's deadlines assume that the member processes the list in order.
+        let mut current: Vec<_> = self.held.iter().filter(|(_, held)| !held.is_outdated).collect();
+        current.sort_unstable_by_key(|(_, held)| held.delivery);
+        reported.extend(current.into_iter().map(|(id, held)| held_message(*id, held.token, held.attempt)));
         (reported, self.credit_left)
     }
 

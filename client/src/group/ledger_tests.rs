@@ -169,3 +169,11 @@ fn message_that_the_member_reports_as_held_is_not_delivered_again() {
     assert_eq!(ledger.handle_message(id(1), Token(7), 2, Instant::now()), None);
     assert!(ledger.is_current(delivery));
 }
+
+#[test]
+fn rejoin_lists_the_messages_in_the_order_of_their_processing() {
+    let mut ledger = joined(100);
+    let deliveries: Vec<_> = (0..50).rev().map(|offset| receive(&mut ledger, offset)).collect();
+    ledger.settle(deliveries[0], Decision::Ack, Instant::now());
+    assert!(ledger.rejoin(None, Instant::now()).0.iter().map(|held| held.offset).eq((0..50).rev()));
+}

@@ -24,6 +24,10 @@ const ACCESS: &str = r#"
     subscribe = ["refunds"]
     groups = ["shipping"]
 
+    [users.reader]
+    subscribe = ["orders"]
+    groups = ["audit"]
+
     [users.ops]
     admin = true
 "#;
@@ -165,6 +169,8 @@ async fn patterns_of_a_group_need_a_permission_even_when_the_request_omits_them(
     let rights = Some(v1::Rights { subscribe: all.clone(), push: all });
     let join = v1::Join { group: "billing".into(), member_id: 1, credit: 1, rights, ..v1::Join::default() };
     request("entitled", Change(change(Create, "billing", &["orders"], &[]))).await.unwrap();
+    let rejecting = Change(change(Create, "audit", &["orders"], &[("when_full", "reject")]));
+    assert_eq!(request("reader", rejecting).await.err(), Some(ErrorCode::Denied), "a reader cannot stop producers");
     let mut member = request("entitled", Join(join.clone())).await.unwrap();
     request("ops", Change(change(Update, "billing", &["refunds"], &[]))).await.unwrap();
     let end = loop {

@@ -56,7 +56,8 @@ async fn join(node: &TestNode, group: &str) -> Member {
 }
 
 async fn push(client: &Client, key: &str, numbers: std::ops::Range<usize>, bytes: usize) {
-    let messages: Vec<_> = numbers.map(|number| Message::new(key.to_owned(), format!("{number:0bytes$}"))).collect();
+    let message = |number: usize| Message::new(key.to_owned(), "0".repeat(bytes) + &number.to_string());
+    let messages: Vec<_> = numbers.map(message).collect();
     for batch in messages.chunks(1 + (1 << 20) / bytes) {
         assert!(client.push(batch).await.unwrap().iter().all(Result::is_ok));
     }
@@ -100,7 +101,8 @@ async fn other_keys_evict_no_waiting_message(workers: u16) {
     assert!(node.metrics().await.get("broky_log_evicted_messages_total") > 1_000.0);
     let report = until_report(&node, "jobs", |report| report["lag_messages"] == 1_000).await;
     assert!(report["lost_messages"] == 0 && report["oldest_seconds"].as_f64() > Some(0.0), "{report}");
-    assert_eq!(numbers(&mut join(&node, "jobs").await, 1_000).await, Vec::from_iter(0..1_000));
+    let mut member = join(&node, "jobs").await;
+    assert_eq!(numbers(&mut member, 1_000).await, Vec::from_iter(0..1_000));
     until_report(&node, "jobs", |report| report["backlog_bytes"] == 0).await;
 }
 

@@ -7,7 +7,10 @@
 //! *History* is the messages from before the group's creation or last seek. The coordinator reads it faster than any member
 //! works. So while it reads history, it pauses at the limit, and drops nothing.
 
+use std::time::Duration;
+
 use broky_proto::limits::BACKLOG_OVERHEAD_BYTES;
+use broky_proto::time::Timestamp;
 
 use crate::group::{Group, MESSAGE_BYTES_HELD_MAX, MESSAGES_HELD_MAX};
 use crate::message::State;
@@ -15,6 +18,8 @@ use crate::options::WhenFull;
 
 /// With `reject`, the coordinator stops reading when this many bytes, plus half the limit, have arrived beyond the limit.
 const MARGIN_BYTES: usize = 4 << 20;
+/// After this time without history, the group has read all of it.
+const HISTORY_SILENCE: Duration = Duration::from_secs(1);
 /// The memory of a key_partition with unsettled messages, in the mode `key_affinity`.
 const PARTITION_BYTES: usize = 128;
 
@@ -38,7 +43,7 @@ pub enum Stop {
     Backlog,
     /// Too many messages are not saved yet.
     Unsaved,
-    /// The members hold [`Room::outstanding_bytes`].
+    /// The members' messages and the uncommitted dead letters take [`Room::outstanding_bytes`], or the whole backlog.
     Outstanding,
     /// The next message is a suspect, which a member must get alone.
     Suspect,
@@ -52,6 +57,8 @@ pub(crate) struct Fill {
     /// The group counts as reading history until this many bytes of newer messages have arrived in a row. Shards finish
     /// their history at different times.
     history_bytes: usize,
+    /// Since when the coordinator could read, and has read no history.
+    silent_since: Option<Timestamp>,
 }
 
 impl Default for Room {
@@ -82,7 +89,7 @@ impl Group {
         let stops = [
             (self.is_paused(), Stop::Backlog),
             (self.backlog.is_crowded(&self.room), Stop::Unsaved),
-            (is_waiting && self.schedule.outstanding.bytes >= self.room.outstanding_bytes, Stop::Outstanding),
+            (is_waiting && !self.may_assign(), Stop::Outstanding),
             (is_waiting && self.is_isolating(), Stop::Suspect),
         ];
         stops.into_iter().find_map(|(applies, stop)| applies.then_some(stop))
@@ -119,6 +126,24 @@ impl Group {
         self.backlog.record_bytes()
     }
 
+    /// Whether a member may get another message. The group cannot drop the messages of members, nor uncommitted dead letters.
+    /// So these alone must not exceed the backlog's limit.
+    pub(crate) fn may_assign(&self) -> bool {
+        let (outstanding, dying) = (self.schedule.outstanding, self.schedule.dying);
+        let bytes = outstanding.bytes + dying.bytes;
+        let cost = bytes + (outstanding.messages + dying.messages) * BACKLOG_OVERHEAD_BYTES;
+        bytes < self.room.outstanding_bytes && cost < self.backlog_bytes_max().max(1)
+    }
+
+    /// Ends the reading of history when the coordinator has read none for [`HISTORY_SILENCE`], although it could.
+    pub(crate) fn watch_history(&mut self, now: Timestamp) {
+        if self.fill.history_bytes == 0 || !self.wants_more() {
+            self.fill.silent_since = None;
+        } else if now.since(*self.fill.silent_since.get_or_insert(now)) >= HISTORY_SILENCE {
+            self.fill.history_bytes = 0;
+        }
+    }
+
     fn is_paused(&self) -> bool {
         let limit = self.backlog_bytes_max();
         let has_margin =
@@ -135,7 +160,10 @@ impl Group {
     pub(crate) fn note_arrival(&mut self, cost: usize, stored_at: i64) {
         let limit = self.backlog_bytes_max();
         if stored_at < self.timeline.started_at {
-            self.fill.history_bytes = (limit / 2).min(MARGIN_BYTES);
+            // A group that drops nothing need not be careful about the end of its history.
+            let is_dropping = self.options.when_full == WhenFull::DropOldest;
+            self.fill.history_bytes = if is_dropping { (limit / 2).min(MARGIN_BYTES) } else { 1 };
+            self.fill.silent_since = None;
         } else if self.fill.history_bytes > 0 {
             self.fill.history_bytes = self.fill.history_bytes.saturating_sub(cost);
         } else {

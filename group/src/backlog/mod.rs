@@ -118,6 +118,11 @@ impl Backlog {
         }
     }
 
+    /// Makes all unsaved messages due to be saved.
+    pub(crate) fn hasten(&mut self) {
+        self.period = self.period.wrapping_add(2);
+    }
+
     /// Whether the unsaved messages have reached their limits. The coordinator then reads no more until it has saved some.
     pub(crate) fn is_crowded(&self, room: &Room) -> bool {
         self.unsaved.messages >= room.unsaved_messages.min(MESSAGES_HELD_MAX)

@@ -185,3 +185,30 @@ fn delay_and_failures_survive_failovers() {
         assert_eq!(dead_letters(&coordinator.flush()), [0], "{mode}, saved: {is_saved}");
     }
 }
+
+#[test]
+fn late_acks_renew_the_deadlines_of_the_messages_that_wait_behind_them() {
+    let mut coordinator = with_messages("round_robin", "3", 10);
+    coordinator.join(A, 1, 10).unwrap();
+    coordinator.flush();
+    coordinator.join(B, 1, 10).unwrap();
+    assert_eq!(coordinator.wait(DEADLINE).assignments.len(), 10);
+    (0..10).for_each(|offset| coordinator.ack(B, offset));
+    coordinator.ack(A, 0);
+    coordinator.group.grant(A, 5);
+    assert_eq!(coordinator.receiver(0), A);
+    for offset in 1..10 {
+        assert_eq!(coordinator.wait(DEADLINE / 2).assignments, []);
+        coordinator.ack(A, offset);
+    }
+}
+
+#[test]
+fn stop_of_a_member_s_node_uses_no_attempt() {
+    let mut coordinator = with_messages("round_robin", "1", 1);
+    for attempt in 1..5 {
+        coordinator.join(A, 1, 1).unwrap();
+        assert_eq!(coordinator.flush().assignments[0].attempt, attempt);
+        coordinator.group.disconnect(A);
+    }
+}

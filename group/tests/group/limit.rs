@@ -125,3 +125,39 @@ fn members_hold_a_bounded_number_of_bytes() {
     coordinator.ack(A, 0);
     assert_eq!(offsets(&coordinator.flush()), [3]);
 }
+
+#[test]
+fn members_and_uncommitted_dead_letters_take_no_more_than_the_limit() {
+    let mut coordinator = Coordinator::new(&[LIMIT, ("dead_letter_key", "dead")]);
+    coordinator.join(A, 1, u64::MAX).unwrap();
+    let mut assigned = Vec::new();
+    for _ in 0..300 {
+        assigned.extend(offsets(&coordinator.push_many(1, COST)));
+        if let Some(offset) = assigned.last().filter(|offset| *offset % 2 == 0) {
+            coordinator.nack(A, *offset, Nack::DeadLetter).unwrap();
+        }
+    }
+    assert_eq!((assigned.len(), coordinator.group.backlog_bytes()), (100, 100_000));
+}
+
+#[test]
+fn history_that_is_read_no_longer_pauses_the_group() {
+    for when_full in ["drop_oldest", "reject"] {
+        let mut coordinator = Coordinator::new(&[LIMIT, ("when_full", when_full)]);
+        (0..90).for_each(|_| coordinator.read(0, body(0, COST), 1));
+        coordinator.flush();
+        if when_full == "drop_oldest" {
+            coordinator.wait(Duration::from_secs(1));
+        }
+        coordinator.push_many(12, COST);
+        assert!(coordinator.group.wants_more(), "{when_full}");
+    }
+}
+
+#[test]
+fn update_of_the_patterns_saves_the_waiting_messages() {
+    let mut coordinator = Coordinator::new(&[]);
+    coordinator.push_many(3, COST);
+    coordinator.group.update(Options::default().reading(vec!["other".into()], Vec::new())).unwrap();
+    assert!(!coordinator.flush().saved.is_empty());
+}

@@ -5,8 +5,8 @@
 //! never arrive, for example when their leader dies, so the debt also fades with time.
 //!
 //! **Room.** The groups of a node share a third of its memory. A group may grow while that share has room at each of its
-//! replicas. When the share is used up, small groups may still grow to an equal part of it, until the groups use half of the
-//! memory. So an abandoned group stops no other one.
+//! replicas. When the share is used up, small groups may still grow to an equal part of it, until the groups use 45 % of the
+//! memory. So an abandoned group stops no other one, and new groups still fit below their limit of a half.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -86,7 +86,7 @@ impl NodeRoom {
         let part = self.share_bytes / self.backlogs.max(1);
         let least = part.min(if has_members { WORKING_BYTES } else { BACKLOG_BYTES_MIN });
         let up_to = |total: usize| backlog_bytes + total.saturating_sub(self.used_bytes);
-        up_to(self.share_bytes).max(up_to(self.memory_bytes / 2).min(part)).max(least)
+        up_to(self.share_bytes).max(up_to(self.memory_bytes / 20 * 9).min(part)).max(least)
     }
 }
 
@@ -234,7 +234,7 @@ mod tests {
     fn only_small_backlogs_grow_when_the_share_is_used_up() {
         assert_eq!(room(100, 4).limit_for(70 * MIB, false), 70 * MIB);
         assert_eq!(room(100, 4).limit_for(MIB, false), 25 * MIB);
-        assert_eq!(room(145, 4).limit_for(MIB, false), 6 * MIB);
+        assert_eq!(room(130, 4).limit_for(MIB, false), 6 * MIB);
     }
 
     #[test]

@@ -38,11 +38,11 @@ fn offsets_without_records_are_no_obstacle() {
 #[test]
 fn source_waits_for_a_group_with_a_full_backlog() {
     let node = node_with_small_backlog("t");
-    let records: Vec<_> = (0..300).map(|n| &*format!("{n:01000}").leak()).collect();
+    let records: Vec<_> = (0..600).map(|n| &*format!("{n:040}").leak()).collect();
     let kafka = Kafka::start(&records.iter().map(|record| Record(record)).collect::<Vec<_>>());
     let source = start(&node, &kafka.address);
     until_slowed(&source);
-    assert!(take(&node, 300).lines().eq(records));
+    assert!(take(&node, 600).lines().eq(records));
 }
 
 #[test]

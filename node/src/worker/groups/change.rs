@@ -17,7 +17,7 @@ use prost::Message as _;
 use tokio::sync::oneshot;
 
 use super::deliveries::{Source, start_positions};
-use super::join::{check_access, define, group_name, of_options, refusal, stated};
+use super::join::{check_access, check_author, define, group_name, of_options, refusal, stated};
 use super::running::Running;
 use super::seats::definition;
 use crate::backlogs::Errand;
@@ -64,8 +64,14 @@ impl Worker {
     }
 
     /// The options of a new group.
-    pub(super) async fn new_options(&self, name: &GroupName, stated: &Stated) -> Result<Options, Refusal> {
+    pub(super) async fn new_options(
+        &self,
+        name: &GroupName,
+        stated: &Stated,
+        rights: Option<&Rights>,
+    ) -> Result<Options, Refusal> {
         let options = define(name, &Options::default(), stated)?;
+        check_author(name, rights, &options)?;
         self.check_backlog_max(&options).map_err(|error| refusal(error.code, name, error.reason))?;
         let has_backlog_options = options.backlog_bytes_max().is_some() || options.when_full() == WhenFull::Reject;
         if has_backlog_options && !self.groups.hub.await_upgraded().await {
@@ -99,7 +105,7 @@ impl Worker {
             return Err(not_upgraded(name));
         }
         let group = match action == GroupAction::Create {
-            true => self.group_of(name, async || self.new_options(name, &stated).await, false).await?,
+            true => self.group_of(name, async || self.new_options(name, &stated, rights).await, false).await?,
             false => self.existing_group(name).await?,
         };
         let options = group.look(|state| state.group.options().clone());
@@ -129,7 +135,7 @@ impl Worker {
             let patterns = options.patterns().to_vec();
             options = options.reading(patterns, before.key_partitions().to_vec());
         }
-        check_access(name, rights, &options)?;
+        check_author(name, rights, &options)?;
         if options.backlog_bytes_max() != before.backlog_bytes_max() {
             self.check_backlog_max(&options).map_err(|error| refusal(error.code, name, error.reason))?;
         }

@@ -65,6 +65,8 @@ impl Worker {
         {
             return deletion;
         }
+        // If the deletion fails from here on, the group must start again.
+        self.groups.map_changed.notify_one();
         if tokio::time::timeout(WAIT_MAX, self.until_readable(vbucket)).await.is_err() {
             return Deletion::failed("the records of the group cannot be read at present");
         }

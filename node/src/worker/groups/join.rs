@@ -2,7 +2,9 @@
 
 use broky_delivery::pattern::PatternKind;
 use broky_delivery::{InterestKey, Pattern};
-use broky_group::{GroupName, Held, Join, JoinError, MemberId, NameError, OptionError, Options, Stated, WEIGHT_MAX};
+use broky_group::{
+    GroupName, Held, Join, JoinError, MemberId, NameError, OptionError, Options, Stated, WEIGHT_MAX, WhenFull,
+};
 use broky_proto::error::Refusal;
 use broky_proto::id::{Offset, Token, VBucketId};
 use broky_proto::limits::{KEY_PARTITIONS_MAX, NAME_BYTES_MAX, PATTERNS_MAX};
@@ -103,6 +105,17 @@ pub(super) fn define(group: &GroupName, base: &Options, stated: &Stated) -> Resu
 pub(super) fn check_access(group: &GroupName, rights: Option<&Rights>, options: &Options) -> Result<(), Refusal> {
     let checked = rights.map_or(Ok(()), |rights| check_rights(rights, options.patterns(), options.dead_letter_key()));
     checked.map_err(|reason| refusal(ErrorCode::Denied, group, reason))
+}
+
+/// Checks that a user with these rights may define a group with these options. A group with `reject` can stop the
+/// producers of its keys, so only a user that may push to them can define it.
+pub(super) fn check_author(group: &GroupName, rights: Option<&Rights>, options: &Options) -> Result<(), Refusal> {
+    check_access(group, rights, options)?;
+    let Some(Rights { push, .. }) = rights.filter(|_| options.when_full() == WhenFull::Reject) else { return Ok(()) };
+    check_rights(&Rights { subscribe: push.clone(), push: Vec::new() }, options.patterns(), "").map_err(|_| {
+        let reason = "`when_full` = `reject` needs the permission to push to the group's patterns".to_owned();
+        refusal(ErrorCode::Denied, group, reason)
+    })
 }
 
 /// Parses the name of a consumer group.

@@ -20,6 +20,9 @@ use super::running::Running;
 use super::seats::CallId;
 use crate::worker::Worker;
 
+/// No coordinator has this epoch. With it, a stopping node leaves for its members.
+const NODE_STOPS: u64 = 0;
+
 /// The first request of a `Consume` call.
 pub(crate) enum First {
     Join(Join),
@@ -54,7 +57,7 @@ impl Worker {
                 return Ok(());
             }
         };
-        let new = async || self.new_options(&joining.group, &joining.join.options).await;
+        let new = async || self.new_options(&joining.group, &joining.join.options, joining.rights.as_ref()).await;
         let group = self.group_of(&joining.group, new, joining.rejoin.is_some()).await?;
         self.check_patterns(&group, &joining).await?;
         let (id, call) = group.join(self, joining, responses)?;
@@ -128,7 +131,10 @@ impl Seat {
             }
         }
         if settle.leave {
-            group.leave_unstarted(self.id, &returned);
+            match settle.epoch {
+                NODE_STOPS => group.disconnect(self.id),
+                _ => group.leave_unstarted(self.id, &returned),
+            }
             return Ok(ControlFlow::Break(()));
         }
         Ok(ControlFlow::Continue(()))
@@ -140,6 +146,12 @@ impl Seat {
 }
 
 impl MemberCall {
+    /// The last request of a member whose node stops.
+    pub(crate) fn farewell() -> Bytes {
+        let settle = Settle { epoch: NODE_STOPS, leave: true, ..Settle::default() };
+        ConsumeRequest { request: Some(Request::Settle(settle)) }.encode_to_vec().into()
+    }
+
     /// Decodes the first request of a call.
     pub(crate) fn decode_first(request: Bytes) -> Result<First, Refusal> {
         match decode(request)? {

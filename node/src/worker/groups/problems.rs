@@ -120,7 +120,7 @@ impl Problems {
                 "messages arrive faster than the group saves them, and wait in the log; see `broky status`".to_owned()
             }
             Problem::Stopped(Stop::Outstanding) => {
-                "the members hold as many bytes as they may; settle messages sooner, or lower their credit".to_owned()
+                "the members hold as many bytes as they may; settle messages sooner, or raise backlog_max".to_owned()
             }
             Problem::Stopped(Stop::Suspect) => {
                 "members have died or hung repeatedly, so they get the suspect messages one at a time".to_owned()

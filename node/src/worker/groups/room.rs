@@ -66,7 +66,10 @@ impl Worker {
 impl Share {
     /// The present limits of a group.
     pub(super) fn room(&self, worker: &Worker, group: &Group, has_members: bool) -> Room {
-        let here = worker.group_room().limit_for(group.backlog_bytes(), has_members);
+        let mut node = worker.group_room();
+        node.backlogs += usize::from(group.record_bytes() == 0);
+        // The node's budget does not count the latest arrivals yet. With them, each would raise its own limit.
+        let here = node.limit_for(group.backlog_bytes().saturating_sub(self.arrived_bytes), has_members);
         let elsewhere = self.demand.as_ref().map_or(usize::MAX, |demand| demand.limit_bytes(has_members));
         Room {
             backlog_bytes: worker.backlog_bytes_max(group.options()).min(here).min(elsewhere),

@@ -75,6 +75,10 @@ async fn read(
         ended = reading => ended,
         () = responses.closed() => Ok(()),
     };
+    if session.worker.clients.stop.is_stopping() {
+        // A full queue only costs the member's messages a suspicion or an attempt.
+        let _ = requests.try_send(MemberCall::farewell());
+    }
     if let Err(refusal) = ended {
         responses.end(refusal);
     }

@@ -185,8 +185,8 @@ impl View {
     ) -> bool {
         let holdings = self.holdings.entry(member).or_default();
         let index = holdings.iter().position(|it| (it.vbucket, it.offset) == (vbucket, offset.0));
+        holdings[index.unwrap_or(0)..].iter_mut().for_each(|holding| holding.since = now);
         let Some(index) = index else { return false };
-        holdings[index..].iter_mut().for_each(|holding| holding.since = now);
         holdings[..=index].iter_mut().for_each(|holding| holding.is_begun = true);
         true
     }
