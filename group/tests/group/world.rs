@@ -343,7 +343,9 @@ impl World {
         let is_taken = |(other, holding): (&Place, &Holding)| {
             *other == place || self.has_affinity() && holding.member != member && self.token(*other) == Some(held.token)
         };
-        if !self.known.settled.contains(&place) && !self.holdings.iter().any(is_taken) {
+        // Members of two earlier coordinators can claim one message. A nack of the first one keeps its delay.
+        let is_delayed = self.known.kept.contains(&place) && self.known.delays.get(&place) > Some(&self.now);
+        if !is_delayed && !self.known.settled.contains(&place) && !self.holdings.iter().any(is_taken) {
             self.known.delays.remove(&place);
             self.hold(place, member, held.attempt);
         }
