@@ -89,7 +89,7 @@ pub struct Options {
     pub groups: u64,
     /// A group saves its messages at once when it has this many unsaved ones. 0 means the group's own limit.
     pub unsaved_max: u64,
-    /// A backlog has room for about this many messages. 0 means no limit.
+    /// A backlog has room for about this many messages. With 0, only the memory limits it.
     pub backlog_messages: u64,
     /// The probability that a group rejects pushes when its backlog is full, in thousandths.
     pub reject_per_mille: u64,

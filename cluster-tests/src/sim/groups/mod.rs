@@ -35,6 +35,7 @@ use broky_group::{GroupName, Options, Room};
 use broky_proto::id::{Token, VBucketCount, VBucketId};
 use broky_proto::limits::BACKLOG_OVERHEAD_BYTES;
 use broky_proto::time::Timestamp;
+use broky_shard::Budget;
 
 pub(super) use self::calls::Call;
 pub(super) use self::coordinator::Coordinators;
@@ -130,11 +131,12 @@ impl World {
         }
     }
 
-    /// The limits that the nodes set for each group.
+    /// The limits that the nodes set for each group. As at a real node, all backlogs share a third of the memory.
     fn room(&self) -> Room {
         let limit = |value: u64| usize::try_from(value).ok().filter(|value| *value > 0).unwrap_or(usize::MAX);
         let message_bytes = self.options.payload_bytes + 50 + BACKLOG_OVERHEAD_BYTES as u64;
-        let backlog_bytes = limit(self.options.backlog_messages * message_bytes);
+        let share_bytes = Budget::SHARD_BYTES_MIN * usize::from(self.shards()) / 3 / self.groups.all.len();
+        let backlog_bytes = limit(self.options.backlog_messages * message_bytes).min(share_bytes);
         Room { backlog_bytes, unsaved_messages: limit(self.options.unsaved_max), ..Room::default() }
     }
 }
