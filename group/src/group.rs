@@ -13,7 +13,7 @@ use crate::backlog::{Backlog, Fill, Load, Room};
 use crate::clock::Clock;
 use crate::flush::Records;
 use crate::gaps::Gaps;
-use crate::members::{Member, MemberStatus, Members};
+use crate::members::{Member, MemberId, MemberStatus, Members};
 use crate::message::{DeadReason, Message, Queue, State};
 use crate::options::{Mode, Options};
 use crate::outbox::Gap;
@@ -204,6 +204,13 @@ impl Group {
     #[must_use]
     pub fn is_unsettled(&self, vbucket: VBucketId, offset: Offset) -> bool {
         self.vbuckets.get(vbucket).is_some_and(|vbucket| matches!(vbucket.find(offset), Known::Unsettled(_)))
+    }
+
+    /// The member that holds the message at this offset.
+    #[must_use]
+    pub fn holder(&self, vbucket: VBucketId, offset: Offset) -> Option<MemberId> {
+        let Known::Unsettled(key) = self.vbuckets.get(vbucket)?.find(offset) else { return None };
+        self.messages[key].holder().map(|member| self.members.all[member].id)
     }
 
     /// The current members of the group with their state, in no particular order.

@@ -347,11 +347,11 @@ impl World {
         });
         let (member, held) = (MemberId(join.member_id), held.collect::<Vec<_>>());
         self.say(|| format!("member {:x} joins group {group} with {} messages", member.0, held.len()));
-        running.view.join(now, member, &held);
         let (name, weight, credit) = (join.name, join.weight.unwrap_or(1), join.credit);
         let confirms_gaps = join.confirms_gaps;
-        let join = broky_group::Join { id: member, name, weight, credit, options, held, confirms_gaps };
+        let join = broky_group::Join { id: member, name, weight, credit, options, held: held.clone(), confirms_gaps };
         running.group.join(now, join).unwrap();
+        running.view.join(now, member, &held, &running.group);
         let joined =
             Some(Joined { epoch: running.group.epoch().0, cluster_id: CLUSTER.0.to_vec().into(), ..Joined::default() });
         let definition = Some(v1::GroupDefinition { seeks, ..v1::GroupDefinition::default() });

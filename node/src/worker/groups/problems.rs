@@ -67,7 +67,10 @@ impl Problems {
             (is_rejecting(group), Problem::Rejecting),
             (is_recent(self.dropped_at), Problem::Dropping),
             (is_recent(self.oversized_at), Problem::Oversized),
-            ((is_full(group) || is_recent(self.dropped_at)) && group.backlog_bytes_max() < facts.backlog_bytes_max, Problem::NoRoom),
+            (
+                (is_full(group) || is_recent(self.dropped_at)) && group.backlog_bytes_max() < facts.backlog_bytes_max,
+                Problem::NoRoom,
+            ),
             (!facts.may_save && self.stats.messages_held > 0, Problem::NotUpgraded),
             (!facts.is_reading, Problem::NotReading),
             (self.dead_letter_failure.is_some(), Problem::DeadLetters),

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
-use broky_group::{Assignment, Gap, Held, Incoming, MemberId, Options, Progress, REJOIN_MAX};
+use broky_group::{Assignment, Gap, Group, Held, Incoming, MemberId, Options, Progress, REJOIN_MAX};
 use broky_proto::id::{Offset, VBucketId};
 use broky_proto::time::Timestamp;
 
@@ -144,10 +144,18 @@ impl View {
     /// Adds a member, or reconnects it. `held` lists the messages that the member still holds. The group takes back the
     /// member's other messages. Shortly after a failover, the member can also keep messages that it got from the
     /// previous coordinator.
-    pub(in crate::sim) fn join(&mut self, now: Timestamp, member: MemberId, held: &[Held]) {
+    ///
+    /// A message that another member has already returned may be delayed or a dead letter, and then no member can keep it.
+    /// The model does not track that. So for such a message, it follows `group`, which has handled the join.
+    pub(in crate::sim) fn join(&mut self, now: Timestamp, member: MemberId, held: &[Held], group: &Group) {
         self.take_back(member, |it| !held.iter().any(|held| (held.vbucket, held.offset.0) == (it.vbucket, it.offset)));
         if self.awaited.is_some() {
-            held.iter().for_each(|held| self.claim(now, member, *held));
+            for held in held {
+                let has_failed = self.position(held.vbucket).open.get(&held.offset.0).is_some_and(|it| it.has_failed);
+                if !has_failed || group.holder(held.vbucket, held.offset) == Some(member) {
+                    self.claim(now, member, *held);
+                }
+            }
         }
         self.no_longer_await(member);
     }
