@@ -46,7 +46,7 @@ pub struct Progress {
     pub needs_backlog: bool,
 }
 
-/// What has gone wrong with a message so far.
+/// The failures and the delay of a message.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Mark {
     /// The number of failures that count towards `max_attempts`.

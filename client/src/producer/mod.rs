@@ -146,7 +146,7 @@ impl Producer {
         self.lanes.back_pressure()
     }
 
-    /// Sets what the producer does when the backlog of a group is full. It also applies to messages that already wait.
+    /// Sets the producer's reaction when the backlog of a group is full. It also applies to messages that already wait.
     pub fn on_backlog_full(&self, choice: OnBacklogFull) {
         self.lanes.lock().on_backlog_full = choice;
     }

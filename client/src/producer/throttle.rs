@@ -19,7 +19,7 @@ const MESSAGES_FIRST: u32 = 64;
 /// After this many requests in a row without a rejection, the lane sends all its batches at once again.
 const CALM_REQUESTS: u32 = 32;
 
-/// What a producer does when a node rejects a message because the backlog of a group is full.
+/// The reaction of a producer when a node rejects a message because the backlog of a group is full.
 ///
 /// While a message waits, the producer's later messages wait too, even those with other keys. So give traffic that must
 /// not wait a producer of its own.

@@ -1,4 +1,4 @@
-//! What a group needs from other nodes: room for its records at its replicas, and with `reject` a gate at each leader.
+//! The needs of a group at other nodes: room for its records at its replicas, and with `reject` a gate at each leader.
 //!
 //! **Allowances.** A round grants each node an equal part of the backlog's free bytes. Admitted messages take some time to
 //! reach the coordinator, and it would grant their room again meanwhile. So they count as a *debt* until they arrive. Some

@@ -70,7 +70,7 @@ impl Joining {
     }
 }
 
-/// Validates what a request states about a group. Returns all of it, and then the patterns and key_partitions alone.
+/// Validates the options and patterns that a request states. Returns all of them, and then the patterns and key_partitions alone.
 pub(super) fn stated<'a>(
     group: &GroupName,
     options: impl IntoIterator<Item = (&'a String, &'a String)>,

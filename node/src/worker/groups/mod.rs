@@ -106,7 +106,7 @@ impl Groups {
             return Err(Refusal::new(ErrorCode::NotReady, format!("group {name} is being deleted")));
         }
         if self.is_full() && !self.slots.borrow().contains_key(name) {
-            // A group without members and messages can rest until a member joins. It loses only what the log evicts.
+            // A group without members and messages can rest until a member joins. It loses only evicted messages.
             let resting = self.running().into_iter().filter_map(|group| Some((group.unused_since()?, group)));
             let Some((_, group)) = resting.min_by_key(|(since, _)| *since) else {
                 let reason = format!("group {name} cannot start: {GROUPS_MAX} groups run here, which is the limit");

@@ -54,7 +54,7 @@ impl Worker {
                 let defined = self.groups.hub.definitions.lost(name, &self.peers.map());
                 let is_restored = defined.is_some();
                 let options = if let Some(options) = defined { options } else { new().await? };
-                // A group that has lost its position must not skip what was pushed since.
+                // A group that has lost its position must not skip the messages since the loss.
                 let start = if is_lost || is_restored { Start::Earliest } else { options.start() };
                 let mut group = Group::new(self.clock(), epoch, options);
                 let (source, positions) = self.begin_group(name, &mut group, start, is_restored).await?;
