@@ -134,7 +134,11 @@ impl Group {
             while let Some(key) = self.members.all[member].held.first()
                 && is_late(self, &self.members.all[member])
             {
-                self.fail(key, if self.messages[key].is_begun { Blame::Certain } else { blame }, None);
+                let Message { vbucket, offset, is_begun, .. } = self.messages[key];
+                // A member that still hangs on one message has begun no other one.
+                let is_cause = *self.members.all[member].hangs_on.get_or_insert((vbucket, offset)) == (vbucket, offset);
+                let blame = if is_cause { blame } else { Blame::Suspect };
+                self.fail(key, if is_begun { Blame::Certain } else { blame }, None);
             }
             if self.members.set_presence(member, Presence::Silent) {
                 self.partitions.handle_left(member, &mut self.members);

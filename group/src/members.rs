@@ -24,7 +24,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use broky_proto::id::Token;
+use broky_proto::id::{Offset, Token, VBucketId};
 use broky_proto::time::Timestamp;
 
 use crate::message::Message;
@@ -91,6 +91,8 @@ pub(crate) struct Member {
     pub(crate) held: List<Message>,
     /// Whether the member holds a suspect message, and so must get no other one.
     pub(crate) is_isolated: bool,
+    /// While the member is silent: the message whose deadline it missed first.
+    pub(crate) hangs_on: Option<(VBucketId, Offset)>,
     /// Those key_partitions of this member that have a message to deliver.
     pub(crate) ready: List<Partition>,
     presence: Presence,
@@ -149,6 +151,7 @@ impl Members {
             outstanding: 0,
             held: List::default(),
             is_isolated: false,
+            hangs_on: None,
             ready: List::default(),
             presence: Presence::Active,
             pass: 0,
@@ -180,6 +183,7 @@ impl Members {
     /// Sets the member's [`Presence`]. Returns whether the value changed.
     pub(crate) fn set_presence(&mut self, key: Key<Member>, presence: Presence) -> bool {
         let before = std::mem::replace(&mut self.all[key].presence, presence);
+        self.all[key].hangs_on.take_if(|_| presence == Presence::Active);
         self.active += usize::from(presence == Presence::Active);
         self.active -= usize::from(before == Presence::Active);
         before != presence

@@ -212,3 +212,12 @@ fn stop_of_a_member_s_node_uses_no_attempt() {
         coordinator.group.disconnect(A);
     }
 }
+
+#[test]
+fn only_member_that_hangs_makes_one_dead_letter() {
+    let mut coordinator = with_messages("round_robin", "3", 10);
+    coordinator.join(A, 1, u64::MAX).unwrap();
+    coordinator.flush();
+    let dead: Vec<_> = (0..200).flat_map(|_| dead_letters(&coordinator.wait(DEADLINE))).collect();
+    assert_eq!(dead, [0]);
+}
