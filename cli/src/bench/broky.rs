@@ -5,6 +5,7 @@
 
 mod members;
 
+use std::cell::OnceCell;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -26,10 +27,13 @@ use crate::shell::exit::{OrExit as _, UNAVAILABLE};
 
 /// Maximum number of group names that `group_name` tries, to get a coordinator on a node that `--read-from` allows.
 const NAMES_MAX: u32 = 1_000;
+const CLEAN_UP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Opens broky publishers and subscribers for one worker thread of the benchmark.
 pub(crate) struct Broky {
     plan: Plan,
+    /// The name of the group that this worker thread has created.
+    group: OnceCell<String>,
 }
 
 impl Broky {
@@ -78,7 +82,7 @@ impl Target for Broky {
     type Members = Members;
 
     fn new(plan: Plan) -> Self {
-        Self { plan }
+        Self { plan, group: OnceCell::new() }
     }
 
     async fn publisher(&self) -> Result<Publisher> {
@@ -106,6 +110,7 @@ impl Target for Broky {
 
     async fn members(&self, group: Group) -> Result<Members> {
         let name = self.group_name().await?;
+        self.group.get_or_init(|| name.clone());
         let mut clients = Vec::with_capacity(group.members.into());
         for _ in 0..group.members {
             clients.push(self.connect(&self.plan.addresses, 1).await?);
@@ -116,6 +121,17 @@ impl Target for Broky {
     async fn describe(&self) -> Result<String> {
         let topology = self.topology().await?;
         Ok(format!("broky {}, {} node(s)", env!("CARGO_PKG_VERSION"), topology.nodes.len()))
+    }
+
+    /// The group would collect the messages of later runs, so it gets a pattern that matches none of them.
+    async fn clean_up(&self) {
+        let Some(name) = self.group.get() else { return };
+        let updating = async {
+            let client = self.connect(&self.plan.addresses, 1).await.ok()?;
+            client.update_group(name).patterns([name.clone()]).await.ok()
+        };
+        // A failure does not change the result. Nodes of version 0.2.0 know no updates, and keep no backlogs.
+        let _ = tokio::time::timeout(CLEAN_UP_TIMEOUT, updating).await;
     }
 }
 

@@ -29,6 +29,9 @@ pub(crate) trait Target: 'static {
 
     /// A description of the broker, such as its version.
     async fn describe(&self) -> Result<String>;
+
+    /// Cleans up at the broker after the run, so that this run does not slow down a later one.
+    async fn clean_up(&self) {}
 }
 
 /// Sends messages.

@@ -86,6 +86,7 @@ impl<T: Target> Crew<T> {
             _ = finished => {}
             () = crew => {}
         }
+        self.target.clean_up().await;
     }
 
     /// Connects the publishers and subscribers of this thread, and spawns a task for each.

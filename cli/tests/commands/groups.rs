@@ -211,6 +211,8 @@ fn benchmark_of_a_group_gets_each_message_once() {
     let report: serde_json::Value = serde_json::from_slice(&ended.stdout).unwrap();
     assert!(report["sent"].as_u64().unwrap() >= 5_000, "{report}");
     assert_eq!((&report["lost"], &report["duplicated"]), (&0.into(), &0.into()));
+    let listed = String::from_utf8(node.groups(&[]).with_code(0).stdout).unwrap();
+    assert_eq!(listed.matches("bench-").count(), 2, "the group has its name as its pattern: {listed}");
     node.stop();
 }
 
