@@ -154,6 +154,10 @@ impl Group {
         if !matches!(message.state, State::Unread | State::Queued) {
             return;
         }
+        // A member repeats its delayed nacks at a new coordinator. When the first nack is stored, the two count as one.
+        if attempt <= message.attempts && self.delays.0.contains_key(&(id, offset)) {
+            message.failures = message.failures.saturating_sub(1);
+        }
         message.attempts = message.attempts.max(attempt).max(1);
         if has_affinity && message.partition.is_none() {
             message.partition = Some(self.partitions.admit(token, message.is_retry));

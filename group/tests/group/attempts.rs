@@ -221,3 +221,18 @@ fn only_member_that_hangs_makes_one_dead_letter() {
     let dead: Vec<_> = (0..200).flat_map(|_| dead_letters(&coordinator.wait(DEADLINE))).collect();
     assert_eq!(dead, [0]);
 }
+
+#[test]
+fn delayed_nack_that_is_repeated_after_a_failover_uses_one_attempt() {
+    let mut coordinator = with_messages("round_robin", "2", 1);
+    coordinator.join(A, 1, 1).unwrap();
+    coordinator.flush();
+    coordinator.nack(A, 0, Nack::After(HOUR)).unwrap();
+    coordinator.save();
+    coordinator.fail_over();
+    let held = Held { vbucket: VB, offset: Offset(0), token: Default::default(), attempt: 1 };
+    coordinator.join_with(A, 1, 1, vec![held]).unwrap();
+    coordinator.nack(A, 0, Nack::After(HOUR)).unwrap();
+    assert_eq!(dead_letters(&coordinator.flush()), [0; 0]);
+    assert_eq!(offsets(&coordinator.wait(HOUR)), [0]);
+}
