@@ -50,9 +50,10 @@ impl GroupDefinition {
 
     /// The options for a rejoin, from which the coordinator creates the group again if its records are lost. During an
     /// upgrade, the next coordinator may be an older node. So newer options are omitted while they have their defaults.
+    /// An empty `dead_letter_key` is omitted too, because an older node demands the permission to push to it.
     pub(super) fn rejoin_options(&self) -> HashMap<String, String> {
         let is_needed = |(name, value): &(&String, &String)| {
-            BASIC_OPTIONS.contains(&name.as_str())
+            BASIC_OPTIONS.contains(&name.as_str()) && !value.is_empty()
                 || LATER_OPTIONS.iter().any(|(later, default)| name == later && value != default)
         };
         self.options.iter().filter(is_needed).map(|(name, value)| (name.clone(), value.clone())).collect()

@@ -64,6 +64,7 @@ async fn rejoin_has_the_latest_definition_without_defaults_that_old_nodes_refuse
     let (broker, client) = start().await;
     let member = client.group("g", ["*"]).await.unwrap();
     let pairs = [("ack_deadline_ms", "5000"), ("backlog_max", "0"), ("when_full", "reject"), ("future", "1")];
+    let pairs = [&pairs[..], &[("dead_letter_key", "")]].concat();
     broker.lock().groups["g"].announce(&definition(&pairs, 0));
     in_time(async {
         while member.definition().ack_deadline() != Duration::from_secs(5) {

@@ -144,8 +144,8 @@ impl Access {
             return Err(self.deny(user, "join", format!("{} may not join the group {:?}", user.name, join.group)));
         }
         // Check now that the user may push to the dead letter key. The group's coordinator later pushes dead letters
-        // without checking permissions.
-        match join.options.get(DEAD_LETTER).filter(|key| !user.may_push(key.as_bytes())) {
+        // without checking permissions. An empty key means that the group has none.
+        match join.options.get(DEAD_LETTER).filter(|key| !key.is_empty() && !user.may_push(key.as_bytes())) {
             Some(key) => Err(self.deny(user, "push", format!("{} may not push dead letters to {key:?}", user.name))),
             None => Ok(()),
         }
