@@ -10,7 +10,7 @@ use bytes::Bytes;
 use super::definition::GroupDefinition;
 use super::ledger::Decision;
 use super::session::{Delivered, Session};
-use crate::subscription::MessageView;
+use crate::subscription::{MessageView, Received};
 
 /// A message that the group has given to this member.
 ///
@@ -38,6 +38,12 @@ impl GroupMessage {
     #[must_use]
     pub fn view(&self) -> MessageView<'_> {
         self.delivered.message.view()
+    }
+
+    /// The message without its delivery. A clone of it stays readable after the settlement.
+    #[must_use]
+    pub fn received(&self) -> &Received {
+        &self.delivered.message
     }
 
     /// The message's key.

@@ -153,6 +153,12 @@ impl Producer {
 
     /// Takes no more messages, waits until every pushed message has an outcome, and ends the streams.
     pub async fn close(self) -> FlushSummary {
+        self.close_shared().await
+    }
+
+    /// Does the same as [`Producer::close`], for a producer that tasks share. Their later pushes fail with
+    /// [`PushError::Closed`].
+    pub async fn close_shared(&self) -> FlushSummary {
         self.lanes.close();
         self.lanes.finished().await
     }

@@ -169,6 +169,13 @@ impl Ticket {
     }
 }
 
+/// A clone waits for the same outcome, independently of the original.
+impl Clone for Ticket {
+    fn clone(&self) -> Self {
+        Self::new(&self.outcomes, self.index)
+    }
+}
+
 impl Future for Ticket {
     type Output = Result<Receipt, PushError>;
 
@@ -183,7 +190,7 @@ impl Future for Ticket {
             Some(waker) => waker.clone_from(cx.waker()),
             None => {
                 this.waiting_since = inner.wakes;
-                // The index fits in a `u32`, because the list has at most one waker per message of the batch.
+                // The index fits in a `u32`, because the list has at most one waker per ticket of the batch.
                 this.waiting_at = u32::try_from(inner.wakers.len()).unwrap_or(u32::MAX);
                 inner.wakers.push(cx.waker().clone());
             }

@@ -88,9 +88,10 @@ impl Batch {
         self.has_latest
     }
 
-    /// Returns a message that outlives the batch, without copying the message. The returned value keeps the memory of
-    /// the whole delivery.
-    pub(super) fn received(&self, at: usize) -> Option<Received> {
+    /// Returns the message at this index, without copying it. The returned value outlives the batch, and keeps the memory
+    /// of the whole delivery.
+    #[must_use]
+    pub fn received(&self, at: usize) -> Option<Received> {
         let entry = self.entries.get(at)?;
         Some(Received { is_retained: entry.is_retained, ..Received::new(&self.bytes, entry.message, entry.fields) })
     }

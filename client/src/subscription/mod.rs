@@ -175,6 +175,13 @@ impl Subscription {
         Poll::Ready(next)
     }
 
+    /// The number of events that the `Stream` still yields from its current delivery. A delivery's gaps come before its
+    /// messages. So after a message, all these events are messages.
+    #[must_use]
+    pub fn buffered(&self) -> usize {
+        self.left.as_ref().map_or(0, |left| left.batch.gaps.len() - left.gap + left.batch.len() - left.message)
+    }
+
     /// The position after everything that the application has received. To continue at this position later, store the
     /// token, and pass it to [`Start::Resume`]. `None` before any position is known. If the subscription starts with
     /// retained values, also `None` until the application has received all of them.
