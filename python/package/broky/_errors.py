@@ -1,0 +1,76 @@
+"""The exceptions. The native module creates them by their names."""
+
+from __future__ import annotations
+
+from ._types import Gap
+
+
+class Error(Exception):
+    """The base of all exceptions of broky. Wrong arguments raise `TypeError` or `ValueError` instead."""
+
+    code: str | None = None
+    """The broker's error code, such as "DENIED". A code keeps its meaning in all versions. `None` if there is none."""
+    retryable: bool = False
+    """Whether the same call can succeed later."""
+
+
+class ConfigError(Error, ValueError):
+    """An address, a certificate, a token, a resume token or a list of patterns is invalid. Nothing was sent."""
+
+
+class ConnectError(Error, ConnectionError):
+    """No node answered. The text has the cause for each address."""
+
+
+class ClosedError(Error):
+    """The client, producer, subscription or member is closed or has ended. Nothing was sent."""
+
+
+class ForkError(Error):
+    """The object is from before a `fork`. It works only in the parent. Connect again in the child."""
+
+
+class InternalError(Error):
+    """A bug in broky caused a panic. Open clients may be unusable. A new client works."""
+
+
+class PushError(Error):
+    """A message is not committed, or its outcome is unknown."""
+
+
+class PushRejectedError(PushError):
+    """The message is certainly not stored, so pushing it again cannot store it twice."""
+
+
+class PushUnknownError(PushError):
+    """The message was sent, and no answer arrived in time. Pushing it again may store it twice."""
+
+
+class SubscribeError(Error):
+    """A subscription was refused or has ended. To continue, subscribe with its `resume_token`."""
+
+
+class GroupError(Error):
+    """A group refused a member or a change, or a membership has ended. Other members get the unsettled jobs."""
+
+
+class GapError(Error):
+    """Messages are missing. The subscription or member stays open, and continues after the gap."""
+
+    gap: Gap
+
+
+class ReceiveTimeoutError(Error, TimeoutError):
+    """Nothing arrived within the timeout of `receive`. The subscription or member stays open."""
+
+
+class RequestError(Error):
+    """A request has no reply, or a reply was meant for a message that is not a request."""
+
+
+class NoReplyError(RequestError, TimeoutError):
+    """No reply arrived in time. Either no program serves the key, or a slow one may still process the request."""
+
+
+class ResponderError(RequestError):
+    """The responder could not process the request. The text is its reason."""

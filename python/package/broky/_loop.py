@@ -1,0 +1,59 @@
+"""Lets asyncio tasks wait for operations of the native module.
+
+Each event loop watches one pipe. The background thread writes to it when operations can continue, and the woken tasks
+poll their operations again. A task takes a result only in the step that returns it, so a cancellation loses none.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import weakref
+from typing import TypeVar
+
+from . import _native
+
+T = TypeVar("T")
+
+
+class _Waiters:
+    """The waiting tasks of one event loop."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.wakeups = _native.Wakeups()
+        self.ids = itertools.count()
+        loop.add_reader(self.wakeups.fileno(), self._wake)
+        self.futures: dict[int, asyncio.Future[None]] = {}
+
+    def _wake(self) -> None:
+        for waiter in self.wakeups.take():
+            future = self.futures.get(waiter)
+            if future is not None and not future.done():
+                future.set_result(None)
+
+
+_WAITERS: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, _Waiters] = weakref.WeakKeyDictionary()
+
+
+async def wait(operation: _native.Operation[T]) -> T:
+    """Returns the result of an operation. Cancelling the task cancels the operation."""
+    loop = asyncio.get_running_loop()
+    waiters = _WAITERS.get(loop)
+    if waiters is None:
+        waiters = _WAITERS[loop] = _Waiters(loop)
+    waiter = next(waiters.ids)
+    try:
+        while (result := operation.poll(waiters.wakeups, waiter)) is NotImplemented:
+            future = waiters.futures[waiter] = loop.create_future()
+            await future
+    except BaseException:
+        operation.cancel()
+        raise
+    finally:
+        waiters.futures.pop(waiter, None)
+    return result
+
+
+async def ready(value: T) -> T:
+    """Returns the value. The native module uses this for awaitables that never wait."""
+    return value

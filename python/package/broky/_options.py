@@ -1,0 +1,143 @@
+"""The keyword arguments that the blocking and the asyncio client share. `None` always selects the default."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Mapping
+from datetime import timedelta
+from typing import Literal, TypedDict, Union
+
+Data = Union[str, bytes, bytearray, memoryview]
+"""A key, a pattern or a payload. A `str` is encoded as UTF-8."""
+DataList = Union[Data, Iterable[Data]]
+Seconds = Union[float, timedelta]
+File = Union[str, "os.PathLike[str]"]
+
+
+class ConnectOptions(TypedDict, total=False):
+    """Options of `connect`."""
+
+    tls_ca: File | None
+    """Use TLS, and trust the CA in this PEM file. Default: `BROKY_TLS_CA`."""
+    tls_cert: File | None
+    """The client's certificate. Default: `BROKY_TLS_CERT`."""
+    tls_key: File | None
+    """The key of the certificate. Default: `BROKY_TLS_KEY`."""
+    token: str | None
+    """The access token. Default: the content of `token_file`, or else `BROKY_TOKEN`."""
+    token_file: File | None
+    """The file with the token. Default: `BROKY_TOKEN_FILE`."""
+    lazy: bool | None
+    """Connect at the first use, so that the program can start before the cluster."""
+    connect_timeout: Seconds | None
+    """How long to wait for an address, and for a new subscription or membership. Default 5."""
+    backoff: tuple[Seconds, Seconds] | None
+    """The first and the longest wait between attempts to connect. Default (0.02, 2)."""
+    keep_alive: tuple[Seconds, Seconds] | None
+    """The silence after which the client pings a node, and how long it waits for the answer. Default (10, 5)."""
+    stream_window_bytes: int | None
+    """The bytes that a node may send ahead of each subscription. Default 2 MiB."""
+    streams_per_connection: int | None
+    """The number of subscriptions that share a connection. Default 8."""
+
+
+class RequestOptions(TypedDict, total=False):
+    """Options of a request, and of every other message."""
+
+    partition: Data | None
+    """Messages with the same partition key keep their order. Default: the key."""
+    headers: Mapping[str, Data] | None
+    uid: bytes | bool | None
+    """A unique id of 20 bytes, or `True` for a new KSUID."""
+    producer_time_ns: int | None
+    """A timestamp, such as `time.time_ns()`."""
+
+
+class MessageOptions(RequestOptions, total=False):
+    """Options of a pushed message."""
+
+    retain: bool | None
+    """Make the message the retained value of its key and partition key. An empty payload removes the value."""
+    ttl: Seconds | None
+    """After this time, no subscription gets the message. Default: no limit."""
+
+
+class ProducerOptions(TypedDict, total=False):
+    """Options of a producer."""
+
+    check: bool | None
+    """Whether `flush` and `close` raise the first failure of a `push`. Turn it off if you check each ticket."""
+    acks: Literal["committed", "leader", "none"] | None
+    """When a node confirms a push. Only the default, "committed", loses nothing in a failover."""
+    positions: bool | None
+    """Whether receipts have positions. Default: no."""
+    on_backlog_full: Literal["wait", "wait_forever", "fail_all", "fail_one"] | None
+    """The reaction when a group rejects pushes. Default "wait": slow down, and fail after `delivery_timeout` without
+    progress. "fail_all" also fails the messages that wait behind the rejected one."""
+    delivery_timeout: Seconds | None
+    """How long the producer retries a message. Default 30."""
+    silence_timeout: Seconds | None
+    """After this time without an answer, the producer tries another node. Default 3."""
+    in_flight_bytes_max: int | None
+    """When unsettled messages have this size, `push` waits. Default 4 MiB."""
+    message_bytes_max: int | None
+    """Larger messages fail at once. Use the nodes' `--message-max`. Default 1 MiB."""
+    batch_bytes_max: int | None
+    """The size at which a batch is sent at the latest. Default 128 KiB."""
+    unanswered_requests_max: int | None
+    """With this many unanswered batches at a node, further messages wait until their batch is full. Default 1."""
+
+
+class SubscribeOptions(TypedDict, total=False):
+    """Options of a subscription."""
+
+    start: Literal["live", "earliest", "latest"] | bytes | None
+    """New messages (the default), the oldest in memory, the retained values and then new ones, or a resume token."""
+    until: Literal["now"] | bytes | None
+    """End after the messages that are committed now, or at a resume token. Default: never."""
+    partitions: DataList | None
+    """Receive only messages with these partition keys."""
+    on_slow: Literal["drop_oldest", "disconnect"] | None
+    """When the node evicts unread messages: report a gap (the default), or end with a `SubscribeError`."""
+    follow_new_clusters: bool | None
+    """When a new cluster replaces the old one, report gaps and continue. Default: end with a `SubscribeError`."""
+    credit: int | None
+    """The number of messages that the node may send ahead. Default: only `stream_window_bytes` limits them."""
+    silence_timeout: Seconds | None
+    """After this time without a heartbeat, the client tries another node. Default 3."""
+    name: str | None
+    """The name in `broky subscribers`. Default: script@host."""
+
+
+class GroupOptions(TypedDict, total=False):
+    """Options of a group. An existing group keeps those that a call does not state."""
+
+    mode: Literal["round_robin", "key_affinity", "exclusive"] | None
+    """Members take turns (the default), one member gets all jobs of a partition key, or the group has one member."""
+    start: Literal["live", "earliest"] | None
+    """Whether a new group starts with new messages (the default), or with the oldest in memory."""
+    partitions: DataList | None
+    """Read only messages with these partition keys."""
+    ack_deadline: Seconds | None
+    """After this time without a settlement or an extension, the group delivers a job again. Default 30."""
+    max_attempts: int | None
+    """After this many failed attempts, a job becomes a dead letter. Default 0: no limit."""
+    dead_letter_key: str | None
+    """The key to which the group pushes dead letters. `max_attempts` needs it."""
+    backlog_max: int | None
+    """The limit for unsettled jobs, in bytes. Default: a quarter of the nodes' `--memory`."""
+    when_full: Literal["drop_oldest", "reject"] | None
+    """At `backlog_max`: lose the oldest jobs and report a gap (the default), or slow the producers down."""
+
+
+class MemberOptions(GroupOptions, total=False):
+    """Options of a member, and of the group that it may create."""
+
+    credit: int | None
+    """The number of unsettled jobs that the member may hold. Default 256. Use 1 for long jobs."""
+    weight: int | None
+    """The member's share of the jobs, relative to other members. Default 1."""
+    silence_timeout: Seconds | None
+    """After this time without a heartbeat, the client tries another node. Default 3."""
+    name: str | None
+    """The name in `broky groups`. Default: script@host."""

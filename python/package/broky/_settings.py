@@ -1,0 +1,78 @@
+"""Reads the arguments of `connect`, with the environment variables of the `broky` command as their defaults."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any
+
+from . import _native, _process
+from ._errors import ConfigError
+from ._options import ConnectOptions, File
+
+DEFAULT_SERVER = "127.0.0.1:7400"
+
+
+def start_connecting(servers: str | Iterable[str] | None, stated: ConnectOptions) -> _native.Operation[_native.Client]:
+    """Starts to connect with these arguments."""
+    options: dict[str, Any] = dict(stated)
+    ca, certificate, key, token_file = (
+        _file(options.pop(name, None), name) for name in ("tls_ca", "tls_cert", "tls_key", "token_file")
+    )
+    if (certificate is None) != (key is None) or (certificate is not None and ca is None):
+        raise ConfigError("tls_cert and tls_key need each other, and tls_ca")
+    identity = None if certificate is None or key is None else (certificate, key)
+    token = _token(options.pop("token", None), token_file)
+    _process.forward_logs()
+    return _native.connect(_addresses(servers), None if ca is None else (ca, identity), token, options)
+
+
+def _variable(name: str) -> str | None:
+    """An empty variable counts as unset. Compose files create such variables."""
+    return os.environ.get(name, "").strip() or None
+
+
+def _addresses(servers: str | Iterable[str] | None) -> list[str]:
+    if servers is None:
+        servers = _variable("BROKY_SERVER") or DEFAULT_SERVER
+    lists = list(servers) if isinstance(servers, Iterable) and not isinstance(servers, str) else [servers]
+    if not all(isinstance(addresses, str) for addresses in lists):
+        raise TypeError(f"servers must be 'host:port,host:port' or a list of str, not {servers!r}")
+    return [address.strip() for addresses in lists for address in addresses.split(",") if address.strip()]
+
+
+def _file(path: File | None, name: str) -> str | None:
+    if path is None:
+        return _variable(f"BROKY_{name.upper()}")
+    if not isinstance(path, (str, os.PathLike)):
+        raise TypeError(f"{name} must be a path, not {type(path).__name__}")
+    return os.fspath(path)
+
+
+def _token(token: str | None, file: str | None) -> str | None:
+    if token is not None:
+        if not isinstance(token, str):
+            raise TypeError(f"token must be str, not {type(token).__name__}")
+        return _token_in(token)
+    if file is None:
+        return _token_in(_variable("BROKY_TOKEN") or "") or None
+    try:
+        content = Path(file).read_bytes()
+    except OSError as error:
+        # The user may have passed the token instead of a path, so the error shows only the name of an existing file.
+        name = file if os.path.exists(file) else "(the name is hidden, because it may be a token)"
+        raise ConfigError(f"token_file {name}: {error.strerror}") from None
+    # Windows PowerShell redirects output as UTF-16.
+    encoding = "utf-16" if content[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8"
+    token = _token_in(content.decode(encoding, errors="replace"))
+    if not token:
+        raise ConfigError(f"token_file {file} is empty")
+    return token
+
+
+def _token_in(text: str) -> str:
+    """`text` is the token alone, or the output of `broky token`: the token, and the line with its hash."""
+    text = text.lstrip("\ufeff").strip()
+    token, _, last_line = text.rpartition("\n")
+    return token.strip() if token and last_line.startswith('token = "sha256:') else text

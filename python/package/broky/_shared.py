@@ -1,0 +1,154 @@
+"""The parts of clients, producers, subscriptions and members that never wait. Blocking code and asyncio share them."""
+
+from __future__ import annotations
+
+import os
+import socket
+import sys
+from collections.abc import Mapping
+from typing import Callable, Generic, Protocol, TypeVar
+
+from . import _native
+from ._errors import GapError
+from ._options import Seconds
+from ._process import log
+from ._types import Gap, GroupDefinition, Outage, SubscriptionStats, Summary
+
+OnGap = Callable[[Gap], object]
+Item_co = TypeVar("Item_co", covariant=True)
+
+
+class BaseClient:
+    """The state of a client."""
+
+    def __init__(self, native: _native.Client) -> None:
+        self._native = native
+        # The producer of `push` has no stream before its first message. It leaves the size check to the nodes.
+        self._producer = native.producer({"positions": True, "message_bytes_max": sys.maxsize})
+
+
+class BaseProducer:
+    """The state of a producer."""
+
+    def __init__(self, native: _native.Producer) -> None:
+        self._native = native
+
+    @property
+    def summary(self) -> Summary:
+        """The number of messages with each outcome so far."""
+        return self._native.summary()
+
+    @property
+    def obstacle(self) -> str | None:
+        """Why the producer cannot send now, such as that no node answers. `None` while messages flow."""
+        return self._native.obstacle()
+
+    @property
+    def back_pressure(self) -> str | None:
+        """The latest rejection, while a group with a full backlog slows the producer. It names the group."""
+        return self._native.back_pressure()
+
+
+class Source(Protocol[Item_co]):
+    """A native subscription or member."""
+
+    def take(self) -> Item_co | None: ...
+    def receive(self, limit: Seconds | None) -> _native.Operation[Item_co]: ...
+    def address(self) -> str | None: ...
+    def outage(self) -> Outage | None: ...
+
+
+class BaseReader(Generic[Item_co]):
+    """The state of a subscription or a member."""
+
+    _native: Source[Item_co]
+    _on_gap: OnGap | None
+
+    @property
+    def address(self) -> str | None:
+        """The node that serves this reader. `None` during an outage, and after the end."""
+        return self._native.address()
+
+    @property
+    def outage(self) -> Outage | None:
+        """The current outage. `None` while a node serves this reader."""
+        return self._native.outage()
+
+    def _handle_gap(self, error: GapError) -> None:
+        if self._on_gap is None:
+            raise error
+        self._on_gap(error.gap)
+
+
+class BaseSubscription(BaseReader[_native.Message]):
+    """The state of a subscription."""
+
+    _native: _native.Subscription
+
+    @property
+    def resume_token(self) -> bytes | None:
+        """The position after the last message or gap that the program has received, also after `close`.
+
+        Pass it as `start` to continue there. `None` until all initial retained values have arrived.
+        """
+        return self._native.resume_token()
+
+    @property
+    def stats(self) -> SubscriptionStats:
+        """The counters of the subscription."""
+        return self._native.stats()
+
+
+class BaseMember(BaseReader[_native.Job]):
+    """The state of a member."""
+
+    _native: _native.Member
+
+    @property
+    def definition(self) -> GroupDefinition:
+        """The group's present patterns and options."""
+        return self._native.definition()
+
+
+def named(options: Mapping[str, object]) -> dict[str, object]:
+    """The options with a default for `name`. The Rust client's default would name the interpreter."""
+    if options.get("name") is not None:
+        return dict(options)
+    script = os.path.basename(sys.argv[0]) if sys.argv else ""
+    # A file name can have surrogates, which UTF-8 cannot encode.
+    return {**options, "name": f"{script or 'python'}@{socket.gethostname()}".encode(errors="replace").decode()}
+
+
+def checked_on_gap(on_gap: OnGap | None) -> OnGap | None:
+    """Rejects a wrong `on_gap` now, and not at the first gap."""
+    if on_gap is not None and not callable(on_gap):
+        raise TypeError(f"on_gap must be callable, not {type(on_gap).__name__}")
+    return on_gap
+
+
+def is_interrupt(kind: type[BaseException] | None) -> bool:
+    """Whether Ctrl-C, a cancellation or `sys.exit` has ended a block.
+
+    The block then does not wait for its pushes, which could take the whole delivery timeout. They continue in the
+    background.
+    """
+    return kind is not None and not issubclass(kind, Exception)
+
+
+def expects_reply(message: _native.Message) -> bool:
+    """Whether `serve` can reply to a message. Logs the other messages."""
+    if not message.is_request:
+        log.warning("ignoring a message with the key %r: it is not a request", message.key)
+        return False
+    return True
+
+
+def log_gap(gap: Gap) -> None:
+    """The `on_gap` of `serve`. The senders of lost requests get a timeout."""
+    log.warning("requests are lost: %s", gap)
+
+
+def report_handler_failure(request: _native.Message, error: Exception) -> str:
+    """Logs the exception of a request's handler, and returns the reason for the requester."""
+    log.error("the handler of %r failed", request.key, exc_info=error)
+    return f"{type(error).__name__}: {error}"

@@ -1,0 +1,175 @@
+//! [`Member`] of a consumer group, and the calls that change a group.
+
+use std::sync::{Arc, Mutex, Weak};
+use std::time::{Duration, UNIX_EPOCH};
+
+use broky_client::{
+    GroupChangeBuilder, GroupDefinition, GroupError, GroupEvent, GroupMember, GroupMode, GroupSeek, GroupStart,
+    WhenFull,
+};
+use pyo3::prelude::*;
+use pyo3::types::{PyDateTime, PyDict, PyString};
+
+use crate::client::Connection;
+use crate::convert::{ToPython as _, timeout, to_python_as_is};
+use crate::failure::Failure;
+use crate::job::{Jobs, Taken};
+use crate::operation::Operation;
+use crate::options::{Keyword, keywords};
+use crate::runtime::{Guarded, lock};
+use crate::source::Source;
+
+/// Running jobs are extended at least this often, because an update of the group can shorten the ack deadline.
+const EXTEND_INTERVAL_MAX: Duration = Duration::from_secs(1);
+
+/// A member of the Rust client.
+#[pyclass(frozen, module = "broky._native")]
+pub(crate) struct Member(Guarded<Arc<Membership>>);
+
+/// The state that a member shares with its unsettled jobs. When all of them are dropped, the member leaves.
+pub(crate) struct Membership {
+    pub(crate) jobs: Mutex<Jobs>,
+    source: Source<GroupMember>,
+    pub(crate) connection: Arc<Connection>,
+}
+
+to_python_as_is!(Member);
+
+/// Applies an option of a group to a builder. The builders have the same setters, but no common trait.
+macro_rules! with_group_option {
+    ($builder:ident, $option:ident) => {
+        match $option.name.as_str() {
+            "partitions" => $builder.key_partitions($option.data_list()?),
+            "mode" => $builder.mode($option.choice(&[
+                ("round_robin", GroupMode::RoundRobin),
+                ("key_affinity", GroupMode::KeyAffinity),
+                ("exclusive", GroupMode::Exclusive),
+            ])?),
+            "start" => {
+                $builder.start($option.choice(&[("live", GroupStart::Live), ("earliest", GroupStart::Earliest)])?)
+            }
+            "ack_deadline" => $builder.ack_deadline($option.duration()?),
+            "max_attempts" => $builder.max_attempts($option.number()?),
+            "dead_letter_key" => $builder.dead_letter_key($option.text()?),
+            "backlog_max" => $builder.backlog_max($option.number()?),
+            "when_full" => $builder
+                .when_full($option.choice(&[("drop_oldest", WhenFull::DropOldest), ("reject", WhenFull::Reject)])?),
+            _ => return Err($option.unexpected()),
+        }
+    };
+}
+
+impl Member {
+    pub(crate) fn join(
+        connection: Arc<Connection>,
+        mut builder: broky_client::GroupBuilder,
+        options: &Bound<'_, PyDict>,
+    ) -> PyResult<Operation> {
+        for option in keywords(options)? {
+            builder = match option.name.as_str() {
+                "credit" => builder.credit(option.number()?),
+                "weight" => builder.weight(option.number()?),
+                "name" => builder.name(option.text()?),
+                "silence_timeout" => builder.silence_timeout(option.duration()?),
+                _ => with_group_option!(builder, option),
+            };
+        }
+        let runtime = connection.runtime;
+        Ok(Operation::spawn(runtime, async move {
+            let source = Source::new("group member", builder.await?);
+            let membership = Arc::new(Membership { jobs: Mutex::default(), source, connection });
+            tokio::spawn(extend_running_jobs(Arc::downgrade(&membership)));
+            Ok(Self(Guarded::new(runtime, membership)))
+        }))
+    }
+
+    /// Reads from the member. `None` once it is closed.
+    fn read<T>(&self, read: impl FnOnce(&GroupMember) -> T) -> Result<Option<T>, Failure> {
+        self.0.with(|membership| membership.source.stream().as_ref().map(read))
+    }
+}
+
+#[pymethods]
+impl Member {
+    /// The next job. Returns `None` if the caller must use `receive`.
+    fn take(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
+        let job = self.0.with(|membership| membership.source.take()?.map(|event| job(membership, event)).transpose());
+        job??.to_python(py)
+    }
+
+    fn receive(&self, limit: Option<&Bound<'_, PyAny>>) -> PyResult<Operation> {
+        let (membership, limit) = (self.0.with(Arc::clone)?, timeout(limit)?);
+        Ok(Operation::local(self.0.runtime, async move { job(&membership, membership.source.next(limit).await?) }))
+    }
+
+    fn close(&self, release: bool) -> PyResult<Operation> {
+        let member = self.0.with(|membership| membership.source.close())?;
+        Ok(Operation::closing(self.0.runtime, async move {
+            match member {
+                Some(member) if release => member.release().await,
+                Some(member) => member.leave().await,
+                None => {}
+            }
+        }))
+    }
+
+    fn definition(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
+        self.read(GroupMember::definition)?.ok_or_else(|| Failure::closed("group member"))?.to_python(py)
+    }
+
+    fn address(&self) -> PyResult<Option<String>> {
+        Ok(self.read(GroupMember::address)?.flatten())
+    }
+
+    fn outage(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
+        self.read(GroupMember::outage)?.flatten().to_python(py)
+    }
+}
+
+/// Creates or updates a group.
+pub(crate) fn change(
+    connection: Arc<Connection>,
+    mut builder: GroupChangeBuilder,
+    options: &Bound<'_, PyDict>,
+) -> PyResult<Operation> {
+    for option in keywords(options)? {
+        builder = with_group_option!(builder, option);
+    }
+    Ok(Operation::spawn(connection.runtime, async move {
+        let _keeps_client_open = connection;
+        Ok(builder.await?)
+    }))
+}
+
+/// Reads the argument `to` of `seek_group`.
+pub(crate) fn seek_target(to: &Bound<'_, PyAny>) -> PyResult<GroupSeek> {
+    let option = Keyword::new("to", to);
+    if to.is_instance_of::<PyString>() {
+        return option.choice(&[("earliest", GroupSeek::Earliest), ("live", GroupSeek::Live)]);
+    }
+    if to.is_instance_of::<PyDateTime>() {
+        let seconds: f64 = to.call_method0("timestamp")?.extract()?;
+        return Ok(GroupSeek::Since(UNIX_EPOCH + Duration::from_secs_f64(seconds.max(0.0))));
+    }
+    option.duration().map(GroupSeek::Ago)
+}
+
+fn job(membership: &Arc<Membership>, event: Result<GroupEvent, GroupError>) -> Result<Taken, Failure> {
+    match event? {
+        GroupEvent::Message(message) => Ok(Taken::new(membership, message)),
+        GroupEvent::Gap(gap) => Err(gap.into()),
+    }
+}
+
+/// Extends the deadlines of the jobs in `with` blocks, until the membership ends. This task needs no GIL, so it also
+/// runs while a handler blocks the interpreter.
+async fn extend_running_jobs(membership: Weak<Membership>) {
+    while let Some(definition) = membership.upgrade().as_deref().and_then(extend_once) {
+        tokio::time::sleep(EXTEND_INTERVAL_MAX.min(definition.ack_deadline() / 3)).await;
+    }
+}
+
+fn extend_once(membership: &Membership) -> Option<GroupDefinition> {
+    lock(&membership.jobs).extend_running();
+    membership.source.stream().as_ref().filter(|member| !member.has_ended()).map(GroupMember::definition)
+}

@@ -1,0 +1,173 @@
+//! [`Job`]: a message of a consumer group, which Python must settle.
+
+use std::sync::{Arc, Mutex};
+
+use broky_client::{GroupMessage, Received};
+use pyo3::prelude::*;
+use pyo3::sync::PyOnceLock;
+use slab::Slab;
+
+use crate::convert::{ToPython, duration};
+use crate::failure::Failure;
+use crate::group::Membership;
+use crate::message::Message;
+use crate::runtime::{Guarded, lock};
+
+/// A message of a consumer group. Settle it with `with job:`, `async with job:`, or one of the methods.
+///
+/// The block acks the job at its end, and nacks it after an exception. While the block runs, the client extends the ack
+/// deadline. The first settlement counts. No method waits: settlements are sent in the background. A job that is
+/// garbage-collected without a settlement is nacked.
+#[pyclass(frozen, extends = Message, module = "broky")]
+pub(crate) struct Job {
+    /// The number of deliveries of this message to members of the group, this one included.
+    #[pyo3(get)]
+    attempt: u32,
+    /// The epoch of the coordinator that delivered the message. It rises with each new coordinator.
+    #[pyo3(get)]
+    coordinator_epoch: u64,
+    /// `None` once the job is settled.
+    claim: Guarded<Mutex<Option<Claim>>>,
+}
+
+/// A job that is not a Python object yet.
+pub(crate) struct Taken(Received, Job);
+
+/// The unsettled messages that Python has taken from a member. The member's credit limits their number.
+#[derive(Default)]
+pub(crate) struct Jobs(Slab<Held>);
+
+struct Held {
+    message: GroupMessage,
+    /// Whether a `with` block processes the message.
+    is_running: bool,
+}
+
+/// The right to settle an entry of [`Jobs`]. Dropping it settles the message in the way that `settle` says.
+struct Claim {
+    membership: Arc<Membership>,
+    key: usize,
+    settle: Settle,
+}
+
+#[derive(Clone, Copy)]
+enum Settle {
+    Ack,
+    Nack(std::time::Duration),
+    DeadLetter,
+}
+
+const NACK: Settle = Settle::Nack(std::time::Duration::ZERO);
+
+#[pymethods]
+impl Job {
+    /// Reports that the job is done. The group does not deliver it again.
+    fn ack(&self) -> PyResult<()> {
+        Ok(self.settle(Settle::Ack)?)
+    }
+
+    /// Returns the job to the group, which delivers it again: at once, or after `delay` seconds.
+    #[pyo3(signature = (delay=None))]
+    fn nack(&self, delay: Option<&Bound<'_, PyAny>>) -> PyResult<()> {
+        let delay = delay.map(|delay| duration("delay", delay)).transpose()?;
+        Ok(self.settle(delay.map_or(NACK, Settle::Nack))?)
+    }
+
+    /// Gives the job up. The group pushes it to its `dead_letter_key`. Without such a key, this is a nack.
+    fn dead_letter(&self) -> PyResult<()> {
+        Ok(self.settle(Settle::DeadLetter)?)
+    }
+
+    /// Restarts the ack deadline. A `with` block does this by itself.
+    fn extend(&self) -> PyResult<()> {
+        Ok(self.change(|held| held.message.extend())?)
+    }
+
+    fn __enter__(this: Bound<'_, Self>) -> PyResult<Bound<'_, Self>> {
+        this.get().change(|held| held.is_running = true)?;
+        Ok(this)
+    }
+
+    #[pyo3(signature = (kind, _error, _traceback, /))]
+    fn __exit__(
+        &self,
+        kind: &Bound<'_, PyAny>,
+        _error: &Bound<'_, PyAny>,
+        _traceback: &Bound<'_, PyAny>,
+    ) -> PyResult<()> {
+        Ok(self.settle(if kind.is_none() { Settle::Ack } else { NACK })?)
+    }
+
+    fn __aenter__(this: Bound<'_, Self>) -> PyResult<Bound<'_, PyAny>> {
+        ready(Self::__enter__(this)?.as_any())
+    }
+
+    #[pyo3(signature = (kind, error, traceback, /))]
+    fn __aexit__<'py>(
+        &self,
+        kind: &Bound<'py, PyAny>,
+        error: &Bound<'py, PyAny>,
+        traceback: &Bound<'py, PyAny>,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        self.__exit__(kind, error, traceback)?;
+        ready(kind.py().None().bind(kind.py()))
+    }
+}
+
+impl Job {
+    fn settle(&self, settle: Settle) -> Result<(), Failure> {
+        self.claim.with(|claim| {
+            if let Some(mut claim) = lock(claim).take() {
+                claim.settle = settle;
+            }
+        })
+    }
+
+    /// Changes the message's entry, unless the job is settled.
+    fn change(&self, change: impl FnOnce(&mut Held)) -> Result<(), Failure> {
+        self.claim.with(|claim| {
+            if let Some(claim) = &*lock(claim) {
+                lock(&claim.membership.jobs).0.get_mut(claim.key).map(change);
+            }
+        })
+    }
+}
+
+impl Taken {
+    pub(crate) fn new(membership: &Arc<Membership>, message: GroupMessage) -> Self {
+        let (received, attempt, epoch) = (message.received().clone(), message.attempt(), message.coordinator_epoch());
+        let key = lock(&membership.jobs).0.insert(Held { message, is_running: false });
+        let claim = Claim { membership: Arc::clone(membership), key, settle: NACK };
+        let claim = Guarded::new(membership.connection.runtime, Mutex::new(Some(claim)));
+        Self(received, Job { attempt, coordinator_epoch: epoch.0, claim })
+    }
+}
+
+impl ToPython for Taken {
+    fn to_python(self, py: Python<'_>) -> PyResult<Py<PyAny>> {
+        Ok(Py::new(py, PyClassInitializer::from(Message(self.0)).add_subclass(self.1))?.into_any())
+    }
+}
+
+impl Jobs {
+    pub(crate) fn extend_running(&self) {
+        self.0.iter().filter(|(_, held)| held.is_running).for_each(|(_, held)| held.message.extend());
+    }
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        let message = lock(&self.membership.jobs).0.remove(self.key).message;
+        match self.settle {
+            Settle::Ack => message.ack(),
+            Settle::Nack(delay) => message.nack_after(delay),
+            Settle::DeadLetter => message.dead_letter(),
+        }
+    }
+}
+
+/// An awaitable that returns `value` at once.
+fn ready<'py>(value: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
+    static READY: PyOnceLock<Py<PyAny>> = PyOnceLock::new();
+    READY.import(value.py(), "broky._loop", "ready")?.call1((value,))
+}

@@ -1,0 +1,187 @@
+//! [`Message`], which Python receives, and [`Outgoing`], which it pushes.
+
+use std::time::Duration;
+
+use broky_client::Received;
+use pyo3::IntoPyObjectExt as _;
+use pyo3::prelude::*;
+use pyo3::types::{PyBytes, PyDict, PyMapping, PyString};
+
+use crate::convert::{ToPython, owned_data, text, wrong_type};
+use crate::options::{Keyword, keywords};
+
+/// A received message.
+///
+/// It shares the memory of its whole delivery. To keep some messages for long, keep their fields instead.
+#[pyclass(frozen, subclass, module = "broky")]
+pub(crate) struct Message(pub(crate) Received);
+
+/// A message for `Client.push_batch`. It takes the arguments of `Client.push`.
+#[pyclass(frozen, module = "broky")]
+pub(crate) struct Outgoing(pub(crate) broky_client::Message);
+
+#[pymethods]
+impl Message {
+    /// The key. Bytes that are not UTF-8 become surrogates, as in file names; a push restores them.
+    #[getter]
+    fn key<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
+        text(py, self.0.key())
+    }
+
+    /// The key as bytes.
+    #[getter]
+    fn key_bytes(&self) -> &[u8] {
+        self.0.key()
+    }
+
+    /// The content.
+    #[getter]
+    fn payload(&self) -> &[u8] {
+        self.0.payload()
+    }
+
+    /// The content, decoded as UTF-8. Raises `UnicodeDecodeError` for other bytes.
+    #[getter]
+    fn text<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyString>> {
+        PyString::from_bytes(py, self.0.payload())
+    }
+
+    /// The partition key, decoded like `key`. Empty when the producer set none.
+    #[getter]
+    fn partition<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
+        text(py, self.0.view().key_partition())
+    }
+
+    /// The headers, in a new dictionary.
+    #[getter]
+    fn headers<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyDict>> {
+        let headers = PyDict::new(py);
+        for (name, value) in self.0.view().headers() {
+            headers.set_item(name, PyBytes::new(py, &value))?;
+        }
+        Ok(headers)
+    }
+
+    /// The vbucket (partition of the log) that holds the message.
+    #[getter]
+    fn vbucket(&self) -> u16 {
+        self.0.vbucket().0
+    }
+
+    /// The offset in the vbucket.
+    #[getter]
+    fn offset(&self) -> u64 {
+        self.0.offset().0
+    }
+
+    /// The epoch of the leader that stored the message.
+    #[getter]
+    fn epoch(&self) -> u64 {
+        self.0.view().epoch().0
+    }
+
+    /// When the leader stored the message, in nanoseconds since the Unix epoch.
+    #[getter]
+    fn broker_time_ns(&self) -> i64 {
+        self.0.view().ts_broker()
+    }
+
+    /// The producer's timestamp, in nanoseconds since the Unix epoch, if it set one.
+    #[getter]
+    fn producer_time_ns(&self) -> Option<i64> {
+        Some(self.0.view().ts_producer()).filter(|time| *time != 0)
+    }
+
+    /// The unique id of 20 bytes, if the producer set one.
+    #[getter]
+    fn uid<'py>(&self, py: Python<'py>) -> Option<Bound<'py, PyBytes>> {
+        self.0.view().uid().map(|uid| PyBytes::new(py, &uid))
+    }
+
+    /// The time to live in seconds, if the producer set one.
+    #[getter]
+    fn ttl(&self) -> Option<f64> {
+        Some(self.0.view().ttl_ms()).filter(|ttl_ms| *ttl_ms != 0).map(|ttl_ms| f64::from(ttl_ms) / 1000.0)
+    }
+
+    /// Whether the producer pushed the message with `retain`.
+    #[getter]
+    fn retain(&self) -> bool {
+        self.0.view().retain()
+    }
+
+    /// Whether this is one of the retained values that the subscription started with.
+    #[getter]
+    fn is_retained(&self) -> bool {
+        self.0.view().is_retained()
+    }
+
+    /// Whether the sender waits for a reply; see `Client.reply`.
+    #[getter]
+    fn is_request(&self) -> bool {
+        self.0.view().reply_to().is_some()
+    }
+
+    fn __repr__(this: &Bound<'_, Self>) -> PyResult<String> {
+        let (class, message) = (this.get_type().name()?, &this.get().0);
+        let (key, bytes) = (text(this.py(), message.key())?.repr()?, message.payload().len());
+        Ok(format!("<broky.{class} {key}, {bytes} bytes, vbucket {}, offset {}>", message.vbucket(), message.offset()))
+    }
+}
+
+#[pymethods]
+impl Outgoing {
+    #[new]
+    #[pyo3(signature = (key, payload, **options))]
+    fn new(key: &Bound<'_, PyAny>, payload: &Bound<'_, PyAny>, options: Option<&Bound<'_, PyDict>>) -> PyResult<Self> {
+        outgoing(key, payload, options).map(Self)
+    }
+}
+
+impl ToPython for Received {
+    fn to_python(self, py: Python<'_>) -> PyResult<Py<PyAny>> {
+        Message(self).into_py_any(py)
+    }
+}
+
+/// Creates a message from the arguments of a push.
+pub(crate) fn outgoing(
+    key: &Bound<'_, PyAny>,
+    payload: &Bound<'_, PyAny>,
+    options: Option<&Bound<'_, PyDict>>,
+) -> PyResult<broky_client::Message> {
+    let mut message = broky_client::Message::new(owned_data("key", key)?, owned_data("payload", payload)?);
+    for option in options.map(keywords).transpose()?.unwrap_or_default() {
+        message = match option.name.as_str() {
+            "partition" => message.key_partition(option.data()?),
+            "headers" => with_headers(message, &option)?,
+            "retain" => message.retain(option.flag()?),
+            "ttl" => message.ttl_ms(ttl_ms(&option)?),
+            "producer_time_ns" => message.ts_producer(option.number()?),
+            "uid" => match option.flag() {
+                Ok(true) => message.with_uid(),
+                Ok(false) => message,
+                Err(_) => message.uid(option.data()?[..].try_into().map_err(|_| option.invalid("must have 20 bytes"))?),
+            },
+            _ => return Err(option.unexpected()),
+        };
+    }
+    Ok(message)
+}
+
+fn with_headers(mut message: broky_client::Message, option: &Keyword<'_>) -> PyResult<broky_client::Message> {
+    let headers = option.value.cast::<PyMapping>().map_err(|_| wrong_type("headers", "a mapping", &option.value))?;
+    for header in headers.items()? {
+        let (name, value) = header.extract()?;
+        message =
+            message.header(Keyword::new("a header's name", &name).text()?, owned_data("a header's value", &value)?);
+    }
+    Ok(message)
+}
+
+/// Rounds up, and rejects zero, because the protocol's 0 means no limit.
+fn ttl_ms(option: &Keyword<'_>) -> PyResult<u32> {
+    let millis = option.duration()?.as_nanos().div_ceil(Duration::from_millis(1).as_nanos());
+    let valid = u32::try_from(millis).ok().filter(|millis| *millis > 0);
+    valid.ok_or_else(|| option.invalid("must be above zero and at most 49 days; None means no limit"))
+}

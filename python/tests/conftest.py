@@ -1,0 +1,64 @@
+"""Helpers of the tests. `BROKY_BINARY` names the broker; scripts/check/python sets it."""
+
+import select
+import subprocess
+import sys
+import textwrap
+import time
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).resolve().parents[2]
+EXAMPLES = ROOT / "python" / "examples"
+SECONDS = 30
+"""The deadline of every wait."""
+
+sys.path.append(str(ROOT / "scripts" / "check"))
+pytest_plugins = ["pytester"]
+
+
+def until(condition):
+    """Waits until the condition is true, and returns its value."""
+    deadline = time.monotonic() + SECONDS
+    while not (value := condition()):
+        assert time.monotonic() < deadline, "the condition did not become true"
+        time.sleep(0.01)
+    return value
+
+
+class Script(subprocess.Popen):
+    """A Python program in a process of its own."""
+
+    def __init__(self, code):
+        command = [sys.executable, "-u", "-c", "import asyncio, os, sys, time, broky\n" + textwrap.dedent(code)]
+        super().__init__(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, bufsize=0)
+
+    def expect(self, line):
+        assert select.select([self.stdout], [], [], SECONDS)[0], f"no output, where {line!r} is expected"
+        actual = self.stdout.readline().decode()
+        assert actual == line + "\n", actual or self.finish()
+
+    def proceed(self):
+        """Answers the program's `input()`."""
+        self.stdin.write(b"\n")
+
+    def finish(self):
+        """Returns the exit code, the remaining output and the errors."""
+        output, errors = self.communicate(timeout=SECONDS)
+        return self.returncode, output.decode(), errors.decode()
+
+
+@pytest.fixture
+def script():
+    """Starts a `Script`, which ends with the test at the latest."""
+    started = []
+    yield lambda code: started.append(Script(code)) or started[-1]
+    for process in started:
+        with process:
+            process.kill()
+
+
+@pytest.fixture
+def client(broky_client):
+    return broky_client
