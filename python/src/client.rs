@@ -1,4 +1,4 @@
-//! [`Client`]: connects, starts all other calls, and closes what is open when the interpreter exits.
+//! [`Client`]: connects, starts all other calls, and closes the open clients when the interpreter exits.
 
 use std::num::NonZeroU64;
 use std::path::PathBuf;
