@@ -11,6 +11,12 @@ use broky_replication::Append;
 
 use super::reason::Reason;
 
+/// The reasons of one response have at most this many bytes. So a response stays below the 4 MiB that gRPC clients
+/// accept by default, even when each of 65,536 messages has an outcome of its own.
+const REASONS_BYTES_MAX: usize = 256 << 10;
+/// Replaces the reasons beyond [`REASONS_BYTES_MAX`].
+const REASON_OMITTED: &str = "too many reasons to list";
+
 /// An outcome other than a plain commit.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ExceptionKind {
@@ -128,11 +134,11 @@ impl Collector {
         self.exceptions.sort_unstable_by_key(|exception| exception.index);
         self.positions.sort_unstable_by_key(|position| position.first);
         let mut outcomes: Vec<v1::Outcome> = Vec::with_capacity(1 + 2 * self.exceptions.len().min(64));
-        let mut next = 0;
+        let (mut next, mut reasons_bytes) = (0, 0);
         for exception in self.exceptions {
             push_committed(&mut outcomes, next, exception.index);
             next = exception.index + 1;
-            push_exception(&mut outcomes, exception);
+            push_exception(&mut outcomes, exception, &mut reasons_bytes);
         }
         push_committed(&mut outcomes, next, self.messages);
         let positions = match outcomes.as_slice() {
@@ -169,21 +175,24 @@ fn push_committed(outcomes: &mut Vec<v1::Outcome>, first: u32, end: u32) {
     }
 }
 
-fn push_exception(outcomes: &mut Vec<v1::Outcome>, Exception { index, kind }: Exception) {
+fn push_exception(outcomes: &mut Vec<v1::Outcome>, Exception { index, kind }: Exception, reasons_bytes: &mut usize) {
     let (outcome, code, reason) = match &kind {
         ExceptionKind::Duplicate => (OutcomeKind::Committed, ErrorCode::Unspecified, ""),
         ExceptionKind::Rejected { code, reason } => (OutcomeKind::Rejected, *code, &**reason),
         ExceptionKind::Unknown { code, reason } => (OutcomeKind::Unknown, *code, &**reason),
     };
     let duplicate = outcome == OutcomeKind::Committed;
+    let shown = if duplicate || *reasons_bytes < REASONS_BYTES_MAX { reason } else { REASON_OMITTED };
     if let Some(last) = outcomes.last_mut()
         && last.first + last.count == index
-        && (last.kind(), last.code(), last.duplicate, last.reason.as_str()) == (outcome, code, duplicate, reason)
+        && (last.kind(), last.code(), last.duplicate) == (outcome, code, duplicate)
+        && (last.reason == reason || last.reason == shown)
     {
         last.count += 1;
         return;
     }
-    let (kind, retry, code, reason) = (outcome.into(), code.is_retryable(), code.into(), reason.to_owned());
+    *reasons_bytes += shown.len();
+    let (kind, retry, code, reason) = (outcome.into(), code.is_retryable(), code.into(), shown.to_owned());
     outcomes.push(v1::Outcome { first: index, count: 1, kind, retry, code, reason, duplicate });
 }
 
@@ -233,6 +242,23 @@ mod tests {
         assert_eq!(response.outcomes.len(), 1);
         assert_eq!(response.outcomes[0].count, 3);
         assert!(!response.outcomes[0].retry);
+    }
+
+    #[test]
+    fn response_with_many_reasons_fits_the_default_limit_of_grpc() {
+        for step in [1, 2] {
+            let denied = |index| {
+                let reason = format!("a user may not push to \"{index:0200}\"").into();
+                Exception { index, kind: ExceptionKind::Rejected { code: ErrorCode::Denied, reason } }
+            };
+            let far = v1::Position { count: 1, vbucket: 32_767, lineage: 1 << 23, epoch: 1 << 40, offset: 1, first: 0 };
+            let positions = (0..65_536).map(|first| v1::Position { first, ..far }).collect();
+            let exceptions = (0..65_536).step_by(step).map(denied).collect();
+            let response = Collector { messages: 65_536, missing: 0, exceptions, positions }.into_response();
+            assert!(prost::Message::encoded_len(&response) < 4 << 20);
+            assert_eq!(response.outcomes.iter().map(|outcome| outcome.count).sum::<u32>(), 65_536);
+            assert!(response.outcomes[0].reason.starts_with("a user may not push"));
+        }
     }
 
     #[test]
