@@ -36,6 +36,13 @@ pub struct Range {
     pub is_latest: bool,
 }
 
+impl Range {
+    /// The offset at which the reader continues in its own node's feed. A reader can want values beyond it.
+    pub(crate) fn messages_end(&self) -> Offset {
+        self.from.filter(|_| self.is_latest).map_or(self.to, |from| from.min(self.to))
+    }
+}
+
 /// The history and the retained values that a subscription must receive before it reads the feed. History is the
 /// messages from before the subscription opened. `lacking` has the offset ranges that other nodes have not sent
 /// completely. `queue` has the deliveries that have arrived from other nodes and wait for the reader.

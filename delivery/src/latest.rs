@@ -4,6 +4,8 @@
 //! The reader gets the values that were committed before the subscription opened, in the order of their offsets. If a
 //! newer message replaces a value before the reader gets it, the reader gets the newer message from the log. So the
 //! reader gets every key, and no message twice.
+//!
+//! A reader that wants only the values sets `all_keys`. It also gets the values that are newer than its subscription.
 
 use broky_proto::frame::{PREFIX_LEN, prefix};
 use broky_proto::id::{Offset, VBucketId};

@@ -36,10 +36,11 @@ impl Begin {
     }
 
     /// Starts with the retained values, and continues with new messages.
-    pub(crate) fn latest(feed: &Feed) -> Self {
+    pub(crate) fn latest(feed: &Feed, latest: v1::Latest) -> Self {
         let relayed = feed.views().filter(|(_, view)| view.is_relayed()).map(|(vbucket, view)| {
             let end = view.seen().end();
-            (vbucket, Range { lineage: view.seen().lineage(), from: Some(end), to: end, is_latest: true })
+            let to = values_end(latest, end);
+            (vbucket, Range { lineage: view.seen().lineage(), from: Some(end), to, is_latest: true })
         });
         Self { elsewhere: relayed.collect(), ..Self::live(feed) }
     }
@@ -114,6 +115,11 @@ impl Begin {
         let until = until(feed, &to);
         self.resuming = Some(Box::new(Resuming::new(feed, self.from.clone(), Some(to), until)));
     }
+}
+
+/// A reader that starts at `start` gets the retained values below the returned offset.
+pub(crate) fn values_end(latest: v1::Latest, start: Offset) -> Offset {
+    if latest.all_keys { Offset(u64::MAX) } else { start }
 }
 
 /// Computes `Resuming::until`: the block at which a reader stops filtering by offset. `reach` holds the subscription's

@@ -8,22 +8,18 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 
+use broky_proto::request::{CORRELATION_ID, ERROR, INBOX_PREFIX};
 use futures_core::Stream as _;
 use rustc_hash::FxHashMap;
 use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 
 use super::error::RequestError;
-use super::{CORRELATION_ID, ERROR};
 use crate::backoff::random;
 use crate::client::Client;
 use crate::subscription::{Event, Received, SubscribeError, SubscribeOptions, Subscription};
 use crate::sync::lock;
 use crate::transport::ConnectError;
-
-/// The inbox key is this text, followed by a random number. Patterns such as `*` match no key that begins with
-/// `!system`, so replies do not reach other subscriptions and groups.
-pub(super) const PREFIX: &str = "!system/inbox/";
 
 /// The subscription that receives the replies to all requests of one client.
 pub(super) struct Inbox {
@@ -36,7 +32,7 @@ pub(super) struct Inbox {
 impl Inbox {
     /// Subscribes to a new inbox key. Returns once a node has confirmed the subscription.
     pub(super) async fn open(client: &Client) -> Result<Self, SubscribeError> {
-        let key = format!("{PREFIX}{:016x}", random());
+        let key = format!("{INBOX_PREFIX}{:016x}", random());
         // Restrict the subscription to the one vbucket that receives the replies. Replies have no key_partition, so
         // their key is hashed in its place. A filter with the key as the key_partition therefore selects that vbucket.
         let options = SubscribeOptions::new([key.clone()]).key_partitions([key.clone()]);

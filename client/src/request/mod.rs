@@ -16,6 +16,7 @@ use std::pin::{Pin, pin};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use broky_proto::request::{CORRELATION_ID, REPLY_TO};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
@@ -28,13 +29,6 @@ use crate::message::Message;
 use crate::producer::{OnBacklogFull, Producer, ProducerOptions, PushError};
 use crate::subscription::{Received, SubscribeError};
 use crate::transport::CallError;
-
-/// The request header that names the inbox key to reply to.
-const REPLY_TO: &str = "broky-reply-to";
-/// The header with the id of a request. The reply carries the same id.
-const CORRELATION_ID: &str = "broky-correlation-id";
-/// The header that marks a reply as an error. Its value is the reason, as text.
-const ERROR: &str = "broky-error";
 
 /// The longest timeout of a request. The timeout becomes the message's `ttl_ms`, which has only 32 bits.
 const TIMEOUT_MAX: Duration = Duration::from_millis(u32::MAX as u64);

@@ -1,10 +1,9 @@
 //! Replies to requests.
 
+use broky_proto::request::{CORRELATION_ID, ERROR, INBOX_PREFIX, REPLY_TO};
 use bytes::Bytes;
 
 use super::error::ReplyError;
-use super::inbox::PREFIX;
-use super::{CORRELATION_ID, ERROR, REPLY_TO};
 use crate::client::Client;
 use crate::message::Message;
 use crate::subscription::MessageView;
@@ -16,7 +15,7 @@ impl MessageView<'_> {
     pub fn reply_to(&self) -> Option<Bytes> {
         // Accept only reply keys that begin with `!system/inbox/`. Otherwise a requester could use the responder's
         // permissions to push to any key.
-        self.headers().remove(REPLY_TO).filter(|key| key.starts_with(PREFIX.as_bytes()))
+        self.headers().remove(REPLY_TO).filter(|key| key.starts_with(INBOX_PREFIX.as_bytes()))
     }
 }
 

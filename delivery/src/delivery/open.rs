@@ -14,7 +14,7 @@ use crate::feed::vbucket_of;
 use crate::fill::{Filling, Range};
 use crate::interest::{InterestId, InterestKey, at_most};
 use crate::latest::Latest;
-use crate::start::{Begin, Readiness};
+use crate::start::{Begin, Readiness, values_end};
 use crate::subscription::{Resuming, Subscription, SubscriptionId};
 
 impl Delivery {
@@ -75,9 +75,9 @@ impl Delivery {
         let (mut gaps, mut cursors) = (Vec::new(), Vec::new());
         for (vbucket, range) in ranges.iter().filter(|(vbucket, _)| self.feed.carries(*vbucket)) {
             let view = self.feed.view(*vbucket);
-            // With `is_latest`, the subscriber wants the retained values from before offset `range.to`. While this
-            // node's log ends before that offset, some of these values may be missing.
-            let lacks_values = range.is_latest && view.seen().end() < range.to;
+            let end = range.messages_end();
+            // While this node's log ends before the subscriber's position, some retained values may be missing.
+            let lacks_values = range.is_latest && view.seen().end() < end;
             if !view.is_ready() || !view.is_whole() || view.is_relayed() || lacks_values {
                 let reason = format!("vbucket {vbucket} is not in sync at this node");
                 return Err(Refusal::new(ErrorCode::NotReady, reason));
@@ -86,9 +86,9 @@ impl Delivery {
                 None => view.log().start(),
                 Some(from) => self.feed.resume(*vbucket, (range.lineage, from), &mut gaps)?,
             };
-            let first = first.min(range.to);
+            let first = first.min(end);
             cursors.push(view.cursor(*vbucket, first));
-            (*from.at_mut(*vbucket), *to.at_mut(*vbucket)) = (first, range.to);
+            (*from.at_mut(*vbucket), *to.at_mut(*vbucket)) = (first, end);
         }
         for gap in &mut gaps {
             // End the gap at the end of the requested range. The requesting node gets all later offsets, and their
@@ -153,7 +153,10 @@ impl Delivery {
         let mut begin = match start {
             None | Some(Start::Live(_)) => Begin::live(&self.feed),
             Some(Start::Earliest(_)) => Begin::earliest(&self.feed),
-            Some(Start::Latest(_)) => Begin::latest(&self.feed),
+            Some(Start::Latest(latest)) if latest.all_keys && !open.until.is_empty() => {
+                return Err(Refusal::new(ErrorCode::Malformed, "`all_keys` and `until` exclude each other"));
+            }
+            Some(Start::Latest(latest)) => Begin::latest(&self.feed, *latest),
             Some(Start::Resume(resume)) => {
                 self.info.check_cluster(resume)?;
                 Begin::resume(&self.feed, &resume.cursors)?
@@ -184,8 +187,9 @@ impl Delivery {
             }
         }
         let cursors = self.feed.cursors(interest, |vbucket, _| *from.at(vbucket));
-        let latest = matches!(start, Some(Start::Latest(_))).then(|| {
-            let mut below = from;
+        let latest = if let Some(Start::Latest(latest)) = start { Some(*latest) } else { None };
+        let latest = latest.map(|latest| {
+            let mut below = self.feed.per_vbucket(|view| values_end(latest, view.seen().end()));
             elsewhere.iter().for_each(|(vbucket, _)| *below.at_mut(*vbucket) = Offset::ZERO);
             Latest::new(below)
         });

@@ -239,7 +239,7 @@ pub(crate) fn live() -> Start {
 }
 
 pub(crate) fn latest() -> Start {
-    Start::Latest(v1::Latest {})
+    Start::Latest(v1::Latest::default())
 }
 
 pub(crate) fn earliest() -> Start {

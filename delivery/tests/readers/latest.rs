@@ -48,6 +48,28 @@ fn value_that_is_replaced_while_a_reader_waits_is_delivered_once() {
 }
 
 #[test]
+fn reader_of_all_keys_gets_a_replaced_value_before_the_end_of_the_values() {
+    let mut feed = Feed::new(0);
+    ["a", "b", "c"].into_iter().for_each(|key| feed.retain(key, "x"));
+    let id = feed.open(&["*"], v1::start::Start::Latest(v1::Latest { all_keys: true }), 1);
+    assert_eq!(read(&mut feed, id), [0]);
+    feed.retain("b", "y");
+    feed.delivery.set_credit(id, 10);
+    assert_eq!(read(&mut feed, id), [2, 3, -1, 3]);
+}
+
+#[test]
+fn leader_sends_values_beyond_the_position_of_a_reader_of_all_keys() {
+    let mut leader = Feed::new(0);
+    ["a", "b", "a"].into_iter().for_each(|key| leader.retain(key, "x"));
+    let range = Range { lineage: Lineage(2), from: Some(Offset(2)), to: Offset(u64::MAX), is_latest: true };
+    let key = InterestKey::parse(&[Bytes::from_static(b"*")], &[]).unwrap();
+    let part = leader.delivery.open_part(key, &[(VBUCKET, range)]).unwrap();
+    assert_eq!(read(&mut leader, part), [1, 2]);
+    assert!(matches!(leader.delivery.poll(part), Poll::Done));
+}
+
+#[test]
 fn long_search_for_values_lets_other_readers_run() {
     let mut feed = Feed::new(0);
     (0..5_000).for_each(|number| feed.retain(&format!("other.{number}"), "x"));

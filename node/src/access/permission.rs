@@ -10,7 +10,7 @@ use super::jobs::can_match_jobs;
 ///
 /// Other users cannot guess the key to read the replies, because the rest of the key is random. Only the sender and the
 /// readers of the request know it.
-const INBOX: &[u8] = b"!system/inbox/";
+const INBOX: &[u8] = broky_proto::request::INBOX_PREFIX.as_bytes();
 
 /// The message keys or consumer group names that a user may use.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]

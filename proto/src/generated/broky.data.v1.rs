@@ -518,7 +518,7 @@ pub struct HistoryRange {
     /// The offset after the last message.
     #[prost(uint64, tag = "5")]
     pub to: u64,
-    /// Only the retained values from before `to`, instead of messages.
+    /// Only the retained values from before `to`, instead of messages. `from` is the reader's position, and `to` may be higher.
     #[prost(bool, tag = "6")]
     pub is_latest: bool,
 }

@@ -79,6 +79,7 @@ pub struct Outcome {
     /// Set when not committed.
     #[prost(enumeration = "ErrorCode", tag = "4")]
     pub code: i32,
+    /// For people. After 256 KiB of reasons in one response, a short fixed text.
     #[prost(string, tag = "5")]
     pub reason: ::prost::alloc::string::String,
     /// Whether the same messages can succeed when they are sent again.
@@ -196,7 +197,12 @@ pub struct Earliest {}
 /// Starts with the retained value of each matching key, in `Delivery.retained`. The next message follows after the last value.
 /// When the stream breaks before `Delivery.has_latest`, start again with `latest`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Latest {}
+pub struct Latest {
+    /// A value can be replaced before the node has sent it. Usually its key then comes only after `has_latest`, as a message. With
+    /// this flag, the node also sends the newer value. So every key comes before `has_latest`, but it can come more than once.
+    #[prost(bool, tag = "1")]
+    pub all_keys: bool,
+}
 /// Starts at these positions: the latest cursor of each vbucket from the deliveries. Vbuckets without a cursor start live.
 /// Use only the cursors of a subscription that included all messages of the new one.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -213,7 +219,8 @@ pub struct Resume {
     #[prost(bytes = "bytes", repeated, tag = "4")]
     pub key_partitions: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
-/// A reader's position in one vbucket: the first offset that was not sent to it.
+/// A reader's position in one vbucket: the first offset that was not sent to it. A message replaces `offset` and `epoch`. A gap
+/// replaces `offset`, and `lineage` unless its own is 0.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Cursor {
     #[prost(uint32, tag = "1")]

@@ -128,7 +128,9 @@ fn values_of_all_shards_come_before_any_new_message() {
         commit(&mut world, vbucket, vec![v1::Message { retain: true, ..message(vbucket, "k", 1) }])
     });
     world.is_lockstep = false;
-    let id = world.act(0, |shard, out| shard.open_subscription(open("*", Start::Latest(v1::Latest {})), out)).unwrap();
+    let id = world
+        .act(0, |shard, out| shard.open_subscription(open("*", Start::Latest(v1::Latest::default())), out))
+        .unwrap();
     world.hear(1, usize::MAX);
     (0..2).for_each(|vbucket| commit(&mut world, vbucket, vec![message(vbucket, "k", 1)]));
     world.hear(0, usize::MAX);
