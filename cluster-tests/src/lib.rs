@@ -1,7 +1,7 @@
 //! Tests of whole nodes over real sockets. The tests are in `tests/`, and their shared code is here:
 //!
 //! - [`node`] starts a node inside the process of the test, on free ports.
-//! - [`metrics`] and [`http`] read the node's metrics.
+//! - [`metrics`] and [`http`] read the node's metrics, and call its HTTP API.
 //! - [`grpc`] and [`wire`] imitate faulty clients, with low-level HTTP/2 and hand-made protobuf bytes. Tests with
 //!   correct clients use `broky_client`.
 //! - [`member`] is a member of a consumer group that sends only the requests that the test wants.

@@ -16,6 +16,7 @@ use broky_shard::{Budget, MemoryTooSmall};
 use thiserror::Error;
 
 use crate::access::Access;
+use crate::gateway::Origin;
 use crate::limits::CORES;
 
 /// The upper limit for a node's default number of workers.
@@ -90,6 +91,8 @@ pub struct NodeConfig {
     /// The users and their permissions. Default: every client with a certificate may do everything, and so may every
     /// client of a port without TLS.
     pub access: Arc<Access>,
+    /// The origins of the web pages that may use the HTTP API of the client port. Default: none.
+    pub allowed_origins: Vec<Origin>,
     /// The file in which this process records the decisions of the control log, as lines of
     /// [`AuditRecord`](crate::AuditRecord)s. Test checkers read it after a run. Default: none. The file grows without a
     /// bound.
@@ -124,6 +127,7 @@ impl NodeConfig {
             publishes_events: true,
             tls: None,
             access: Arc::new(Access::open()),
+            allowed_origins: Vec::new(),
             audit: None,
         }
     }

@@ -434,7 +434,7 @@ impl Shell {
         };
         let mut by_thread = BTreeMap::<u16, Vec<_>>::new();
         for (shard, inbox) in (0..).zip(receivers) {
-            let gateway = ClientPort::new(self.config.tls.clone(), self.standard.clone(), threads);
+            let gateway = ClientPort::new(&self.config, self.standard.clone(), threads);
             by_thread.entry(shard % threads).or_default().push((config(shard), gateway, inbox));
         }
         for (number, group) in by_thread {

@@ -52,6 +52,9 @@ pub(crate) struct ServeArgs {
     /// Default: every client with a certificate may do everything.
     #[arg(long, env = "BROKY_ACCESS", value_name = "FILE", value_parser = path())]
     pub access: Option<PathBuf>,
+    /// Web pages that may push and subscribe over HTTP, such as https://shop.example, separated by commas. Default: none.
+    #[arg(long, env = "BROKY_ALLOW_ORIGIN", value_name = "ORIGIN,..", value_delimiter = ',')]
+    pub allow_origin: Vec<String>,
     /// Failure domain of this node, such as a rack. Copies are kept in distinct zones.
     #[arg(long, env = "BROKY_ZONE", value_name = "Z", default_value = "", value_parser = TEXT)]
     pub zone: String,

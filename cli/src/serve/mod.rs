@@ -183,6 +183,10 @@ fn config(args: &ServeArgs, tls: &TlsArgs) -> anyhow::Result<NodeConfig> {
     }
     let copies = Copies { replicas: args.replicas, min_isr: args.min_isr.unwrap_or(args.replicas.min(2)) };
     faults.extend(cluster_faults(args, copies));
+    let origins = args.allow_origin.iter().filter(|text| !text.is_empty()).filter_map(|text| {
+        text.parse().inspect_err(|error| faults.push(format!("--allow-origin {text:?}: {error}"))).ok()
+    });
+    let allowed_origins = origins.collect();
     if !faults.is_empty() {
         return Err(fail(CONFIG, faults.join("\n       ")));
     }
@@ -204,6 +208,7 @@ fn config(args: &ServeArgs, tls: &TlsArgs) -> anyhow::Result<NodeConfig> {
     config.workers = args.workers.and_then(NonZeroU16::new);
     config.shards = args.shards.and_then(NonZeroU16::new);
     config.publishes_events = args.events;
+    config.allowed_origins = allowed_origins;
     config.audit = args.audit.clone();
     Ok(config)
 }

@@ -9,7 +9,7 @@ use http::{Method, Request, StatusCode};
 use crate::victim::{Victim, assert_committed, push_bytes, request};
 
 with_one_and_three_workers!(
-    http1_is_answered_with_505_and_words,
+    http1_outside_the_api_is_answered_with_words,
     what_is_no_http_is_dropped,
     tls_is_answered_with_words,
     unknown_methods_are_unimplemented,
@@ -20,19 +20,18 @@ with_one_and_three_workers!(
     call_without_a_request_is_refused,
 );
 
-async fn http1_is_answered_with_505_and_words(workers: u16) {
+async fn http1_outside_the_api_is_answered_with_words(workers: u16) {
     let victim = Victim::start(workers).await;
-    for bytes in [
-        &b"GET / HTTP/1.1\r\nhost: x\r\n\r\n"[..],
-        b"GET /metrics HTTP/1.0\r\n\r\n",
-        b"POST /broky.v1.Broker/Push HTTP/1.1\r\nhost: x\r\ncontent-length: 5\r\n\r\nhello",
+    for (request, status, words) in [
+        ("GET / HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n", 404, "/v1/subscribe"),
+        ("GET /metrics HTTP/1.0\r\n\r\n", 404, "admin port"),
+        ("POST /broky.v1.Broker/Push HTTP/1.0\r\ncontent-length: 5\r\n\r\nhello", 505, "gRPC needs HTTP/2"),
         // The next two are similar to the HTTP/2 preface, but not equal to it.
-        b"PRI * HTTP/1.1\r\n\r\n",
-        b"PRI * HTTP/2.0\r\n\r\nXX\r\n\r\n",
+        ("PRI * HTTP/1.0\r\n\r\n", 404, "gRPC"),
+        ("PRI * HTTP/2.0\r\n\r\nXX\r\n\r\n", 400, ""),
     ] {
-        let answer = send(victim.address(), bytes).await;
-        assert_eq!(answer.status, 505, "{}", answer.head);
-        assert!(answer.body.contains("gRPC") && answer.body.contains("admin port"), "{}", answer.body);
+        let answer = send(victim.address(), request.as_bytes()).await;
+        assert!(answer.status == status && answer.body.contains(words), "{request}: {answer:?}");
     }
     victim.assert_unharmed().await;
 }

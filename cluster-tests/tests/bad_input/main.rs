@@ -10,6 +10,7 @@ mod calls;
 mod floods;
 mod frames;
 mod framing;
+mod http_api;
 mod messages;
 mod opening;
 mod resume;

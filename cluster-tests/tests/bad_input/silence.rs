@@ -29,7 +29,7 @@ with_one_and_three_workers!(
 async fn silent_connections_are_closed(workers: u16) {
     let victim = Victim::start(workers).await;
     let mut silent = Vec::new();
-    for bytes in [&b""[..], b"PRI", b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r"] {
+    for bytes in [&b""[..], b"PRI", b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r", b"GET /v1/values HTTP/1.1\r\n"] {
         for _ in 0..30 {
             let mut stream = TcpStream::connect(victim.address()).await.unwrap();
             stream.write_all(bytes).await.unwrap();

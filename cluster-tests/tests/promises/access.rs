@@ -1,10 +1,12 @@
 //! Tests the permissions of every gRPC method for every kind of user. The list of methods comes from the service
-//! definition, so the test fails until a new method has a case in `attempt`.
+//! definition, so the test fails until a new method has a case in `attempt`. The HTTP routes come from the node's answer
+//! to an unknown path.
 
 use std::path::Path;
 use std::sync::Arc;
 
 use broky_cluster_tests::grpc::{Call, Connection, End};
+use broky_cluster_tests::http::{EventStream, call};
 use broky_cluster_tests::node::TestNode;
 use broky_node::Access;
 use broky_proto::v1::{self, ErrorCode, OutcomeKind};
@@ -102,6 +104,37 @@ pub(crate) async fn attempt(connection: &mut Connection, method: &str, token: Op
     }
 }
 
+/// The routes of the HTTP API. A subscription has a second entry, with its token in the query.
+async fn routes(node: &TestNode) -> Vec<String> {
+    let answer = call(node.address(), "GET /v1/", "", "").await;
+    let words = answer.body.split([' ', ',', ';']).filter(|word| word.starts_with("/v1/"));
+    words.chain(["/v1/subscribe?token"]).map(str::to_owned).collect()
+}
+
+/// Makes an HTTP request that uses the key `orders`.
+async fn attempt_route(node: &TestNode, route: &str, token: Option<&str>) -> Verdict {
+    let (address, header) = (node.address(), token.map(|token| format!("authorization: Bearer {token}\r\n")));
+    let (header, query) =
+        (header.unwrap_or_default(), token.map(|token| format!("&token={token}")).unwrap_or_default());
+    let subscribe = async |query: &str, header: &str| {
+        EventStream::open(address, &format!("/v1/subscribe?pattern=orders{query}"), header).await.err()
+    };
+    let answer = match route {
+        "/v1/push" => Some(call(address, "POST /v1/push", &header, r#"{"key":"orders"}"#).await),
+        "/v1/push/KEY" => Some(call(address, "POST /v1/push/orders", &header, "").await),
+        "/v1/values" => Some(call(address, "GET /v1/values?pattern=orders", &header, "").await),
+        "/v1/request/KEY" => Some(call(address, "POST /v1/request/orders?timeout_ms=1500", &header, "").await),
+        "/v1/subscribe" => subscribe("", &header).await,
+        "/v1/subscribe?token" => subscribe(&query, "").await,
+        other => panic!("{other} has no rule: add it here, and to docs/security.md"),
+    };
+    // No responder answers the request.
+    match answer.filter(|answer| ![200, 504].contains(&answer.status)) {
+        Some(answer) => Verdict::Refused(ErrorCode::from_name(answer.json()["code"].as_str().unwrap())),
+        None => Verdict::Allowed,
+    }
+}
+
 /// Writes an access file in which each user's token is the user's name. Replaces an earlier file atomically.
 pub(crate) fn write_access(path: &Path, text: &str) {
     let with_token = |line: &str| match line.trim().strip_prefix("[users.").and_then(|rest| rest.strip_suffix(']')) {
@@ -127,21 +160,33 @@ async fn every_call_checks_the_identity_and_the_permissions() {
     std::fs::remove_file(&path).unwrap();
     let node = TestNode::start_with(1, |config| config.access = access);
 
-    let methods = methods();
-    assert!(methods.len() >= 5, "{methods:?}");
-    for method in &methods {
-        let mut connection = Connection::open(node.address()).await;
+    let identities = |other| {
         let unknown = Refused(ErrorCode::Unauthenticated);
-        // Every user may see the cluster map, because clients need it.
-        let other = if method == "Topology" { Allowed } else { Refused(ErrorCode::Denied) };
-        for (token, expected) in [
+        [
             (None, unknown),
             (Some("wrong"), unknown),
             (Some("other"), other),
             (Some("entitled"), Allowed),
             (Some("ops"), Allowed),
-        ] {
+        ]
+    };
+    let methods = methods();
+    assert!(methods.len() >= 5, "{methods:?}");
+    for method in &methods {
+        let mut connection = Connection::open(node.address()).await;
+        // Every user may see the cluster map, because clients need it.
+        let other = if method == "Topology" { Allowed } else { Refused(ErrorCode::Denied) };
+        for (token, expected) in identities(other) {
             assert_eq!(attempt(&mut connection, method, token).await, expected, "{method} as {token:?}");
+        }
+    }
+    let routes = routes(&node).await;
+    assert!(routes.len() >= 6, "{routes:?}");
+    for route in &routes {
+        let reader =
+            if route.contains("push") || route.contains("request") { Refused(ErrorCode::Denied) } else { Allowed };
+        for (token, expected) in identities(Refused(ErrorCode::Denied)).into_iter().chain([(Some("reader"), reader)]) {
+            assert_eq!(attempt_route(&node, route, token).await, expected, "{route} as {token:?}");
         }
     }
     node.stop().await;

@@ -12,6 +12,7 @@ mod credit;
 mod dedup;
 mod forwarding;
 mod groups;
+mod http_api;
 mod interest;
 mod limits;
 mod order;

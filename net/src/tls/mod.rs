@@ -39,7 +39,7 @@ pub use stream::{Detached, Stream, begins_with_tls};
 
 /// The protocol of gRPC, as TLS names it (ALPN).
 const HTTP2: &[u8] = b"h2";
-/// The protocol of the admin port, as TLS names it (ALPN).
+/// The protocol of the admin port and of older HTTP clients, as TLS names it (ALPN).
 const HTTP1: &[u8] = b"http/1.1";
 
 /// The algorithms of the `ring` library, without the P-384 key exchange. rustls would prefer P-384 to X25519, although

@@ -161,7 +161,7 @@ impl Loaded {
         let mut clients = server(clients).map_err(TlsError::pair(certificate, key))?;
         let mut peers = server(nodes.clone()).map_err(TlsError::unusable(certificate))?;
         let mut admins = clients.clone();
-        clients.alpn_protocols = vec![HTTP2.to_vec()];
+        clients.alpn_protocols = vec![HTTP2.to_vec(), HTTP1.to_vec()];
         peers.alpn_protocols = vec![HTTP2.to_vec()];
         admins.alpn_protocols = vec![HTTP1.to_vec()];
         let dialling = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();

@@ -316,6 +316,18 @@ mod tests {
     }
 
     #[test]
+    fn group_without_dead_letters_needs_no_permission_to_push() {
+        let text = "[users.a]\ncertificate = 'a'\nsubscribe = ['x']\ngroups = ['g']\n";
+        let access = Access::with(Rules::parse(text, &Rules::default()).unwrap(), None);
+        let user = access.identify(&Credential::Certificate("a".to_owned())).unwrap();
+        let check = |key: &str| {
+            let options = [(DEAD_LETTER.to_owned(), key.to_owned())].into();
+            access.check_join(&user, &Join { group: "g".into(), options, ..Join::default() }).is_ok()
+        };
+        assert_eq!([check(""), check("dead")], [true, false]);
+    }
+
+    #[test]
     fn bearer_scheme_ignores_case() {
         for value in ["Bearer aB", "bearer aB", "BEARER  aB"] {
             assert_eq!(bearer_token(value.as_bytes()), Some(&b"aB"[..]), "{value}");

@@ -11,7 +11,6 @@ pub(crate) mod report;
 mod routes;
 mod server;
 
-use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
@@ -24,10 +23,8 @@ use tokio::sync::oneshot;
 use self::report::events::keep_watching;
 use self::report::{Journal, keep_history};
 use self::routes::Answer;
-use crate::advertise::split;
 use crate::backlogs::Hub;
 use crate::config::NodeConfig;
-use crate::process::host_name;
 use crate::task::AbortOnDrop;
 use crate::worker::{Inbox, ToWorker};
 
@@ -73,18 +70,6 @@ impl Admin {
             }
             Err(refusal) => Err(Answer::text(StatusCode::UNAUTHORIZED, refusal.reason)),
         }
-    }
-
-    /// Whether the value of a `Host` header names this node. True for any IP address, `localhost`, this machine's name,
-    /// and the advertised name.
-    fn is_own_host(&self, host: &str) -> bool {
-        let (host, _) = split(host);
-        let bare = host.trim_start_matches('[').trim_end_matches(']');
-        let advertised = self.config.advertise.as_deref().map(|host| split(host).0);
-        bare.parse::<IpAddr>().is_ok()
-            || host.eq_ignore_ascii_case("localhost")
-            || host.eq_ignore_ascii_case(&host_name())
-            || advertised.is_some_and(|advertised| host.eq_ignore_ascii_case(advertised))
     }
 
     /// When the node's certificate expires, in seconds since the Unix epoch. `None` without TLS.

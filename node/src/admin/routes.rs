@@ -26,6 +26,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::{Admin, groups, json, messages, metrics, page};
+use crate::hosts::{OwnHosts, host_of};
 use crate::worker::{ToWorker, WorkerStats};
 
 type Node = State<Arc<Admin>>;
@@ -97,8 +98,8 @@ async fn reject_empty_names(request: Request, next: Next) -> Response {
 /// Rejects a request that a foreign web page may have sent. Every route that changes something, or shows messages,
 /// needs this check.
 async fn reject_foreign_pages(State(admin): Node, request: Request, next: Next) -> Response {
-    let host = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());
-    if !host.is_some_and(|host| admin.is_own_host(host)) {
+    let host = host_of(request.uri(), request.headers());
+    if !host.is_some_and(|host| OwnHosts::new(&admin.config).contains(host)) {
         return Answer::text(StatusCode::FORBIDDEN, "the Host header names no host of this node").into_response();
     }
     let origin = request.headers().get(header::ORIGIN).map(|origin| origin.to_str().unwrap_or_default());

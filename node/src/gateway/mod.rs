@@ -8,6 +8,7 @@
 //! [`Session`](crate::worker::Session).
 
 mod grpc;
+mod http;
 mod sniff;
 
 use std::pin::pin;
@@ -21,11 +22,14 @@ use broky_net::tls::NodeTls;
 use tokio::net::TcpStream;
 
 pub(crate) use self::grpc::StandardServices;
+use self::http::WebPages;
+pub use self::http::{Origin, OriginError};
 use self::sniff::{Sniffed, sniff};
+use crate::config::NodeConfig;
 use crate::worker::{Connection, Gateway};
 
-/// Time that a client has to send the HTTP/2 preface.
-const PREFACE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time that a client has to send the HTTP/2 preface, or the head of its first HTTP/1 request.
+const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// One worker's share of the client port.
 pub(crate) struct ClientPort {
@@ -33,12 +37,14 @@ pub(crate) struct ClientPort {
     tls: Option<Arc<NodeTls>>,
     handshakes: Handshakes,
     standard: StandardServices,
+    pages: Arc<WebPages>,
 }
 
 impl ClientPort {
     /// `workers` is the number of workers that share the port.
-    pub(crate) fn new(tls: Option<Arc<NodeTls>>, standard: StandardServices, workers: u16) -> Self {
-        Self { tls, handshakes: Handshakes::new(workers.into()), standard }
+    pub(crate) fn new(config: &NodeConfig, standard: StandardServices, workers: u16) -> Self {
+        let pages = Arc::new(WebPages::new(config));
+        Self { tls: config.tls.clone(), handshakes: Handshakes::new(workers.into()), standard, pages }
     }
 }
 
@@ -47,7 +53,7 @@ impl Gateway for ClientPort {
         let sniffed = pin!(sniff(stream, self.tls.as_deref(), &self.handshakes));
         let stop = connection.stop_watch();
         let sniffed = tokio::select! {
-            sniffed = permit.first_request(PREFACE_TIMEOUT, sniffed) => sniffed,
+            sniffed = permit.first_request(FIRST_REQUEST_TIMEOUT, sniffed) => sniffed,
             // A silent connection must not delay the stop, because the node's vbuckets wait for a new leader.
             () = std::future::poll_fn(|cx| stop.poll(cx)) => return,
         };
@@ -57,9 +63,13 @@ impl Gateway for ClientPort {
                 connection.note_tls(stream.is_encrypted(), stream.client_name());
                 // `Box::pin` allocates the large HTTP/2 state only now that the preface has arrived. Without it, that
                 // state would be part of this task, and every silent connection would occupy the memory.
-                Box::pin(grpc::serve(connection, stream, permit, self.standard.clone())).await;
+                Box::pin(grpc::serve(connection, stream, permit, self.standard.clone(), self.pages.clone())).await;
             }
-            Some(Sniffed::Other) => tracing::debug!("a connection did not begin as HTTP/2"),
+            Some(Sniffed::Http1(stream)) => {
+                connection.note_tls(stream.is_encrypted(), stream.client_name());
+                Box::pin(http::serve(connection, stream, permit, self.pages.clone())).await;
+            }
+            Some(Sniffed::Other) => tracing::debug!("a connection did not begin as HTTP"),
             Some(Sniffed::Refused(error)) => match permit.port().note_failed_handshake(&error.to_string()) {
                 true => tracing::warn!(client = ?connection.client(), %error, "a client cannot connect"),
                 false => tracing::debug!(%error, "a client cannot connect"),

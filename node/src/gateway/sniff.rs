@@ -1,6 +1,6 @@
-//! Checks whether a client connection begins as HTTP/2.
+//! Finds the protocol of a client connection from its first bytes.
 //!
-//! A browser or another HTTP/1.1 client gets an HTTP/1.1 answer that names the right port.
+//! When only one side uses TLS, the client gets an answer that names the cause.
 
 use std::io;
 use std::pin::Pin;
@@ -8,6 +8,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use broky_net::tls::{NodeTls, Stream, begins_with_tls};
+use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::net::TcpStream;
 
@@ -27,11 +28,13 @@ const TLS_REQUIRED: &[u8] = b"\0\0\x1e\x07\0\0\0\0\0\0\0\0\0\0\0\0\x0cthis port 
 /// arrives after grpcio has sent its call. Without the pause, grpcio reconnects at once, a thousand times a second.
 const REFUSAL_DELAY: Duration = Duration::from_millis(100);
 
-/// The error response for an HTTP/1.1 client. `words` names the protocol of this port, for example "gRPC (HTTP/2 with
-/// TLS)".
-fn http1_answer(words: &str) -> String {
-    let body = format!("This port speaks {words}. Metrics and status are on the admin port over HTTP.\n");
-    let head = "HTTP/1.1 505 HTTP Version Not Supported\r\ncontent-type: text/plain\r\nconnection: close";
+/// The error response for a client that uses TLS when the port does not, or the other way round.
+fn http1_answer(has_tls: bool) -> String {
+    let body = match has_tls {
+        true => "This port speaks gRPC and HTTP with TLS: use https.\n",
+        false => "This port speaks gRPC and HTTP without TLS.\n",
+    };
+    let head = "HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nconnection: close";
     format!("{head}\r\ncontent-length: {}\r\n\r\n{body}", body.len())
 }
 
@@ -40,7 +43,9 @@ fn http1_answer(words: &str) -> String {
 pub(crate) enum Sniffed {
     /// The connection uses HTTP/2. Reading the stream returns the preface again, because the HTTP/2 server expects it.
     Http2(Replayed),
-    /// The connection uses another protocol. If that is HTTP/1, the node has already sent an error response.
+    /// The connection begins like an HTTP/1 request. Reading the stream returns its first bytes again.
+    Http1(Replayed),
+    /// The connection uses another protocol.
     Other,
     /// The client closed the connection before it sent a whole preface.
     Silent,
@@ -50,7 +55,7 @@ pub(crate) enum Sniffed {
     Refused(io::Error),
 }
 
-/// Reads the HTTP/2 preface of a connection. The caller must set a timeout.
+/// Reads the first bytes of a connection. The caller must set a timeout.
 ///
 /// With `tls`, the client must begin with TLS.
 pub(crate) async fn sniff(socket: TcpStream, tls: Option<&NodeTls>, handshakes: &Handshakes) -> Sniffed {
@@ -80,26 +85,25 @@ async fn begin(socket: TcpStream, tls: Option<&NodeTls>, has_begun_tls: bool) ->
             }
             Sniffed::Refused(io::Error::other("the client does not use TLS"))
         }
-        Ok(true) => Sniffed::Http2(Replayed { stream, unread: PREFACE }),
-        Ok(false) => {
-            // Also send the HTTP/1 answer to a client that began with TLS. If this port has no TLS, the unencrypted
-            // answer lets the client detect that.
-            if looks_like_http1(&read) || has_begun_tls {
-                let words = if tls.is_some() { "gRPC (HTTP/2 with TLS)" } else { "gRPC (HTTP/2 without TLS)" };
-                dismiss(&mut stream, http1_answer(words).as_bytes()).await;
-            }
-            if has_begun_tls && tls.is_none() {
-                return Sniffed::Refused(io::Error::other("the client uses TLS, and this node has no --tls"));
-            }
-            Sniffed::Other
+        Ok(true) => Sniffed::Http2(Replayed { stream, unread: Bytes::from_static(PREFACE) }),
+        // The unencrypted answer lets the client detect that this port has no TLS.
+        Ok(false) if has_begun_tls && tls.is_none() => {
+            dismiss(&mut stream, http1_answer(false).as_bytes()).await;
+            Sniffed::Refused(io::Error::other("the client uses TLS, and this node has no --tls"))
         }
+        Ok(false) if !looks_like_http1(&read) => Sniffed::Other,
+        Ok(false) if tls.is_some() && !has_begun_tls => {
+            dismiss(&mut stream, http1_answer(true).as_bytes()).await;
+            Sniffed::Refused(io::Error::other("the client does not use TLS"))
+        }
+        Ok(false) => Sniffed::Http1(Replayed { stream, unread: read.into() }),
         Err(_) => Sniffed::Silent,
     }
 }
 
 /// Sends a last answer, and reads until the client closes the connection. If the node closed it with unread bytes, the
 /// system would reset the connection, and the client could miss the answer.
-async fn dismiss(stream: &mut Stream, answer: &[u8]) {
+pub(super) async fn dismiss(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), answer: &[u8]) {
     let dismissed = async {
         stream.write_all(answer).await?;
         stream.shutdown().await?;
@@ -133,8 +137,8 @@ fn looks_like_http1(read: &[u8]) -> bool {
 #[derive(Debug)]
 pub(crate) struct Replayed {
     stream: Stream,
-    /// The part of the preface that the HTTP/2 server has not read yet.
-    unread: &'static [u8],
+    /// The first bytes, as far as the server has not read them yet.
+    unread: Bytes,
 }
 
 impl Replayed {
@@ -153,9 +157,8 @@ impl AsyncRead for Replayed {
         if self.unread.is_empty() {
             return Pin::new(&mut self.stream).poll_read(cx, out);
         }
-        let (now, later) = self.unread.split_at(self.unread.len().min(out.remaining()));
-        out.put_slice(now);
-        self.unread = later;
+        let count = self.unread.len().min(out.remaining());
+        out.put_slice(&self.unread.split_to(count));
         Poll::Ready(Ok(()))
     }
 }
@@ -207,7 +210,7 @@ mod tests {
         for frame in [EMPTY_SETTINGS, TLS_REQUIRED] {
             assert_eq!(frame.len(), 9 + usize::from(frame[2]));
         }
-        let answer = http1_answer("gRPC");
+        let answer = http1_answer(true);
         let (head, body) = answer.split_once("\r\n\r\n").unwrap();
         assert!(head.ends_with(&format!("content-length: {}", body.len())), "{head}");
     }

@@ -195,6 +195,14 @@ impl Connection {
         Ok(Session::new(self.worker.clone(), self.id, self.worker.clients.identify(self.id, headers)?))
     }
 
+    /// Whether a web page that has only taken over the node's name cannot make this call. With TLS, the browser has
+    /// checked the node's certificate. Without TLS, the call needs a token, which [`Connection::session`] then checks.
+    pub(crate) fn has_proof(&self, headers: &HeaderMap) -> bool {
+        let clients = &self.worker.clients;
+        let is_encrypted = clients.connections.borrow().get(self.id.0).is_some_and(|state| state.is_encrypted);
+        clients.access.credential(is_encrypted, None, headers) != Credential::Plaintext
+    }
+
     /// Lets the gateway notice that the node stops.
     pub(crate) fn stop_watch(&self) -> StopWatch {
         StopWatch::new(self.worker.clients.stop.clone())

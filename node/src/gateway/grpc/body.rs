@@ -14,6 +14,7 @@ use super::standard::StandardBody;
 use super::status::{ok_trailers, refusal_trailers};
 use super::subscribe::Subscribe;
 use super::topology::Topology;
+use crate::gateway::http::HttpBody;
 
 /// The response body of a client's call.
 ///
@@ -30,6 +31,8 @@ pub(crate) enum ServerBody {
     Topology(Box<Topology>),
     /// The body of a health check or a reflection call.
     Standard(StandardBody),
+    /// The answer to a request of the HTTP API.
+    Http(HttpBody),
 }
 
 impl Body for ServerBody {
@@ -45,6 +48,7 @@ impl Body for ServerBody {
                 return Poll::Ready(next.map(Ok));
             }
             Self::Standard(body) => return Pin::new(body).poll_frame(cx).map_err(Into::into),
+            Self::Http(body) => return Pin::new(body).poll_frame(cx).map_err(Into::into),
             Self::PushStream(stream) => stream.poll_next(cx),
             Self::Subscribe(stream) => stream.poll_next(cx),
             Self::Consume(stream) => stream.poll_next(cx),
@@ -65,6 +69,7 @@ impl Body for ServerBody {
             Self::Unary(message, trailers) => message.is_none() && trailers.is_none(),
             Self::PushStream(_) | Self::Subscribe(_) | Self::Consume(_) | Self::Topology(_) => false,
             Self::Standard(body) => body.is_end_stream(),
+            Self::Http(body) => body.is_end_stream(),
         }
     }
 }

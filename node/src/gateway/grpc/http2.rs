@@ -1,6 +1,8 @@
-//! The HTTP/2 connection of a gRPC client.
+//! The HTTP/2 connection of a client. It carries gRPC calls, and requests of the HTTP API.
 
 use std::pin::pin;
+use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use broky_net::port::Permit;
@@ -10,6 +12,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use super::service::ClientService;
 use super::small::SmallFrames;
 use super::standard::StandardServices;
+use crate::gateway::http::WebPages;
 use crate::gateway::sniff::Replayed;
 use crate::task::LocalExecutor;
 use crate::worker::Connection;
@@ -38,16 +41,18 @@ const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(40);
 const RESETS_PENDING_MAX: usize = 20;
 const RESETS_OF_OURS_MAX: usize = 256;
 
-/// Serves the gRPC calls of a connection until the connection ends.
+/// Serves the calls of a connection until the connection ends.
 pub(in crate::gateway) async fn serve(
     connection: Connection,
     stream: Replayed,
     mut permit: Permit,
     standard: StandardServices,
+    pages: Arc<WebPages>,
 ) {
     let revoked = permit.revoked();
     let stop = connection.stop_watch();
-    let service = ClientService { connection, permit, small: SmallFrames::default(), standard };
+    let service =
+        ClientService { connection: Rc::new(connection), permit, small: SmallFrames::default(), standard, pages };
     let connection = http2::Builder::new(LocalExecutor)
         .timer(TokioTimer::new())
         .initial_stream_window_size(STREAM_WINDOW_BYTES)

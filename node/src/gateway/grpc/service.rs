@@ -2,6 +2,8 @@
 
 use std::convert::Infallible;
 use std::pin::Pin;
+use std::rc::Rc;
+use std::sync::Arc;
 
 use broky_net::port::Permit;
 use http::{Method, Request, Response, StatusCode, header};
@@ -16,14 +18,16 @@ use super::standard::StandardServices;
 use super::status::{not_grpc, refuse, respond};
 use super::subscribe::Subscribe;
 use super::topology::Topology;
+use crate::gateway::http::{self as api, WebPages};
 use crate::worker::Connection;
 
 /// Serves the calls of one connection.
 pub(super) struct ClientService {
-    pub(super) connection: Connection,
+    pub(super) connection: Rc<Connection>,
     pub(super) permit: Permit,
     pub(super) small: SmallFrames,
     pub(super) standard: StandardServices,
+    pub(super) pages: Arc<WebPages>,
 }
 
 impl Service<Request<Incoming>> for ClientService {
@@ -33,6 +37,10 @@ impl Service<Request<Incoming>> for ClientService {
 
     fn call(&self, request: Request<Incoming>) -> Self::Future {
         self.permit.note_request();
+        if request.uri().path().starts_with(api::PREFIX) {
+            let response = api::respond(self.connection.clone(), self.pages.clone(), request);
+            return Box::pin(async move { Ok(response.await.map(ServerBody::Http)) });
+        }
         if request.method() != Method::POST {
             return ready(not_grpc(StatusCode::METHOD_NOT_ALLOWED));
         }

@@ -1,0 +1,144 @@
+//! The responses of the HTTP API: their bodies, and errors with their status.
+
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use broky_proto::error::{Refusal, Status};
+use broky_proto::v1::ErrorCode;
+use bytes::Bytes;
+use futures_util::{Stream, StreamExt as _};
+use http::{HeaderValue, Method, Response, StatusCode, header};
+use http_body::{Body, Frame, SizeHint};
+
+use super::json::Json;
+
+/// A long answer is produced in chunks of about this size: 16 KiB.
+pub(super) const CHUNK_BYTES: usize = 16 << 10;
+
+pub(super) const JSON: &str = "application/json";
+pub(super) const JSON_LINES: &str = "application/x-ndjson";
+
+/// The body of a response.
+pub(crate) enum HttpBody {
+    /// A body of known length. It is empty after the transport has taken it.
+    Whole(Bytes),
+    /// A body that grows when the transport has room. An error breaks the connection or stream.
+    Chunks(Pin<Box<dyn Stream<Item = Result<Bytes, Refusal>>>>),
+}
+
+impl HttpBody {
+    pub(super) fn chunks(chunks: impl Stream<Item = Result<Bytes, Refusal>> + 'static) -> Self {
+        Self::Chunks(Box::pin(chunks))
+    }
+
+    /// A response with this body.
+    pub(super) fn respond(self, status: StatusCode, content_type: &'static str) -> Response<Self> {
+        let mut response = Response::new(self);
+        *response.status_mut() = status;
+        let headers = response.headers_mut();
+        headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
+        if matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE) {
+            headers.insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
+        }
+        if status == StatusCode::UNAUTHORIZED {
+            headers.insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+        }
+        response
+    }
+}
+
+impl Body for HttpBody {
+    type Data = Bytes;
+    type Error = Refusal;
+
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Refusal>>> {
+        match self.get_mut() {
+            Self::Whole(bytes) if bytes.is_empty() => Poll::Ready(None),
+            Self::Whole(bytes) => Poll::Ready(Some(Ok(Frame::data(std::mem::take(bytes))))),
+            Self::Chunks(chunks) => chunks.poll_next_unpin(cx).map_ok(Frame::data),
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        matches!(self, Self::Whole(bytes) if bytes.is_empty())
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match self {
+            Self::Whole(bytes) => SizeHint::with_exact(bytes.len() as u64),
+            Self::Chunks(_) => SizeHint::default(),
+        }
+    }
+}
+
+/// Why a request has failed.
+#[derive(Debug)]
+pub(super) struct Failure {
+    pub(super) status: StatusCode,
+    pub(super) code: &'static str,
+    pub(super) reason: String,
+    /// Whether the same request can succeed later, or at another node.
+    pub(super) retry: bool,
+    /// The method that the path takes, when the request has another one.
+    pub(super) allowed: Option<Method>,
+}
+
+impl Failure {
+    pub(super) fn new(code: ErrorCode, reason: impl Into<String>) -> Self {
+        let (status, retry) = (status_of(code), code.is_retryable());
+        Self { status, code: code.name(), reason: reason.into(), retry, allowed: None }
+    }
+
+    pub(super) fn malformed(reason: impl Into<String>) -> Self {
+        Self::new(ErrorCode::Malformed, reason)
+    }
+
+    pub(super) fn wrong_method(allowed: Method) -> Self {
+        let failure = Self::new(ErrorCode::ProtocolViolation, format!("this path takes only {allowed}"));
+        Self { allowed: Some(allowed), ..failure.with_status(StatusCode::METHOD_NOT_ALLOWED) }
+    }
+
+    pub(super) fn with_status(self, status: StatusCode) -> Self {
+        Self { status, ..self }
+    }
+
+    /// Adds the fields of the failure to an open object.
+    pub(super) fn describe(&self, json: &mut Json) {
+        json.field("code", self.code).field("reason", &self.reason).field("retry", &self.retry);
+    }
+
+    pub(super) fn into_response(self) -> Response<HttpBody> {
+        let mut json = Json::default();
+        self.describe(json.raw("{"));
+        json.raw("}\n");
+        let mut response = HttpBody::Whole(json.take()).respond(self.status, JSON);
+        if let Some(allowed) = self.allowed.and_then(|method| HeaderValue::from_str(method.as_str()).ok()) {
+            response.headers_mut().insert(header::ALLOW, allowed);
+        }
+        response
+    }
+}
+
+impl From<Refusal> for Failure {
+    fn from(refusal: Refusal) -> Self {
+        Self::new(refusal.code, refusal.reason)
+    }
+}
+
+/// The HTTP status of an error code.
+pub(super) fn status_of(code: ErrorCode) -> StatusCode {
+    match code.status() {
+        _ if matches!(code, ErrorCode::MessageTooLarge | ErrorCode::BatchTooLarge) => StatusCode::PAYLOAD_TOO_LARGE,
+        _ if code == ErrorCode::RetainedFull => StatusCode::INSUFFICIENT_STORAGE,
+        _ if code == ErrorCode::OutOfSequence => StatusCode::SERVICE_UNAVAILABLE,
+        Status::InvalidArgument => StatusCode::BAD_REQUEST,
+        Status::Unauthenticated => StatusCode::UNAUTHORIZED,
+        Status::PermissionDenied => StatusCode::FORBIDDEN,
+        Status::DeadlineExceeded => StatusCode::REQUEST_TIMEOUT,
+        Status::FailedPrecondition | Status::OutOfRange => StatusCode::CONFLICT,
+        Status::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
+        Status::Unimplemented => StatusCode::NOT_IMPLEMENTED,
+        Status::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+        Status::Ok | Status::Internal => StatusCode::INTERNAL_SERVER_ERROR,
+    }
+}

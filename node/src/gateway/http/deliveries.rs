@@ -1,0 +1,96 @@
+//! A subscription whose deliveries are decoded one message at a time.
+//!
+//! The undecoded messages stay in the shard's memory, where they count towards the node's limit.
+
+use std::array;
+use std::future::poll_fn;
+use std::task::{Context, Poll, ready};
+
+use broky_proto::error::Refusal;
+use broky_proto::frame::PREFIX_LEN;
+use broky_proto::v1::{self, ErrorCode, subscribe_request};
+use broky_proto::wire::{Part, Span, scan_delivery};
+use bytes::Bytes;
+use futures_util::stream;
+use http::{HeaderMap, header};
+use prost::Message as _;
+
+use super::answer::Failure;
+use super::query::Query;
+use crate::worker::{Session, SubscribeCall};
+
+/// The next part of a delivery. The parts come in this order.
+pub(super) enum Item {
+    Gaps(Vec<v1::Gap>),
+    /// A message of the log, or a retained value.
+    Message(Part, v1::Message),
+    /// The other fields of the delivery. Every delivery ends with this item.
+    Rest(v1::Delivery),
+}
+
+/// An open subscription.
+pub(super) struct Deliveries {
+    call: SubscribeCall<stream::Iter<array::IntoIter<Result<Bytes, Refusal>, 1>>>,
+    current: Option<Box<Current>>,
+}
+
+/// A delivery whose items are not all taken.
+struct Current {
+    encoded: Bytes,
+    messages: std::vec::IntoIter<(Part, Span)>,
+    rest: v1::Delivery,
+}
+
+/// A request to open a subscription, from the parameters `pattern` and `partition`.
+pub(super) fn open_of(query: &mut Query, headers: &HeaderMap) -> Result<v1::Open, Failure> {
+    let (patterns, key_partitions) = (query.all("pattern"), query.all("partition"));
+    if patterns.is_empty() {
+        return Err(Failure::new(ErrorCode::BadPattern, "give at least one pattern, such as ?pattern=orders.*"));
+    }
+    let agent = headers.get(header::USER_AGENT).and_then(|agent| agent.to_str().ok());
+    Ok(v1::Open { patterns, key_partitions, name: agent.unwrap_or_default().to_owned(), ..v1::Open::default() })
+}
+
+impl Deliveries {
+    /// Opens a subscription, and waits for its confirmation. The first items are those of the confirming delivery.
+    pub(super) async fn open(session: &Session, open: v1::Open) -> Result<(Self, v1::Confirmed), Refusal> {
+        let request = v1::SubscribeRequest { request: Some(subscribe_request::Request::Open(open)) };
+        let call = session.subscribe(stream::iter([Ok(request.encode_to_vec().into())]), String::new());
+        let mut deliveries = Self { call, current: None };
+        let first = poll_fn(|cx| deliveries.poll_delivery(cx)).await?;
+        let Some(confirmed) = first.rest.confirmed.clone() else { unreachable!("the first delivery confirms") };
+        deliveries.current = Some(first);
+        Ok((deliveries, confirmed))
+    }
+
+    /// The next item, or the error that ends the subscription.
+    pub(super) fn poll_item(&mut self, cx: &mut Context<'_>) -> Poll<Result<Item, Refusal>> {
+        let mut current = match self.current.take() {
+            Some(current) => current,
+            None => ready!(self.poll_delivery(cx))?,
+        };
+        let item = if !current.rest.gaps.is_empty() {
+            Item::Gaps(std::mem::take(&mut current.rest.gaps))
+        } else if let Some((part, span)) = current.messages.next() {
+            let encoded = current.encoded.slice_ref(span.of(&current.encoded));
+            Item::Message(part, v1::Message::decode(encoded).map_err(undecodable)?)
+        } else {
+            return Poll::Ready(Ok(Item::Rest(current.rest)));
+        };
+        self.current = Some(current);
+        Poll::Ready(Ok(item))
+    }
+
+    fn poll_delivery(&mut self, cx: &mut Context<'_>) -> Poll<Result<Box<Current>, Refusal>> {
+        let Some(framed) = ready!(self.call.poll_next(cx)) else { unreachable!("no `until` ends the subscription") };
+        let (encoded, mut messages) = (framed?.slice(PREFIX_LEN..), Vec::new());
+        let rest = scan_delivery(&encoded, |span, _, _, part| messages.push((part, span))).map_err(undecodable)?;
+        let rest = v1::Delivery::decode(Bytes::from(rest)).map_err(undecodable)?;
+        Poll::Ready(Ok(Box::new(Current { encoded, messages: messages.into_iter(), rest })))
+    }
+}
+
+/// The bytes of a delivery can come from another node, so invalid ones end only this subscription.
+fn undecodable(error: impl std::fmt::Display) -> Refusal {
+    Refusal::new(ErrorCode::Unspecified, format!("a delivery cannot be decoded: {error}"))
+}

@@ -1,0 +1,281 @@
+//! `GET /v1/subscribe`: a subscription as server-sent events, or as JSON lines.
+//!
+//! `EventSource` reconnects by itself, and sends the id of the last event that it has dispatched. The id is the whole
+//! [`Position`], so any node can continue. It can have kilobytes, so only some events carry it. After a reconnect, the
+//! page gets the messages since that event again.
+//!
+//! **Invariant:** an id passes only messages and gaps that precede it in the stream. A subscription that starts with
+//! the retained values has no id until it has them all, because a resumed one gets only messages.
+//!
+//! Source: <https://html.spec.whatwg.org/multipage/server-sent-events.html>.
+
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use broky_proto::error::Refusal;
+use broky_proto::limits::COUNTED_GAP_MAX;
+use broky_proto::v1::{self, start::Start};
+use broky_proto::wire::Part;
+use bytes::Bytes;
+use futures_util::Stream;
+use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
+use serde_json::json;
+
+use super::answer::{Failure, HttpBody, JSON_LINES};
+use super::deliveries::{Deliveries, Item, open_of};
+use super::json::Json;
+use super::position::Position;
+use super::query::Query;
+use crate::worker::Session;
+
+const EVENT_STREAM: &str = "text/event-stream";
+/// Makes a browser reconnect after one second, instead of three to five.
+const RETRY: &str = "retry: 1000\n";
+/// A quiet stream sends something after this many heartbeats. Proxies close a connection that is silent for a minute.
+const QUIET_HEARTBEATS_MAX: u8 = 15;
+/// Each heartbeat allows this many bytes of ids.
+const ID_BYTES_PER_HEARTBEAT: usize = 512;
+/// This many bytes of messages allow one byte of ids.
+const MESSAGE_BYTES_PER_ID_BYTE: usize = 8;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Format {
+    Events,
+    Lines,
+    LinesWithIds,
+}
+
+/// Opens a subscription. `session` is an error when the user is unknown, or has too many connections.
+pub(super) async fn subscribe(
+    session: Result<Session, Refusal>,
+    headers: HeaderMap,
+    mut query: Query,
+) -> Result<Response<HttpBody>, Failure> {
+    let format = Format::of(&headers, query.switch("ids")?);
+    let mut open = open_of(&mut query, &headers)?;
+    if let Some(name) = query.one("name")? {
+        open.name = String::from_utf8_lossy(&name).into_owned();
+    }
+    let start = start_of(&open, &headers, &mut query)?;
+    query.finish("pattern, partition, from, after, ids, name and token")?;
+    let (mut position, awaits_values) = (Position::new(&open), matches!(start, Start::Latest(_)));
+    if let Start::Resume(resume) = &start {
+        position.advance_all(&resume.cursors);
+    }
+    open.start = Some(v1::Start { start: Some(start) });
+    let mut writer = Writer::new(format, position, awaits_values);
+    let deliveries = match async { Deliveries::open(&session?, open).await }.await {
+        Ok((deliveries, confirmed)) => {
+            writer.cluster_id = confirmed.cluster_id;
+            Some(deliveries)
+        }
+        // `EventSource` never retries after a status other than 200.
+        Err(refusal) if format == Format::Events && refusal.code.is_retryable() => {
+            writer.end(refusal);
+            None
+        }
+        Err(refusal) => return Err(refusal.into()),
+    };
+    let content_type = if format == Format::Events { EVENT_STREAM } else { JSON_LINES };
+    let mut response = HttpBody::chunks(Events { deliveries, writer }).respond(StatusCode::OK, content_type);
+    // nginx then passes each event on at once, whatever its configuration.
+    response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
+    Ok(response)
+}
+
+fn start_of(open: &v1::Open, headers: &HeaderMap, query: &mut Query) -> Result<Start, Failure> {
+    let from = match query.one("from")?.as_deref() {
+        None | Some(b"live") => Start::Live(v1::Live {}),
+        Some(b"earliest") => Start::Earliest(v1::Earliest {}),
+        Some(b"latest") => Start::Latest(v1::Latest::default()),
+        Some(_) => return Err(Failure::malformed("from must be live, earliest or latest")),
+    };
+    let after = query.one("after")?;
+    let ids = [headers.get("last-event-id").map(HeaderValue::as_bytes), after.as_deref()];
+    match ids.into_iter().flatten().find(|id| !id.is_empty()) {
+        Some(id) => {
+            Position::resume(id, open).map(Start::Resume).map_err(|error| Failure::malformed(error.to_string()))
+        }
+        None => Ok(from),
+    }
+}
+
+impl Format {
+    fn of(headers: &HeaderMap, has_ids: bool) -> Self {
+        let mut accepted = headers.get_all(header::ACCEPT).iter().filter_map(|value| value.to_str().ok());
+        match (accepted.any(|value| value.to_ascii_lowercase().contains(EVENT_STREAM)), has_ids) {
+            (true, _) => Self::Events,
+            (false, true) => Self::LinesWithIds,
+            (false, false) => Self::Lines,
+        }
+    }
+
+    /// The text between the object of an event and the next event.
+    fn separator(self) -> &'static str {
+        if self == Self::Events { "\n\n" } else { "\n" }
+    }
+}
+
+/// The body of the response.
+struct Events {
+    /// `None` after the subscription has ended.
+    deliveries: Option<Deliveries>,
+    writer: Writer,
+}
+
+impl Stream for Events {
+    type Item = Result<Bytes, Refusal>;
+
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let Self { deliveries, writer } = self.get_mut();
+        while writer.json.fill()
+            && let Some(Poll::Ready(item)) = deliveries.as_mut().map(|deliveries| deliveries.poll_item(cx))
+        {
+            match item {
+                Ok(Item::Gaps(gaps)) => writer.gaps(gaps),
+                Ok(Item::Message(part, message)) => writer.message(part, message),
+                Ok(Item::Rest(rest)) => writer.rest(&rest),
+                Err(refusal) => {
+                    *deliveries = None;
+                    writer.end(refusal);
+                }
+            }
+        }
+        match (writer.json.len(), deliveries) {
+            (0, Some(_)) => Poll::Pending,
+            (0, None) => Poll::Ready(None),
+            (_, _) => Poll::Ready(Some(Ok(writer.json.take()))),
+        }
+    }
+}
+
+/// Converts the items of deliveries to events, and decides which events carry an id.
+struct Writer {
+    format: Format,
+    json: Json,
+    /// Empty until the subscription is confirmed.
+    cluster_id: Bytes,
+    position: Position,
+    /// Whether retained values are still to come.
+    awaits_values: bool,
+    /// Whether the position has changed since the last id.
+    has_moved: bool,
+    /// How many bytes the stream must still earn before its next id.
+    id_debt_bytes: usize,
+    /// Heartbeats since the last event.
+    quiet_heartbeats: u8,
+}
+
+impl Writer {
+    fn new(format: Format, position: Position, awaits_values: bool) -> Self {
+        let mut json = Json::default();
+        json.raw(if format == Format::Events { RETRY } else { "" });
+        let cluster_id = Bytes::new();
+        Self {
+            format,
+            json,
+            cluster_id,
+            position,
+            awaits_values,
+            has_moved: false,
+            id_debt_bytes: 0,
+            quiet_heartbeats: 0,
+        }
+    }
+
+    fn message(&mut self, part: Part, message: v1::Message) {
+        if part == Part::Messages {
+            self.advance(message.vbucket, message.offset.saturating_add(1));
+        }
+        let before = self.json.len();
+        let payload_bytes = message.payload.len();
+        // Values and messages have no event name, so that `onmessage` gets both.
+        self.json.raw(if self.format == Format::Events { "data: {" } else { "{" });
+        self.json.field("type", if part == Part::Messages { "message" } else { "value" });
+        self.json.message(message, self.format.separator());
+        let earned = (self.json.len() - before + payload_bytes) / MESSAGE_BYTES_PER_ID_BYTE;
+        (self.id_debt_bytes, self.quiet_heartbeats) = (self.id_debt_bytes.saturating_sub(earned), 0);
+    }
+
+    /// Writes one event for all gaps with the same reason, because one loss usually concerns many vbuckets.
+    fn gaps(&mut self, mut gaps: Vec<v1::Gap>) {
+        gaps.iter().for_each(|gap| self.advance(gap.vbucket, gap.to));
+        gaps.sort_by_key(|gap| gap.reason);
+        for gaps in gaps.chunk_by(|one, other| one.reason == other.reason) {
+            let counted = |gap: &v1::Gap| Some(gap.to.saturating_sub(gap.from)).filter(|it| *it < COUNTED_GAP_MAX);
+            let range =
+                |gap: &v1::Gap| json!({"vbucket": gap.vbucket, "from": gap.from.to_string(), "to": gap.to.to_string()});
+            let reason = gaps.first().map(|gap| gap.reason().as_str_name().trim_start_matches("GAP_REASON_"));
+            self.event("gap", false, |json| {
+                json.field("reason", &reason).field("messages", &gaps.iter().map(counted).sum::<Option<u64>>());
+                json.field("ranges", &gaps.iter().map(range).collect::<Vec<_>>());
+            });
+        }
+        // An id follows at once, so that a reconnect does not report the gaps again.
+        self.id_debt_bytes = 0;
+    }
+
+    fn rest(&mut self, rest: &v1::Delivery) {
+        if rest.expired > 0 {
+            self.event("expired", false, |json| {
+                json.field("messages", &rest.expired);
+            });
+        }
+        // The node sends cursors before it evicts the offsets that they pass. With an older id, a reconnect would
+        // report a gap of messages that the subscription never wanted.
+        if !rest.cursors.is_empty() && self.format != Format::Lines && self.position.advance_all(&rest.cursors) {
+            (self.has_moved, self.id_debt_bytes) = (true, 0);
+        }
+        if rest.confirmed.is_some() {
+            self.event("ready", true, |_| ());
+        }
+        if rest.has_latest {
+            self.awaits_values = false;
+            self.event("latest", true, |_| ());
+        }
+        if rest.heartbeat.is_some() {
+            self.id_debt_bytes = self.id_debt_bytes.saturating_sub(ID_BYTES_PER_HEARTBEAT);
+            self.quiet_heartbeats += 1;
+        }
+        // Firefox ignores the id of an event without data, so the id gets an event of its own.
+        if self.has_moved && self.id_debt_bytes == 0 && !self.awaits_values {
+            self.event("position", true, |_| ());
+        }
+        if self.quiet_heartbeats >= QUIET_HEARTBEATS_MAX {
+            self.quiet_heartbeats = 0;
+            self.json.raw(if self.format == Format::Events { ":\n\n" } else { "{\"type\":\"heartbeat\"}\n" });
+        }
+    }
+
+    fn end(&mut self, refusal: Refusal) {
+        self.event("end", !self.cluster_id.is_empty(), |json| Failure::from(refusal).describe(json));
+    }
+
+    fn advance(&mut self, vbucket: u32, offset: u64) {
+        if self.format != Format::Lines {
+            self.position.advance(vbucket, offset);
+            self.has_moved = true;
+        }
+    }
+
+    /// Writes an event that is no message. `fields` adds to its object.
+    fn event(&mut self, name: &str, wants_id: bool, fields: impl FnOnce(&mut Json)) {
+        let has_id = wants_id && !self.awaits_values && self.format != Format::Lines;
+        let id = has_id.then(|| self.position.id(&self.cluster_id));
+        if let Some(id) = &id {
+            (self.has_moved, self.id_debt_bytes) = (false, id.len());
+        }
+        if self.format == Format::Events {
+            if let Some(id) = &id {
+                self.json.raw("id: ").raw(id).raw("\n");
+            }
+            self.json.raw("event: ").raw(name).raw("\ndata: ");
+        }
+        fields(self.json.raw("{").field("type", name));
+        if let Some(id) = id.filter(|_| self.format == Format::LinesWithIds) {
+            self.json.field("id", &id);
+        }
+        self.json.raw("}").raw(self.format.separator());
+        self.quiet_heartbeats = 0;
+    }
+}

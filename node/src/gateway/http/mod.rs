@@ -1,0 +1,146 @@
+//! The HTTP API for browsers, curl and languages without a client. `docs/http.md` describes it.
+//!
+//! Each route converts its request to a message of `broky.v1`, and calls the same [`Session`](crate::worker::Session) as
+//! gRPC. The routes work over HTTP/1.1 ([`serve`]), and on the HTTP/2 connections that also carry gRPC.
+//!
+//! The only guard of its own is [`WebPages`]: a browser sends requests for any page that it shows, but no gRPC calls.
+//!
+//! **Invariant:** an answer grows only as fast as its client reads. So a stalled reader holds one chunk of text.
+
+mod answer;
+mod deliveries;
+mod events;
+mod http1;
+mod json;
+mod lines;
+mod pages;
+mod position;
+mod push;
+mod query;
+mod read;
+mod request;
+mod values;
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use broky_proto::v1::ErrorCode;
+use bytes::Bytes;
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
+use hyper::body::Incoming;
+use percent_encoding::percent_decode_str;
+
+use self::answer::Failure;
+pub(crate) use self::answer::HttpBody;
+pub(super) use self::http1::serve;
+pub(crate) use self::pages::WebPages;
+pub use self::pages::{Origin, OriginError};
+use self::query::Query;
+use crate::worker::Connection;
+
+/// The paths of all routes begin with this text.
+pub(super) const PREFIX: &str = "/v1/";
+
+/// What a path asks for. The bytes are a key.
+enum Route {
+    Push(Bytes),
+    PushLines,
+    Subscribe,
+    Values,
+    Request(Bytes),
+}
+
+/// Answers one request.
+pub(super) async fn respond(
+    connection: Rc<Connection>,
+    pages: Arc<WebPages>,
+    request: Request<Incoming>,
+) -> Response<HttpBody> {
+    let (mut response, origin) = match pages.check_origin(&request) {
+        Ok(origin) => (call(&connection, &pages, request).await.unwrap_or_else(Failure::into_response), origin),
+        Err(failure) => (failure.into_response(), None),
+    };
+    pages.add_headers(origin, response.headers_mut());
+    response
+}
+
+async fn call(
+    connection: &Connection,
+    pages: &WebPages,
+    request: Request<Incoming>,
+) -> Result<Response<HttpBody>, Failure> {
+    let (head, body) = request.into_parts();
+    let route = Route::of(head.uri.path())?;
+    if head.method == Method::OPTIONS {
+        return Ok(pages::preflight());
+    }
+    if head.method != route.method() {
+        return Err(Failure::wrong_method(route.method()));
+    }
+    let mut query = Query::parse(head.uri.query().unwrap_or_default());
+    let credentials = credentials(&route, &head.headers, &mut query)?;
+    if !connection.has_proof(&credentials) {
+        pages.check_host(&head)?;
+    }
+    let session = connection.session(&credentials);
+    if let Route::Subscribe = route {
+        return events::subscribe(session, head.headers, query).await;
+    }
+    let session = session?;
+    match route {
+        Route::Push(key) => push::push_one(session, key, query, &head.headers, body).await,
+        Route::PushLines => push::push_lines(session, query, &head.headers, body).await,
+        Route::Values => values::values(&session, query, &head.headers).await,
+        Route::Request(key) => request::request(session, key, query, &head.headers, body).await,
+        Route::Subscribe => unreachable!("a subscription was answered"),
+    }
+}
+
+/// The `authorization` header of a request. A subscription can have its token in the query instead.
+fn credentials(route: &Route, headers: &HeaderMap, query: &mut Query) -> Result<HeaderMap, Failure> {
+    let value = match (query.one("token")?, route) {
+        (None, _) => headers.get(header::AUTHORIZATION).cloned(),
+        (Some(token), Route::Subscribe) => {
+            let value = HeaderValue::from_bytes(&[b"Bearer ", &token[..]].concat());
+            Some(value.map_err(|_| Failure::malformed("the token has a control character"))?)
+        }
+        (Some(_), Route::Push(_) | Route::PushLines | Route::Values | Route::Request(_)) => {
+            let reason = "only /v1/subscribe takes a token in the query: send the header `Authorization: Bearer TOKEN`";
+            return Err(Failure::malformed(reason));
+        }
+    };
+    Ok(value.map(|value| (header::AUTHORIZATION, value)).into_iter().collect())
+}
+
+impl Route {
+    fn of(path: &str) -> Result<Self, Failure> {
+        let key = |key: &str| Bytes::from_iter(percent_decode_str(key));
+        let Some(rest) = path.strip_prefix(PREFIX) else { return Err(not_found(path)) };
+        match rest.split_once('/').map_or((rest, None), |(name, key)| (name, Some(key))) {
+            ("push", None) => Ok(Self::PushLines),
+            ("subscribe", None) => Ok(Self::Subscribe),
+            ("values", None) => Ok(Self::Values),
+            ("push" | "request", Some("")) | ("request", None) => Err(Failure::malformed("the path names no key")),
+            ("push", Some(rest)) => Ok(Self::Push(key(rest))),
+            ("request", Some(rest)) => Ok(Self::Request(key(rest))),
+            _ => Err(not_found(path)),
+        }
+    }
+
+    fn method(&self) -> Method {
+        match self {
+            Self::Push(_) | Self::PushLines | Self::Request(_) => Method::POST,
+            Self::Subscribe | Self::Values => Method::GET,
+        }
+    }
+}
+
+fn not_found(path: &str) -> Failure {
+    if path.starts_with("/broky.") || path.starts_with("/grpc.") {
+        let failure = Failure::new(ErrorCode::ProtocolViolation, "gRPC needs HTTP/2");
+        return failure.with_status(StatusCode::HTTP_VERSION_NOT_SUPPORTED);
+    }
+    let reason = "this port serves gRPC, /v1/push, /v1/push/KEY, /v1/subscribe, /v1/values and /v1/request/KEY; \
+                  metrics and status are on the admin port";
+    Failure::new(ErrorCode::Unimplemented, reason).with_status(StatusCode::NOT_FOUND)
+}

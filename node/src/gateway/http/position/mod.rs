@@ -1,0 +1,188 @@
+//! The position of an event stream, and its form as an event id.
+//!
+//! A resume token of 1,024 vbuckets has 10 to 20 KiB, but proxies allow 8 KiB for a header. So an id holds only the
+//! offsets, packed into bits ([`pack`]). A node needs neither epoch nor lineage to resume, because the offsets of a
+//! vbucket never repeat.
+//!
+//! An id is base64url of: a version byte, the cluster id, a checksum of the patterns and key_partitions, the packed
+//! offsets, and the CRC-32 of all that. The checksums detect mistakes, and do not protect against forgery.
+
+mod pack;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use broky_proto::v1;
+use bytes::Bytes;
+use thiserror::Error;
+
+use self::pack::{pack, unpack};
+
+const VERSION: u8 = 1;
+const CLUSTER_ID_BYTES: usize = 16;
+/// After this many changes, a position packs them.
+const CHANGES_MAX: usize = 1024;
+
+/// Why a subscription cannot continue at an event id. It must start without the id.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
+pub(super) enum IdError {
+    #[error("Last-Event-ID or `after` is no event id of broky, or is cut or altered")]
+    Damaged,
+    #[error("the event id has version {0}, and this node knows version {VERSION}")]
+    Version(u8),
+    #[error("the event id belongs to a subscription with other patterns or partitions")]
+    OtherSubscription,
+}
+
+/// The next offset of a subscription in each of its vbuckets. Offsets only grow.
+///
+/// A node can have 10,000 event streams, and most are quiet. So the offsets stay packed between two ids.
+pub(super) struct Position {
+    /// The checksum of the patterns and key_partitions.
+    filter: u32,
+    packed: Box<[u8]>,
+    /// Vbuckets and offsets that are not in `packed` yet.
+    changes: Vec<(u32, u64)>,
+}
+
+impl Position {
+    /// A position without any offset.
+    pub(super) fn new(open: &v1::Open) -> Self {
+        Self { filter: filter_of(open), packed: pack(&[]).into(), changes: Vec::new() }
+    }
+
+    /// Reads an event id for the subscription `open`.
+    pub(super) fn resume(id: &[u8], open: &v1::Open) -> Result<v1::Resume, IdError> {
+        let bytes = URL_SAFE_NO_PAD.decode(id).map_err(|_| IdError::Damaged)?;
+        let checked = bytes.split_last_chunk().filter(|(it, crc)| crc32fast::hash(it) == u32::from_le_bytes(**crc));
+        let (version, rest) = checked.and_then(|(content, _)| content.split_first()).ok_or(IdError::Damaged)?;
+        if *version != VERSION {
+            return Err(IdError::Version(*version));
+        }
+        let (cluster_id, rest) = rest.split_at_checked(CLUSTER_ID_BYTES).ok_or(IdError::Damaged)?;
+        let (filter, packed) = rest.split_first_chunk().ok_or(IdError::Damaged)?;
+        if u32::from_le_bytes(*filter) != filter_of(open) {
+            return Err(IdError::OtherSubscription);
+        }
+        let cursor = |(vbucket, offset)| v1::Cursor { vbucket, offset, ..v1::Cursor::default() };
+        let cursors = unpack(packed).ok_or(IdError::Damaged)?.into_iter().map(cursor).collect();
+        Ok(v1::Resume { cluster_id: Bytes::copy_from_slice(cluster_id), cursors, ..v1::Resume::default() })
+    }
+
+    /// Moves a vbucket to `offset`, unless it is further already.
+    pub(super) fn advance(&mut self, vbucket: u32, offset: u64) {
+        match self.changes.last_mut() {
+            Some((last, known)) if *last == vbucket => *known = offset.max(*known),
+            Some(_) | None => self.changes.push((vbucket, offset)),
+        }
+        if self.changes.len() >= CHANGES_MAX {
+            self.pack_changes();
+        }
+    }
+
+    /// Applies cursors. Returns whether they, or earlier changes, have moved the packed offsets.
+    pub(super) fn advance_all(&mut self, cursors: &[v1::Cursor]) -> bool {
+        self.changes.extend(cursors.iter().map(|cursor| (cursor.vbucket, cursor.offset)));
+        self.pack_changes()
+    }
+
+    /// The event id of this position.
+    pub(super) fn id(&mut self, cluster_id: &[u8]) -> String {
+        self.pack_changes();
+        let mut bytes = [&[VERSION][..], cluster_id, &self.filter.to_le_bytes(), &self.packed].concat();
+        bytes.extend_from_slice(&crc32fast::hash(&bytes).to_le_bytes());
+        URL_SAFE_NO_PAD.encode(bytes)
+    }
+
+    /// Returns whether an offset has changed.
+    fn pack_changes(&mut self) -> bool {
+        if self.changes.is_empty() {
+            return false;
+        }
+        let Some(mut offsets) = unpack(&self.packed) else { unreachable!("packed offsets cannot be read") };
+        offsets.extend(std::mem::take(&mut self.changes));
+        offsets.sort_by_key(|(vbucket, offset)| (*vbucket, u64::MAX - offset));
+        offsets.dedup_by_key(|(vbucket, _)| *vbucket);
+        let before = std::mem::replace(&mut self.packed, pack(&offsets).into());
+        before != self.packed
+    }
+}
+
+/// A checksum of the patterns and key_partitions, whatever their order.
+fn filter_of(open: &v1::Open) -> u32 {
+    let mut hasher = crc32fast::Hasher::new();
+    for list in [&open.patterns, &open.key_partitions] {
+        let sorted: std::collections::BTreeSet<_> = list.iter().collect();
+        hasher.update(&(sorted.len() as u64).to_le_bytes());
+        for item in sorted {
+            hasher.update(&(item.len() as u64).to_le_bytes());
+            hasher.update(item);
+        }
+    }
+    hasher.finalize()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const CLUSTER: [u8; 16] = [7; 16];
+
+    fn open(patterns: &[&'static str]) -> v1::Open {
+        v1::Open { patterns: patterns.iter().map(|pattern| Bytes::from(*pattern)).collect(), ..v1::Open::default() }
+    }
+
+    fn id_of(offsets: impl IntoIterator<Item = (u32, u64)>) -> String {
+        let mut position = Position::new(&open(&["a", "b"]));
+        offsets.into_iter().for_each(|(vbucket, offset)| position.advance(vbucket, offset));
+        position.id(&CLUSTER)
+    }
+
+    fn offsets_of(id: &str) -> Vec<(u32, u64)> {
+        let resume = Position::resume(id.as_bytes(), &open(&["b", "a"])).unwrap();
+        assert_eq!(resume.cluster_id, CLUSTER[..]);
+        resume.cursors.iter().map(|cursor| (cursor.vbucket, cursor.offset)).collect()
+    }
+
+    #[test]
+    fn id_holds_the_highest_offset_of_each_vbucket() {
+        let many = (0..5_000).map(|number| (number % 3, u64::from(number)));
+        let id = id_of([(9, 4), (9, 3), (1, u64::MAX)].into_iter().chain(many).chain([(9, 2)]));
+        assert_eq!(offsets_of(&id), [(0, 4_998), (1, u64::MAX), (2, 4_997), (9, 4)]);
+    }
+
+    #[test]
+    fn id_of_version_1_stays_valid() {
+        assert_eq!(id_of([(3, 17), (700, (2 << 40) + 5)]), "AQcHBwcHBwcHBwcHBwcHBwcBdMISs4D_1RqAGYDmAh4Bv5GLxw");
+    }
+
+    #[test]
+    fn id_of_1024_vbuckets_fits_a_header_of_8_kib() {
+        let random = |number: u32| u64::from(number).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 24;
+        let lineage = |number: u32| u64::from(number % 16).pow(6) << 40;
+        let id = id_of((0..1024).map(|vbucket| (vbucket, lineage(vbucket) | random(vbucket))));
+        assert!(format!("Last-Event-ID: {id}\r\n").len() <= 8 << 10, "{}", id.len());
+        assert!(id_of((0..1024).map(|vbucket| (vbucket, 0))).len() < 100, "a new cluster has short ids");
+    }
+
+    #[test]
+    fn id_of_another_subscription_is_refused() {
+        let id = id_of([(1, 2)]);
+        let narrowed = v1::Open { key_partitions: vec!["p".into()], ..open(&["a", "b"]) };
+        for other in [open(&["a"]), open(&["ab"]), narrowed] {
+            assert_eq!(Position::resume(id.as_bytes(), &other), Err(IdError::OtherSubscription));
+        }
+    }
+
+    #[test]
+    fn every_truncation_and_every_flipped_bit_is_refused() {
+        let (id, open) = (id_of([(1, 2), (5, 1 << 41)]).into_bytes(), open(&["a", "b"]));
+        for len in 0..id.len() {
+            assert_eq!(Position::resume(&id[..len], &open), Err(IdError::Damaged), "{len} bytes");
+        }
+        for bit in 0..id.len() * 8 {
+            let mut wrong = id.clone();
+            wrong[bit / 8] ^= 1 << (bit % 8);
+            assert_eq!(Position::resume(&wrong, &open), Err(IdError::Damaged), "bit {bit}");
+        }
+    }
+}

@@ -1,0 +1,219 @@
+//! `POST /v1/push/KEY` and `POST /v1/push`.
+
+use std::collections::BTreeMap;
+
+use broky_net::tls::sha256;
+use broky_proto::error::Refusal;
+use broky_proto::v1::{ErrorCode, Message, Outcome, OutcomeKind, PushRequest, PushResponse};
+use bytes::Bytes;
+use futures_util::stream;
+use http::{HeaderMap, HeaderValue, Response, StatusCode};
+use hyper::body::Incoming;
+use prost::Message as _;
+
+use super::answer::{Failure, HttpBody, JSON, JSON_LINES, status_of};
+use super::json::Json;
+use super::lines;
+use super::query::Query;
+use super::read::{check_encoding, read_body};
+use crate::worker::Session;
+
+/// How the node recognises a repeated request.
+pub(super) enum Repeats {
+    /// Each request is new.
+    Unrecognised,
+    /// By this `Idempotency-Key` together with the messages.
+    ByKey(HeaderValue),
+    /// By the producer id and the first sequence, as in gRPC.
+    BySequence { producer: u64, sequence: u64 },
+}
+
+/// Pushes the body as one message.
+pub(super) async fn push_one(
+    session: Session,
+    key: Bytes,
+    mut query: Query,
+    headers: &HeaderMap,
+    body: Incoming,
+) -> Result<Response<HttpBody>, Failure> {
+    let (retain, ttl_ms) = (query.switch("retain")?, query.number("ttl_ms")?.unwrap_or_default());
+    let message = Message { retain, ttl_ms, ..envelope(key, &mut query)? };
+    let repeats = Repeats::of(&mut query, headers)?;
+    query.finish("partition, retain, ttl_ms, header, producer and sequence")?;
+    check_encoding(headers)?;
+    let messages = move |payload| Ok(vec![Message { payload, ..message }]);
+    let mut outcomes = Outcomes::new(push(&session, (body, ErrorCode::MessageTooLarge), messages, repeats).await?);
+    Ok(HttpBody::Whole(outcomes.next().unwrap_or_default()).respond(outcomes.status(), JSON))
+}
+
+/// Pushes each line of the body as a message.
+pub(super) async fn push_lines(
+    session: Session,
+    mut query: Query,
+    headers: &HeaderMap,
+    body: Incoming,
+) -> Result<Response<HttpBody>, Failure> {
+    let repeats = Repeats::of(&mut query, headers)?;
+    query.finish("producer and sequence")?;
+    check_encoding(headers)?;
+    let messages = |body: Bytes| lines::messages(&body);
+    let outcomes = Outcomes::new(push(&session, (body, ErrorCode::BatchTooLarge), messages, repeats).await?);
+    let status = outcomes.status();
+    Ok(HttpBody::chunks(stream::iter(outcomes.map(Ok))).respond(status, JSON_LINES))
+}
+
+/// A message without a payload, from the parameters `partition` and `header`.
+pub(super) fn envelope(key: Bytes, query: &mut Query) -> Result<Message, Failure> {
+    let header = |pair: Bytes| {
+        let at = pair.iter().position(|byte| *byte == b'=')?;
+        Some((String::from_utf8(pair.slice(..at).into()).ok()?, pair.slice(at + 1..)))
+    };
+    let headers = query.all("header").into_iter().map(header).collect::<Option<_>>();
+    let headers = headers.ok_or_else(|| Failure::malformed("header must be NAME=VALUE, with a name in UTF-8"))?;
+    Ok(Message { key, key_partition: query.one("partition")?.unwrap_or_default(), headers, ..Message::default() })
+}
+
+/// Reads a body and pushes its `messages`. The error code is for a body over the limit.
+pub(super) async fn push(
+    session: &Session,
+    (body, too_large): (Incoming, ErrorCode),
+    messages: impl FnOnce(Bytes) -> Result<Vec<Message>, Refusal> + 'static,
+    repeats: Repeats,
+) -> Result<PushResponse, Refusal> {
+    let reader = session.clone();
+    // The session polls this future only when the user's rate limit allows a request.
+    let request = async move {
+        let messages = messages(read_body(&reader, body, too_large).await?)?;
+        let (producer_id, sequence) = repeats.numbers(&messages);
+        let request = PushRequest { messages, producer_id, sequence, want_positions: true, ..PushRequest::default() };
+        Ok(Bytes::from(request.encode_to_vec()))
+    };
+    match session.push_one(Box::pin(stream::once(request))).await? {
+        Some(response) => Ok(response),
+        None => unreachable!("the stream had a request"),
+    }
+}
+
+impl Repeats {
+    fn of(query: &mut Query, headers: &HeaderMap) -> Result<Self, Failure> {
+        let key = headers.get("idempotency-key").filter(|key| !key.is_empty());
+        match (query.number("producer")?, query.number("sequence")?, key) {
+            (None, None, None) => Ok(Self::Unrecognised),
+            (None, None, Some(key)) => Ok(Self::ByKey(key.clone())),
+            (Some(producer @ 1..), Some(sequence @ 1..), None) => Ok(Self::BySequence { producer, sequence }),
+            (_, _, None) => Err(Failure::malformed("producer and sequence belong together, and both begin at 1")),
+            (_, _, Some(_)) => Err(Failure::malformed("give either Idempotency-Key, or producer and sequence")),
+        }
+    }
+
+    /// The producer id and the first sequence.
+    fn numbers(&self, messages: &[Message]) -> (u64, u64) {
+        match self {
+            Self::Unrecognised => (0, 0),
+            Self::BySequence { producer, sequence } => (*producer, *sequence),
+            Self::ByKey(key) => (producer_of(key.as_bytes(), messages), 1),
+        }
+    }
+}
+
+/// The producer id of a request with an `Idempotency-Key`. It depends on the messages too. Otherwise two programs that
+/// both use the key "1" would lose each other's messages.
+///
+/// All nodes must compute the same id, also during an upgrade.
+fn producer_of(key: &[u8], messages: &[Message]) -> u64 {
+    let mut content = Vec::new();
+    let mut add = |field: &[u8]| {
+        content.extend_from_slice(&(field.len() as u64).to_le_bytes());
+        content.extend_from_slice(field);
+    };
+    add(key);
+    for message in messages {
+        [&message.key, &message.key_partition, &message.payload].into_iter().for_each(|field| add(field));
+        for number in [message.retain.into(), message.ttl_ms.into(), message.headers.len() as u64] {
+            add(&number.to_le_bytes());
+        }
+        for (name, value) in message.headers.iter().collect::<BTreeMap<_, _>>() {
+            add(name.as_bytes());
+            add(value);
+        }
+    }
+    let [a, b, c, d, e, f, g, h, ..] = sha256(&content);
+    u64::from_le_bytes([a, b, c, d, e, f, g, h]).max(1)
+}
+
+/// The status of a push with this outcome.
+fn status(outcome: &Outcome) -> StatusCode {
+    match outcome.kind() {
+        OutcomeKind::Committed => StatusCode::OK,
+        OutcomeKind::Rejected => status_of(outcome.code()),
+        OutcomeKind::Unknown | OutcomeKind::Unspecified => StatusCode::GATEWAY_TIMEOUT,
+    }
+}
+
+/// Yields one line for each message of a request, in chunks.
+struct Outcomes {
+    response: PushResponse,
+    /// The index of the next message.
+    next: u32,
+}
+
+impl Outcomes {
+    fn new(response: PushResponse) -> Self {
+        Self { response, next: 0 }
+    }
+
+    /// The status of the first failure that a retry can mend, or else of the first failure.
+    fn status(&self) -> StatusCode {
+        let failures = self.response.outcomes.iter().filter(|outcome| outcome.kind() != OutcomeKind::Committed);
+        failures.min_by_key(|outcome| !outcome.retry).map_or(StatusCode::OK, status)
+    }
+
+    /// Writes the line of the next message. `None` after the last one.
+    fn write(&mut self, json: &mut Json) -> Option<()> {
+        let (PushResponse { outcomes, positions }, index) = (&self.response, self.next);
+        let outcome = outcomes.get(outcomes.partition_point(|it| it.first + it.count <= index))?;
+        self.next += 1;
+        let name = match outcome.kind() {
+            OutcomeKind::Committed => "committed",
+            OutcomeKind::Rejected => "rejected",
+            OutcomeKind::Unknown | OutcomeKind::Unspecified => "unknown",
+        };
+        json.raw("{").field("outcome", name);
+        match outcome.kind() == OutcomeKind::Committed {
+            true => json.field("duplicate", &outcome.duplicate),
+            false => {
+                json.field("code", outcome.code().name()).field("reason", &outcome.reason);
+                json.field("retry", &outcome.retry)
+            }
+        };
+        let position = positions.get(positions.partition_point(|it| it.first + it.count <= index));
+        if let Some(position) = position.filter(|position| position.first <= index) {
+            let offset = position.offset + u64::from(index - position.first);
+            json.field("vbucket", &position.vbucket).field("offset", &offset.to_string());
+        }
+        json.raw("}\n");
+        Some(())
+    }
+}
+
+impl Iterator for Outcomes {
+    type Item = Bytes;
+
+    fn next(&mut self) -> Option<Bytes> {
+        let mut json = Json::default();
+        while json.fill() && self.write(&mut json).is_some() {}
+        Some(json.take()).filter(|chunk| !chunk.is_empty())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn producer_of_an_idempotency_key_never_changes() {
+        let headers = ["a", "b", "c", "d"].map(|name| (name.to_owned(), Bytes::from(name))).into();
+        let message = Message { key: "k".into(), payload: "p".into(), headers, ..Message::default() };
+        assert_eq!(producer_of(b"order-17", &[message]), 1_747_106_624_982_502_719);
+    }
+}

@@ -1,0 +1,79 @@
+//! `POST /v1/request/KEY`: pushes a request, and answers with its reply.
+//!
+//! Each request has an inbox of its own ([`broky_proto::request`]), which is subscribed before the push.
+
+use std::future::poll_fn;
+use std::time::Duration;
+
+use broky_net::tls::new_token;
+use broky_proto::error::Refusal;
+use broky_proto::request::{CORRELATION_ID, ERROR, INBOX_PREFIX, REPLY_TO};
+use broky_proto::v1::{self, ErrorCode, OutcomeKind};
+use bytes::Bytes;
+use http::{HeaderMap, Response, StatusCode};
+use hyper::body::Incoming;
+
+use super::answer::{Failure, HttpBody};
+use super::deliveries::{Deliveries, Item};
+use super::push::{Repeats, envelope, push};
+use super::query::Query;
+use super::read::check_encoding;
+use crate::worker::Session;
+
+const TIMEOUT_MS_DEFAULT: u32 = 10_000;
+
+pub(super) async fn request(
+    session: Session,
+    key: Bytes,
+    mut query: Query,
+    headers: &HeaderMap,
+    body: Incoming,
+) -> Result<Response<HttpBody>, Failure> {
+    let timeout_ms = query.number("timeout_ms")?.unwrap_or(TIMEOUT_MS_DEFAULT);
+    if timeout_ms == 0 {
+        return Err(Failure::malformed("timeout_ms must be at least 1"));
+    }
+    // No responder needs a request after its sender has given up.
+    let message = v1::Message { ttl_ms: timeout_ms, ..envelope(key, &mut query)? };
+    query.finish("partition, header and timeout_ms")?;
+    check_encoding(headers)?;
+    let exchange = tokio::time::timeout(Duration::from_millis(timeout_ms.into()), exchange(&session, message, body));
+    let late = |_| unanswered(Refusal::new(ErrorCode::TimedOut, format!("no reply within {timeout_ms} ms")));
+    let reply = exchange.await.map_err(late)??;
+    match reply.headers.get(ERROR) {
+        Some(reason) => {
+            let failure = Failure::new(ErrorCode::Unspecified, String::from_utf8_lossy(reason));
+            Err(Failure { code: "FAILED", ..failure.with_status(StatusCode::BAD_GATEWAY) })
+        }
+        // The copy releases the shard's memory, which a client that does not read would hold.
+        None => {
+            Ok(HttpBody::Whole(Bytes::copy_from_slice(&reply.payload))
+                .respond(StatusCode::OK, "application/octet-stream"))
+        }
+    }
+}
+
+async fn exchange(session: &Session, mut message: v1::Message, body: Incoming) -> Result<v1::Message, Failure> {
+    let random = new_token().map_err(|error| Failure::new(ErrorCode::Unspecified, error.to_string()))?;
+    let key = Bytes::from(format!("{INBOX_PREFIX}{random}"));
+    let (patterns, key_partitions) = (vec![key.clone()], vec![key.clone()]);
+    let open = v1::Open { patterns, key_partitions, name: "HTTP request".to_owned(), ..v1::Open::default() };
+    let (mut inbox, _) = Deliveries::open(session, open).await?;
+    message.headers.extend([(REPLY_TO.to_owned(), key), (CORRELATION_ID.to_owned(), Bytes::from("1"))]);
+    let messages = move |payload| Ok(vec![v1::Message { payload, ..message }]);
+    let response = push(session, (body, ErrorCode::MessageTooLarge), messages, Repeats::Unrecognised).await?;
+    // A request with an unknown outcome may be stored, so its reply can still come.
+    if let Some(outcome) = response.outcomes.iter().find(|outcome| outcome.kind() == OutcomeKind::Rejected) {
+        return Err(Failure::new(outcome.code(), &outcome.reason));
+    }
+    loop {
+        if let Item::Message(_, reply) = poll_fn(|cx| inbox.poll_item(cx)).await.map_err(unanswered)? {
+            return Ok(reply);
+        }
+    }
+}
+
+/// The failure of a request that a responder may have processed.
+fn unanswered(refusal: Refusal) -> Failure {
+    Failure { retry: false, ..Failure::from(refusal).with_status(StatusCode::GATEWAY_TIMEOUT) }
+}

@@ -1,0 +1,94 @@
+//! `GET /v1/values`: the retained values as a JSON array.
+
+use std::collections::HashSet;
+use std::hash::{BuildHasher as _, RandomState};
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use broky_proto::error::Refusal;
+use broky_proto::v1::{self, ErrorCode, start::Start};
+use broky_proto::wire::Part;
+use bytes::Bytes;
+use futures_util::{Stream, StreamExt as _, stream};
+use http::{HeaderMap, Response, StatusCode};
+
+use super::answer::{Failure, HttpBody, JSON};
+use super::deliveries::{Deliveries, Item, open_of};
+use super::json::Json;
+use super::query::Query;
+use crate::worker::Session;
+
+/// The request fails after this many heartbeats without a value: another node does not send its values.
+const IDLE_HEARTBEATS_MAX: u8 = 15;
+
+pub(super) async fn values(
+    session: &Session,
+    mut query: Query,
+    headers: &HeaderMap,
+) -> Result<Response<HttpBody>, Failure> {
+    let start = v1::Start { start: Some(Start::Latest(v1::Latest { all_keys: true })) };
+    let open = v1::Open { start: Some(start), ..open_of(&mut query, headers)? };
+    query.finish("pattern and partition")?;
+    let (deliveries, _) = Deliveries::open(session, open).await?;
+    let mut values = Values {
+        deliveries: Some(deliveries),
+        json: Json::default(),
+        sent: HashSet::new(),
+        hasher: RandomState::new(),
+        idle_heartbeats: 0,
+    };
+    // Until the first chunk is sent, an error can still have its status.
+    let first = values.next().await.transpose()?;
+    Ok(HttpBody::chunks(stream::iter(first.map(Ok)).chain(values)).respond(StatusCode::OK, JSON))
+}
+
+/// The array, in full chunks.
+struct Values {
+    /// `None` after the last value.
+    deliveries: Option<Deliveries>,
+    json: Json,
+    /// The hashes of the sent keys. A key comes again when its value is replaced during the request. The node's limit
+    /// for retained values bounds the size.
+    sent: HashSet<u64>,
+    hasher: RandomState,
+    idle_heartbeats: u8,
+}
+
+impl Values {
+    fn handle(&mut self, item: Item) -> Result<(), Refusal> {
+        match item {
+            Item::Message(Part::Retained, value) => {
+                self.idle_heartbeats = 0;
+                if self.sent.insert(self.hasher.hash_one((&value.key, &value.key_partition))) {
+                    self.json.raw(if self.sent.len() == 1 { "[\n{" } else { ",\n{" }).message(value, "");
+                }
+            }
+            Item::Rest(rest) if rest.has_latest => {
+                self.json.raw(if self.sent.is_empty() { "[]\n" } else { "\n]\n" });
+                self.deliveries = None;
+            }
+            Item::Rest(rest) => self.idle_heartbeats += u8::from(rest.heartbeat.is_some()),
+            Item::Gaps(_) | Item::Message(Part::Messages, _) => {}
+        }
+        if self.idle_heartbeats > IDLE_HEARTBEATS_MAX {
+            let reason = "another node does not send its values: it is unavailable, or has an older version";
+            return Err(Refusal::new(ErrorCode::NotReady, reason));
+        }
+        Ok(())
+    }
+}
+
+impl Stream for Values {
+    type Item = Result<Bytes, Refusal>;
+
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let values = self.get_mut();
+        while values.json.fill()
+            && let Some(deliveries) = &mut values.deliveries
+        {
+            let item = std::task::ready!(deliveries.poll_item(cx))?;
+            values.handle(item)?;
+        }
+        Poll::Ready(Some(values.json.take()).filter(|chunk| !chunk.is_empty()).map(Ok))
+    }
+}
