@@ -1,4 +1,4 @@
-"""A headless Chromium, for the check of the status page."""
+"""A headless Chromium, for the checks of the status page and of the HTTP gateway."""
 
 from __future__ import annotations
 
