@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use broky_cluster_tests::http::{EventStream, call, send};
 use broky_cluster_tests::node::TestNode;
+use broky_cluster_tests::wait::in_time;
 use broky_cluster_tests::with_one_and_three_workers;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -66,6 +67,24 @@ async fn body_over_the_limit_is_refused(workers: u16) {
         assert_eq!((answer.status, answer.json()["code"].as_str()), (413, Some(code)), "{answer:?}");
     }
     assert_nothing_stored(&victim).await;
+    victim.assert_unharmed().await;
+}
+
+#[tokio::test]
+async fn early_refusal_over_http2_does_not_reset_the_stream() {
+    let victim = Victim::start(1).await;
+    let socket = TcpStream::connect(victim.address()).await.unwrap();
+    let (mut sender, connection) = h2::client::handshake(socket).await.unwrap();
+    let connection = tokio::spawn(connection);
+    let request = http::Request::post("http://localhost/v1/push/k").header("content-length", 5 << 20);
+    let (response, mut body) = sender.send_request(request.body(()).unwrap(), false).unwrap();
+    body.send_data(vec![0; 1 << 20].into(), false).unwrap();
+    assert_eq!(in_time("the answer", response).await.unwrap().status(), 413);
+    // The stream's window is smaller than the sent data, so it opens only while the node reads.
+    body.reserve_capacity(1);
+    let capacity = in_time("the window opens", std::future::poll_fn(|cx| body.poll_capacity(cx))).await;
+    assert!(matches!(capacity, Some(Ok(_))), "{capacity:?}");
+    connection.abort();
     victim.assert_unharmed().await;
 }
 

@@ -36,6 +36,7 @@ pub(super) use self::http1::serve;
 pub(crate) use self::pages::WebPages;
 pub use self::pages::{Origin, OriginError};
 use self::query::Query;
+use self::read::RequestBody;
 use crate::worker::Connection;
 
 /// The paths of all routes begin with this text.
@@ -56,6 +57,8 @@ pub(super) async fn respond(
     pages: Arc<WebPages>,
     request: Request<Incoming>,
 ) -> Response<HttpBody> {
+    let version = request.version();
+    let request = request.map(|body| RequestBody::new(body, version));
     let (mut response, origin) = match pages.check_origin(&request) {
         Ok(origin) => (call(&connection, &pages, request).await.unwrap_or_else(Failure::into_response), origin),
         Err(failure) => (failure.into_response(), None),
@@ -67,7 +70,7 @@ pub(super) async fn respond(
 async fn call(
     connection: &Connection,
     pages: &WebPages,
-    request: Request<Incoming>,
+    request: Request<RequestBody>,
 ) -> Result<Response<HttpBody>, Failure> {
     let (head, body) = request.into_parts();
     let route = Route::of(head.uri.path())?;

@@ -8,14 +8,13 @@ use broky_proto::v1::{ErrorCode, Message, Outcome, OutcomeKind, PushRequest, Pus
 use bytes::Bytes;
 use futures_util::stream;
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
-use hyper::body::Incoming;
 use prost::Message as _;
 
 use super::answer::{Failure, HttpBody, JSON, JSON_LINES, status_of};
 use super::json::Json;
 use super::lines;
 use super::query::Query;
-use super::read::{check_encoding, read_body};
+use super::read::{RequestBody, check_encoding, read_body};
 use crate::worker::Session;
 
 /// How the node recognises a repeated request.
@@ -34,7 +33,7 @@ pub(super) async fn push_one(
     key: Bytes,
     mut query: Query,
     headers: &HeaderMap,
-    body: Incoming,
+    body: RequestBody,
 ) -> Result<Response<HttpBody>, Failure> {
     let (retain, ttl_ms) = (query.switch("retain")?, query.number("ttl_ms")?.unwrap_or_default());
     let message = Message { retain, ttl_ms, ..envelope(key, &mut query)? };
@@ -51,7 +50,7 @@ pub(super) async fn push_lines(
     session: Session,
     mut query: Query,
     headers: &HeaderMap,
-    body: Incoming,
+    body: RequestBody,
 ) -> Result<Response<HttpBody>, Failure> {
     let repeats = Repeats::of(&mut query, headers)?;
     query.finish("producer and sequence")?;
@@ -76,7 +75,7 @@ pub(super) fn envelope(key: Bytes, query: &mut Query) -> Result<Message, Failure
 /// Reads a body and pushes its `messages`. The error code is for a body over the limit.
 pub(super) async fn push(
     session: &Session,
-    (body, too_large): (Incoming, ErrorCode),
+    (body, too_large): (RequestBody, ErrorCode),
     messages: impl FnOnce(Bytes) -> Result<Vec<Message>, Refusal> + 'static,
     repeats: Repeats,
 ) -> Result<PushResponse, Refusal> {

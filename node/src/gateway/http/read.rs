@@ -3,17 +3,50 @@
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::Poll;
+use std::time::Duration;
 
 use broky_proto::error::Refusal;
 use broky_proto::limits::BATCH_BYTES_MAX;
 use broky_proto::v1::ErrorCode;
 use bytes::Bytes;
-use http::{HeaderMap, header};
+use http::{HeaderMap, Version, header};
 use http_body::Body as _;
 use hyper::body::Incoming;
 
 use super::answer::Failure;
 use crate::worker::Session;
+
+/// How long the node discards the rest of a body over HTTP/2, after it has rejected the request.
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The body of a request.
+///
+/// Dropping an unread body resets its HTTP/2 stream, and curl then reports the reset instead of the answer. So this
+/// type first discards the rest. For HTTP/1, the connection does the same before it closes.
+pub(super) struct RequestBody {
+    /// `None` after the whole body is read.
+    unread: Option<Incoming>,
+    is_http2: bool,
+}
+
+impl RequestBody {
+    pub(super) fn new(body: Incoming, version: Version) -> Self {
+        Self { unread: Some(body).filter(|body| !body.is_end_stream()), is_http2: version == Version::HTTP_2 }
+    }
+}
+
+impl Drop for RequestBody {
+    fn drop(&mut self) {
+        // A worker that stops drops its tasks outside its runtime.
+        let can_discard = self.is_http2 && tokio::runtime::Handle::try_current().is_ok();
+        let Some(mut body) = self.unread.take().filter(|_| can_discard) else { return };
+        tokio::spawn(async move {
+            let discard = async { while let Some(Ok(_)) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {} };
+            // After the time limit, the reset stops the client.
+            let _ = tokio::time::timeout(DISCARD_TIMEOUT, discard).await;
+        });
+    }
+}
 
 /// Rejects a compressed body, which subscribers could not tell from the original.
 pub(super) fn check_encoding(headers: &HeaderMap) -> Result<(), Failure> {
@@ -24,7 +57,12 @@ pub(super) fn check_encoding(headers: &HeaderMap) -> Result<(), Failure> {
 }
 
 /// Reads a whole body. `too_large` is the error code for a body over the limit.
-pub(super) async fn read_body(session: &Session, mut body: Incoming, too_large: ErrorCode) -> Result<Bytes, Refusal> {
+pub(super) async fn read_body(
+    session: &Session,
+    mut whole: RequestBody,
+    too_large: ErrorCode,
+) -> Result<Bytes, Refusal> {
+    let Some(body) = &mut whole.unread else { return Ok(Bytes::new()) };
     let (mut arrival, mut bytes) = (session.arrival(), Vec::new());
     let check = |length: u64| match length > BATCH_BYTES_MAX as u64 {
         true => Err(Refusal::new(too_large, format!("the body has more than {BATCH_BYTES_MAX} bytes"))),
@@ -34,11 +72,14 @@ pub(super) async fn read_body(session: &Session, mut body: Incoming, too_large: 
     loop {
         // The head counts as one byte, so that the time limit also applies to a body that never begins.
         arrival.note_buffered(bytes.len() + 1)?;
-        let next = poll_fn(|cx| match Pin::new(&mut body).poll_frame(cx) {
+        let next = poll_fn(|cx| match Pin::new(&mut *body).poll_frame(cx) {
             Poll::Ready(frame) => Poll::Ready(Ok(frame)),
             Poll::Pending => arrival.poll_timeout(cx).map(Err),
         });
-        let Some(frame) = next.await? else { return Ok(bytes.into()) };
+        let Some(frame) = next.await? else {
+            whole.unread = None;
+            return Ok(bytes.into());
+        };
         let frame = frame.map_err(|error| Refusal::new(ErrorCode::Malformed, format!("incomplete body: {error}")))?;
         if let Some(data) = frame.data_ref() {
             check((bytes.len() + data.len()) as u64)?;

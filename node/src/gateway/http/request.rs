@@ -11,13 +11,12 @@ use broky_proto::request::{CORRELATION_ID, ERROR, INBOX_PREFIX, REPLY_TO};
 use broky_proto::v1::{self, ErrorCode, OutcomeKind};
 use bytes::Bytes;
 use http::{HeaderMap, Response, StatusCode};
-use hyper::body::Incoming;
 
 use super::answer::{Failure, HttpBody};
 use super::deliveries::{Deliveries, Item};
 use super::push::{Repeats, envelope, push};
 use super::query::Query;
-use super::read::check_encoding;
+use super::read::{RequestBody, check_encoding};
 use crate::worker::Session;
 
 const TIMEOUT_MS_DEFAULT: u32 = 10_000;
@@ -27,7 +26,7 @@ pub(super) async fn request(
     key: Bytes,
     mut query: Query,
     headers: &HeaderMap,
-    body: Incoming,
+    body: RequestBody,
 ) -> Result<Response<HttpBody>, Failure> {
     let timeout_ms = query.number("timeout_ms")?.unwrap_or(TIMEOUT_MS_DEFAULT);
     if timeout_ms == 0 {
@@ -53,7 +52,7 @@ pub(super) async fn request(
     }
 }
 
-async fn exchange(session: &Session, mut message: v1::Message, body: Incoming) -> Result<v1::Message, Failure> {
+async fn exchange(session: &Session, mut message: v1::Message, body: RequestBody) -> Result<v1::Message, Failure> {
     let random = new_token().map_err(|error| Failure::new(ErrorCode::Unspecified, error.to_string()))?;
     let key = Bytes::from(format!("{INBOX_PREFIX}{random}"));
     let (patterns, key_partitions) = (vec![key.clone()], vec![key.clone()]);
