@@ -191,7 +191,7 @@ impl Settings {
 
 /// The retained values that match `options`, ordered by key and partition key.
 pub(crate) async fn values(client: &broky_client::Client, options: SubscribeOptions) -> Result<Vec<Received>, Failure> {
-    let mut subscription = client.subscription(options).latest().await?;
+    let mut subscription = client.subscription(options).all_values().await?;
     let (mut values, mut reconnects) = (BTreeMap::new(), 0);
     loop {
         let batch = subscription.next_batch().await.ok_or_else(|| Failure::closed("client"))??;
@@ -200,7 +200,8 @@ pub(crate) async fn values(client: &broky_client::Client, options: SubscribeOpti
             values.clear();
         }
         for value in (0..batch.len()).filter_map(|at| batch.received(at)).filter(|value| value.view().is_retained()) {
-            values.insert((value.key().to_vec(), value.view().key_partition().to_vec()), value);
+            let partition = Some(value.view().key_partition()).filter(|it| !it.is_empty()).unwrap_or(value.key());
+            values.insert((value.key().to_vec(), partition.to_vec()), value);
         }
         if batch.has_latest() {
             return Ok(values.into_values().collect());

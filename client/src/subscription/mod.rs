@@ -58,6 +58,8 @@ pub struct Subscription {
     name: String,
     /// The position at which the subscription ends. `None` when it has no end.
     until: Option<ResumeToken>,
+    /// How the subscription requests the retained values, while it awaits them.
+    latest: broky_proto::v1::Latest,
     intake: Intake,
     state: State,
     /// The partly consumed batch. The `Stream` implementation yields its gaps and messages one by one.
@@ -125,7 +127,7 @@ struct Left {
 
 impl Subscription {
     async fn open(opener: Opener) -> Result<Self, SubscribeError> {
-        let Opener { shared, options, name, until, is_latest } = opener;
+        let Opener { shared, options, name, until, latest } = opener;
         options.check()?;
         let narrowed = options.key_partitions.iter().map(|name| Token::of(name, b"")).collect();
         let cursors = Cursors::new(options.is_complete(), narrowed);
@@ -138,7 +140,8 @@ impl Subscription {
             options,
             name,
             until,
-            intake: Intake::new(cursors, is_latest),
+            latest: latest.unwrap_or_default(),
+            intake: Intake::new(cursors, latest.is_some()),
             state: State::Ended,
             left: None,
             taken: 0,

@@ -5,6 +5,8 @@ use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 
+use broky_proto::v1;
+
 use super::error::SubscribeError;
 use super::options::{ResumeToken, SubscribeOptions};
 use super::{Start, Subscription};
@@ -26,12 +28,13 @@ pub struct Opener {
     pub(super) options: SubscribeOptions,
     pub(super) name: String,
     pub(super) until: Option<ResumeToken>,
-    pub(super) is_latest: bool,
+    /// `None` unless the subscription starts with the retained values.
+    pub(super) latest: Option<v1::Latest>,
 }
 
 impl Opener {
     pub(crate) fn new(shared: Arc<Shared>, options: SubscribeOptions) -> Self {
-        Self { shared, options, name: default_name(), until: None, is_latest: false }
+        Self { shared, options, name: default_name(), until: None, latest: None }
     }
 
     /// Sets the name that `broky subscribers` shows to operators. Default: `program@host`. The name has no other
@@ -54,7 +57,15 @@ impl Opener {
     /// `MessageView::is_retained` distinguishes retained values from live messages, and `Batch::has_latest` marks the
     /// end of the values. When the stream breaks before that end, the subscription delivers all retained values again.
     pub fn latest(mut self) -> Self {
-        self.is_latest = true;
+        self.latest = Some(v1::Latest::default());
+        self
+    }
+
+    /// Like [`Opener::latest`], for a program that reads only up to `Batch::has_latest`. Every key comes before that
+    /// end, also when its value is replaced meanwhile. Such a key can come more than once. Nodes of version 0.2.0 treat
+    /// this like `latest`.
+    pub fn all_values(mut self) -> Self {
+        self.latest = Some(v1::Latest { all_keys: true });
         self
     }
 
@@ -70,7 +81,7 @@ impl Opener {
     pub async fn until_now(self) -> Result<Self, SubscribeError> {
         let options = self.options.clone().start(Start::Live).credit(1);
         let live =
-            Self { shared: Arc::clone(&self.shared), options, name: self.name.clone(), until: None, is_latest: false }
+            Self { shared: Arc::clone(&self.shared), options, name: self.name.clone(), until: None, latest: None }
                 .await?;
         let end = live.resume_token();
         Ok(Self { until: end, ..self })

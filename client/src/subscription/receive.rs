@@ -46,7 +46,7 @@ impl Subscription {
         let start = match self.intake.awaits_latest {
             // The subscription starts with the retained values, and has not received all of them. Until it has, there
             // is no position to resume at. So the new stream requests all retained values.
-            true => v1::Start { start: Some(v1::start::Start::Latest(v1::Latest::default())) },
+            true => v1::Start { start: Some(v1::start::Start::Latest(self.latest)) },
             false => self.intake.cursors.start(self.options.start.to_proto()),
         };
         let until = self.until.as_ref().map(|until| until.resume.cursors.clone()).unwrap_or_default();
