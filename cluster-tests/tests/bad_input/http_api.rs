@@ -71,7 +71,7 @@ async fn body_over_the_limit_is_refused(workers: u16) {
 }
 
 #[tokio::test]
-async fn early_refusal_over_http2_does_not_reset_the_stream() {
+async fn refusal_over_http2_lets_the_upload_continue() {
     let victim = Victim::start(1).await;
     let socket = TcpStream::connect(victim.address()).await.unwrap();
     let (mut sender, connection) = h2::client::handshake(socket).await.unwrap();
@@ -79,11 +79,11 @@ async fn early_refusal_over_http2_does_not_reset_the_stream() {
     let request = http::Request::post("http://localhost/v1/push/k").header("content-length", 5 << 20);
     let (response, mut body) = sender.send_request(request.body(()).unwrap(), false).unwrap();
     body.send_data(vec![0; 1 << 20].into(), false).unwrap();
-    assert_eq!(in_time("the answer", response).await.unwrap().status(), 413);
     // The stream's window is smaller than the sent data, so it opens only while the node reads.
     body.reserve_capacity(1);
     let capacity = in_time("the window opens", std::future::poll_fn(|cx| body.poll_capacity(cx))).await;
     assert!(matches!(capacity, Some(Ok(_))), "{capacity:?}");
+    assert_eq!(in_time("the answer", response).await.unwrap().status(), 413);
     connection.abort();
     victim.assert_unharmed().await;
 }
@@ -114,15 +114,18 @@ async fn wrong_and_foreign_event_ids_are_refused(workers: u16) {
         stream.next().await;
         stream.last_id
     };
-    let own = id_of(victim.address(), SUBSCRIBE).await;
+    let target = "/v1/subscribe?pattern=a";
+    let own = id_of(victim.address(), target).await;
     for (id, status, words) in [
         ("17".to_owned(), 400, "no event id"),
+        // Its checksums match, but it names the vbucket 2^32 - 1.
+        ("AQcHBwcHBwcHBwcHBwcHBwclwPqA_f____v_____-fPnB5SN-yo".to_owned(), 400, "no event id"),
         (own[..own.len() - 1].to_owned(), 400, "cut or altered"),
         (id_of(victim.address(), "/v1/subscribe?pattern=other").await, 400, "other patterns"),
-        (id_of(other.address(), SUBSCRIBE).await, 409, "FOREIGN_CLUSTER"),
+        (id_of(other.address(), target).await, 409, "FOREIGN_CLUSTER"),
     ] {
         let answer =
-            EventStream::open(victim.address(), SUBSCRIBE, &format!("last-event-id: {id}\r\n")).await.unwrap_err();
+            EventStream::open(victim.address(), target, &format!("last-event-id: {id}\r\n")).await.unwrap_err();
         assert!(answer.status == status && answer.body.contains(words), "{answer:?}");
     }
     victim.assert_unharmed().await;
@@ -171,6 +174,13 @@ async fn reader_that_never_reads_harms_nobody(workers: u16) {
     for _ in 0..pushed {
         assert_eq!(call(victim.address(), "POST /v1/push/k", "", vec![b'x'; 1 << 19]).await.status, 200);
     }
+    // Each line has the local address in its second column, and the length of the send queue in its fifth.
+    let (sockets, port) =
+        (std::fs::read_to_string("/proc/net/tcp").unwrap(), format!(":{:04X}", victim.address().port()));
+    let sockets = sockets.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
+    let unsent =
+        sockets.filter(|it| it[1].ends_with(&port)).map(|it| u64::from_str_radix(&it[4][..8], 16).unwrap()).max();
+    assert!(unsent.is_some_and(|bytes| 0 < bytes && bytes < 512 << 10), "the kernel holds {unsent:?} bytes");
     let (mut delivered, mut missed) = (0, 0);
     while delivered + missed < pushed as u64 {
         let event = stalled.next_news().await;

@@ -132,9 +132,9 @@ async fn stream_that_resumes_too_late_gets_one_exact_gap(workers: u16) {
         assert!(client.push(&[message]).await.unwrap().iter().all(Result::is_ok));
     }
     let mut stream = subscribe(&node, ALL, &last_id).await;
-    let gaps = read_until(&mut stream, "ready").await;
-    let [gap] = &gaps[..] else { panic!("{gaps:?}") };
-    assert_eq!(gap["reason"], "EVICTED");
+    let gap = stream.next_news().await;
+    assert_eq!((&gap["reason"], &stream.last_id), (&json!("EVICTED"), &last_id));
+    assert_eq!(stream.next_news().await["type"], "ready");
     for _ in gap["messages"].as_u64().unwrap()..pushed {
         assert_eq!(stream.next_news().await["payload"].as_str().unwrap().len(), 500_000);
     }
@@ -239,11 +239,21 @@ async fn values_have_every_key_once_while_they_change_at_another_node() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     });
+    let reader = second.client().await;
     for _ in 0..10 {
         let values = call(second.address(), "GET /v1/values?pattern=k*", "", "").await.json();
         let values = values.as_array().unwrap_or_else(|| panic!("{values}"));
         let keys: BTreeSet<_> = values.iter().map(|value| value["key"].as_str().unwrap()).collect();
         assert_eq!((keys.len(), values.len()), (KEYS, KEYS));
+
+        let mut subscription = reader.subscription(SubscribeOptions::new(["k*"])).all_values().await.unwrap();
+        let (mut keys, mut has_latest) = (BTreeSet::new(), false);
+        while !has_latest {
+            let batch = in_time("the values", subscription.next_batch()).await.unwrap().unwrap();
+            keys.extend(batch.messages().map(|value| value.key().to_vec()));
+            has_latest = batch.has_latest();
+        }
+        assert_eq!(keys.len(), KEYS, "the Rust client gets every key too");
     }
     changing.abort();
     assert_eq!(call(second.address(), "GET /v1/values?pattern=none", "", "").await.body, "[]\n");

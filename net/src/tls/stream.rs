@@ -43,6 +43,21 @@ impl Stream {
         stream.get_ref().1.peer_certificates()?.first().and_then(super::verify::common_name)
     }
 
+    /// Limits the bytes that wait in the kernel while the other side does not read. The default is 4 MiB on Linux.
+    ///
+    /// # Errors
+    /// When the connection is broken.
+    #[cfg(feature = "node")]
+    pub fn limit_unsent(&self, bytes: u32) -> io::Result<()> {
+        match self {
+            #[cfg(target_os = "linux")]
+            Self::Plain(socket) => socket2::SockRef::from(socket).set_tcp_notsent_lowat(bytes),
+            #[cfg(not(target_os = "linux"))]
+            Self::Plain(_) => Ok(()),
+            Self::Tls(stream) => stream.get_ref().0.0.as_ref().map_or(Ok(()), |inner| inner.limit_unsent(bytes)),
+        }
+    }
+
     /// Takes the connection out of the runtime of this thread.
     ///
     /// # Errors

@@ -20,6 +20,10 @@ const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// How long the node waits for a rejected client to read the answer and close the connection.
 const DISMISS_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// How many bytes may wait in the kernel for an HTTP/1 client. HTTP/1 has no flow control of its own. Without this
+/// limit, some hundred readers that never read use up the kernel's memory for TCP, and all connections stall.
+const HTTP1_UNSENT_BYTES_MAX: u32 = 64 << 10;
+
 /// The first HTTP/2 frame of a server.
 const EMPTY_SETTINGS: &[u8] = b"\0\0\0\x04\0\0\0\0\0";
 /// The frame that refuses a client without TLS: a GOAWAY with the error INADEQUATE_SECURITY and a text.
@@ -96,7 +100,10 @@ async fn begin(socket: TcpStream, tls: Option<&NodeTls>, has_begun_tls: bool) ->
             dismiss(&mut stream, http1_answer(true).as_bytes()).await;
             Sniffed::Refused(io::Error::other("the client does not use TLS"))
         }
-        Ok(false) => Sniffed::Http1(Replayed { stream, unread: read.into() }),
+        Ok(false) => match stream.limit_unsent(HTTP1_UNSENT_BYTES_MAX) {
+            Ok(()) => Sniffed::Http1(Replayed { stream, unread: read.into() }),
+            Err(_) => Sniffed::Silent,
+        },
         Err(_) => Sniffed::Silent,
     }
 }

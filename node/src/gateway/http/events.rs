@@ -51,6 +51,12 @@ pub(super) async fn subscribe(
     headers: HeaderMap,
     mut query: Query,
 ) -> Result<Response<HttpBody>, Failure> {
+    // An unknown user must not make the node unpack an id.
+    if let Err(refusal) = &session
+        && !refusal.code.is_retryable()
+    {
+        return Err(refusal.clone().into());
+    }
     let format = Format::of(&headers, query.switch("ids")?);
     let mut open = open_of(&mut query, &headers)?;
     if let Some(name) = query.one("name")? {
@@ -58,12 +64,11 @@ pub(super) async fn subscribe(
     }
     let start = start_of(&open, &headers, &mut query)?;
     query.finish("pattern, partition, from, after, ids, name and token")?;
-    let (mut position, awaits_values) = (Position::new(&open), matches!(start, Start::Latest(_)));
+    let mut writer = Writer::new(format, Position::new(&open), matches!(start, Start::Latest(_)));
     if let Start::Resume(resume) = &start {
-        position.advance_all(&resume.cursors);
+        writer.resume(resume);
     }
     open.start = Some(v1::Start { start: Some(start) });
-    let mut writer = Writer::new(format, position, awaits_values);
     let deliveries = match async { Deliveries::open(&session?, open).await }.await {
         Ok((deliveries, confirmed)) => {
             writer.cluster_id = confirmed.cluster_id;
@@ -180,6 +185,15 @@ impl Writer {
             has_moved: false,
             id_debt_bytes: 0,
             quiet_heartbeats: 0,
+        }
+    }
+
+    /// Continues at the position of an id.
+    fn resume(&mut self, resume: &v1::Resume) {
+        self.position.advance_all(&resume.cursors);
+        // In some clients, an event before the first id of a stream erases the id of the previous stream.
+        if self.format == Format::Events {
+            self.json.raw("id: ").raw(&self.position.id(&resume.cluster_id)).raw("\n");
         }
     }
 

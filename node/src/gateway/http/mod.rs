@@ -26,7 +26,7 @@ use std::sync::Arc;
 
 use broky_proto::v1::ErrorCode;
 use bytes::Bytes;
-use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version, header};
 use hyper::body::Incoming;
 use percent_encoding::percent_decode_str;
 
@@ -42,7 +42,7 @@ use crate::worker::Connection;
 /// The paths of all routes begin with this text.
 pub(super) const PREFIX: &str = "/v1/";
 
-/// What a path asks for. The bytes are a key.
+/// The route of a path. The bytes are a key.
 enum Route {
     Push(Bytes),
     PushLines,
@@ -57,12 +57,21 @@ pub(super) async fn respond(
     pages: Arc<WebPages>,
     request: Request<Incoming>,
 ) -> Response<HttpBody> {
-    let version = request.version();
-    let request = request.map(|body| RequestBody::new(body, version));
+    let (head, body) = request.into_parts();
+    let (version, (body, unread)) = (head.version, RequestBody::new(body));
+    let request = Request::from_parts(head, body);
     let (mut response, origin) = match pages.check_origin(&request) {
         Ok(origin) => (call(&connection, &pages, request).await.unwrap_or_else(Failure::into_response), origin),
-        Err(failure) => (failure.into_response(), None),
+        Err(failure) => {
+            drop(request);
+            (failure.into_response(), None)
+        }
     };
+    // When an answer overtakes an upload over HTTP/2, curl reports a stream error instead of the answer. An HTTP/1
+    // connection discards the upload after the answer.
+    if version == Version::HTTP_2 {
+        unread.discard().await;
+    }
     pages.add_headers(origin, response.headers_mut());
     response
 }

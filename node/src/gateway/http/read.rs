@@ -9,42 +9,46 @@ use broky_proto::error::Refusal;
 use broky_proto::limits::BATCH_BYTES_MAX;
 use broky_proto::v1::ErrorCode;
 use bytes::Bytes;
-use http::{HeaderMap, Version, header};
+use http::{HeaderMap, header};
 use http_body::Body as _;
 use hyper::body::Incoming;
+use tokio::sync::oneshot;
 
 use super::answer::Failure;
 use crate::worker::Session;
 
-/// How long the node discards the rest of a body over HTTP/2, after it has rejected the request.
+/// How long the node discards the rest of a body before it rejects the request.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The body of a request.
-///
-/// Dropping an unread body resets its HTTP/2 stream, and curl then reports the reset instead of the answer. So this
-/// type first discards the rest. For HTTP/1, the connection does the same before it closes.
-pub(super) struct RequestBody {
-    /// `None` after the whole body is read.
-    unread: Option<Incoming>,
-    is_http2: bool,
-}
+/// The body of a request. When a route drops it before its end, the rest goes to an [`Unread`].
+pub(super) struct RequestBody(Option<(Incoming, oneshot::Sender<Incoming>)>);
+
+/// The part of a body that no route has read.
+pub(super) struct Unread(oneshot::Receiver<Incoming>);
 
 impl RequestBody {
-    pub(super) fn new(body: Incoming, version: Version) -> Self {
-        Self { unread: Some(body).filter(|body| !body.is_end_stream()), is_http2: version == Version::HTTP_2 }
+    pub(super) fn new(body: Incoming) -> (Self, Unread) {
+        let (sender, receiver) = oneshot::channel();
+        (Self((!body.is_end_stream()).then_some((body, sender))), Unread(receiver))
     }
 }
 
 impl Drop for RequestBody {
     fn drop(&mut self) {
-        // A worker that stops drops its tasks outside its runtime.
-        let can_discard = self.is_http2 && tokio::runtime::Handle::try_current().is_ok();
-        let Some(mut body) = self.unread.take().filter(|_| can_discard) else { return };
-        tokio::spawn(async move {
-            let discard = async { while let Some(Ok(_)) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {} };
-            // After the time limit, the reset stops the client.
-            let _ = tokio::time::timeout(DISCARD_TIMEOUT, discard).await;
-        });
+        if let Some((body, sender)) = self.0.take() {
+            // Without a receiver, the request has ended.
+            drop(sender.send(body));
+        }
+    }
+}
+
+impl Unread {
+    /// Reads to the end of the body, or until the time limit.
+    pub(super) async fn discard(mut self) {
+        let Ok(mut body) = self.0.try_recv() else { return };
+        let discard = async { while let Some(Ok(_)) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {} };
+        // After the time limit, a reset of the stream stops the client.
+        let _ = tokio::time::timeout(DISCARD_TIMEOUT, discard).await;
     }
 }
 
@@ -62,7 +66,7 @@ pub(super) async fn read_body(
     mut whole: RequestBody,
     too_large: ErrorCode,
 ) -> Result<Bytes, Refusal> {
-    let Some(body) = &mut whole.unread else { return Ok(Bytes::new()) };
+    let Some((body, _)) = &mut whole.0 else { return Ok(Bytes::new()) };
     let (mut arrival, mut bytes) = (session.arrival(), Vec::new());
     let check = |length: u64| match length > BATCH_BYTES_MAX as u64 {
         true => Err(Refusal::new(too_large, format!("the body has more than {BATCH_BYTES_MAX} bytes"))),
@@ -77,7 +81,7 @@ pub(super) async fn read_body(
             Poll::Pending => arrival.poll_timeout(cx).map(Err),
         });
         let Some(frame) = next.await? else {
-            whole.unread = None;
+            whole.0 = None;
             return Ok(bytes.into());
         };
         let frame = frame.map_err(|error| Refusal::new(ErrorCode::Malformed, format!("incomplete body: {error}")))?;

@@ -59,7 +59,8 @@ impl Values {
         match item {
             Item::Message(Part::Retained, value) => {
                 self.idle_heartbeats = 0;
-                if self.sent.insert(self.hasher.hash_one((&value.key, &value.key_partition))) {
+                let partition = if value.key_partition.is_empty() { &value.key } else { &value.key_partition };
+                if self.sent.insert(self.hasher.hash_one((&value.key, partition))) {
                     self.json.raw(if self.sent.len() == 1 { "[\n{" } else { ",\n{" }).message(value, "");
                 }
             }

@@ -18,7 +18,7 @@ const ORDER_BITS: u32 = 6;
 /// No value of a column has more bits.
 const VALUE_BITS_MAX: u32 = STRETCH_BITS;
 
-/// Packs pairs of a vbucket and an offset. The vbuckets must ascend.
+/// Packs pairs of a vbucket and an offset. The vbuckets must ascend, and lie below 32,768.
 pub(super) fn pack(offsets: &[(u32, u64)]) -> Vec<u8> {
     let mut stretches: Vec<_> = offsets.iter().map(|(_, offset)| offset >> STRETCH_BITS).collect();
     stretches.sort_unstable();
@@ -43,7 +43,7 @@ pub(super) fn unpack(bytes: &[u8]) -> Option<Vec<(u32, u64)>> {
     }
     let mut next = 0;
     let pair = |((step, index), low): ((u64, u64), u64)| {
-        let vbucket = next + step;
+        let vbucket = Some(next + step).filter(|vbucket| *vbucket < VALUES_MAX)?;
         next = vbucket + 1;
         let base = stretches.get(usize::try_from(index).ok()?)?.checked_mul(1 << STRETCH_BITS)?;
         Some((u32::try_from(vbucket).ok()?, base.checked_add(low)?))
@@ -170,6 +170,13 @@ mod tests {
         fn any_bytes_give_ascending_vbuckets_or_nothing(bytes in vec(any::<u8>(), 0..60)) {
             let offsets = unpack(&bytes).unwrap_or_default();
             prop_assert!(offsets.is_sorted_by(|one, other| one.0 < other.0));
+            prop_assert_eq!(unpack(&pack(&offsets)), Some(offsets));
         }
+    }
+
+    #[test]
+    fn vbucket_beyond_every_cluster_is_refused() {
+        assert!(unpack(&pack(&[((1 << 15) - 1, 0)])).is_some());
+        assert_eq!(unpack(&pack(&[(1 << 15, 0)])), None);
     }
 }
