@@ -71,7 +71,8 @@ pub(super) async fn subscribe(
     open.start = Some(v1::Start { start: Some(start) });
     let deliveries = match async { Deliveries::open(&session?, open).await }.await {
         Ok((deliveries, confirmed)) => {
-            writer.cluster_id = confirmed.cluster_id;
+            // Without a copy, the stream would keep the whole confirmation with its cursors.
+            writer.cluster_id = Bytes::copy_from_slice(&confirmed.cluster_id);
             Some(deliveries)
         }
         // `EventSource` never retries after a status other than 200.
