@@ -103,7 +103,7 @@ pub(crate) enum Command {
 ///
 /// An empty variable counts as unset. Compose files create such variables with `${X:-}`.
 pub(crate) fn read() -> Args {
-    let mut command = Args::command().mut_subcommands(|command| map_args(command, without_empty_variable));
+    let mut command = map_args(Args::command(), without_empty_variable);
     let mut words: Vec<_> = std::env::args_os().collect();
     if let Some(tool) = words.first().and_then(command_of) {
         words.splice(..1, ["broky".into(), tool.into()]);

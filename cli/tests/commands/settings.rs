@@ -7,36 +7,25 @@ use crate::cluster::{free, until_nodes};
 use crate::node::{ServedNode, serve_on_free_ports};
 use crate::process::{Process, command, until};
 
-/// Every variable of `broky serve`, except those for listen addresses. If these were empty, the node would use the
-/// default ports, which may be in use.
-const VARIABLES: [&str; 17] = [
-    "BROKY_NAME",
-    "BROKY_ADVERTISE",
-    "BROKY_JOIN",
-    "BROKY_EXPECT",
-    "BROKY_REPLICAS",
-    "BROKY_MIN_ISR",
-    "BROKY_ZONE",
-    "BROKY_DATA_DIR",
-    "BROKY_DEAD_AFTER",
-    "BROKY_GROUP_IDLE",
-    "BROKY_MEMORY",
-    "BROKY_MESSAGE_MAX",
-    "BROKY_VBUCKETS",
-    "BROKY_WORKERS",
-    "BROKY_INSECURE",
-    "BROKY_LOG",
-    "BROKY_AUDIT",
-];
+/// The variables that the help of a command names, and the hidden `BROKY_AUDIT`. Listen addresses are left out: if these
+/// were empty, a node would use the default ports, which may be in use.
+fn variables(subcommand: &str) -> Vec<(String, &'static str)> {
+    let help = String::from_utf8(command(&[subcommand, "--help"]).output().unwrap().stdout).unwrap();
+    let words = help.split(|it: char| !it.is_ascii_uppercase() && it != '_').chain(["BROKY_AUDIT"]);
+    let names = words.filter(|word| word.starts_with("BROKY_") && !word.ends_with("LISTEN"));
+    let variables: Vec<_> = names.map(|name| (name.to_owned(), "")).collect();
+    assert!(variables.iter().any(|(name, _)| name == "BROKY_TLS_CA"), "{help}");
+    variables
+}
 
 #[test]
 fn empty_variables_count_as_unset() {
     let mut serve = command(&serve_on_free_ports(&[]));
-    serve.envs(VARIABLES.map(|name| (name, "")));
+    serve.envs(variables("serve"));
     // `start_as` reads the node's log lines, so it also shows that an empty `BROKY_LOG` keeps the default filter.
     ServedNode::start_as(&mut serve).stop();
     // The error must be about the missing argument, and not about the empty variable.
-    let ended = Process::start(command(&["drain"]).env("BROKY_ADMIN", "")).wait().with_code(2);
+    let ended = Process::start(command(&["drain"]).envs(variables("drain"))).wait().with_code(2);
     assert!(ended.stderr.contains("<NODE>") && !ended.stderr.contains("--admin"), "{}", ended.stderr);
 }
 
