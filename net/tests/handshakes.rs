@@ -138,17 +138,95 @@ async fn certificates_of_another_ca_are_refused_on_each_port() {
 
 /// Writes `expired.pem`, which the folder's CA has signed, and `own.pem`, which is self-signed. Both use the key of n2.
 fn write_wrong_certificates(folder: &Folder) {
+    write_certificate(folder, "expired", |params| {
+        std::fs::write(folder.file("own.pem"), params.self_signed(&key_of(folder, "n2.key")).unwrap().pem()).unwrap();
+        params.not_after = rcgen::date_time_ymd(2000, 1, 1);
+    });
+}
+
+/// Writes `NAME.pem` for the key of n2, with the uses of a node. The folder's CA signs it.
+fn write_certificate(folder: &Folder, name: &str, change: impl FnOnce(&mut rcgen::CertificateParams)) {
     use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 
-    let key = |name| rcgen::KeyPair::from_pem(&std::fs::read_to_string(folder.file(name)).unwrap()).unwrap();
     let mut params = rcgen::CertificateParams::default();
     params.extended_key_usages = vec![ClientAuth, ServerAuth];
-    std::fs::write(folder.file("own.pem"), params.self_signed(&key("n2.key")).unwrap().pem()).unwrap();
+    change(&mut params);
+    let certificate = params.signed_by(&key_of(folder, "n2.key"), &issuer_of(folder)).unwrap();
+    std::fs::write(folder.file(&format!("{name}.pem")), certificate.pem()).unwrap();
+    std::fs::copy(folder.file("n2.key"), folder.file(&format!("{name}.key"))).unwrap();
+}
+
+fn key_of(folder: &Folder, file: &str) -> rcgen::KeyPair {
+    rcgen::KeyPair::from_pem(&std::fs::read_to_string(folder.file(file)).unwrap()).unwrap()
+}
+
+fn issuer_of(folder: &Folder) -> rcgen::Issuer<'static, rcgen::KeyPair> {
     let mut ca = rcgen::CertificateParams::default();
     ca.distinguished_name.push(rcgen::DnType::CommonName, "broky CA");
-    params.not_after = rcgen::date_time_ymd(2000, 1, 1);
-    let expired = params.signed_by(&key("n2.key"), &rcgen::Issuer::new(ca, key("ca.key"))).unwrap();
-    std::fs::write(folder.file("expired.pem"), expired.pem()).unwrap();
+    rcgen::Issuer::new(ca, key_of(folder, "ca.key"))
+}
+
+#[tokio::test]
+async fn every_connection_proves_its_certificate_anew() {
+    let folder = Folder::new();
+    let (node, other, client) = (folder.node("n1"), folder.node("n2"), folder.client("app"));
+    for port in ["client", "admin", "peer"].repeat(2) {
+        let (near, far, address) = sockets().await;
+        let (near, far) = match port {
+            "client" => tokio::join!(client.connect(&address, near), node.accept_client(far)),
+            "admin" => tokio::join!(client.connect_admin(&address, near), node.accept_admin(far)),
+            _ => tokio::join!(other.connect_peer(Stream::Plain(near)), node.accept_peer(far)),
+        };
+        let (mut near, mut far) = (near.unwrap(), far.unwrap());
+        // With this text, the client also reads the node's session tickets.
+        send(&mut far, &mut near).await;
+        let Stream::Tls(far) = far else { panic!("no TLS") };
+        assert_eq!(far.get_ref().1.handshake_kind(), Some(rustls::HandshakeKind::Full), "the {port} port");
+    }
+}
+
+#[tokio::test]
+async fn client_has_the_most_specific_name_of_its_certificate() {
+    use rcgen::DnType::{CommonName, CustomDnType, OrganizationName};
+    use rcgen::SanType::{DnsName, IpAddress, Rfc822Name, URI};
+
+    let folder = Folder::new();
+    let (dns, uri) = (DnsName("a.example".try_into().unwrap()), URI("spiffe://shop/billing".try_into().unwrap()));
+    let (mail, ip) = (Rfc822Name("a@example".try_into().unwrap()), IpAddress([10, 0, 0, 1].into()));
+    // rcgen keeps one value of each type, so the second common name is given by its number.
+    let two_names = vec![(CommonName, "Users"), (CustomDnType(vec![2, 5, 4, 3]), "alice")];
+    for (subject, alternatives, expected) in [
+        (two_names, vec![uri.clone()], "alice"),
+        (vec![], vec![dns.clone(), mail.clone(), uri], "spiffe://shop/billing"),
+        (vec![], vec![dns.clone(), mail], "a@example"),
+        (vec![(OrganizationName, "shop")], vec![ip.clone(), dns], "a.example"),
+        (vec![(OrganizationName, "shop")], vec![ip], "O=shop"),
+    ] {
+        write_certificate(&folder, "named", |params| {
+            (params.distinguished_name, params.subject_alt_names) = (rcgen::DistinguishedName::new(), alternatives);
+            subject.into_iter().for_each(|(kind, value)| params.distinguished_name.push(kind, value));
+        });
+        let (near, far, address) = sockets().await;
+        let (client, node) = (folder.client("named"), folder.node("n1"));
+        let (_, far) = tokio::join!(client.connect(&address, near), node.accept_client(far));
+        assert_eq!(far.unwrap().peer_name().as_deref(), Some(expected));
+    }
+}
+
+#[test]
+fn certificate_expires_with_its_intermediate() {
+    let folder = Folder::new();
+    let (mut between, key) = (rcgen::CertificateParams::default(), rcgen::KeyPair::generate().unwrap());
+    between.distinguished_name.push(rcgen::DnType::CommonName, "intermediate");
+    between.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+    between.not_after = rcgen::date_time_ymd(2100, 1, 1);
+    let (expires, pem) = (between.not_after, between.signed_by(&key, &issuer_of(&folder)).unwrap().pem());
+    let mut own = rcgen::CertificateParams::default();
+    own.extended_key_usages =
+        vec![rcgen::ExtendedKeyUsagePurpose::ClientAuth, rcgen::ExtendedKeyUsagePurpose::ServerAuth];
+    let own = own.signed_by(&key_of(&folder, "n2.key"), &rcgen::Issuer::new(between, key)).unwrap();
+    std::fs::write(folder.file("n2.pem"), own.pem() + &pem).unwrap();
+    assert_eq!(folder.node("n2").expires(), std::time::SystemTime::from(expires));
 }
 
 #[tokio::test]

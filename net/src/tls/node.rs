@@ -8,7 +8,7 @@ use std::task::{Poll, ready};
 use std::time::SystemTime;
 
 use rustls::pki_types::ServerName;
-use rustls::server::WebPkiClientVerifier;
+use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::{ClientConfig, ServerConfig};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
@@ -68,7 +68,7 @@ impl NodeTls {
         Ok(true)
     }
 
-    /// When the node's certificate expires.
+    /// When the node's certificate expires, or an intermediate certificate in its file.
     #[must_use]
     pub fn expires(&self) -> SystemTime {
         self.loaded().expires
@@ -145,8 +145,9 @@ impl Loaded {
         let [ca, certificate, key] = files;
         let (roots, identity) = (Arc::new(read_roots(ca)?), Identity::read(certificate, key)?);
         let first = identity.chain.first().map(|first| first.to_vec()).unwrap_or_default();
-        let expires =
-            expires(&first).ok_or_else(|| TlsError::content(certificate, "the certificate cannot be read"))?;
+        // An unreadable intermediate fails the check below, unless the chain does not need it.
+        let expires = expires(&first).map(|own| identity.chain.iter().filter_map(|it| expires(it)).fold(own, Ord::min));
+        let expires = expires.ok_or_else(|| TlsError::content(certificate, "the certificate cannot be read"))?;
         let clients = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider());
         let clients = clients.allow_unauthenticated().build();
         let clients = clients.map_err(|error| TlsError::content(ca, error.to_string()))?;
@@ -156,7 +157,10 @@ impl Loaded {
         let server = |verifier| {
             let builder = ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
             let builder = builder.with_client_cert_verifier(verifier);
-            builder.with_single_cert(identity.chain.clone(), identity.key.clone_key())
+            let mut config = builder.with_single_cert(identity.chain.clone(), identity.key.clone_key())?;
+            // A resumed session skips the check of the certificate, so an expired one would keep connecting.
+            (config.session_storage, config.send_tls13_tickets) = (Arc::new(NoServerSessionStorage {}), 0);
+            Ok::<_, rustls::Error>(config)
         };
         let mut clients = server(clients).map_err(TlsError::pair(certificate, key))?;
         let mut peers = server(nodes.clone()).map_err(TlsError::unusable(certificate))?;

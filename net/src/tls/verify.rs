@@ -16,6 +16,7 @@ use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, RootCertStore, SignatureScheme,
 };
 use webpki::{EndEntityCert, KeyUsage};
+use x509_cert::ext::pkix::{SubjectAltName, name::GeneralName};
 use x509_cert::{Certificate, der::Decode as _};
 
 /// The object identifier of the X.509 extension that lists a certificate's allowed uses, such as server or client.
@@ -84,13 +85,25 @@ fn lists_uses(certificate: &CertificateDer<'_>) -> bool {
     extensions.iter().any(|extension| extension.extn_id.to_string() == EXTENDED_KEY_USAGE)
 }
 
-/// The common name in a certificate: the name of a node, client or user.
-pub(crate) fn common_name(certificate: &CertificateDer<'_>) -> Option<String> {
-    let parsed = Certificate::from_der(certificate).ok()?;
-    let subject = parsed.tbs_certificate.subject.0;
-    let mut parts = subject.iter().flat_map(|part| part.0.iter());
-    let name = parts.find(|part| part.oid.to_string() == COMMON_NAME)?;
-    String::from_utf8(name.value.value().to_vec()).ok()
+/// The name of a certificate's holder: a node, client or user. `None` when the certificate cannot be parsed.
+///
+/// This is the last common name, because a subject goes from the general to the specific. cert-manager and SPIFFE issue
+/// certificates without one. Their name is the first URI, email address or DNS name, in this order of preference.
+pub(crate) fn holder(certificate: &CertificateDer<'_>) -> Option<String> {
+    let parsed = Certificate::from_der(certificate).ok()?.tbs_certificate;
+    let mut parts = parsed.subject.0.iter().flat_map(|part| part.0.iter());
+    if let Some(name) = parts.rfind(|part| part.oid.to_string() == COMMON_NAME) {
+        return String::from_utf8(name.value.value().to_vec()).ok();
+    }
+    let alternatives = parsed.get::<SubjectAltName>().ok()?.map(|(_, names)| names.0).unwrap_or_default();
+    let ranked = alternatives.iter().filter_map(|name| match name {
+        GeneralName::UniformResourceIdentifier(uri) => Some((0, uri)),
+        GeneralName::Rfc822Name(address) => Some((1, address)),
+        GeneralName::DnsName(host) => Some((2, host)),
+        _ => None,
+    });
+    let best = ranked.min_by_key(|(rank, _)| *rank);
+    Some(best.map_or_else(|| parsed.subject.to_string(), |(_, name)| name.to_string()))
 }
 
 /// When a certificate expires. `None` when the certificate cannot be parsed.
