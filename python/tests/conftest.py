@@ -1,6 +1,8 @@
 """Helpers of the tests. `BROKY_BINARY` names the broker; scripts/check/python sets it."""
 
+import os
 import select
+import signal
 import subprocess
 import sys
 import textwrap
@@ -16,6 +18,12 @@ SECONDS = 30
 
 sys.path.append(str(ROOT / "scripts" / "check"))
 pytest_plugins = ["pytester"]
+
+
+def stop(node):
+    node.process.send_signal(signal.SIGSTOP)
+    # On a busy machine, the node's other threads keep answering until one of them has taken the signal.
+    os.waitid(os.P_PID, node.process.pid, os.WSTOPPED)
 
 
 def until(condition):

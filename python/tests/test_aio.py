@@ -10,7 +10,7 @@ import signal
 
 import broky
 import pytest
-from conftest import SECONDS
+from conftest import SECONDS, stop
 
 
 def with_client(test):
@@ -146,7 +146,7 @@ async def test_cancelled_handler_returns_its_job(client):
 @with_client
 async def test_cancelled_push_that_waits_for_room_is_not_stored(client, broky_node):
     producer = client.producer(in_flight_bytes_max=1)
-    broky_node.process.send_signal(signal.SIGSTOP)
+    stop(broky_node)
     await producer.push("key", "first")
     with pytest.raises(asyncio.TimeoutError):
         await asyncio.wait_for(producer.push("key", "cancelled"), 0.05)

@@ -6,7 +6,7 @@ import sys
 
 import broky
 import pytest
-from conftest import SECONDS, until
+from conftest import SECONDS, stop, until
 
 # Each call waits for a stopped node, and has no deadline that could end it first.
 BLOCKED_CALLS = """
@@ -59,10 +59,6 @@ BLOCKED_CALLS = """
     print(len(calls), "interrupted")
     os._exit(0)
 """
-
-
-def stop(node):
-    node.process.send_signal(signal.SIGSTOP)
 
 
 def test_ctrl_c_from_another_thread_interrupts_every_blocking_call(broky_node, script):
