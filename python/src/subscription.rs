@@ -5,9 +5,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use broky_client::{
-    Event, OnSlow, Outage, Received, ResumeToken, Start, SubscribeError, SubscribeOptions, SubscriptionStats,
+    CallError, Event, OnSlow, Outage, Received, ResumeToken, Start, SubscribeError, SubscribeOptions, SubscriptionStats,
 };
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyString};
@@ -20,6 +21,9 @@ use crate::operation::Operation;
 use crate::options::{Keyword, keywords};
 use crate::runtime::{Guarded, lock};
 use crate::source::Source;
+
+/// [`values`] fails when no value arrives for this long. For example, a leader of version 0.2.0 sends none.
+const VALUES_SILENCE_MAX: Duration = Duration::from_secs(15);
 
 /// A subscription of the Rust client.
 #[pyclass(frozen, module = "broky._native")]
@@ -194,7 +198,9 @@ pub(crate) async fn values(client: &broky_client::Client, options: SubscribeOpti
     let mut subscription = client.subscription(options).all_values().await?;
     let (mut values, mut reconnects) = (BTreeMap::new(), 0);
     loop {
-        let batch = subscription.next_batch().await.ok_or_else(|| Failure::closed("client"))??;
+        let next = tokio::time::timeout(VALUES_SILENCE_MAX, subscription.next_batch()).await;
+        let next = next.map_err(|_| SubscribeError::Open(CallError::TimedOut(VALUES_SILENCE_MAX)))?;
+        let batch = next.ok_or_else(|| Failure::closed("client"))??;
         // After a reconnect, the subscription delivers all values again.
         if std::mem::replace(&mut reconnects, subscription.stats().reconnects) != subscription.stats().reconnects {
             values.clear();

@@ -62,8 +62,10 @@ impl Opener {
     }
 
     /// Like [`Opener::latest`], for a program that reads only up to `Batch::has_latest`. Every key comes before that
-    /// end, also when its value is replaced meanwhile. Such a key can come more than once. Nodes of version 0.2.0 treat
-    /// this like `latest`.
+    /// end, also when its value is replaced meanwhile. Such a key can come more than once.
+    ///
+    /// A node of version 0.2.0 treats this like `latest`. During an upgrade, a newer node can wait without end for the
+    /// values of such a leader, so set a timeout.
     pub fn all_values(mut self) -> Self {
         self.latest = Some(v1::Latest { all_keys: true });
         self

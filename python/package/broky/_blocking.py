@@ -89,7 +89,7 @@ class Client(BaseClient):
         return Subscription(checked_on_gap(on_gap), self._native.subscribe(patterns, named(options)).wait())
 
     def values(self, patterns: DataList, *, partitions: DataList | None = None) -> list[Message]:
-        """Returns the retained values of the matching keys, ordered by key."""
+        """Returns the retained values of the matching keys, ordered by key. Raises `SubscribeError` after 15 s of silence."""
         return self._native.values(patterns, partitions).wait()
 
     def group(

@@ -83,7 +83,7 @@ class Client(shared.BaseClient):
         return Subscription(on_gap, lambda: self._native.subscribe(patterns, shared.named(options)))
 
     async def values(self, patterns: DataList, *, partitions: DataList | None = None) -> list[Message]:
-        """Returns the retained values of the matching keys, ordered by key."""
+        """Returns the retained values of the matching keys, ordered by key. Raises `SubscribeError` after 15 s of silence."""
         return await wait(self._native.values(patterns, partitions))
 
     def group(
