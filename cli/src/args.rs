@@ -38,7 +38,7 @@ pub(crate) struct TlsArgs {
     // A user may pass a secret by mistake, instead of the name of its file. Two settings keep clap from printing the
     // secret. `hide_env_values` hides the values of environment variables in `--help`. `allow_hyphen_values` prevents
     // an "unknown flag" error that would quote a PEM key, which begins with `-----`.
-    /// Use TLS, and trust the CA in this PEM file.
+    /// Use TLS, and trust the CA in this PEM file. For a client, `system` means the CAs of the operating system.
     #[arg(long, env = "BROKY_TLS_CA", value_name = "FILE", global = true, hide_short_help = true, value_parser = path())]
     #[arg(hide_env_values = true, allow_hyphen_values = true)]
     pub tls_ca: Option<PathBuf>,

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use broky_net::tls::{ClientTls, NodeTls, Stream, Subject, TlsError, issue};
+use broky_net::tls::{ClientTls, NodeFiles, NodeTls, Stream, Subject, TlsError, issue};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -210,6 +210,44 @@ async fn client_has_the_most_specific_name_of_its_certificate() {
         let (client, node) = (folder.client("named"), folder.node("n1"));
         let (_, far) = tokio::join!(client.connect(&address, near), node.accept_client(far));
         assert_eq!(far.unwrap().peer_name().as_deref(), Some(expected));
+    }
+}
+
+#[tokio::test]
+async fn node_is_known_by_a_name_of_the_cluster() {
+    use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
+
+    let folder = Folder::new();
+    let write = |name, hosts: &[&str], uses: &[_]| {
+        write_certificate(&folder, name, |params| {
+            let hosts: Vec<_> = hosts.iter().map(ToString::to_string).collect();
+            params.subject_alt_names = rcgen::CertificateParams::new(hosts).unwrap().subject_alt_names;
+            params.extended_key_usages = uses.to_vec();
+        });
+    };
+    write("tls", &["*.nodes.example", "broky", "localhost", "127.0.0.1"], &[ServerAuth, ClientAuth]);
+    std::fs::rename(folder.file("tls.pem"), folder.file("tls.crt")).unwrap();
+    let join = ["N2.example:1", "10.0.0.2:1", "127.0.0.1:1"].map(str::to_owned).to_vec();
+    let node = NodeTls::open(NodeFiles::in_folder(&folder.0, "pod-0"), join).unwrap();
+    for (hosts, uses, is_node) in [
+        (&["*.nodes.example", "127.0.0.1"][..], &[][..], true),
+        (&["*.Nodes.example"], &[ServerAuth], true),
+        (&["n2.example"], &[ServerAuth], true),
+        (&["10.0.0.2"], &[], true),
+        (&["*.nodes.example"], &[ClientAuth], false),
+        (&["app.nodes.example"], &[], false),
+        (&["*.example"], &[ServerAuth], false),
+        (&["broky", "localhost", "127.0.0.1"], &[ServerAuth, ClientAuth], false),
+        (&[], &[], false),
+    ] {
+        write("other", hosts, uses);
+        let other = folder.client("other");
+        let (near, far, address) = sockets().await;
+        let (_near, far) = tokio::join!(other.connect(&address, near), node.accept_peer(far));
+        assert_eq!(far.is_ok(), is_node, "{hosts:?} {uses:?}: {:?}", far.err());
+        let (near, far, address) = sockets().await;
+        let (_near, far) = tokio::join!(other.connect_admin(&address, near), node.accept_admin(far));
+        assert_eq!(far.is_ok_and(|far| node.is_node(&far)), is_node, "{hosts:?} {uses:?} at the admin port");
     }
 }
 

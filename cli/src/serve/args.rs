@@ -44,8 +44,8 @@ pub(crate) struct ServeArgs {
     /// Copies that must hold a message before it is committed. Default: 2, or 1 with --replicas 1.
     #[arg(long, env = "BROKY_MIN_ISR", value_name = "N", value_parser = number::<u8>())]
     pub min_isr: Option<u8>,
-    /// Use TLS on every port, with the certificates that `broky cert` has made in this folder: ca.pem, NAME.pem and
-    /// NAME.key. For other files: --tls-ca, --tls-cert and --tls-key. Other nodes and clients must show a certificate.
+    /// Use TLS on every port, with the files in this folder: ca.pem, NAME.pem and NAME.key from `broky cert`, or ca.crt,
+    /// tls.crt and tls.key from a Kubernetes Secret. For other files: --tls-ca, --tls-cert and --tls-key.
     #[arg(long, env = "BROKY_TLS", value_name = "DIR", value_parser = path())]
     pub tls: Option<PathBuf>,
     /// The file with the users and their permissions, the same on all nodes. The node reads it again when it changes.

@@ -6,12 +6,11 @@ pub(crate) mod logging;
 use std::io;
 use std::net::SocketAddr;
 use std::num::NonZeroU16;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use broky_net::tls::NodeTls;
+use broky_net::tls::{NodeFiles, NodeTls};
 use broky_node::{Access, End, LimitSource, MemoryLimit, Node, NodeConfig, StartError, host_name};
 use broky_proto::id::VBucketCount;
 use broky_proto::limits::MESSAGE_BYTES_HARD_MAX;
@@ -117,22 +116,13 @@ fn code_of_end(end: &End) -> u8 {
 fn node_tls(args: &ServeArgs, given: &TlsArgs, name: &str) -> anyhow::Result<Option<Arc<NodeTls>>> {
     // The flags `--tls-ca`, `--tls-cert` and `--tls-key` each override one file in the `--tls` folder. The equivalent
     // environment variables override nothing, because `crate::args::read` ignores them when `--tls` is set.
-    let file = |given: &Option<PathBuf>, name: &str| {
-        given.clone().or_else(|| args.tls.as_ref().map(|folder| folder.join(name)))
+    let files = match (&args.tls, given.tls_ca.clone(), given.tls_cert.clone(), given.tls_key.clone()) {
+        (Some(folder), ca, certificate, key) => NodeFiles::in_folder(folder, name).replace(ca, certificate, key),
+        (None, None, None, None) => return Ok(None),
+        (None, Some(ca), Some(certificate), Some(key)) => NodeFiles::new(ca, certificate, key),
+        _ => return Err(fail(CONFIG, "a node with TLS needs --tls, or --tls-ca, --tls-cert and --tls-key together")),
     };
-    let files = [
-        file(&given.tls_ca, "ca.pem"),
-        file(&given.tls_cert, &format!("{name}.pem")),
-        file(&given.tls_key, &format!("{name}.key")),
-    ];
-    match files {
-        [None, None, None] => Ok(None),
-        [Some(ca), Some(certificate), Some(key)] => {
-            let tls = NodeTls::new(ca, certificate, key).context("--tls").or_exit(CONFIG)?;
-            Ok(Some(Arc::new(tls)))
-        }
-        _ => Err(fail(CONFIG, "a node with TLS needs --tls, or --tls-ca, --tls-cert and --tls-key together")),
-    }
+    Ok(Some(Arc::new(NodeTls::open(files, args.join.clone()).context("--tls").or_exit(CONFIG)?)))
 }
 
 /// The addresses that the node listens on, each with its flag.

@@ -5,6 +5,7 @@
 
 mod back_pressure;
 mod blocked;
+mod certificates;
 mod cluster;
 mod coordinator;
 mod demo;

@@ -60,7 +60,7 @@ fn finish(command: &mut std::process::Command, input: &str) -> Ended {
 }
 
 #[track_caller]
-fn assert_says(ended: &Ended, words: &str) {
+pub(crate) fn assert_says(ended: &Ended, words: &str) {
     assert!(ended.code != Some(0) && ended.stderr.contains(words), "{words:?} is not in {}", ended.stderr);
 }
 

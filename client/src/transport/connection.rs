@@ -36,7 +36,7 @@ const CONNECTION_WINDOW_BYTES_MIN: u32 = 64 << 20;
 /// - "this port ...": only one side uses TLS.
 /// - "invalid peer certificate": the client does not trust the node's CA.
 /// - "received fatal alert": the node rejects the client's certificate.
-const WRONG_SETTINGS: [&str; 7] = [
+const WRONG_SETTINGS: [&str; 8] = [
     "this port requires TLS",
     "this port does not use TLS",
     "invalid peer certificate: UnknownIssuer",
@@ -44,6 +44,7 @@ const WRONG_SETTINGS: [&str; 7] = [
     "received fatal alert: UnknownCA",
     "received fatal alert: DecryptError",
     "received fatal alert: CertificateExpired",
+    "received fatal alert: UnsupportedCertificate",
 ];
 
 /// Why the client could not connect. No request was sent. Retry once the addresses are right and a node is up.

@@ -6,12 +6,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use rustls::client::WebPkiServerVerifier;
 use rustls::pki_types::ServerName;
+use rustls::sign::SingleCertAndKey;
 use rustls::{AlertDescription, CertificateError, ClientConfig, ClientConnection, StreamOwned};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-use super::error::TlsError;
-use super::files::{Identity, Versions, read_roots, versions};
+use super::error::{TlsError, cure_of};
+use super::files::{Identity, Versions, find_roots, read_roots, versions};
 use super::stream::{Socket, Stream};
 use super::{HTTP1, HTTP2, provider};
 
@@ -23,8 +24,12 @@ use super::{HTTP1, HTTP2, provider};
 pub struct ClientTls {
     /// The path of the CA file. If the client has its own certificate, the paths of the certificate and the key follow.
     files: Arc<[PathBuf]>,
+    configure: Configure,
     loaded: Arc<Mutex<(Versions, ClientConfig)>>,
 }
+
+/// Builds the configuration from the path of the CA file, and the client's certificate.
+type Configure = fn(&Path, Option<Identity>) -> Result<ClientConfig, TlsError>;
 
 impl std::fmt::Debug for ClientTls {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -36,10 +41,12 @@ impl ClientTls {
     /// Reads the certificate of the CA from a PEM file. The client connects to a node only if this CA has signed the
     /// node's certificate, and the certificate lists the node's address.
     ///
+    /// The path `system` means the CAs of the operating system, or those in the file that `SSL_CERT_FILE` names.
+    ///
     /// # Errors
     /// When the file cannot be used; see [`TlsError`].
     pub fn new(ca: impl AsRef<Path>) -> Result<Self, TlsError> {
-        Self::load(ca.as_ref(), &[])
+        Self::load(&find_roots(ca.as_ref())?, None, configure)
     }
 
     /// Does the same as [`ClientTls::new`], and reads the client's own certificate and key. Nodes identify the client
@@ -52,16 +59,16 @@ impl ClientTls {
         certificate: impl AsRef<Path>,
         key: impl AsRef<Path>,
     ) -> Result<Self, TlsError> {
-        Self::load(ca.as_ref(), &[certificate.as_ref().to_owned(), key.as_ref().to_owned()])
+        Self::load(&find_roots(ca.as_ref())?, Some([certificate.as_ref(), key.as_ref()]), configure)
     }
 
-    fn load(ca: &Path, identity: &[PathBuf]) -> Result<Self, TlsError> {
+    pub(crate) fn load(ca: &Path, identity: Option<[&Path; 2]>, configure: Configure) -> Result<Self, TlsError> {
         // Store absolute paths, so that a reload finds the files even after the program has changed its working
         // directory.
         let absolute = |file: &Path| std::path::absolute(file).unwrap_or_else(|_| file.to_owned());
-        let files: Arc<[_]> = std::iter::once(ca).chain(identity.iter().map(PathBuf::as_path)).map(absolute).collect();
-        let loaded = (versions(&files), read_config(ca, identity)?);
-        Ok(Self { files, loaded: Arc::new(Mutex::new(loaded)) })
+        let files: Arc<[_]> = std::iter::once(ca).chain(identity.into_iter().flatten()).map(absolute).collect();
+        let loaded = (versions(&files), configure(ca, read_identity(identity.as_ref().map_or(&[][..], |it| it))?)?);
+        Ok(Self { files, configure, loaded: Arc::new(Mutex::new(loaded)) })
     }
 
     /// Reloads the files if they have changed. Returns the configuration for a new connection with this ALPN protocol.
@@ -73,7 +80,7 @@ impl ClientTls {
         if versions != loaded.0
             && !versions.contains(&None)
             && let Some((ca, identity)) = self.files.split_first()
-            && let Ok(config) = read_config(ca, identity)
+            && let Ok(config) = read_identity(identity).and_then(|identity| (self.configure)(ca, identity))
         {
             *loaded = (versions, config);
         }
@@ -116,15 +123,21 @@ impl ClientTls {
     }
 }
 
-/// `identity` has the paths of the client's certificate and key. It is empty for a client without a certificate.
-fn read_config(ca: &Path, identity: &[PathBuf]) -> Result<ClientConfig, TlsError> {
+/// `files` has the paths of the client's certificate and key. It is empty for a client without a certificate.
+fn read_identity(files: &[impl AsRef<Path>]) -> Result<Option<Identity>, TlsError> {
+    let [certificate, key] = files else { return Ok(None) };
+    Identity::read(certificate.as_ref(), key.as_ref()).map(Some)
+}
+
+fn configure(ca: &Path, identity: Option<Identity>) -> Result<ClientConfig, TlsError> {
     let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(read_roots(ca)?), provider()).build();
     let verifier = verifier.map_err(|error| TlsError::content(ca, error.to_string()))?;
     let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
     let builder = builder.map_err(TlsError::unusable(ca))?.with_webpki_verifier(verifier);
-    let [certificate, key] = identity else { return Ok(builder.with_no_client_auth()) };
-    let identity = Identity::read(certificate, key)?;
-    builder.with_client_auth_cert(identity.chain, identity.key).map_err(TlsError::pair(certificate, key))
+    Ok(match identity {
+        Some(identity) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity.certified))),
+        None => builder.with_no_client_auth(),
+    })
 }
 
 /// The name that the certificate of the node at this address must have.
@@ -151,7 +164,7 @@ pub(crate) fn explain(error: io::Error) -> io::Error {
     }
 }
 
-/// Adds an explanation to the error when the two sides use different CAs, or this side's certificate has expired.
+/// Adds an explanation to the error when the two sides use different CAs, or a certificate cannot be used.
 ///
 /// A "bad signature" error also gets the explanation "another CA". rustls looks up the issuer by name, and all CAs from
 /// `broky cert` have the same name. So with the wrong CA, the lookup succeeds, and only the signature check fails.
@@ -167,7 +180,16 @@ pub fn explain_certificate(error: io::Error) -> io::Error {
         Some(rustls::Error::AlertReceived(AlertDescription::CertificateExpired)) => {
             "the certificate of this process has expired, or is not valid yet"
         }
-        _ => return error,
+        Some(rustls::Error::AlertReceived(AlertDescription::UnsupportedCertificate)) => {
+            "the other side rejects the certificate, because its uses do not include that as a client"
+        }
+        Some(rustls::Error::AlertReceived(AlertDescription::CertificateUnknown)) => {
+            "the other side rejects the certificate, and its log names the cause"
+        }
+        other => match other.and_then(cure_of) {
+            Some(cure) => cure,
+            None => return error,
+        },
     };
     io::Error::new(error.kind(), format!("{error} ({cause})"))
 }

@@ -57,8 +57,15 @@ impl TlsError {
             rustls::Error::InconsistentKeys(_) => {
                 Self::content(certificate, format!("this certificate does not match the key in {}", key.display()))
             }
-            rustls::Error::InvalidCertificate(_) => Self::unusable(certificate)(error),
-            _ => Self::unusable(key)(error),
+            rustls::Error::InvalidCertificate(_) => match cure_of(&error) {
+                Some(cure) => Self::content(certificate, cure),
+                None => Self::unusable(certificate)(error),
+            },
+            _ => Self::content(
+                key,
+                "this type of key is not supported, such as P-521 or RSA below 2048 bits; use P-256, P-384, Ed25519, \
+                 or RSA with 2048 to 4096 bits",
+            ),
         }
     }
 
@@ -70,6 +77,27 @@ impl TlsError {
         let path = path.to_owned();
         move |error| Self::Unusable { path, error }
     }
+}
+
+/// The cause and the cure for a certificate whose form TLS cannot use. `None` for other errors.
+pub(crate) fn cure_of(error: &rustls::Error) -> Option<&'static str> {
+    const CURES: [(&str, &str); 3] = [
+        (
+            "UnsupportedCertVersion",
+            "the certificate has X.509 version 1; issue it again with an extension such as subjectAltName \
+             (`openssl x509 -req -extfile FILE`)",
+        ),
+        (
+            "UnsupportedSignatureAlgorithm",
+            "the certificate has an unsupported signature, such as SHA-1 or one of a P-521 key; sign with SHA-256 or \
+             SHA-384, and with a P-256, P-384, Ed25519 or RSA key",
+        ),
+        ("CaUsedAsEndEntity", "the certificate is that of a CA; issue one with `basicConstraints=CA:FALSE`"),
+    ];
+    // rustls passes most of these errors on as opaque values, so only their names tell them apart.
+    let rustls::Error::InvalidCertificate(error) = error else { return None };
+    let name = format!("{error:?}");
+    CURES.iter().find(|(known, _)| name.contains(known)).map(|(_, cure)| *cure)
 }
 
 /// Whether a path looks like the content of a key file, as in `BROKY_TLS_KEY="$(cat ops.key)"`.

@@ -3,36 +3,61 @@
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use rustls::RootCertStore;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::sign::CertifiedKey;
 
 use super::error::TlsError;
+use super::provider;
+
+/// In place of the path of a CA file, this word means the CAs that the operating system trusts.
+const SYSTEM: &str = "system";
+/// Where operating systems keep their CAs: Debian and NixOS, Red Hat, SUSE, and Alpine, macOS and the BSDs.
+const SYSTEM_FILES: [&str; 4] = [
+    "/etc/ssl/certs/ca-certificates.crt",
+    "/etc/pki/tls/certs/ca-bundle.crt",
+    "/etc/ssl/ca-bundle.pem",
+    "/etc/ssl/cert.pem",
+];
 
 /// A certificate, its intermediate certificates, and its private key.
 #[derive(Debug)]
 pub(crate) struct Identity {
-    pub(crate) chain: Vec<CertificateDer<'static>>,
-    pub(crate) key: PrivateKeyDer<'static>,
+    pub(crate) certified: Arc<CertifiedKey>,
 }
 
 impl Identity {
     pub(crate) fn read(certificate: &Path, key: &Path) -> Result<Self, TlsError> {
-        let chain = read_certificates(certificate)?;
-        let text = read_text(key).map_err(TlsError::file(key))?;
-        let parsed = PrivateKeyDer::from_pem_slice(text.as_bytes());
-        // The error of the parser can contain a part of the key, so it is not shown.
-        let parsed = parsed.map_err(|_| TlsError::content(key, "this file contains no private key in PEM form"))?;
-        Ok(Self { chain, key: parsed })
+        let certified = CertifiedKey::from_der(read_certificates(certificate)?, read_key(key)?, &provider());
+        Ok(Self { certified: Arc::new(certified.map_err(TlsError::pair(certificate, key))?) })
     }
+
+    #[cfg(feature = "node")]
+    #[expect(clippy::indexing_slicing, reason = "`read_certificates` returns at least one certificate")]
+    pub(crate) fn certificate(&self) -> &CertificateDer<'static> {
+        &self.certified.cert[0]
+    }
+}
+
+fn read_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
+    let text = read_pem(path)?;
+    if text.contains("BEGIN ENCRYPTED PRIVATE KEY") || text.contains("Proc-Type: 4,ENCRYPTED") {
+        let reason = "this key is encrypted with a password; decrypt it with `openssl pkey -in OLD -out NEW`";
+        return Err(TlsError::content(path, reason));
+    }
+    // The error of the parser can contain a part of the key, so it is not shown.
+    let reason = "this file contains no private key in PEM form; `openssl pkey` and `openssl pkcs12` convert others";
+    PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|_| TlsError::content(path, reason))
 }
 
 /// The inode, size, mtime and ctime of each file. `None` for a missing file, and for a pipe.
 pub(crate) type Versions = Vec<Option<[i128; 4]>>;
 
 /// Reads the metadata that shows whether a file has changed. The mtime alone is not enough, because some programs
-/// preserve it when they replace a file.
+/// preserve it when they replace a file. Links are followed, because Kubernetes updates a Secret by changing a link.
 pub(crate) fn versions(files: &[PathBuf]) -> Versions {
     let version = |file| {
         let it = std::fs::metadata(file).ok().filter(std::fs::Metadata::is_file)?;
@@ -49,32 +74,56 @@ pub(crate) fn versions(files: &[PathBuf]) -> Versions {
 /// When the file cannot be read.
 pub fn read_text(path: &Path) -> io::Result<String> {
     let bytes = std::fs::read(path)?;
-    let text = match bytes.strip_prefix(b"\xff\xfe") {
-        Some(utf16) => {
-            let units = utf16.chunks(2).filter_map(|pair| pair.try_into().ok()).map(u16::from_le_bytes);
-            String::from_utf16_lossy(&units.collect::<Vec<_>>())
-        }
-        None => String::from_utf8_lossy(&bytes).into_owned(),
+    let utf16 = |unit: fn([u8; 2]) -> u16| {
+        let units = bytes.chunks(2).filter_map(|pair| pair.try_into().ok()).map(unit);
+        String::from_utf16_lossy(&units.collect::<Vec<_>>())
+    };
+    let text = match bytes.as_slice() {
+        [0xff, 0xfe, ..] => utf16(u16::from_le_bytes),
+        [0xfe, 0xff, ..] => utf16(u16::from_be_bytes),
+        _ => String::from_utf8_lossy(&bytes).into_owned(),
     };
     // Remove all byte order marks, not only a leading one: a file made by concatenating PEM files can have several.
     Ok(text.replace('\u{feff}', ""))
 }
 
-/// Reads the certificates of the CAs to trust.
+/// Reads a PEM file. Removes the indentation that a copy from a YAML file or a web page leaves.
+fn read_pem(path: &Path) -> Result<String, TlsError> {
+    let text = read_text(path).map_err(TlsError::file(path))?;
+    Ok(text.split(['\r', '\n']).flat_map(|line| [line.trim(), "\n"]).collect())
+}
+
+/// The file with the CAs that a client trusts: `path`, or the file of the operating system for the word `system`.
+pub(crate) fn find_roots(path: &Path) -> Result<PathBuf, TlsError> {
+    if path != Path::new(SYSTEM) || path.is_file() {
+        return Ok(path.to_owned());
+    }
+    let stated = std::env::var_os("SSL_CERT_FILE").filter(|file| !file.is_empty()).map(PathBuf::from);
+    stated.or_else(|| SYSTEM_FILES.iter().map(PathBuf::from).find(|file| file.is_file())).ok_or_else(|| {
+        TlsError::content(path, "this system has no file of CAs: install ca-certificates, or set SSL_CERT_FILE")
+    })
+}
+
+/// Reads the certificates of the CAs to trust. Skips those that TLS cannot use, which a system's file may have.
 pub(crate) fn read_roots(path: &Path) -> Result<RootCertStore, TlsError> {
     let mut roots = RootCertStore::empty();
-    for certificate in read_certificates(path)? {
-        roots.add(certificate).map_err(TlsError::unusable(path))?;
+    let errors: Vec<_> = read_certificates(path)?.into_iter().filter_map(|it| roots.add(it).err()).collect();
+    match errors.into_iter().next() {
+        Some(error) if roots.is_empty() => Err(TlsError::unusable(path)(error)),
+        _ => Ok(roots),
     }
-    Ok(roots)
 }
 
 fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let text = read_text(path).map_err(TlsError::file(path))?;
+    let text = read_pem(path)?;
     let parsed: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
     match parsed {
         Ok(certificates) if !certificates.is_empty() => Ok(certificates),
-        Ok(_) => Err(TlsError::content(path, "this file contains no certificate in PEM form")),
+        Ok(_) => {
+            let reason =
+                "this file contains no certificate in PEM form; `openssl x509` and `openssl pkcs12` convert others";
+            Err(TlsError::content(path, reason))
+        }
         // Hide the parser's error: it can quote a line of the file, and the file may also contain a private key.
         Err(_) => Err(TlsError::content(path, "a certificate in this file is incomplete, or not in PEM form")),
     }

@@ -5,16 +5,19 @@
 //! - [`ClientTls`] connects a client to nodes.
 //! - [`Stream`] is a connection with or without TLS.
 //!
-//! **Nodes and clients.** Both get their certificates from one CA. The certificate of a node may be used as a server
-//! and as a client, and that of a client only as a client. A node accepts a peer only if the peer's certificate allows
-//! both uses. So a client cannot pose as a node.
+//! **Nodes and clients.** Both may get their certificates from one CA. The module `verify` tells them apart, so that a
+//! client cannot pose as a node.
 //!
 //! rustls does the cryptography, with the algorithms of the `ring` library.
 
 mod alert;
 mod client;
 mod error;
+#[cfg(feature = "node")]
+mod fields;
 mod files;
+#[cfg(feature = "node")]
+mod folder;
 #[cfg(feature = "node")]
 mod issue;
 #[cfg(feature = "node")]
@@ -31,6 +34,8 @@ pub use alert::{Alert, Watched};
 pub use client::{ClientTls, explain_certificate, is_without_tls};
 pub use error::TlsError;
 pub use files::read_text;
+#[cfg(feature = "node")]
+pub use folder::NodeFiles;
 #[cfg(feature = "node")]
 pub use issue::{Issued, Subject, issue};
 #[cfg(feature = "node")]

@@ -8,22 +8,26 @@ use std::task::{Poll, ready};
 use std::time::SystemTime;
 
 use rustls::pki_types::ServerName;
-use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
-use rustls::{ClientConfig, ServerConfig};
+use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert, WebPkiClientVerifier};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-use super::client::{explain, server_name};
+use super::client::{ClientTls, explain, server_name};
 use super::error::TlsError;
+use super::fields::{expires, lists_both_uses};
 use super::files::{Identity, Versions, read_roots, versions};
+use super::folder::NodeFiles;
 use super::stream::{Socket, Stream};
-use super::verify::{NodeVerifier, expires};
+use super::verify::{NodeVerifier, Rule, is_valid_for};
 use super::{HTTP1, HTTP2, provider};
 
 /// The certificate of a node, and the CA that it trusts.
 pub struct NodeTls {
-    /// The files with the CA, the certificate and the key.
-    files: [PathBuf; 3],
+    files: NodeFiles,
+    /// Addresses of other nodes, as `host:port`.
+    join: Vec<String>,
     loaded: RwLock<Arc<Loaded>>,
 }
 
@@ -34,8 +38,16 @@ struct Loaded {
     peers: Arc<ServerConfig>,
     dialling: Arc<ClientConfig>,
     expires: SystemTime,
-    certificate: Vec<u8>,
+    nodes: Arc<NodeVerifier>,
+    shown: Arc<Shown>,
     versions: Versions,
+}
+
+/// The certificates of the client port. A client gets the public one when it asks for a host that this one lists.
+#[derive(Debug)]
+struct Shown {
+    own: Identity,
+    public: Option<Identity>,
 }
 
 impl std::fmt::Debug for NodeTls {
@@ -50,9 +62,17 @@ impl NodeTls {
     /// # Errors
     /// When a file cannot be used, or other nodes would reject the certificate; see [`TlsError`].
     pub fn new(ca: PathBuf, certificate: PathBuf, key: PathBuf) -> Result<Self, TlsError> {
-        let files = [ca, certificate, key];
-        let loaded = RwLock::new(Arc::new(Loaded::read(&files)?));
-        Ok(Self { files, loaded })
+        Self::open(NodeFiles::new(ca, certificate, key), Vec::new())
+    }
+
+    /// Reads the files of a node. `join` has addresses of other nodes, as `host:port`. A certificate of the CA for one
+    /// of these hosts counts as that of a node.
+    ///
+    /// # Errors
+    /// See [`NodeTls::new`].
+    pub fn open(files: NodeFiles, join: Vec<String>) -> Result<Self, TlsError> {
+        let loaded = RwLock::new(Arc::new(Loaded::read(&files, &join)?));
+        Ok(Self { files, join, loaded })
     }
 
     /// Reads the files again if one has changed. Returns whether there is a new certificate or CA.
@@ -60,28 +80,32 @@ impl NodeTls {
     /// # Errors
     /// When a changed file cannot be used. The node then keeps its present certificate.
     pub fn refresh(&self) -> Result<bool, TlsError> {
-        if versions(&self.files) == self.loaded().versions {
+        if versions(&self.files.paths()) == self.loaded().versions {
             return Ok(false);
         }
-        let loaded = Arc::new(Loaded::read(&self.files)?);
+        let loaded = Arc::new(Loaded::read(&self.files, &self.join)?);
         *self.loaded.write().unwrap_or_else(PoisonError::into_inner) = loaded;
         Ok(true)
     }
 
-    /// When the node's certificate expires, or an intermediate certificate in its file.
+    /// When the first certificate of the node expires: its own, the public one, or an intermediate of these.
     #[must_use]
     pub fn expires(&self) -> SystemTime {
         self.loaded().expires
     }
 
-    /// Whether the node's certificate is valid for the host in `address`, which has the form `host:port`.
+    /// Whether the node has a certificate for the host in `address`, which has the form `host:port`.
     #[must_use]
     pub fn is_valid_for(&self, address: &str) -> bool {
         let loaded = self.loaded();
-        let certificate = loaded.certificate.as_slice().into();
-        let certificate = webpki::EndEntityCert::try_from(&certificate);
-        let name = server_name(address);
-        certificate.is_ok_and(|it| name.is_ok_and(|name| it.verify_is_valid_for_subject_name(&name).is_ok()))
+        server_name(address).is_ok_and(|host| is_valid_for(loaded.shown.of(&host).certificate(), &host))
+    }
+
+    /// Whether the other side has shown this node's own certificate, or one with a name of the cluster.
+    #[must_use]
+    pub fn is_node(&self, stream: &Stream) -> bool {
+        let Stream::Tls(stream) = stream else { return false };
+        stream.get_ref().1.peer_certificates().is_some_and(|chain| self.loaded().nodes.has_name_of_cluster(chain))
     }
 
     /// Accepts a client on the port for clients. The client needs no certificate. If it presents one, the CA must have
@@ -116,8 +140,7 @@ impl NodeTls {
     /// When the other side shows no certificate of a node of this cluster, or breaks the connection.
     pub async fn connect_peer(&self, stream: Stream) -> io::Result<Stream> {
         let connector = TlsConnector::from(Arc::clone(&self.loaded().dialling));
-        // "node" is a placeholder. rustls requires a server name, but nodes do not check the names in each other's
-        // certificates.
+        // "node" is a placeholder. rustls requires a server name, but nodes do not check the host that they dial.
         let name = ServerName::try_from("node").map_err(io::Error::other)?;
         let stream = connector.connect(name, Socket(Some(stream))).await.map_err(explain)?;
         Ok(Stream::Tls(Box::new(stream.into())))
@@ -139,49 +162,88 @@ fn accept(config: Arc<ServerConfig>, socket: TcpStream) -> impl Future<Output = 
 }
 
 impl Loaded {
-    fn read(files: &[PathBuf; 3]) -> Result<Self, TlsError> {
+    fn read(files: &NodeFiles, join: &[String]) -> Result<Self, TlsError> {
         // Read the metadata before the content, so that `refresh` notices a file that changes in between.
-        let versions = versions(files);
-        let [ca, certificate, key] = files;
-        let (roots, identity) = (Arc::new(read_roots(ca)?), Identity::read(certificate, key)?);
-        let first = identity.chain.first().map(|first| first.to_vec()).unwrap_or_default();
-        // An unreadable intermediate fails the check below, unless the chain does not need it.
-        let expires = expires(&first).map(|own| identity.chain.iter().filter_map(|it| expires(it)).fold(own, Ord::min));
+        let versions = versions(&files.paths());
+        let NodeFiles { ca, certificate, key, .. } = files;
+        let (roots, own) = (Arc::new(read_cluster_roots(files)?), Identity::read(certificate, key)?);
+        let counts_uses = !files.is_secret && lists_both_uses(own.certificate());
+        let rule = if counts_uses { Rule::NamesOrUses } else { Rule::Names };
+        let nodes = Arc::new(NodeVerifier::new(Arc::clone(&roots), &own, join, rule));
+        nodes.check_own(&own.certified.cert, ca).map_err(|reason| TlsError::content(certificate, reason))?;
+        let public = files.public.as_ref().filter(|[certificate, _]| certificate.exists());
+        let public = public.map(|[certificate, key]| Identity::read(certificate, key)).transpose()?;
+        let expires = public.iter().chain([&own]).flat_map(|it| &it.certified.cert).filter_map(|it| expires(it)).min();
         let expires = expires.ok_or_else(|| TlsError::content(certificate, "the certificate cannot be read"))?;
-        let clients = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider());
-        let clients = clients.allow_unauthenticated().build();
-        let clients = clients.map_err(|error| TlsError::content(ca, error.to_string()))?;
-        let nodes = Arc::new(NodeVerifier::new(roots, provider()));
-        nodes.check_own(&identity.chain, ca).map_err(|reason| TlsError::content(certificate, reason))?;
+        let clients = WebPkiClientVerifier::builder_with_provider(roots, provider()).build();
+        let clients = Arc::new(nodes.with_clients(clients.map_err(|error| TlsError::content(ca, error.to_string()))?));
 
-        let server = |verifier| {
-            let builder = ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
-            let builder = builder.with_client_cert_verifier(verifier);
-            let mut config = builder.with_single_cert(identity.chain.clone(), identity.key.clone_key())?;
+        let server = |verifier: Arc<NodeVerifier>, shown: Arc<dyn ResolvesServerCert>, protocols: &[&[u8]]| {
+            let builder = ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
+            let builder = builder.map_err(TlsError::unusable(certificate))?;
+            let mut config = builder.with_client_cert_verifier(verifier).with_cert_resolver(shown);
             // A resumed session skips the check of the certificate, so an expired one would keep connecting.
             (config.session_storage, config.send_tls13_tickets) = (Arc::new(NoServerSessionStorage {}), 0);
-            Ok::<_, rustls::Error>(config)
+            config.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
+            Ok::<_, TlsError>(Arc::new(config))
         };
-        let mut clients = server(clients).map_err(TlsError::pair(certificate, key))?;
-        let mut peers = server(nodes.clone()).map_err(TlsError::unusable(certificate))?;
-        let mut admins = clients.clone();
-        clients.alpn_protocols = vec![HTTP2.to_vec(), HTTP1.to_vec()];
-        peers.alpn_protocols = vec![HTTP2.to_vec()];
-        admins.alpn_protocols = vec![HTTP1.to_vec()];
-        let dialling = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
-        let dialling = dialling.map_err(TlsError::unusable(certificate))?.dangerous();
-        let dialling = dialling.with_custom_certificate_verifier(nodes);
-        let dialling = dialling.with_client_auth_cert(identity.chain.clone(), identity.key.clone_key());
-        let mut dialling = dialling.map_err(TlsError::unusable(certificate))?;
+        let only_own = Arc::new(SingleCertAndKey::from(Arc::clone(&own.certified)));
+        let mut dialling = dialling(Arc::clone(&nodes), &own).map_err(TlsError::unusable(certificate))?;
         dialling.alpn_protocols = vec![HTTP2.to_vec()];
+        let shown = Arc::new(Shown { own, public });
         Ok(Self {
-            clients: Arc::new(clients),
-            admins: Arc::new(admins),
-            peers: Arc::new(peers),
+            clients: server(Arc::clone(&clients), shown.clone(), &[HTTP2, HTTP1])?,
+            admins: server(clients, only_own.clone(), &[HTTP1])?,
+            peers: server(Arc::clone(&nodes), only_own, &[HTTP2])?,
             dialling: Arc::new(dialling),
             expires,
-            certificate: first,
+            nodes,
+            shown,
             versions,
         })
     }
+}
+
+impl Shown {
+    fn of(&self, host: &ServerName<'_>) -> &Identity {
+        self.public.as_ref().filter(|public| is_valid_for(public.certificate(), host)).unwrap_or(&self.own)
+    }
+}
+
+impl ResolvesServerCert for Shown {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        let host = hello.server_name().and_then(|host| ServerName::try_from(host).ok());
+        Some(Arc::clone(&host.map_or(&self.own, |host| self.of(&host)).certified))
+    }
+}
+
+impl NodeFiles {
+    /// The TLS settings of a command that runs with the files of a node. It accepts a node with a name of the cluster
+    /// under every address, such as loopback or the address of a Service.
+    ///
+    /// # Errors
+    /// When a file cannot be used; see [`TlsError`].
+    pub fn client(&self) -> Result<ClientTls, TlsError> {
+        ClientTls::load(&self.ca, Some([&self.certificate, &self.key]), |ca, own| {
+            let own = own.ok_or_else(|| TlsError::content(ca, "the certificate of the node is missing"))?;
+            let nodes = NodeVerifier::new(Arc::new(read_roots(ca)?), &own, &[], Rule::NamesOrHost);
+            dialling(Arc::new(nodes), &own).map_err(TlsError::unusable(ca))
+        })
+    }
+}
+
+/// The configuration for connections to nodes, with the certificate of a node.
+fn dialling(nodes: Arc<NodeVerifier>, own: &Identity) -> Result<ClientConfig, rustls::Error> {
+    let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
+    let own = Arc::new(SingleCertAndKey::from(Arc::clone(&own.certified)));
+    Ok(builder.dangerous().with_custom_certificate_verifier(nodes).with_client_cert_resolver(own))
+}
+
+fn read_cluster_roots(files: &NodeFiles) -> Result<RootCertStore, TlsError> {
+    if files.is_secret && !std::fs::metadata(&files.ca).is_ok_and(|file| file.len() > 0) {
+        let reason = "this file is missing or empty. Nodes need a private CA, and public issuers such as Let's Encrypt \
+                      give none: use their certificate as public.crt and public.key";
+        return Err(TlsError::content(&files.ca, reason));
+    }
+    read_roots(&files.ca)
 }

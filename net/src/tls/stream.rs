@@ -40,7 +40,7 @@ impl Stream {
     #[must_use]
     pub fn peer_name(&self) -> Option<String> {
         let Self::Tls(stream) = self else { return None };
-        stream.get_ref().1.peer_certificates()?.first().and_then(super::verify::holder)
+        stream.get_ref().1.peer_certificates()?.first().and_then(super::fields::holder)
     }
 
     /// Limits the bytes that wait in the kernel while the other side does not read. The default is 4 MiB on Linux.

@@ -1,12 +1,18 @@
-//! Checks the certificates that nodes show each other, and reads fields of certificates.
+//! Tells the certificates of nodes from those of clients.
 //!
-//! Nodes do not verify each other's host names, because a node can be reached under many addresses. So any holder of a
+//! One CA may sign both kinds, and many CAs give both kinds the same uses. So a certificate counts as a node's when it
+//! may serve, and lists a *name of the cluster*: a host in this node's own certificate, or a host to join. A CA gives
+//! such a name only to the cluster, because its holder could already pose as a node towards clients.
+//!
+//! Names are compared as text. A wildcard matches only the same wildcard, because clients may have names below it.
+//!
+//! Nodes do not verify the host that they dial, because a node can be reached under many addresses. So any holder of a
 //! node certificate can pose as another node. That gives it no further access: every node already accepts connections
 //! from any holder of a node certificate.
 
+use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
@@ -16,100 +22,136 @@ use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, RootCertStore, SignatureScheme,
 };
 use webpki::{EndEntityCert, KeyUsage};
-use x509_cert::ext::pkix::{SubjectAltName, name::GeneralName};
-use x509_cert::{Certificate, der::Decode as _};
 
-/// The object identifier of the X.509 extension that lists a certificate's allowed uses, such as server or client.
-const EXTENDED_KEY_USAGE: &str = "2.5.29.37";
-/// The object identifier of the common name in a certificate's subject.
-const COMMON_NAME: &str = "2.5.4.3";
+use super::client::server_name;
+use super::error::cure_of;
+use super::fields::{hosts, lists_both_uses};
+use super::files::Identity;
+use super::provider;
 
-/// Accepts the certificates of the cluster's nodes, and no others.
-#[derive(Debug)]
+/// Which certificates of the CA count as those of nodes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Rule {
+    /// This node's own certificate, and those with a name of the cluster.
+    Names,
+    /// Also those that list the use as a server and as a client, as `broky cert` makes them for nodes.
+    NamesOrUses,
+    /// Also a server's certificate that is valid for the dialled host. Commands use this rule.
+    NamesOrHost,
+}
+
+/// Accepts the certificates of the cluster's nodes.
+#[derive(Clone, Debug)]
 pub(crate) struct NodeVerifier {
     roots: Arc<RootCertStore>,
     provider: Arc<CryptoProvider>,
+    rule: Rule,
+    own: CertificateDer<'static>,
+    /// The names of the cluster.
+    names: Vec<String>,
+    /// Accepts further certificates, and connections without one. `None` on the port for nodes.
+    clients: Option<Arc<dyn ClientCertVerifier>>,
 }
 
 impl NodeVerifier {
-    pub(crate) fn new(roots: Arc<RootCertStore>, provider: Arc<CryptoProvider>) -> Self {
-        Self { roots, provider }
+    /// `join` has addresses of other nodes, as `host:port`.
+    pub(crate) fn new(roots: Arc<RootCertStore>, identity: &Identity, join: &[String], rule: Rule) -> Self {
+        let own = identity.certificate().clone();
+        let joined = join.iter().filter_map(|address| server_name(address).ok());
+        let joined = joined.map(|host| host.to_str().trim_end_matches('.').to_ascii_lowercase());
+        let mut names: Vec<_> = hosts(&own).into_iter().chain(joined).filter(|name| is_distinctive(name)).collect();
+        names.sort_unstable();
+        names.dedup();
+        Self { roots, provider: provider(), rule, own, names, clients: None }
+    }
+
+    /// A verifier for the ports of clients. It also accepts nodes, whose certificates may lack the use as a client.
+    pub(crate) fn with_clients(&self, clients: Arc<dyn ClientCertVerifier>) -> Self {
+        Self { clients: Some(clients), ..self.clone() }
     }
 
     /// Checks this node's own certificate as other nodes would. `ca` is the CA's file, for the error text.
     pub(crate) fn check_own(&self, chain: &[CertificateDer<'_>], ca: &Path) -> Result<(), String> {
         let (end, between) = chain.split_first().ok_or("this file contains no certificate")?;
         self.check(end, between, UnixTime::now()).map_err(|error| {
+            if let Some(cure) = cure_of(&error) {
+                return cure.to_owned();
+            }
             let Error::InvalidCertificate(error) = error else { return error.to_string() };
             match error {
                 CertificateError::Expired => "this certificate has expired".to_owned(),
                 CertificateError::NotValidYet => "this certificate is not valid yet: check the clock".to_owned(),
-                CertificateError::UnknownIssuer | CertificateError::BadSignature => {
-                    format!("no CA in {} has signed this certificate", ca.display())
-                }
+                CertificateError::UnknownIssuer | CertificateError::BadSignature => format!(
+                    "no CA in {} has signed this certificate; if an intermediate CA has, append its certificate to \
+                     this file",
+                    ca.display()
+                ),
                 CertificateError::Other(error) => error.to_string(),
                 error => error.to_string(),
             }
         })
     }
 
-    /// Checks that a certificate comes from the CA, and that it may be used as a server and as a client.
+    /// Whether a chain is that of a node by [`Rule::Names`].
+    pub(crate) fn has_name_of_cluster(&self, chain: &[CertificateDer<'_>]) -> bool {
+        chain.split_first().is_some_and(|(end, between)| {
+            self.is_named(end) && self.check_chain(end, between, UnixTime::now(), KeyUsage::server_auth()).is_ok()
+        })
+    }
+
+    /// Checks that a certificate comes from the CA, and is that of a node.
     fn check(&self, end: &CertificateDer<'_>, between: &[CertificateDer<'_>], now: UnixTime) -> Result<(), Error> {
-        if !lists_uses(end) {
-            return Err(Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(NotOfNode)))));
+        self.check_chain(end, between, now, KeyUsage::server_auth())?;
+        if self.is_named(end) {
+            return Ok(());
         }
+        if self.rule == Rule::NamesOrUses && lists_both_uses(end) {
+            return self.check_chain(end, between, now, KeyUsage::client_auth());
+        }
+        Err(not_of_node(format!(
+            "this certificate is not one of a node: it lists none of the cluster's names {:?}; give all nodes one \
+             certificate, or a common DNS name with a dot, or list their hosts in --join",
+            self.names
+        )))
+    }
+
+    fn is_named(&self, certificate: &CertificateDer<'_>) -> bool {
+        certificate.as_ref() == self.own.as_ref() || hosts(certificate).iter().any(|host| self.names.contains(host))
+    }
+
+    fn check_chain(
+        &self,
+        end: &CertificateDer<'_>,
+        between: &[CertificateDer<'_>],
+        now: UnixTime,
+        usage: KeyUsage,
+    ) -> Result<(), Error> {
         let certificate = EndEntityCert::try_from(end).map_err(refuse)?;
         let algorithms = self.provider.signature_verification_algorithms.all;
-        for usage in [KeyUsage::client_auth(), KeyUsage::server_auth()] {
-            certificate
-                .verify_for_usage(algorithms, &self.roots.roots, between, now, usage, None, None)
-                .map_err(refuse)?;
-        }
-        Ok(())
+        let path = certificate.verify_for_usage(algorithms, &self.roots.roots, between, now, usage, None, None);
+        path.map(drop).map_err(refuse)
     }
+}
+
+/// Whether a host can identify a cluster. Unrelated certificates also list loopback addresses and short names.
+fn is_distinctive(host: &str) -> bool {
+    match host.parse::<IpAddr>() {
+        Ok(address) => !address.to_canonical().is_loopback() && !address.is_unspecified(),
+        Err(_) => host.contains('.') && !host.split('.').any(|label| label.starts_with("localhost")),
+    }
+}
+
+/// Whether a client accepts a certificate for this host. This function checks only the names.
+pub(crate) fn is_valid_for(certificate: &CertificateDer<'_>, host: &ServerName<'_>) -> bool {
+    EndEntityCert::try_from(certificate).is_ok_and(|it| it.verify_is_valid_for_subject_name(host).is_ok())
 }
 
 /// Whether a node that trusts these CAs accepts this certificate from a client.
 pub(crate) fn is_trusted(certificate: &CertificateDer<'_>, roots: &RootCertStore) -> bool {
-    let algorithms = super::provider().signature_verification_algorithms.all;
+    let algorithms = provider().signature_verification_algorithms.all;
     let (now, usage) = (UnixTime::now(), KeyUsage::client_auth());
     EndEntityCert::try_from(certificate)
         .is_ok_and(|it| it.verify_for_usage(algorithms, &roots.roots, &[], now, usage, None, None).is_ok())
-}
-
-/// Whether a certificate lists its uses (extended key usage). A node's certificate must have this list. Without it, TLS
-/// libraries allow every use, so a client's certificate could pass as a node's.
-fn lists_uses(certificate: &CertificateDer<'_>) -> bool {
-    let parsed = Certificate::from_der(certificate);
-    let extensions = parsed.ok().and_then(|parsed| parsed.tbs_certificate.extensions).unwrap_or_default();
-    extensions.iter().any(|extension| extension.extn_id.to_string() == EXTENDED_KEY_USAGE)
-}
-
-/// The name of a certificate's holder: a node, client or user. `None` when the certificate cannot be parsed.
-///
-/// This is the last common name, because a subject goes from the general to the specific. cert-manager and SPIFFE issue
-/// certificates without one. Their name is the first URI, email address or DNS name, in this order of preference.
-pub(crate) fn holder(certificate: &CertificateDer<'_>) -> Option<String> {
-    let parsed = Certificate::from_der(certificate).ok()?.tbs_certificate;
-    let mut parts = parsed.subject.0.iter().flat_map(|part| part.0.iter());
-    if let Some(name) = parts.rfind(|part| part.oid.to_string() == COMMON_NAME) {
-        return String::from_utf8(name.value.value().to_vec()).ok();
-    }
-    let alternatives = parsed.get::<SubjectAltName>().ok()?.map(|(_, names)| names.0).unwrap_or_default();
-    let ranked = alternatives.iter().filter_map(|name| match name {
-        GeneralName::UniformResourceIdentifier(uri) => Some((0, uri)),
-        GeneralName::Rfc822Name(address) => Some((1, address)),
-        GeneralName::DnsName(host) => Some((2, host)),
-        _ => None,
-    });
-    let best = ranked.min_by_key(|(rank, _)| *rank);
-    Some(best.map_or_else(|| parsed.subject.to_string(), |(_, name)| name.to_string()))
-}
-
-/// When a certificate expires. `None` when the certificate cannot be parsed.
-pub(crate) fn expires(certificate: &[u8]) -> Option<SystemTime> {
-    let parsed = Certificate::from_der(certificate).ok()?;
-    Some(UNIX_EPOCH + parsed.tbs_certificate.validity.not_after.to_unix_duration())
 }
 
 /// Converts a webpki error to a rustls error. The chosen `CertificateError` determines the TLS alert for the peer, and
@@ -120,16 +162,23 @@ fn refuse(error: webpki::Error) -> Error {
         webpki::Error::CertNotValidYet { .. } => CertificateError::NotValidYet,
         webpki::Error::UnknownIssuer => CertificateError::UnknownIssuer,
         webpki::Error::InvalidSignatureForPublicKey => CertificateError::BadSignature,
-        webpki::Error::RequiredEkuNotFoundContext(_) => CertificateError::Other(OtherError(Arc::new(NotOfNode))),
+        webpki::Error::RequiredEkuNotFoundContext(_) => {
+            let reason = "this is the certificate of a client, not of a node: its uses do not include that as a server";
+            return not_of_node(reason.to_owned());
+        }
         other => CertificateError::Other(OtherError(Arc::new(other))),
     })
+}
+
+fn not_of_node(reason: String) -> Error {
+    Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(NotOfNode(reason)))))
 }
 
 /// A peer's certificate is not that of a node. rustls prints this error with `Debug`, so `Debug` writes the readable
 /// text.
 #[derive(thiserror::Error)]
-#[error("this is the certificate of a client, not of a node: it does not list the use as a server and as a client")]
-struct NotOfNode;
+#[error("{0}")]
+struct NotOfNode(String);
 
 impl std::fmt::Debug for NotOfNode {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -142,11 +191,17 @@ impl ServerCertVerifier for NodeVerifier {
         &self,
         end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
+        host: &ServerName<'_>,
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        self.check(end_entity, intermediates, now).map(|()| ServerCertVerified::assertion())
+        match self.rule {
+            Rule::NamesOrHost if is_valid_for(end_entity, host) => {
+                self.check_chain(end_entity, intermediates, now, KeyUsage::server_auth())
+            }
+            Rule::Names | Rule::NamesOrUses | Rule::NamesOrHost => self.check(end_entity, intermediates, now),
+        }?;
+        Ok(ServerCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -173,8 +228,12 @@ impl ServerCertVerifier for NodeVerifier {
 }
 
 impl ClientCertVerifier for NodeVerifier {
+    fn client_auth_mandatory(&self) -> bool {
+        self.clients.is_none()
+    }
+
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        &[]
+        self.clients.as_ref().map_or(&[], |clients| clients.root_hint_subjects())
     }
 
     fn verify_client_cert(
@@ -183,7 +242,9 @@ impl ClientCertVerifier for NodeVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.check(end_entity, intermediates, now).map(|()| ClientCertVerified::assertion())
+        let as_node = || self.check(end_entity, intermediates, now).map(|()| ClientCertVerified::assertion());
+        let Some(clients) = &self.clients else { return as_node() };
+        clients.verify_client_cert(end_entity, intermediates, now).or_else(|error| as_node().map_err(|_| error))
     }
 
     fn verify_tls12_signature(

@@ -105,13 +105,15 @@ async fn serve_one(
     let tls = tls.as_deref();
     let Some(Some(stream)) = permit.first_request(HEAD_TIMEOUT, begin(socket, tls, &port)).await else { return };
     let certificate = stream.peer_name();
+    // The certificate of a node needs no entry in the access file, because it already opens the port for nodes.
+    let is_trusted = tls.is_none_or(|tls| tls.is_node(&stream));
     let asked = Notify::new();
     let service = service_fn(|mut request: Request<Incoming>| {
         asked.notify_one();
         if let Some(name) = &certificate {
             request.extensions_mut().insert(Certificate(name.clone()));
         }
-        let is_open = tls.is_none() || OPEN.contains(&request.uri().path());
+        let is_open = is_trusted || OPEN.contains(&request.uri().path());
         let allowed = if is_open { Ok(()) } else { admin.authorize(certificate.as_deref(), request.headers()) };
         let mut router = router.clone();
         async move {

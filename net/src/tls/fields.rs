@@ -1,0 +1,62 @@
+//! Reads fields of certificates. No function here checks a signature.
+
+use std::net::IpAddr;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use rustls::pki_types::CertificateDer;
+use x509_cert::ext::pkix::{ExtendedKeyUsage, SubjectAltName, name::GeneralName};
+use x509_cert::{Certificate, der::Decode as _};
+
+/// The object identifier of the common name in a certificate's subject.
+const COMMON_NAME: &str = "2.5.4.3";
+/// The object identifiers of the use as a server, and of the use as a client.
+const SERVER_AND_CLIENT: [&str; 2] = ["1.3.6.1.5.5.7.3.1", "1.3.6.1.5.5.7.3.2"];
+
+/// The name of a certificate's holder: a node, client or user. `None` when the certificate cannot be parsed.
+///
+/// This is the last common name, because a subject goes from the general to the specific. cert-manager and SPIFFE issue
+/// certificates without one. Their name is the first URI, email address or DNS name, in this order of preference.
+pub(crate) fn holder(certificate: &CertificateDer<'_>) -> Option<String> {
+    let parsed = Certificate::from_der(certificate).ok()?.tbs_certificate;
+    let mut parts = parsed.subject.0.iter().flat_map(|part| part.0.iter());
+    if let Some(name) = parts.rfind(|part| part.oid.to_string() == COMMON_NAME) {
+        return String::from_utf8(name.value.value().to_vec()).ok();
+    }
+    let alternatives = parsed.get::<SubjectAltName>().ok()?.map(|(_, names)| names.0).unwrap_or_default();
+    let ranked = alternatives.iter().filter_map(|name| match name {
+        GeneralName::UniformResourceIdentifier(uri) => Some((0, uri)),
+        GeneralName::Rfc822Name(address) => Some((1, address)),
+        GeneralName::DnsName(host) => Some((2, host)),
+        _ => None,
+    });
+    let best = ranked.min_by_key(|(rank, _)| *rank);
+    Some(best.map_or_else(|| parsed.subject.to_string(), |(_, name)| name.to_string()))
+}
+
+/// When a certificate expires. `None` when the certificate cannot be parsed.
+pub(crate) fn expires(certificate: &[u8]) -> Option<SystemTime> {
+    let parsed = Certificate::from_der(certificate).ok()?;
+    Some(UNIX_EPOCH + parsed.tbs_certificate.validity.not_after.to_unix_duration())
+}
+
+/// Whether a certificate lists the use as a server and the use as a client (extended key usage).
+pub(crate) fn lists_both_uses(certificate: &CertificateDer<'_>) -> bool {
+    let parsed = Certificate::from_der(certificate).ok();
+    let listed = parsed.and_then(|parsed| parsed.tbs_certificate.get::<ExtendedKeyUsage>().ok()?);
+    listed.is_some_and(|(_, uses)| SERVER_AND_CLIENT.iter().all(|id| uses.0.iter().any(|it| it.to_string() == *id)))
+}
+
+/// The DNS names and IP addresses that a certificate lists. DNS names are in lower case.
+pub(crate) fn hosts(certificate: &CertificateDer<'_>) -> Vec<String> {
+    let parsed = Certificate::from_der(certificate).ok();
+    let listed = parsed.and_then(|parsed| parsed.tbs_certificate.get::<SubjectAltName>().ok()?);
+    let host = |name: &GeneralName| match name {
+        GeneralName::DnsName(name) => Some(name.as_str().to_ascii_lowercase()),
+        GeneralName::IpAddress(address) => {
+            let v4 = <[u8; 4]>::try_from(address.as_bytes()).map(IpAddr::from);
+            v4.or_else(|_| <[u8; 16]>::try_from(address.as_bytes()).map(IpAddr::from)).ok().map(|ip| ip.to_string())
+        }
+        _ => None,
+    };
+    listed.iter().flat_map(|(_, names)| &names.0).filter_map(host).collect()
+}
