@@ -1,9 +1,12 @@
-# Alerts for a broky cluster. Prometheus scrapes the admin port of every node:
+# Alerts for a broky cluster. Prometheus scrapes the admin port of every node. That port is on loopback unless the node has
+# --admin-listen. With TLS, add `scheme: https` and `tls_config: {ca_file: ca.pem}` to the job.
 #
 #   rule_files: [alerts.yml]
 #   scrape_configs:
 #     - job_name: broky
 #       static_configs: [{targets: ["a:7402", "b:7402", "c:7402"]}]
+#
+# The label `job` tells clusters apart. Give each cluster a job of its own, with a name that begins with "broky".
 #
 # `severity: page` means that messages are refused or lost now; `severity: ticket` can wait until the morning.
 groups:
@@ -11,7 +14,7 @@ groups:
     rules:
       # The rules for groups drop the label `instance`, so that a change of the coordinator does not reset them.
       - alert: BrokyGroupWithoutMembers
-        expr: max by (group) (broky_group_lag_messages) > 0 and max by (group) (broky_group_members) == 0
+        expr: max by (job, group) (broky_group_lag_messages) > 0 and max by (job, group) (broky_group_members) == 0
         for: 5m
         labels: {severity: ticket}
         annotations:
@@ -20,7 +23,7 @@ groups:
 
       # Raise the limit if jobs wait longer on purpose, for example after a nack with a long delay.
       - alert: BrokyGroupJobTooOld
-        expr: max by (group) (broky_group_oldest_seconds) > 900
+        expr: max by (job, group) (broky_group_oldest_seconds) > 900
         for: 5m
         labels: {severity: ticket}
         annotations:
@@ -28,7 +31,7 @@ groups:
           action: "`broky groups show {{ $labels.group }}` lists the members. Add members, or look for a job that keeps failing."
 
       - alert: BrokyGroupBacklogNearlyFull
-        expr: max by (group) (broky_group_backlog_bytes / (broky_group_backlog_max_bytes > 0)) > 0.8
+        expr: max by (job, group) (broky_group_backlog_bytes / (broky_group_backlog_max_bytes > 0)) > 0.8
         for: 5m
         labels: {severity: ticket}
         annotations:
@@ -36,7 +39,7 @@ groups:
           action: "Add members, or raise the group's backlog_max or --memory. A full backlog drops jobs or rejects pushes."
 
       - alert: BrokyGroupRejectsPushes
-        expr: max by (group) (max_over_time(broky_group_rejecting[1m])) > 0
+        expr: max by (job, group) (max_over_time(broky_group_rejecting[1m])) > 0
         for: 5m
         labels: {severity: page}
         annotations:
@@ -46,7 +49,7 @@ groups:
       # The last part finds losses before the first scrape at a new coordinator, which `increase` does not see.
       - alert: BrokyGroupLosesMessages
         expr: >-
-          sum by (group) (
+          sum by (job, group) (
             increase(broky_group_lost_messages_total[5m]) > 0
             or increase(broky_group_uncounted_gaps_total[5m]) > 0
             or (broky_group_lost_messages_total + broky_group_uncounted_gaps_total > 0
@@ -65,15 +68,33 @@ groups:
           action: "Remove values, give them a time to live, or raise --memory. At the limit, new values are rejected."
 
       - alert: BrokyUserRetainedNearlyFull
-        expr: max by (user) (broky_retained_user_bytes / (broky_retained_user_max_bytes > 0)) > 0.8
+        expr: max by (job, user) (broky_retained_user_bytes / (broky_retained_user_max_bytes > 0)) > 0.8
         for: 5m
         labels: {severity: ticket}
         annotations:
           summary: "retained values of {{ $labels.user }} use {{ $value | humanizePercentage }} of this user's limit"
           action: "Remove values, or raise the user's retained_max in the access file."
 
+      # With service discovery, the targets disappear with the nodes. So a cluster counts for a day after its last target.
+      - alert: BrokyClusterDown
+        expr: count by (job) (last_over_time(up{job=~"broky.*"}[1d])) unless count by (job) (up{job=~"broky.*"} == 1)
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "no node of {{ $labels.job }} answers Prometheus"
+          action: "Start the nodes. If they run, check the network and the certificates between them and Prometheus."
+
+      # Lower the limit if your certificates are renewed later than 14 days before their end.
+      - alert: BrokyCertificateExpiring
+        expr: (broky_certificate_expires_seconds > 0) - time() < 14 * 86400
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "the certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+          action: "Renew it. The node reloads the files within seconds. With an expired certificate, it gets no new connections."
+
       - alert: BrokyNodeUnreachable
-        expr: up{job="broky"} == 0
+        expr: up{job=~"broky.*"} == 0
         for: 2m
         labels: {severity: ticket}
         annotations:
@@ -81,7 +102,7 @@ groups:
           action: "See whether the process runs, and what its log says last."
 
       - alert: BrokyNodeDead
-        expr: max(broky_cluster_nodes{state="dead"}) > 0
+        expr: max by (job) (broky_cluster_nodes{state="dead"}) > 0
         for: 2m
         labels: {severity: ticket}
         annotations:
@@ -89,7 +110,7 @@ groups:
           action: "`broky status` names them. Start them again, or replace them and run `broky forget NODE`."
 
       - alert: BrokyNoRaftLeader
-        expr: min(broky_raft_has_leader) == 0
+        expr: min by (job) (broky_raft_has_leader) == 0
         for: 1m
         labels: {severity: page}
         annotations:
@@ -97,7 +118,7 @@ groups:
           action: "A majority of the voters is dead or cut off. Start the dead nodes, and check the network between nodes."
 
       - alert: BrokyVbucketsUnavailable
-        expr: max(broky_cluster_vbuckets{fault=~"leaderless|frozen"}) > 0
+        expr: max by (job) (broky_cluster_vbuckets{fault=~"leaderless|frozen"}) > 0
         for: 1m
         labels: {severity: page}
         annotations:
@@ -105,7 +126,7 @@ groups:
           action: "Too few replicas are in sync. `broky status` shows which nodes are missing; start them."
 
       - alert: BrokyUnderReplicated
-        expr: max(broky_cluster_vbuckets{fault="under_replicated"}) > 0
+        expr: max by (job) (broky_cluster_vbuckets{fault="under_replicated"}) > 0
         for: 10m
         labels: {severity: ticket}
         annotations:
@@ -136,7 +157,7 @@ groups:
           action: "`broky subscribers` counts them for each. Make the subscriber faster, or raise --memory."
 
       - alert: BrokyPushesSlow
-        expr: histogram_quantile(0.99, sum by (le, instance) (rate(broky_push_seconds_bucket[5m]))) > 1
+        expr: histogram_quantile(0.99, sum by (job, le, instance) (rate(broky_push_seconds_bucket[5m]))) > 1
         for: 5m
         labels: {severity: ticket}
         annotations:
