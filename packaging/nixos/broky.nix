@@ -146,6 +146,8 @@ in
         after = [ "network-online.target" ];
         wants = [ "network-online.target" ];
         startLimitIntervalSec = 0;
+        # When a deployment restarts all nodes together, their messages are lost. Restart one at a time: docs/upgrades.md.
+        restartIfChanged = lib.mkDefault false;
         environment = {
           BROKY_NAME = cfg.node.name;
           BROKY_LISTEN = cfg.node.listen;
