@@ -50,8 +50,8 @@ pub(crate) struct TlsArgs {
     #[arg(long, env = "BROKY_TLS_KEY", value_name = "FILE", global = true, hide_short_help = true, value_parser = path())]
     #[arg(hide_env_values = true, allow_hyphen_values = true)]
     pub tls_key: Option<PathBuf>,
-    /// The file with this client's token. Default: the variable BROKY_TOKEN. A token as an argument would be visible in
-    /// the list of processes.
+    /// The file with this client's token. The client reads it again when it changes. Default: the variable BROKY_TOKEN.
+    /// A token as an argument would be visible in the list of processes.
     #[arg(long, env = "BROKY_TOKEN_FILE", value_name = "FILE", global = true, hide_short_help = true, value_parser = path())]
     #[arg(hide_env_values = true, allow_hyphen_values = true)]
     pub token_file: Option<PathBuf>,

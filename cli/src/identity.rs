@@ -3,11 +3,12 @@
 use std::path::Path;
 
 use anyhow::Context as _;
-use broky_net::tls::{ClientTls, NodeFiles, read_text};
+use broky_net::tls::{ClientTls, NodeFiles};
+use broky_net::token::{TokenFile, TokenFileError, token_in};
 use broky_node::host_name;
 
 use crate::args::{Args, Command, TlsArgs};
-use crate::shell::connect::{use_tls, use_token};
+use crate::shell::connect::{Token, use_tls, use_token};
 use crate::shell::exit::{CONFIG, NO_INPUT, OrExit as _, USAGE, fail};
 use crate::shell::say::say;
 
@@ -21,13 +22,13 @@ pub(crate) fn prepare(args: &Args) -> anyhow::Result<()> {
         return Ok(());
     }
     let TlsArgs { tls_ca, tls_cert, tls_key, token_file } = &args.tls;
-    let token = match token_file {
-        Some(file) => read_token(file)?,
-        None => token_in(&std::env::var("BROKY_TOKEN").unwrap_or_default()).to_owned(),
+    let variable = std::env::var("BROKY_TOKEN").unwrap_or_default();
+    let token = match (token_file, token_in(&variable)) {
+        (Some(file), _) => Some(Token::File(open_token_file(file)?)),
+        (None, "") => None,
+        (None, text) => Some(Token::Fixed(text.to_owned())),
     };
-    if !token.is_empty() {
-        use_token(token).context("BROKY_TOKEN or --token-file").or_exit(CONFIG)?;
-    }
+    token.map(use_token).transpose().context("BROKY_TOKEN").or_exit(CONFIG)?;
     let tls = match (tls_ca, tls_cert, tls_key) {
         (None, None, None) => {
             use_files_of_node(&args.command);
@@ -62,23 +63,12 @@ fn use_files_of_node(command: &Command) {
     }
 }
 
-/// Reads the token in the file of `--token-file`.
-fn read_token(file: &Path) -> anyhow::Result<String> {
-    let text = read_text(file).map_err(|error| match file.exists() {
-        true => fail(NO_INPUT, format!("--token-file {}: {error}", file.display())),
-        false => fail(NO_INPUT, format!("--token-file (the name is hidden, because it may be a token): {error}")),
-    })?;
-    match token_in(&text) {
-        "" => Err(fail(CONFIG, format!("--token-file {} is empty", file.display()))),
-        token => Ok(token.to_owned()),
-    }
-}
-
-/// Extracts the token. `text` is either the token alone, or the output of `broky token`: the token and its hash line.
-fn token_in(text: &str) -> &str {
-    let text = text.trim_start_matches('\u{feff}').trim();
-    match text.rsplit_once('\n') {
-        Some((token, hash)) if hash.starts_with("token = \"sha256:") => token.trim(),
-        _ => text,
-    }
+fn open_token_file(file: &Path) -> anyhow::Result<TokenFile> {
+    TokenFile::open(file).map_err(|error| {
+        let code = match error {
+            TokenFileError::Unreadable { .. } => NO_INPUT,
+            TokenFileError::Empty(_) | TokenFileError::Invalid(_) => CONFIG,
+        };
+        fail(code, format!("--token-file {error}"))
+    })
 }

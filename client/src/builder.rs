@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broky_net::tls::ClientTls;
+use broky_net::token::TokenFile;
 
 use crate::backoff::Backoff;
 use crate::client::Client;
@@ -125,6 +126,14 @@ impl ClientBuilder {
     pub fn token(mut self, token: impl AsRef<str>) -> Result<Self, InvalidToken> {
         self.settings.token = Some(Token::new(token.as_ref())?);
         Ok(self)
+    }
+
+    /// Does the same as [`ClientBuilder::token`], with the token in a file. The client follows changes of the file, so
+    /// subscriptions, group members and producers outlive the replacement of a token.
+    #[must_use]
+    pub fn token_file(mut self, file: TokenFile) -> Self {
+        self.settings.token = Some(Token::File(file));
+        self
     }
 
     /// Connects: tries the addresses in random order until a node answers.

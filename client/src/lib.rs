@@ -59,6 +59,7 @@ mod topology;
 mod transport;
 
 pub use broky_net::tls::{ClientTls, TlsError};
+pub use broky_net::token::{TokenFile, TokenFileError};
 pub use broky_proto::id::{ClusterId, Epoch, Lineage, MapVersion, Offset, VBucketId};
 pub use broky_proto::resume::TokenError;
 pub use broky_proto::v1::{Acks, ErrorCode, GapReason};

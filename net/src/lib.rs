@@ -1,6 +1,7 @@
-//! Connections of broky, below every protocol: TLS, and the limits of a node's ports.
+//! Connections of broky, below every protocol: TLS, token files, and the limits of a node's ports.
 //!
-//! Clients need only [`tls::ClientTls`] and [`tls::Stream`]. The parts for nodes require the Cargo feature `node`.
+//! Clients need only [`tls::ClientTls`], [`tls::Stream`] and [`token`]. The parts for nodes require the Cargo feature
+//! `node`.
 
 #![deny(missing_docs)]
 
@@ -11,3 +12,4 @@ pub mod log_limit;
 #[cfg(feature = "node")]
 pub mod port;
 pub mod tls;
+pub mod token;

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use broky_client::{ClientBuilder, ClientTls, PushNumbers};
+use broky_client::{ClientBuilder, ClientTls, PushNumbers, TokenFile};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
@@ -42,6 +42,7 @@ pub(crate) fn connect(
     addresses: Vec<String>,
     tls: Option<TlsFiles>,
     token: Option<String>,
+    token_file: Option<PathBuf>,
     options: &Bound<'_, PyDict>,
 ) -> PyResult<Operation> {
     let (mut builder, is_lazy) = builder(options)?;
@@ -51,6 +52,10 @@ pub(crate) fn connect(
     }
     let runtime = Runtime::current()?;
     Ok(Operation::spawn(runtime, async move {
+        if let Some(path) = token_file {
+            let file = TokenFile::open(path).map_err(|error| Failure::config(format!("token_file {error}")))?;
+            builder = builder.token_file(file);
+        }
         if let Some(files) = tls {
             let tls = match files {
                 (ca, Some((certificate, key))) => ClientTls::with_identity(ca, certificate, key),

@@ -9,7 +9,9 @@ use std::convert::Infallible;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use broky_client::{Client, ClientBuilder, ClientTls, ConnectError, GroupError, InvalidToken, SubscribeError};
+use broky_client::{
+    Client, ClientBuilder, ClientTls, ConnectError, GroupError, InvalidToken, SubscribeError, TokenFile,
+};
 
 use super::exit::{FAILED, UNAVAILABLE, USAGE, fail};
 use super::say::say;
@@ -29,22 +31,33 @@ pub(crate) fn use_tls(tls: ClientTls) {
 }
 
 /// The authentication token of this process ([`use_token`]).
-static TOKEN: OnceLock<String> = OnceLock::new();
+static TOKEN: OnceLock<Token> = OnceLock::new();
+
+/// The source of a process's token.
+pub(crate) enum Token {
+    Fixed(String),
+    File(TokenFile),
+}
 
 /// Authenticates all later requests of this process with this token. Only the first call has an effect.
 ///
 /// # Errors
-/// When the text is not a valid token.
-pub(crate) fn use_token(token: String) -> Result<(), InvalidToken> {
-    Client::builder().token(&token)?;
+/// When a fixed text is not a valid token.
+pub(crate) fn use_token(token: Token) -> Result<(), InvalidToken> {
+    if let Token::Fixed(text) = &token {
+        Client::builder().token(text)?;
+    }
     // An error means that there is a token already.
     let _ = TOKEN.set(token);
     Ok(())
 }
 
-/// The authentication token of this process, if it has one.
-pub(crate) fn token() -> Option<&'static str> {
-    TOKEN.get().map(String::as_str)
+/// The present authentication token of this process, if it has one.
+pub(crate) fn token() -> Option<String> {
+    TOKEN.get().map(|token| match token {
+        Token::Fixed(text) => text.clone(),
+        Token::File(file) => file.token(),
+    })
 }
 
 /// The TLS settings of this process. `None` without TLS.
@@ -67,8 +80,12 @@ pub(crate) fn builder(servers: impl IntoIterator<Item = impl Into<String>>) -> C
         Some(tls) => builder.tls(tls.clone()),
         None => builder,
     };
-    // Setting the token cannot fail, because `use_token` has validated it.
-    token().and_then(|token| builder.clone().token(token).ok()).unwrap_or(builder)
+    match TOKEN.get() {
+        // Setting the token cannot fail, because `use_token` has validated it.
+        Some(Token::Fixed(text)) => builder.clone().token(text).unwrap_or(builder),
+        Some(Token::File(file)) => builder.token_file(file.clone()),
+        None => builder,
+    }
 }
 
 /// The nodes to reach, and how long to try.

@@ -44,6 +44,7 @@ mod status;
 mod storage;
 mod subscribers;
 mod then;
+mod tokens;
 mod tools;
 mod unreachable;
 mod views;

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use broky_net::tls::{Alert, ClientTls, Stream};
+use broky_net::token::TokenFile;
 use http::HeaderValue;
 use http::header::AUTHORIZATION;
 use hyper::client::conn::http2::{self, SendRequest};
@@ -113,18 +114,33 @@ impl fmt::Display for Attempt {
 #[error("this is no token: it is empty, or has characters that no token has")]
 pub struct InvalidToken;
 
-/// The value of the header `authorization`. It is marked as sensitive, so that `Debug` output hides the token.
+/// The source of the header `authorization`.
 #[derive(Clone, Debug)]
-pub(crate) struct Token(HeaderValue);
+pub(crate) enum Token {
+    Fixed(HeaderValue),
+    File(TokenFile),
+}
 
 impl Token {
     pub(crate) fn new(token: &str) -> Result<Self, InvalidToken> {
-        let value = Some(token).filter(|token| !token.is_empty() && token.bytes().all(|byte| byte.is_ascii_graphic()));
-        let value = value.and_then(|token| HeaderValue::try_from(format!("Bearer {token}")).ok());
-        let mut value = value.ok_or(InvalidToken)?;
-        value.set_sensitive(true);
-        Ok(Self(value))
+        bearer(token).map(Self::Fixed).ok_or(InvalidToken)
     }
+
+    /// The header with the present token.
+    fn header(&self) -> Option<HeaderValue> {
+        match self {
+            Self::Fixed(header) => Some(header.clone()),
+            Self::File(file) => bearer(&file.token()),
+        }
+    }
+}
+
+/// The header value for a valid token. It is marked as sensitive, so that `Debug` output hides the token.
+fn bearer(token: &str) -> Option<HeaderValue> {
+    let token = Some(token).filter(|token| !token.is_empty() && token.bytes().all(|byte| byte.is_ascii_graphic()))?;
+    let mut value = HeaderValue::try_from(format!("Bearer {token}")).ok()?;
+    value.set_sensitive(true);
+    Some(value)
 }
 
 /// Settings of new connections.
@@ -148,6 +164,9 @@ pub(crate) struct Connection {
     sender: SendRequest<RequestBody>,
     is_encrypted: bool,
     token: Option<Token>,
+    /// The header for all calls on this connection. A node closes a connection when a token of its calls is removed.
+    /// The client then opens the streams again, on a connection with the present token.
+    authorization: Option<HeaderValue>,
     alert: Alert,
     state: Arc<State>,
 }
@@ -226,16 +245,20 @@ impl Connection {
                 tracing::debug!(peer = &*peer, error = %with_causes(&error), "connection ended");
             }
         });
-        Ok(Self { address, sender, is_encrypted, token: settings.token.clone(), alert, state: Arc::default() })
+        let token = settings.token.clone();
+        let authorization = token.as_ref().and_then(Token::header);
+        Ok(Self { address, sender, is_encrypted, token, authorization, alert, state: Arc::default() })
     }
 
     pub(crate) fn address(&self) -> &Arc<str> {
         &self.address
     }
 
-    /// Whether new streams may use the connection.
+    /// Whether new streams may use the connection. They avoid one with a replaced token, because it will be closed.
     pub(crate) fn is_usable(&self) -> bool {
-        !self.sender.is_closed() && !self.state.is_suspect.load(Ordering::Relaxed)
+        !self.sender.is_closed()
+            && !self.state.is_suspect.load(Ordering::Relaxed)
+            && self.token.as_ref().and_then(Token::header) == self.authorization
     }
 
     /// Keeps new streams off the connection, because a stream on it broke or went silent.
@@ -272,8 +295,8 @@ impl Connection {
     ) -> impl Future<Output = Result<Responses, CallError>> + Send + use<> {
         let mut sender = self.sender.clone();
         let response = method.request(&self.address, self.is_encrypted, body).map(|mut request| {
-            if let Some(Token(token)) = &self.token {
-                request.headers_mut().insert(AUTHORIZATION, token.clone());
+            if let Some(header) = &self.authorization {
+                request.headers_mut().insert(AUTHORIZATION, header.clone());
             }
             sender.send_request(request)
         });

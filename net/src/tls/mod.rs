@@ -34,6 +34,7 @@ pub use alert::{Alert, Watched};
 pub use client::{ClientTls, explain_certificate, is_without_tls};
 pub use error::TlsError;
 pub use files::read_text;
+pub(crate) use files::{Versions, versions};
 #[cfg(feature = "node")]
 pub use folder::NodeFiles;
 #[cfg(feature = "node")]

@@ -15,7 +15,7 @@ mod rules;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
 use broky_delivery::Quota;
@@ -54,9 +54,8 @@ pub enum Credential {
 #[derive(Debug)]
 pub struct Access {
     file: Option<PathBuf>,
-    /// The metadata of the access file ([`version_of`]), taken just before the node first read the file. `keep_fresh`
-    /// compares it with the current metadata to detect the first change.
-    first_version: Option<[i128; 4]>,
+    /// The metadata of the access file ([`version_of`]), taken just before the node last read the file.
+    seen: Mutex<Option<[i128; 4]>>,
     rules: RwLock<(u64, Arc<Rules>)>,
     /// The number of rejected calls: without an identity, or with a wrong one.
     refused: AtomicU64,
@@ -72,8 +71,8 @@ impl Access {
     /// # Errors
     /// When the file cannot be read or is wrong; see [`AccessError`].
     pub fn new(file: PathBuf) -> Result<Self, AccessError> {
-        let first_version = version_of(&file);
-        Ok(Self { first_version, ..Self::with(Rules::read(&file, &Rules::default())?, Some(file)) })
+        let seen = Mutex::new(version_of(&file));
+        Ok(Self { seen, ..Self::with(Rules::read(&file, &Rules::default())?, Some(file)) })
     }
 
     /// The permissions without an access file: all clients with a certificate, and all clients of a port without TLS,
@@ -87,7 +86,7 @@ impl Access {
         let (refused, denied) = (AtomicU64::new(0), AtomicU64::new(0));
         Self {
             file,
-            first_version: None,
+            seen: Mutex::default(),
             rules: RwLock::new((0, Arc::new(rules))),
             refused,
             denied,
@@ -114,13 +113,24 @@ impl Access {
 
     /// The user with these credentials.
     pub fn identify(&self, credential: &Credential) -> Result<Arc<User>, Refusal> {
-        self.rules().identify(credential).map_err(|reason| {
+        let mut found = self.rules().identify(credential);
+        if found.is_err() && matches!(credential, Credential::Token(_)) {
+            // A client may have its new token before the periodic check has found it. A refusal would end the client.
+            self.refresh();
+            found = self.rules().identify(credential);
+        }
+        found.map_err(|reason| {
             self.refused.fetch_add(1, Ordering::Relaxed);
             if self.complaints.is_due() {
                 tracing::warn!(reason, "a call is refused");
             }
             Refusal::new(ErrorCode::Unauthenticated, reason)
         })
+    }
+
+    /// Whether these credentials still identify this user, with the same permissions and limits.
+    pub(crate) fn is_unchanged(&self, credential: &Credential, user: &User) -> bool {
+        self.rules().identify(credential).is_ok_and(|now| *now == *user)
     }
 
     /// Records that a user had no permission for this many messages or calls.
@@ -198,6 +208,24 @@ impl Access {
         self.rules.read().unwrap_or_else(PoisonError::into_inner).1.clone()
     }
 
+    /// Reads the access file again if it has changed.
+    fn refresh(&self) {
+        let Some(file) = &self.file else { return };
+        // The lock is held during the read, so that a concurrent caller returns only with the new rules in place.
+        let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
+        let version = version_of(file);
+        if std::mem::replace(&mut *seen, version) == version {
+            return;
+        }
+        match Rules::read(file, &self.rules()) {
+            Ok(rules) => {
+                self.replace(rules);
+                tracing::info!(file = %file.display(), "new permissions");
+            }
+            Err(error) => tracing::warn!(%error, "the new permissions cannot be used, and the old ones stay"),
+        }
+    }
+
     fn replace(&self, rules: Rules) {
         let mut current = self.rules.write().unwrap_or_else(PoisonError::into_inner);
         *current = (current.0 + 1, Arc::new(rules));
@@ -230,23 +258,11 @@ fn may_not_subscribe(user: &str, pattern: &[u8]) -> String {
 
 /// Reads the permissions again whenever their file changes. Never returns.
 pub(crate) async fn keep_fresh(access: Arc<Access>) {
-    let Some(file) = access.file.clone() else { return std::future::pending().await };
-    let mut seen = access.first_version;
-    loop {
+    while access.can_change() {
         tokio::time::sleep(PERIOD).await;
-        let version = version_of(&file);
-        if version == seen {
-            continue;
-        }
-        seen = version;
-        match Rules::read(&file, &access.rules()) {
-            Ok(rules) => {
-                access.replace(rules);
-                tracing::info!(file = %file.display(), "new permissions");
-            }
-            Err(error) => tracing::warn!(%error, "the new permissions cannot be used, and the old ones stay"),
-        }
+        access.refresh();
     }
+    std::future::pending().await
 }
 
 /// A value that changes whenever the content of the file changes. The modification time alone is not enough, because

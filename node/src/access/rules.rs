@@ -1,6 +1,6 @@
 //! The file with the users and their permissions.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use broky_delivery::Quota;
 use broky_net::log_limit::LogLimit;
-use broky_net::tls::sha256;
+use broky_net::tls::{read_text, sha256};
 use broky_proto::id::UserId;
 use broky_proto::units::parse_bytes;
 use broky_proto::v1::{ErrorCode, Rights};
@@ -192,7 +192,8 @@ struct File {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Entry {
-    token: Option<String>,
+    /// One hash, or a list of hashes.
+    token: Option<toml::Value>,
     certificate: Option<String>,
     #[serde(default)]
     push: Vec<String>,
@@ -207,6 +208,15 @@ struct Entry {
 }
 
 impl Entry {
+    /// The hashes of the user's tokens. `None` when a value is not such a hash.
+    fn tokens(&self) -> Option<HashSet<TokenHash>> {
+        let values = match &self.token {
+            Some(toml::Value::Array(values)) => values.as_slice(),
+            one => one.as_slice(),
+        };
+        values.iter().map(|value| TokenHash::parse(value.as_str()?)).collect()
+    }
+
     /// `table` names the user's section of the access file.
     fn user(&self, table: &str, name: &str, meter: Option<Arc<Meter>>) -> Result<User, String> {
         let id = UserId(sha256(table.as_bytes()).first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes)));
@@ -236,8 +246,7 @@ impl Rules {
     /// Reads the rules from a file. `earlier` holds the rules from before this reload. A user with an unchanged limit
     /// keeps its [`Meter`] from `earlier`, so that its open connections still count towards the limit.
     pub(crate) fn read(path: &Path, earlier: &Self) -> Result<Self, AccessError> {
-        let text = std::fs::read_to_string(path);
-        let text = text.map_err(|error| AccessError::File { path: path.to_owned(), error })?;
+        let text = read_text(path).map_err(|error| AccessError::File { path: path.to_owned(), error })?;
         Self::parse(&text, earlier).map_err(|reason| AccessError::Content { path: path.to_owned(), reason })
     }
 
@@ -247,6 +256,9 @@ impl Rules {
 
     fn build(text: &str, earlier: &Self) -> Result<Self, String> {
         let content = text.trim_start_matches('\u{feff}');
+        if content.contains(char::REPLACEMENT_CHARACTER) {
+            return Err("this file has an unknown encoding: save it as UTF-8".to_owned());
+        }
         let file: File = toml::from_str(content).map_err(|error| explain(content, &error))?;
         if file.users.is_empty() && file.anonymous.is_none() {
             // Reject a file without users, because it would lock out all clients. A reload can find the file empty
@@ -262,12 +274,11 @@ impl Rules {
             let meter = rules.meter(&table, entry, earlier)?;
             let user = Arc::new(entry.user(&table, name, meter).map_err(|error| wrong(&error))?);
             rules.add_quota(name, &user, entry, earlier).map_err(wrong)?;
-            if entry.token.is_none() && entry.certificate.is_none() {
+            let tokens = entry.tokens().ok_or_else(|| wrong("token is not the hash that `broky token` prints"))?;
+            if tokens.is_empty() && entry.certificate.is_none() {
                 return Err(wrong("this user has neither a token nor a certificate"));
             }
-            if let Some(token) = &entry.token {
-                let hash = TokenHash::parse(token);
-                let hash = hash.ok_or_else(|| wrong("token is not the hash that `broky token` prints"))?;
+            for hash in tokens {
                 if rules.by_token.insert(hash, user.clone()).is_some() {
                     return Err(wrong("another user has the same token"));
                 }
@@ -365,8 +376,14 @@ fn explain(text: &str, error: &toml::de::Error) -> String {
     // The parser's text for a wrong type quotes the value: `invalid type: string "the value", expected a sequence`.
     // Keep only the expected type.
     let expected = message.strip_prefix("invalid ").and_then(|rest| rest.rsplit_once(", expected "));
+    let is_token = |line: &str| line.trim_start().starts_with("token");
     match expected {
         Some((_, expected)) => format!("line {line}: this value has a wrong type: expected {expected}"),
+        None if message.contains("duplicate key") && text.lines().nth(line - 1).is_some_and(is_token) => {
+            format!(
+                "line {line}: {message}; write several tokens as one list: token = [\"sha256:...\", \"sha256:...\"]"
+            )
+        }
         None => format!("line {line}: {message}"),
     }
 }

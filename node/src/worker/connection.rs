@@ -117,9 +117,7 @@ impl Clients {
 
     /// Closes the connections of removed users, and of users with new permissions. Their clients connect again.
     fn cut_changed_users(&self) {
-        let is_same = |(credential, user): &(Credential, Arc<User>)| {
-            self.access.identify(credential).is_ok_and(|now| now == *user)
-        };
+        let is_same = |(credential, user): &(Credential, Arc<User>)| self.access.is_unchanged(credential, user);
         for (_, connection) in self.connections.borrow().iter() {
             if !connection.users.iter().all(is_same) {
                 connection.task.iter().for_each(AbortHandle::abort);

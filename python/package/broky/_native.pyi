@@ -36,7 +36,11 @@ _T_co = TypeVar("_T_co", covariant=True)
 VERSION: str
 
 def connect(
-    addresses: list[str], tls: tuple[str, tuple[str, str] | None] | None, token: str | None, options: Mapping[str, object]
+    addresses: list[str],
+    tls: tuple[str, tuple[str, str] | None] | None,
+    token: str | None,
+    token_file: str | None,
+    options: Mapping[str, object],
 ) -> Operation[Client]: ...
 def finish(seconds: float) -> Operation[int] | None: ...
 def handle_fork() -> None: ...

@@ -26,7 +26,7 @@ class ConnectOptions(TypedDict, total=False):
     token: str | None
     """The access token. Default: the content of `token_file`, or else `BROKY_TOKEN`."""
     token_file: File | None
-    """The file with the token. Default: `BROKY_TOKEN_FILE`."""
+    """The file with the token. The client reads it again when it changes. Default: `BROKY_TOKEN_FILE`."""
     lazy: bool | None
     """Connect at the first use, so that the program can start before the cluster."""
     connect_timeout: Seconds | None

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable
-from pathlib import Path
 from typing import Any
 
 from . import _native, _process
@@ -25,7 +24,8 @@ def start_connecting(servers: str | Iterable[str] | None, stated: ConnectOptions
     identity = None if certificate is None or key is None else (certificate, key)
     token = _token(options.pop("token", None), token_file)
     _process.forward_logs()
-    return _native.connect(_addresses(servers), None if ca is None else (ca, identity), token, options)
+    tls = None if ca is None else (ca, identity)
+    return _native.connect(_addresses(servers), tls, token, token_file if token is None else None, options)
 
 
 def _variable(name: str) -> str | None:
@@ -51,24 +51,12 @@ def _file(path: File | None, name: str) -> str | None:
 
 
 def _token(token: str | None, file: str | None) -> str | None:
+    """The token that does not come from a file. The native client reads the file, and follows its changes."""
     if token is not None:
         if not isinstance(token, str):
             raise TypeError(f"token must be str, not {type(token).__name__}")
         return _token_in(token)
-    if file is None:
-        return _token_in(_variable("BROKY_TOKEN") or "") or None
-    try:
-        content = Path(file).read_bytes()
-    except OSError as error:
-        # The user may have passed the token instead of a path, so the error shows only the name of an existing file.
-        name = file if os.path.exists(file) else "(the name is hidden, because it may be a token)"
-        raise ConfigError(f"token_file {name}: {error.strerror}") from None
-    # Windows PowerShell redirects output as UTF-16.
-    encoding = "utf-16" if content[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8"
-    token = _token_in(content.decode(encoding, errors="replace"))
-    if not token:
-        raise ConfigError(f"token_file {file} is empty")
-    return token
+    return (_token_in(_variable("BROKY_TOKEN") or "") or None) if file is None else None
 
 
 def _token_in(text: str) -> str:
