@@ -16,7 +16,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
                 println!("{}: {}", message.key().escape_ascii(), message.payload().escape_ascii());
                 message.ack();
             }
-            GroupEvent::Gap(gap) => eprintln!("the group lost up to {} messages: {gap:?}", gap.to.since(gap.from)),
+            GroupEvent::Gap(gap) => eprintln!("{}", member.loss(gap)),
         }
     }
     Ok(())

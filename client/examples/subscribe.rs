@@ -15,7 +15,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
             Event::Message(message) => {
                 println!("{}: {}", message.key().escape_ascii(), message.payload().escape_ascii());
             }
-            Event::Gap(gap) => eprintln!("up to {} messages missed: {gap:?}", gap.to.since(gap.from)),
+            Event::Gap(gap) => eprintln!("{}", subscription.loss(gap)),
         }
     }
     Ok(())

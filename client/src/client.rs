@@ -173,7 +173,7 @@ impl Client {
     ///             println!("{:?}", message.payload());
     ///             message.ack();
     ///         }
-    ///         GroupEvent::Gap(gap) => println!("lost: {gap:?}"),
+    ///         GroupEvent::Gap(gap) => println!("{}", member.loss(gap)),
     ///     }
     /// }
     /// # Ok(())

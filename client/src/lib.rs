@@ -75,7 +75,7 @@ pub use producer::{
 };
 pub use request::{ReplyError, Request, RequestError};
 pub use subscription::{
-    Batch, Event, Gap, MessageView, OnSlow, Opener, Outage, Received, ResumeToken, Start, SubscribeError,
+    Batch, Event, Gap, Loss, MessageView, OnSlow, Opener, Outage, Received, ResumeToken, Start, SubscribeError,
     SubscribeOptions, Subscription, SubscriptionStats,
 };
 pub use topology::{Topology, TopologyError, TopologyNode, TopologyWatch};

@@ -64,7 +64,7 @@ impl TokenFile {
     pub fn token(&self) -> String {
         let mut loaded = self.loaded.lock().unwrap_or_else(PoisonError::into_inner);
         let (versions, [path]) = (versions(&*self.path), &*self.path);
-        // `None` also stands for a pipe, whose second read could block.
+        // A pipe also has the version `None`. A second read of a pipe could block.
         if versions != loaded.0
             && !versions.contains(&None)
             && let Ok(token) = read(path)

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use broky_client::{FlushSummary, Gap, GapReason, GroupChanged, GroupDefinition, Outage, Receipt, SubscriptionStats};
+use broky_client::{FlushSummary, GapReason, GroupChanged, GroupDefinition, Loss, Outage, Receipt, SubscriptionStats};
 use bytes::Bytes;
 use pyo3::IntoPyObjectExt as _;
 use pyo3::call::PyCallArgs;
@@ -73,9 +73,11 @@ impl ToPython for FlushSummary {
     }
 }
 
-impl ToPython for Gap {
+impl ToPython for Loss {
     fn to_python(self, py: Python<'_>) -> PyResult<Py<PyAny>> {
-        record(py, "Gap", (self.vbucket.0, self.from.0, self.to.0, reason(&self), self.messages(), self.lineage.0))
+        let [first, ..] = self.gaps() else { unreachable!("a loss has a gap") };
+        let (reason, messages, ranges) = (reason(&self), self.messages(), self.gaps().len());
+        record(py, "Gap", (first.vbucket.0, first.from.0, first.to.0, reason, messages, first.lineage.0, ranges))
     }
 }
 
@@ -113,11 +115,11 @@ pub(crate) fn record<'py>(py: Python<'py>, name: &str, fields: impl PyCallArgs<'
     Ok(types.bind(py).getattr(name)?.call1(fields)?.unbind())
 }
 
-pub(crate) fn reason(gap: &Gap) -> &'static str {
-    match gap.reason {
+fn reason(loss: &Loss) -> &'static str {
+    match loss.reason() {
         GapReason::Slow => "slow",
         GapReason::Evicted => "evicted",
-        GapReason::Lost if gap.is_cluster_lost() => "cluster_lost",
+        GapReason::Lost if loss.is_cluster_lost() => "cluster_lost",
         GapReason::Lost => "lost",
         GapReason::Unspecified => "unspecified",
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use broky_client::{
-    ConnectError, ErrorCode, Gap, GroupChangeError, GroupError, PushError, ReplyError, RequestError, SubscribeError,
+    ConnectError, ErrorCode, GroupChangeError, GroupError, Loss, PushError, ReplyError, RequestError, SubscribeError,
     TopologyError,
 };
 use pyo3::prelude::*;
@@ -17,7 +17,7 @@ pub(crate) struct Failure {
     text: String,
     code: ErrorCode,
     is_retryable: bool,
-    gap: Option<Gap>,
+    gap: Option<Loss>,
 }
 
 impl Failure {
@@ -67,12 +67,10 @@ impl From<Failure> for PyErr {
     }
 }
 
-impl From<Gap> for Failure {
-    fn from(gap: Gap) -> Self {
-        let count = gap.messages().map_or_else(|| "an unknown number of".to_owned(), |count| format!("up to {count}"));
-        let text =
-            format!("{count} messages of vbucket {} are missing ({})", gap.vbucket, crate::convert::reason(&gap));
-        Self { gap: Some(gap), is_retryable: true, ..Self::plain("GapError", text) }
+impl From<Loss> for Failure {
+    fn from(loss: Loss) -> Self {
+        let failure = Self::plain("GapError", &loss);
+        Self { gap: Some(loss), is_retryable: true, ..failure }
     }
 }
 

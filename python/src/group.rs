@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, UNIX_EPOCH};
 
 use broky_client::{
-    GroupChangeBuilder, GroupDefinition, GroupError, GroupEvent, GroupMember, GroupMode, GroupSeek, GroupStart,
+    GroupChangeBuilder, GroupDefinition, GroupError, GroupEvent, GroupMember, GroupMode, GroupSeek, GroupStart, Loss,
     WhenFull,
 };
 use pyo3::prelude::*;
@@ -157,7 +157,9 @@ pub(crate) fn seek_target(to: &Bound<'_, PyAny>) -> PyResult<GroupSeek> {
 fn job(membership: &Arc<Membership>, event: Result<GroupEvent, GroupError>) -> Result<Taken, Failure> {
     match event? {
         GroupEvent::Message(message) => Ok(Taken::new(membership, message)),
-        GroupEvent::Gap(gap) => Err(gap.into()),
+        GroupEvent::Gap(gap) => {
+            Err(membership.source.stream().as_mut().map_or_else(|| Loss::new(gap, []), |it| it.loss(gap)).into())
+        }
     }
 }
 

@@ -8,7 +8,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use broky_client::{
-    CallError, Event, OnSlow, Outage, Received, ResumeToken, Start, SubscribeError, SubscribeOptions, SubscriptionStats,
+    CallError, Event, Loss, OnSlow, Outage, Received, ResumeToken, Start, SubscribeError, SubscribeOptions,
+    SubscriptionStats,
 };
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyString};
@@ -83,13 +84,13 @@ impl Subscription {
 impl Subscription {
     /// The next message. Returns `None` if the caller must use `receive`.
     fn take(&self) -> PyResult<Option<Message>> {
-        let event = self.0.with(|reader| reader.source.take())??;
-        Ok(event.map(message).transpose()?.map(Message))
+        let taken = self.0.with(|reader| reader.source.take()?.map(|event| message(reader, event)).transpose())??;
+        Ok(taken.map(Message))
     }
 
     fn receive(&self, limit: Option<&Bound<'_, PyAny>>) -> PyResult<Operation> {
         let (reader, limit) = (self.0.with(Arc::clone)?, timeout(limit)?);
-        Ok(Operation::local(self.0.runtime, async move { message(reader.source.next(limit).await?) }))
+        Ok(Operation::local(self.0.runtime, async move { message(&reader, reader.source.next(limit).await?) }))
     }
 
     /// The next message, and the other messages of its delivery.
@@ -97,11 +98,11 @@ impl Subscription {
         let (reader, limit) = (self.0.with(Arc::clone)?, timeout(limit)?);
         Ok(Operation::local(self.0.runtime, async move {
             reader.source.end_turn();
-            let mut messages = vec![message(reader.source.next(limit).await?)?];
+            let mut messages = vec![message(&reader, reader.source.next(limit).await?)?];
             let buffered = reader.source.stream().as_ref().map_or(0, broky_client::Subscription::buffered);
             messages.reserve(buffered);
             for _ in 0..buffered {
-                messages.extend(reader.source.poll()?.map(message).transpose()?);
+                messages.extend(reader.source.poll()?.map(|event| message(&reader, event)).transpose()?);
             }
             Ok(messages)
         }))
@@ -242,10 +243,12 @@ fn token(option: &Keyword<'_>) -> PyResult<ResumeToken> {
     Ok(token.map_err(|error| Failure::config(format!("{} is not a resume token: {error}", option.name)))?)
 }
 
-fn message(event: Result<Event, SubscribeError>) -> Result<Received, Failure> {
+fn message(reader: &Reader, event: Result<Event, SubscribeError>) -> Result<Received, Failure> {
     match event? {
         Event::Message(message) => Ok(message),
-        Event::Gap(gap) => Err(gap.into()),
+        Event::Gap(gap) => {
+            Err(reader.source.stream().as_mut().map_or_else(|| Loss::new(gap, []), |it| it.loss(gap)).into())
+        }
     }
 }
 

@@ -1,5 +1,6 @@
 """Wrong arguments, wrong settings, a closed client, and no node."""
 
+import hashlib
 import pickle
 import socket
 import subprocess
@@ -7,7 +8,7 @@ import subprocess
 import broky
 import pytest
 from broky.testing import Node, find_binary
-from conftest import SECONDS
+from conftest import SECONDS, until
 
 WRONG = [
     (TypeError, "key must be str or bytes, not int", lambda client: client.push(1, "")),
@@ -144,3 +145,31 @@ def test_tokens_and_certificates_identify_a_user(tmp_path, monkeypatch):
                     with pytest.raises(broky.Error) as raised:
                         call()
                     assert raised.value.code == "DENIED"
+
+
+def test_client_follows_its_token_file(tmp_path):
+    def write(name, text):
+        (tmp_path / "new").write_text(text)
+        (tmp_path / "new").replace(tmp_path / name)
+
+    def allow(*tokens):
+        hashes = [f"sha256:{hashlib.sha256(token.encode()).hexdigest()}" for token in tokens]
+        write("access", f"[users.app]\ntoken = {hashes}\npush = ['k']\nsubscribe = ['k']\n")
+
+    allow("old")
+    write("token", "old")
+    node = Node("--workers", "1", "--access", tmp_path / "access")
+    with node, broky.connect(node.address, token_file=tmp_path / "token") as client:
+        subscription = client.subscribe("k")
+        allow("old", "newer")
+        write("token", "newer")
+        client.push("k", "first")
+        allow("newer")
+        assert subscription.receive(SECONDS).text == "first"
+
+        def has_reconnected():
+            client.push("k", "next")
+            assert subscription.receive(SECONDS).text == "next"
+            return subscription.stats.reconnects
+
+        until(has_reconnected)

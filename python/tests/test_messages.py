@@ -129,6 +129,18 @@ def test_timeout_leaves_the_subscription_open(client):
     assert subscription.receive(SECONDS).text == "late"
 
 
+def test_restart_of_the_cluster_is_one_gap(tmp_path):
+    flags = ("--workers", "4", "--data-dir", tmp_path)
+    with Node(*flags) as node, broky.connect(node.address) as client:
+        token = client.subscribe("key").resume_token
+    with Node(*flags) as node, broky.connect(node.address) as client:
+        gaps = []
+        subscription = client.subscribe("key", start=token, on_gap=gaps.append)
+        client.push("key", "after")
+        assert subscription.receive(SECONDS).text == "after"
+        assert [(gap.reason, gap.messages) for gap in gaps] == [("lost", None)]
+
+
 def test_gap_raises_unless_on_gap_takes_it():
     with Node("--workers", "1", "--memory", "32MiB") as node, broky.connect(node.address) as client:
         token = client.subscribe("key").resume_token

@@ -12,7 +12,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use broky_client::{
-    Client, Event, Gap, GroupError, GroupEvent, GroupMember, GroupMessage, MessageView, Outage, Received, ReplyError,
+    Client, Event, GroupError, GroupEvent, GroupMember, GroupMessage, Loss, MessageView, Outage, Received, ReplyError,
     SubscribeError, SubscribeOptions, Subscription,
 };
 use bytes::Bytes;
@@ -29,7 +29,7 @@ use crate::shell::exit::{FAILED, fail};
 use crate::shell::runtime::block_on;
 use crate::shell::say::say;
 use crate::shell::signals::{Ending, Signals};
-use crate::sub::{Connected, Gaps, LOOK_EVERY, Notices, bytes, patterns_of};
+use crate::sub::{Connected, LOOK_EVERY, Notices, bytes, patterns_of};
 
 /// With `--group`: how often to extend the ack deadline of a request within that deadline, while its command runs.
 const EXTENSIONS: u32 = 3;
@@ -146,11 +146,7 @@ async fn serve<'a>(
             Some(()) = running.next() => {}
             item = requests.next(), if may_read => match item? {
                 Item::Request(request) => backlog.push(request),
-                Item::Gap(gap) => {
-                    let mut gaps = Gaps::default();
-                    gaps.add(gap);
-                    gaps.report().lines().for_each(|line| say!("{line}"));
-                }
+                Item::Missed(loss) => say!("broky: gap: {loss}"),
                 Item::Lost(cause) => {
                     say!("broky: {cause}: requests may be lost");
                     return Ok(None);
@@ -206,7 +202,7 @@ enum Requests {
 
 enum Item {
     Request(Request),
-    Gap(Gap),
+    Missed(Loss),
     /// The subscription or membership has ended for this reason. `broky reply` must open a new one.
     Lost(&'static str),
 }
@@ -224,13 +220,13 @@ impl Requests {
         let item = match self {
             Self::All(subscription) => match subscription.next().await {
                 Some(Ok(Event::Message(message))) => Item::Request(Request::OfAll(message)),
-                Some(Ok(Event::Gap(gap))) => Item::Gap(gap),
+                Some(Ok(Event::Gap(gap))) => Item::Missed(subscription.loss(gap)),
                 Some(Err(SubscribeError::ForeignCluster(_))) | None => Item::Lost(NEW_CLUSTER),
                 Some(Err(error)) => return Err(fail(FAILED, error)),
             },
             Self::Shared(member) => match member.next().await {
                 Some(Ok(GroupEvent::Message(message))) => Item::Request(Request::Shared(message)),
-                Some(Ok(GroupEvent::Gap(gap))) => Item::Gap(gap),
+                Some(Ok(GroupEvent::Gap(gap))) => Item::Missed(member.loss(gap)),
                 Some(Err(GroupError::ClusterLost)) | None => Item::Lost(NEW_CLUSTER),
                 Some(Err(GroupError::PositionLost)) => Item::Lost("the position of the group is lost"),
                 Some(Err(error)) => return Err(fail(FAILED, error)),

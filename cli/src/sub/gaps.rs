@@ -4,27 +4,26 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use broky_client::Gap;
+use broky_client::{Gap, GapReason, Loss};
 
-/// Up to this many gaps with the same reason are reported one by one.
+/// Up to this many gaps with the same reason are reported one by one, unless their size is unknown.
 const SINGLE_MAX: usize = 4;
 
 /// Gaps (ranges of lost messages) that the command must still report to the user.
 #[derive(Debug, Default)]
-pub(crate) struct Gaps {
-    by_reason: BTreeMap<String, Vec<Gap>>,
+pub(super) struct Gaps {
+    by_reason: BTreeMap<GapReason, Vec<Gap>>,
     /// Whether the cluster has restarted with a new cluster id and without its messages. Every vbucket then has a gap.
     is_cluster_lost: bool,
 }
 
 impl Gaps {
-    pub(crate) fn add(&mut self, gap: Gap) {
+    pub(super) fn add(&mut self, gap: Gap) {
         if gap.is_cluster_lost() {
             self.is_cluster_lost = true;
             return;
         }
-        let reason = gap.reason.as_str_name().trim_start_matches("GAP_REASON_").to_ascii_lowercase();
-        self.by_reason.entry(reason).or_default().push(gap);
+        self.by_reason.entry(gap.reason).or_default().push(gap);
     }
 
     /// Whether the cluster has restarted with a new cluster id, and so lost all messages, since the last report.
@@ -33,7 +32,7 @@ impl Gaps {
     }
 
     /// Returns the report of the collected gaps, and forgets them.
-    pub(crate) fn report(&mut self) -> String {
+    pub(super) fn report(&mut self) -> String {
         let mut text = String::new();
         let Self { by_reason, is_cluster_lost } = std::mem::take(self);
         if is_cluster_lost {
@@ -41,32 +40,20 @@ impl Gaps {
                 "broky: the broker was started anew: messages may be lost; the subscription continues live\n",
             );
         }
-        for (reason, gaps) in by_reason {
-            // Writing to a string cannot fail.
-            if gaps.len() <= SINGLE_MAX {
-                for gap @ Gap { vbucket, from, to, .. } in &gaps {
-                    let (count, last) = (show(gap.messages()), to.0.saturating_sub(1));
-                    let _ = writeln!(
-                        text,
-                        "broky: gap: {count} messages of vbucket {vbucket} missed (offsets {from} to {last}, {reason})"
-                    );
-                }
-            } else {
-                let count = show(gaps.iter().map(Gap::messages).sum());
-                let _ = writeln!(text, "broky: gap: {count} messages of {} vbuckets missed ({reason})", gaps.len());
+        for gaps in by_reason.into_values() {
+            let is_listed = gaps.len() <= SINGLE_MAX && gaps.iter().all(|gap| gap.messages().is_some());
+            for (first, others) in gaps.chunks(if is_listed { 1 } else { gaps.len() }).filter_map(<[_]>::split_first) {
+                // Writing to a string cannot fail.
+                let _ = writeln!(text, "broky: gap: {}", Loss::new(*first, others.iter().copied()));
             }
         }
         text
     }
 }
 
-fn show(count: Option<u64>) -> String {
-    count.map_or_else(|| "an unknown number of".to_owned(), |count| format!("up to {count}"))
-}
-
 #[cfg(test)]
 mod tests {
-    use broky_client::{GapReason, Lineage, Offset, VBucketId};
+    use broky_client::{Lineage, Offset, VBucketId};
 
     use super::*;
 
@@ -80,14 +67,14 @@ mod tests {
         assert_eq!(gaps.report(), "");
         gaps.add(gap(3, 5, 7, GapReason::Slow));
         gaps.add(gap(4, 5, 1 << 40, GapReason::Lost));
-        let told = "broky: gap: an unknown number of messages of vbucket 4 missed (offsets 5 to 1099511627775, lost)\n\
-                    broky: gap: up to 2 messages of vbucket 3 missed (offsets 5 to 6, slow)\n";
+        let told = "broky: gap: up to 2 messages of vbucket 3 missed (offsets 5 to 6, slow)\n\
+                    broky: gap: an unknown number of messages missed (lost)\n";
         assert_eq!(gaps.report(), told);
         assert_eq!(gaps.report(), "", "told once");
         (0..5).for_each(|vbucket| gaps.add(gap(vbucket, 5, 7, GapReason::Slow)));
         (0..9).for_each(|vbucket| gaps.add(gap(vbucket, 0, u64::MAX - 1, GapReason::Lost)));
-        let told = "broky: gap: an unknown number of messages of 9 vbuckets missed (lost)\n\
-                    broky: gap: up to 10 messages of 5 vbuckets missed (slow)\n";
+        let told = "broky: gap: up to 10 messages of 5 vbuckets missed (slow)\n\
+                    broky: gap: an unknown number of messages missed (lost)\n";
         assert_eq!(gaps.report(), told);
     }
 

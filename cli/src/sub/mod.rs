@@ -23,7 +23,6 @@ use std::path::Path;
 
 use broky_client::{Client, GroupMember, OnSlow, Opener, ResumeToken, Start, SubscribeError, SubscribeOptions};
 use bytes::Bytes;
-pub(crate) use gaps::Gaps;
 pub(crate) use notices::{Connected, Notices};
 pub(crate) use session::LOOK_EVERY;
 

@@ -1,9 +1,9 @@
-//! Tests of `sub` when its only node restarts. The node stores nothing on disk, so it founds a new cluster.
+//! Tests of readers when all nodes restart. A node that stores nothing on disk founds a new cluster.
 
 use crate::cluster::free;
 use crate::node::ServedNode;
 use crate::position::folder;
-use crate::process::{Signal, until};
+use crate::process::{Process, Signal, command, until};
 
 fn start_at(address: &str) -> ServedNode {
     ServedNode::start_with(&["--listen", address])
@@ -47,4 +47,31 @@ fn subscriber_with_a_position_ends_when_its_broker_is_started_anew() {
     let ended = reader.wait().with_code(1);
     assert!(ended.stderr.contains(&format!("delete {}", file.display())), "{}", ended.stderr);
     node.stop();
+}
+
+#[test]
+fn restart_of_five_nodes_is_reported_as_one_loss() {
+    let (clients, peers, data) = (free(5), free(5), folder("whole-restart"));
+    let start = |at: usize| {
+        let (name, join) = (format!("n{at}"), peers.join(","));
+        let mut serve = command(&["serve", "--name", &name, "--listen", &clients[at], "--peer-listen", &peers[at]]);
+        serve.args(["--admin-listen", "127.0.0.1:0", "--join", &join, "--expect", "5", "--vbuckets", "64"]);
+        Process::start(serve.args(["--workers", "4", "--memory", "64MiB", "--data-dir"]).arg(data.join(name)))
+    };
+    let client = |name, args: &[&str]| {
+        Process::start(&mut command(&[&[name, "k", "--server", &clients[0], "--timeout", "60"], args].concat()))
+    };
+    let nodes = [0, 1, 2, 3, 4].map(start);
+    let readers = [client("sub", &[]), client("reply", &["--", "cat"])];
+    let until_all_say = |words| until(words, || readers.iter().all(|it| it.stderr().contains(words)).then_some(()));
+    until_all_say("subscribed to");
+    nodes.iter().for_each(Process::stop);
+    drop(nodes);
+    let _nodes = [0, 1, 2, 3, 4].map(start);
+    until_all_say("gap:");
+    assert_eq!(client("request", &["after"]).wait().with_code(0).stdout.trim_ascii(), b"after");
+    for said in readers.map(|reader| reader.stderr()) {
+        let gaps: Vec<_> = said.lines().filter(|line| line.contains("gap:")).collect();
+        assert_eq!(gaps, ["broky: gap: an unknown number of messages missed (lost)"]);
+    }
 }

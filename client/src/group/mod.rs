@@ -39,7 +39,7 @@ pub use self::message::GroupMessage;
 pub use self::options::{GroupMode, GroupStart, WhenFull};
 pub(crate) use self::session::Session;
 use crate::stream::LastFailure;
-use crate::subscription::{Gap, Outage};
+use crate::subscription::{Gap, Loss, Outage};
 
 /// A member of a consumer group. The group delivers each message to one member, and delivers it again when that member
 /// does not settle it.
@@ -74,6 +74,11 @@ impl GroupMember {
     /// The next message or gap. `None` once the membership has ended. Cancelling the call loses nothing.
     pub async fn next(&mut self) -> Option<Result<GroupEvent, GroupError>> {
         poll_fn(|cx| self.session.poll_next(cx)).await
+    }
+
+    /// Combines a gap from this member with the other gaps that wait for the application. These cause no event then.
+    pub fn loss(&mut self, first: Gap) -> Loss {
+        Loss::new(first, self.session.take_gaps())
     }
 
     /// Sends all unsent settlements, and leaves the group. The group delivers the unsettled messages to other members.

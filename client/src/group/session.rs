@@ -161,6 +161,16 @@ impl Session {
         Poll::Pending
     }
 
+    /// Takes all waiting gaps. The next request confirms them.
+    pub(super) fn take_gaps(&self) -> Vec<Gap> {
+        let mut gaps = Vec::new();
+        self.change(|state| {
+            gaps.extend(state.gaps.values());
+            state.taken_gaps.append(&mut state.gaps);
+        });
+        gaps
+    }
+
     pub(super) fn settle(&self, delivery: Delivery, decision: Decision) {
         self.change(|state| {
             let lacks_key = decision == Decision::DeadLetter && state.definition.dead_letter_key().is_none();

@@ -177,22 +177,19 @@ impl Cursors {
 
     /// The positions for a resume token. `None` until a node has confirmed the subscription, unless the positions were
     /// restored from a token.
-    ///
-    /// The stored positions are already past messages that wait in the client's buffer, unread by the application. The
-    /// token must not skip these messages, so each entry of `before` replaces a vbucket's position with an earlier one.
-    /// The last entry for a vbucket wins.
-    pub(super) fn positions(&self, before: impl Iterator<Item = (VBucketId, Slot)>) -> Option<v1::Resume> {
-        let mut slots = self.slots.clone();
-        for (vbucket, slot) in before {
-            if let Some(place) = slots.get_mut(usize::from(vbucket.0)) {
-                *place = slot;
-            }
+    pub(super) fn positions(&self) -> Option<v1::Resume> {
+        Some(resume(self.cluster?, &self.slots, &vec![false; self.slots.len()]))
+    }
+
+    /// Replaces the position in a vbucket with an earlier one.
+    pub(super) fn rewind(&mut self, vbucket: VBucketId, before: Slot) {
+        if let Some(slot) = self.slots.get_mut(usize::from(vbucket.0)) {
+            *slot = before;
         }
-        Some(resume(self.cluster?, &slots, &vec![false; slots.len()]))
     }
 
     /// For each vbucket, whether the subscription reads it.
-    fn wanted(&self) -> Vec<bool> {
+    pub(super) fn wanted(&self) -> Vec<bool> {
         let count = u32::try_from(self.slots.len()).ok().and_then(VBucketCount::new);
         let mut wanted = vec![self.narrowed.is_empty(); self.slots.len()];
         for vbucket in self.narrowed.iter().filter_map(|token| Some(count?.vbucket_of(*token))) {

@@ -31,7 +31,7 @@ fn cursors() -> Cursors {
 }
 
 fn position(cursors: &Cursors, vbucket: u32) -> Option<v1::Cursor> {
-    let positions = cursors.positions(std::iter::empty()).unwrap();
+    let positions = cursors.positions().unwrap();
     positions.cursors.into_iter().find(|cursor| cursor.vbucket == vbucket)
 }
 
@@ -208,6 +208,6 @@ fn lost_cluster_yields_an_endless_gap_for_each_subscribed_vbucket() {
         assert_eq!(gaps.iter().map(|gap| gap.vbucket.0).collect::<Vec<_>>(), vbuckets);
         assert!(gaps.iter().all(Gap::is_cluster_lost));
         assert_eq!(gaps.iter().find(|gap| gap.vbucket == wanted).unwrap().from, Offset(10));
-        assert_eq!(cursors.positions(std::iter::empty()), None);
+        assert_eq!(cursors.positions(), None);
     }
 }

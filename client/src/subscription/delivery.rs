@@ -12,6 +12,7 @@ use bytes::Bytes;
 use prost::Message as _;
 
 use super::cursors::{Gap, Slot};
+use super::loss::Loss;
 use crate::message::UID_BYTES;
 use crate::sync::lock;
 
@@ -61,6 +62,13 @@ impl Batch {
     /// Messages that the subscription will not get. The gaps come before the batch's messages.
     pub fn gaps(&self) -> impl ExactSizeIterator<Item = &Gap> {
         self.gaps.iter().map(|(gap, _)| gap)
+    }
+
+    /// The gaps of this batch as one report. `None` without gaps.
+    #[must_use]
+    pub fn loss(&self) -> Option<Loss> {
+        let mut gaps = self.gaps().copied();
+        Some(Loss::new(gaps.next()?, gaps))
     }
 
     /// The messages of this batch. Messages of the same vbucket are in the order of their offsets.
@@ -292,6 +300,6 @@ impl fmt::Debug for Received {
 pub enum Event {
     /// A message that matches the subscription.
     Message(Received),
-    /// Messages that the subscription will not get.
+    /// Messages of one vbucket that the subscription will not get. `Subscription::loss` combines the gaps of one loss.
     Gap(Gap),
 }

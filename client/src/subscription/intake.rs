@@ -17,7 +17,7 @@ use broky_proto::wire::{Fields, Part, scan_delivery};
 use bytes::Bytes;
 use prost::Message as _;
 
-use super::cursors::{Admission, Cursors, Slot, Violation};
+use super::cursors::{Admission, Cursors, Violation};
 use super::delivery::{Batch, Entry, Spare};
 use super::error::SubscribeError;
 
@@ -136,28 +136,30 @@ impl Intake {
         Ok(())
     }
 
-    /// The positions for a resume token. When the application has read only a part of a batch, `left` is `(batch, first
-    /// unread gap, first unread message)`. A resume then delivers the unread part again.
+    /// The positions for a resume token. `unread` has the batches that the application has not read completely, in
+    /// their order, as `(batch, first unread gap, first unread message)`. A resume delivers the unread parts again.
     ///
     /// `None` while retained values are missing, because a resumed subscription would not get them.
-    pub(super) fn positions(&self, left: Option<(&Batch, usize, usize)>) -> Option<v1::Resume> {
-        let lacks =
-            |(batch, _, message): &(&Batch, usize, usize)| batch.entries.iter().skip(*message).any(|it| it.is_retained);
-        if self.awaits_latest || left.as_ref().is_some_and(lacks) {
+    pub(super) fn positions<'a>(
+        &self,
+        unread: impl IntoIterator<Item = (&'a Batch, usize, usize), IntoIter: DoubleEndedIterator>,
+    ) -> Option<v1::Resume> {
+        if self.awaits_latest {
             return None;
         }
-        let gaps = left.iter().flat_map(|(batch, gap, _)| batch.gaps.iter().skip(*gap).rev());
-        let gaps = gaps.map(|(gap, before)| (gap.vbucket, *before));
-        let messages = left.iter().flat_map(|(batch, _, message)| batch.entries.iter().skip(*message).rev());
-        // Each vbucket must resume at its first unread gap or message. In `Cursors::positions`, the last entry for a
-        // vbucket wins, so pass the unread items from last to first. The application reads a batch's gaps before its
-        // messages, so here the gaps come last.
-        self.cursors.positions(messages.filter_map(|entry| self.before(entry)).chain(gaps))
-    }
-
-    fn before(&self, entry: &Entry) -> Option<(VBucketId, Slot)> {
-        let vbucket = VBucketId(u16::try_from(entry.fields.vbucket).ok()?);
-        Some((vbucket, self.cursors.slot(vbucket).before_message(entry.fields.epoch, entry.fields.offset)))
+        // Undo the unread items from last to first. The application reads a batch's gaps before its messages.
+        let mut cursors = self.cursors.clone();
+        for (batch, gap, message) in unread.into_iter().rev() {
+            for Entry { fields, is_retained, .. } in batch.entries.iter().skip(message).rev() {
+                if *is_retained {
+                    return None;
+                }
+                let vbucket = VBucketId(u16::try_from(fields.vbucket).ok()?);
+                cursors.rewind(vbucket, cursors.slot(vbucket).before_message(fields.epoch, fields.offset));
+            }
+            batch.gaps.iter().skip(gap).rev().for_each(|(gap, before)| cursors.rewind(gap.vbucket, *before));
+        }
+        cursors.positions()
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! A subscription has no background task. Each poll by the application reads from the stream and checks the deliveries
 //! ([`intake`]). So the client buffers no more than the HTTP/2 windows hold. When the application stops polling, flow
-//! control stops the node.
+//! control stops the node. Only after a loss of replicas, some deliveries wait here ([`gather`]).
 //!
 //! When the stream breaks or goes silent, the next poll opens another stream ([`crate::stream`]). That stream starts at
 //! the position that the application has reached ([`cursors`]).
@@ -10,7 +10,9 @@
 mod cursors;
 mod delivery;
 mod error;
+mod gather;
 mod intake;
+mod loss;
 mod opener;
 mod options;
 mod progress;
@@ -31,8 +33,10 @@ use self::cursors::Cursors;
 pub use self::cursors::Gap;
 pub use self::delivery::{Batch, Event, MessageView, Received};
 pub use self::error::SubscribeError;
+use self::gather::Held;
 use self::intake::Intake;
 pub(crate) use self::intake::checksum;
+pub use self::loss::Loss;
 pub use self::opener::Opener;
 pub(crate) use self::opener::default_name;
 pub use self::options::{OnSlow, ResumeToken, Start, SubscribeOptions};
@@ -64,6 +68,8 @@ pub struct Subscription {
     state: State,
     /// The partly consumed batch. The `Stream` implementation yields its gaps and messages one by one.
     left: Option<Left>,
+    /// The batches after `left`.
+    held: Held,
     /// Number of messages that have used up credit since the client last sent new credit to the node.
     taken: u64,
     /// Messages that the application has taken from the current stream.
@@ -144,6 +150,7 @@ impl Subscription {
             intake: Intake::new(cursors, latest.is_some()),
             state: State::Ended,
             left: None,
+            held: Held::default(),
             taken: 0,
             taken_from_stream: Taken::default(),
             messages: 0,
@@ -171,7 +178,7 @@ impl Subscription {
                 return Poll::Ready(Some(Ok(batch)));
             }
         }
-        let next = ready!(self.poll_received(cx));
+        let next = ready!(self.poll_gathered(cx));
         if let Some(Ok(batch)) = &next {
             self.take_batch(batch);
         }
@@ -185,13 +192,22 @@ impl Subscription {
         self.left.as_ref().map_or(0, |left| left.batch.gaps.len() - left.gap + left.batch.len() - left.message)
     }
 
+    /// Combines a gap from the `Stream` with the other gaps that have arrived with it. The `Stream` then skips these.
+    /// So a restart of all nodes is one [`Loss`], instead of an event for each vbucket.
+    pub fn loss(&mut self, first: Gap) -> Loss {
+        let Some(left) = &mut self.left else { return Loss::new(first, []) };
+        let taken = std::mem::replace(&mut left.gap, left.batch.gaps.len());
+        Loss::new(first, left.batch.gaps().skip(taken).copied())
+    }
+
     /// The position after everything that the application has received. To continue at this position later, store the
     /// token, and pass it to [`Start::Resume`]. `None` before any position is known. If the subscription starts with
     /// retained values, also `None` until the application has received all of them.
     #[must_use]
     pub fn resume_token(&self) -> Option<ResumeToken> {
         let left = self.left.as_ref().map(|left| (&left.batch, left.gap, left.message));
-        let positions = self.intake.positions(left)?;
+        let positions =
+            self.intake.positions(left.into_iter().chain(self.held.batches.iter().map(|batch| (batch, 0, 0))))?;
         let SubscribeOptions { patterns, key_partitions, .. } = &self.options;
         let (patterns, key_partitions) = (patterns.clone(), key_partitions.clone());
         Some(ResumeToken::new(v1::Resume { patterns, key_partitions, ..positions }))
@@ -235,6 +251,7 @@ impl Subscription {
     pub async fn restart(&mut self, start: Start) -> Result<(), SubscribeError> {
         self.state = State::Ended;
         self.left = None;
+        self.held = Held::default();
         self.taken = 0;
         self.intake.cursors.clear();
         self.intake.awaits_latest = false;
@@ -321,7 +338,7 @@ impl Stream for Subscription {
                 this.left = None;
                 this.report_progress();
             }
-            match ready!(this.poll_received(cx)) {
+            match ready!(this.poll_gathered(cx)) {
                 Some(Ok(batch)) => this.left = Some(Left { batch, gap: 0, message: 0 }),
                 Some(Err(error)) => return Poll::Ready(Some(Err(error))),
                 None => return Poll::Ready(None),

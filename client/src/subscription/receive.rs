@@ -39,7 +39,10 @@ impl Subscription {
             self.intake.cursors.restore(&token.resume).map_err(|error| SubscribeError::Options(error.to_string()))?;
         }
         let opened = self.opening().open_first().await?;
-        self.handle_opened(opened)
+        self.handle_opened(opened)?;
+        let first = self.left.take().and_then(|left| self.hold_loss(left.batch));
+        self.left = first.map(|batch| Left { batch, gap: 0, message: 0 });
+        Ok(())
     }
 
     fn opening(&self) -> Opening<Subscribe> {

@@ -44,15 +44,19 @@ class PushNumbers(NamedTuple):
 
 
 class Gap(NamedTuple):
-    """The offsets from `start` to before `end` of a vbucket, which a subscription or a group does not get."""
+    """Messages that a subscription or a group does not get. One loss is one `Gap`, also if it concerns many vbuckets.
+
+    The loss consists of `ranges` ranges of offsets. The first one goes from `start` to before `end` in `vbucket`.
+    """
 
     vbucket: int
     start: int
     end: int
     reason: Literal["slow", "evicted", "lost", "cluster_lost", "unspecified"]
     messages: int | None
-    """The largest possible number of missed messages. `None` when all copies of the vbucket were lost."""
+    """The largest possible number of missed messages in all ranges. `None` when all copies of a vbucket were lost."""
     lineage: int
+    ranges: int = 1
 
 
 class Outage(NamedTuple):
