@@ -4,8 +4,8 @@
 //! because each map is complete.
 
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 
 use broky_proto::id::{Incarnation, MapVersion, Member};
 use broky_proto::peer::Reply;
@@ -14,6 +14,7 @@ use broky_ring::map::{ClusterMap, DiffError, MapDiff};
 use broky_ring::member::BootId;
 use thiserror::Error;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::forming::waiting::Waiting;
 use crate::raft::store::DataDirectory;
@@ -91,6 +92,8 @@ pub(super) struct LocalNode {
     ended: watch::Sender<Option<End>>,
     /// Whether, at some time, this process held all replicas that were then assigned to it.
     has_settled: AtomicBool,
+    /// When this process last was ready and heard a raft leader. `None` before it has been ready.
+    pub(super) ready_at: Mutex<Option<Instant>>,
     /// The reason why this process is not in a cluster yet.
     pub(super) waiting: Waiting,
 }
@@ -106,6 +109,7 @@ impl LocalNode {
             map: watch::Sender::default(),
             ended: watch::Sender::default(),
             has_settled: AtomicBool::new(false),
+            ready_at: Mutex::default(),
             waiting: Waiting::default(),
         }
     }

@@ -91,6 +91,9 @@ pub(crate) const PROMISE: Duration = Duration::from_secs(3);
 pub(crate) const LEADERLESS: Duration = Duration::from_secs(2);
 /// The raft leader removes a member from the raft group if the member does not register as a node within this time.
 pub(crate) const UNREGISTERED: Duration = Duration::from_secs(10);
+/// A ready node stays ready for this long without a raft leader. Pushes continue during an election, so a load balancer
+/// must not remove all nodes for it.
+pub(crate) const READY_WITHOUT_LEADER: Duration = Duration::from_secs(6);
 /// Pause between two moves of replicas or vbucket leaders.
 pub(crate) const MOVE_PACE: Duration = Duration::from_millis(80);
 /// After a change of leader, a vbucket waits this long before its leadership returns to the preferred leader. The

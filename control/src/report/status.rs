@@ -2,12 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use broky_proto::id::NodeId;
+use broky_proto::id::{Member, NodeId};
 use broky_ring::map::{ClusterMap, Liveness, Node, VBucket};
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 
-use crate::Control;
-use crate::raft::types::{Membership, RaftId};
+use crate::raft::types::{Machine, Membership, RaftId};
+use crate::shared::lock;
+use crate::steward::voters::has_its_vote;
+use crate::{Control, timing};
 
 /// The cluster as this node sees it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -142,23 +145,47 @@ impl Control {
         }
     }
 
-    /// The reason why this node is not ready. `None` when it is ready.
+    /// The reason why the control plane or the copies of this node are not ready. `None` when they are ready.
+    ///
+    /// A rolling restart stops the next node as soon as this one is ready. So a new process needs its copies and its
+    /// vote. After that, it stays ready during an election, if the caller asks every few seconds.
     pub fn not_ready(&self) -> Option<String> {
         let Some(me) = self.0.node.me() else { return Some(self.0.node.waiting.reason()) };
-        if self.0.groups.joined().is_some_and(|group| group.living_leader().is_none()) {
+        let mut ready_at = lock(&self.0.node.ready_at);
+        let Some(group) = self.0.groups.joined().filter(|group| group.living_leader().is_some()) else {
+            if ready_at.is_some_and(|at| at.elapsed() < timing::READY_WITHOUT_LEADER) {
+                return self.lacks_copies(me);
+            }
             return Some("no raft leader is heard: what this node knows may be out of date".to_owned());
+        };
+        if let Some(reason) = self.lacks_copies(me) {
+            return Some(reason);
         }
+        if ready_at.is_none() {
+            let (metrics, wanted) = (group.metrics(), group.replicated.with(Machine::peers));
+            if !has_its_vote(group.raft_id, &self.0.node.map(), &wanted, metrics.membership_config.membership()) {
+                return Some("this node has no vote in the control plane yet".to_owned());
+            }
+        }
+        *ready_at = Some(Instant::now());
+        None
+    }
+
+    /// The reason why this node does not hold its share of the replicas, if there is one.
+    fn lacks_copies(&self, me: Member) -> Option<String> {
         let map = self.0.node.map();
         if !map.is_alive(me) {
             return Some("this node counts as dead in the cluster".to_owned());
+        }
+        // A draining node may not join an ISR, and serves its clients without copies.
+        if map.node(me.node).is_some_and(|node| node.is_draining) {
+            return None;
         }
         if !map.is_caught_up(me) {
             let lacks = |vb: &VBucket| vb.replicas.contains(&me.node) && !vb.isr.contains(&me);
             let behind = map.vbuckets().filter(|(_, vb)| lacks(vb)).count();
             return Some(format!("{behind} vbuckets are under-replicated because of this node"));
         }
-        // Report "not ready" until this node holds its replicas. A rolling restart stops the next node as soon as this
-        // one is ready, and that node's replicas then become unavailable.
         match (self.0.node.has_settled(), map.missing_at(me)) {
             (true, _) => None,
             (false, 0) => Some("this node has been given no copies yet".to_owned()),
@@ -275,14 +302,26 @@ mod tests {
         control.0.node.publish(&Arc::new(cluster.map().clone()));
     }
 
+    fn lacks_copies(control: &Control) -> Option<String> {
+        control.lacks_copies(control.me().unwrap())
+    }
+
+    #[tokio::test]
+    async fn node_that_is_drained_before_it_has_copies_is_ready() {
+        let mut cluster = two_nodes();
+        cluster.register("c");
+        cluster.apply(Command::Drain { node: cluster.member("c").node, force: true });
+        assert_eq!(lacks_copies(&control("c", &cluster)), None);
+    }
+
     #[tokio::test]
     async fn node_without_its_copies_is_not_ready() {
         let mut cluster = two_nodes();
         let control = control("a", &cluster);
-        assert_eq!(control.not_ready().as_deref(), Some("this node has been given no copies yet"));
+        assert_eq!(lacks_copies(&control).as_deref(), Some("this node has been given no copies yet"));
         cluster.move_replicas();
         publish(&control, &cluster);
-        assert_eq!(control.not_ready(), None);
+        assert_eq!(lacks_copies(&control), None);
     }
 
     #[tokio::test]
@@ -294,7 +333,7 @@ mod tests {
         cluster.move_replicas();
         publish(&control, &cluster);
         assert_eq!(cluster.map().missing_at(cluster.member("a")), 4);
-        assert_eq!(control.not_ready(), None);
+        assert_eq!(lacks_copies(&control), None);
     }
 
     #[tokio::test]
@@ -304,10 +343,10 @@ mod tests {
         // A node has no replicas when it is new, or when it restarts after a drain.
         cluster.register("c");
         let control = control("c", &cluster);
-        assert_eq!(control.not_ready().as_deref(), Some("this node has been given no copies yet"));
+        assert_eq!(lacks_copies(&control).as_deref(), Some("this node has been given no copies yet"));
         cluster.move_replicas();
         publish(&control, &cluster);
-        let reason = control.not_ready().unwrap();
+        let reason = lacks_copies(&control).unwrap();
         assert!(reason.ends_with("vbuckets are yet to be copied to this node"), "{reason}");
     }
 

@@ -66,6 +66,21 @@ fn voter_count(living: usize, has_dead: bool) -> usize {
     }
 }
 
+/// Whether the raft group is as strong with the new process `me` as it should be. That holds when `me` votes, or when
+/// enough other living nodes vote. No change of the voters may be under way, and no replaced process may vote.
+pub(crate) fn has_its_vote(
+    me: RaftId,
+    map: &ClusterMap,
+    wanted: &BTreeMap<RaftId, (NodeId, Peer)>,
+    membership: &Membership,
+) -> bool {
+    let [voters] = membership.get_joint_config().as_slice() else { return false };
+    let is_fit = |node| map.node(node).is_some_and(|node| node.liveness == Liveness::Alive && !node.is_draining);
+    let fit: BTreeSet<RaftId> = wanted.iter().filter(|(_, (node, _))| is_fit(*node)).map(|(id, _)| *id).collect();
+    voters.iter().all(|id| wanted.contains_key(id))
+        && (voters.contains(&me) || voters.intersection(&fit).count() >= voter_count(fit.len(), false))
+}
+
 /// The state of a member of the raft group. The variants are in order of preference: the best voters are
 /// [`Fitness::Fit`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -350,6 +365,20 @@ mod tests {
         let world = World::new(&[1, 2], &[1, 2, 9], &[]);
         assert_eq!(world.next(&[1, 2, 9], &[]), None);
         assert_eq!(world.next(&[1, 2, 9], &[9]), Some(Change::Vote(ids(&[1, 2]))));
+    }
+
+    #[test]
+    fn new_process_has_its_vote_when_it_votes_or_is_not_needed() {
+        let has = |world: &World, me| {
+            has_its_vote(RaftId(me), world.machine.state().map(), &world.machine.peers(), &world.membership)
+        };
+        assert!(has(&World::new(&[1, 2, 3], &[1, 2, 3], &[]), 3));
+        assert!(!has(&World::new(&[1, 2, 3], &[1, 2], &[3]), 3));
+        assert!(!has(&World::new(&[1, 2, 3, 4, 5], &[1, 2, 3, 4], &[5]), 5));
+        let mut world = World::new(&[1, 2, 3, 4], &[1, 2, 3], &[4]);
+        assert!(has(&world, 4), "three of four nodes vote");
+        world.register(3, 33);
+        assert!(!has(&world, 33), "its predecessor still votes");
     }
 
     #[test]
