@@ -9,6 +9,7 @@ use http::{HeaderMap, Uri, header};
 
 use crate::advertise::split;
 use crate::config::NodeConfig;
+use crate::gateway::Origin;
 use crate::process::host_name;
 
 /// Domains that public DNS never has. Kubernetes uses the last two for its Services.
@@ -16,14 +17,15 @@ const PRIVATE_DOMAINS: [&str; 4] = [".localhost", ".internal", ".svc", ".cluster
 
 /// The names of a node.
 pub(crate) struct OwnHosts {
-    /// The machine's name, and the advertised one.
+    /// The machine's name, the advertised one, and the hosts of the allowed origins.
     names: Vec<String>,
 }
 
 impl OwnHosts {
     pub(crate) fn new(config: &NodeConfig) -> Self {
         let advertised = config.advertise.as_deref().map(|address| split(address).0.to_owned());
-        Self { names: [host_name()].into_iter().chain(advertised).collect() }
+        let allowed = config.allowed_origins.iter().filter_map(Origin::host).map(str::to_owned);
+        Self { names: [host_name()].into_iter().chain(advertised).chain(allowed).collect() }
     }
 
     /// Whether the value of a `Host` header is an IP address, a name of this node, or a name outside public DNS.

@@ -23,6 +23,7 @@ mod log;
 mod node;
 mod ports;
 mod process;
+mod ready;
 mod task;
 mod topology;
 mod worker;

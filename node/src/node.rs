@@ -30,8 +30,9 @@ use crate::advertise::advertised;
 use crate::backlogs::{self, Definitions, Errand, Hub};
 use crate::certificate::keep_fresh;
 use crate::config::{NodeConfig, StartError};
-use crate::gateway::{ClientPort, StandardServices};
+use crate::gateway::{ClientPort, StandardServices, serve_lobby};
 use crate::limits::CORES;
+use crate::ready::Readiness;
 use crate::task::AbortOnDrop;
 use crate::topology::topology;
 use crate::worker::{FromWorker, InTransit, Inbox, ToWorker, WorkerConfig};
@@ -93,7 +94,6 @@ impl Node {
             .enable_all()
             .build()
             .map_err(system("the control runtime"))?;
-        let standard = runtime.block_on(StandardServices::start()).map_err(system("the gRPC services"))?;
         let addresses = Addresses {
             client: advertised(config.advertise.as_deref(), client_address, true),
             peer: advertised(config.advertise.as_deref(), peer_address, false),
@@ -112,6 +112,8 @@ impl Node {
         let control = runtime.block_on(launch)?;
         let client_port = Port::clients();
         let inboxes = Arc::new(OnceLock::new());
+        let readiness = Arc::new(Readiness::new(control.clone(), config.tls.clone(), inboxes.clone()));
+        let standard = StandardServices::new(readiness.clone()).map_err(system("the gRPC services"))?;
         let (hub, errands) = Hub::new(Definitions::open(config.data_dir.as_deref()));
         let admin = Admin {
             name: config.name.clone(),
@@ -124,6 +126,7 @@ impl Node {
             started: Instant::now(),
             journal: Journal::default(),
             hub: hub.clone(),
+            readiness,
         };
         let (report, started) = oneshot::channel();
         let workers = config.threads();
@@ -268,6 +271,7 @@ impl Shell {
             let admin = Arc::new(admin);
             let _backlogs = AbortOnDrop(tokio::spawn(backlogs::serve(admin.clone(), errands)));
             let serving = tokio::spawn(admin::serve(admins, admin));
+            let _health = AbortOnDrop(tokio::spawn(self.standard.clone().keep_fresh()));
             let _permissions = AbortOnDrop(tokio::spawn(access::keep_fresh(self.config.access.clone())));
             let _fresh = self.config.tls.clone().map(|tls| AbortOnDrop(tokio::spawn(keep_fresh(tls, address))));
             let (mut workers, mut channels) = (Vec::new(), None);
@@ -280,7 +284,7 @@ impl Shell {
                 // `Node::drop` sends this message. A dropped sender also stops the node.
                 _ = stopped => {}
             }
-            self.standard.set_not_serving().await;
+            self.standard.stop().await;
             for inbox in self.inboxes.get().into_iter().flatten() {
                 let _ = inbox.send(ToWorker::Stop);
             }
@@ -315,7 +319,13 @@ impl Shell {
         report: oneshot::Sender<Result<(), StartError>>,
         workers: &mut Vec<JoinHandle<()>>,
     ) -> Option<(Channels, AbortOnDrop)> {
-        let me = match self.control.registered().await {
+        let registered = tokio::select! {
+            registered = self.control.registered() => registered,
+            never = serve_lobby(&clients, &self.client_port, self.config.tls.clone(), self.standard.clone()) => {
+                match never {}
+            }
+        };
+        let me = match registered {
             Ok(me) => me,
             Err(end) => {
                 let _ = report.send(Err(StartError::Ended(end)));

@@ -11,6 +11,9 @@ import time
 from pathlib import Path
 from typing import IO, Any
 
+# A name of another site, which this browser resolves to 127.0.0.1.
+FOREIGN = "foreign.example"
+
 
 class Browser:
     """Chromium, driven by its debugging protocol over two pipes: messages of JSON, each ended by a zero byte."""
@@ -18,6 +21,7 @@ class Browser:
     def __init__(self, folder: str) -> None:
         (its_input, ours), (our_input, its_output) = os.pipe(), os.pipe()
         flags = ["--headless=new", "--no-sandbox", "--disable-gpu", "--remote-debugging-pipe", f"--user-data-dir={folder}"]
+        flags.append(f"--host-resolver-rules=MAP {FOREIGN} 127.0.0.1")
         # The protocol's pipes are descriptors 3 and 4.
         shell = f'exec 3<&{its_input} 4>&{its_output}; exec "$@"'
         command = ["/bin/sh", "-c", shell, "sh", shutil.which("chromium") or "chromium", *flags, "about:blank"]
@@ -89,6 +93,6 @@ class Browser:
                 found.append(parameters["entry"]["text"])
             if event.get("method") == "Network.requestWillBeSent":
                 url = parameters["request"]["url"]
-                if not url.startswith(("http://127.0.0.1", "data:", "about:")):
+                if not url.startswith(("http://127.0.0.1", "https://127.0.0.1", f"http://{FOREIGN}:", "data:", "about:")):
                     found.append(f"a request to {url}")
         return found

@@ -141,6 +141,8 @@ pub struct NodeAnswer {
     pub answers: bool,
     /// The node's answer.
     pub report: Option<NodeOverview>,
+    /// The number of messages that the node's copies lack. Only with `?lag=true`, and not for a node of version 0.2.0.
+    pub uncopied_messages: Option<u64>,
 }
 
 /// One node's part of the cluster overview.
@@ -165,6 +167,8 @@ pub struct NodeOverview {
     pub memory_max_bytes: u64,
     /// The age of the node's messages, and the limited parts of its memory. `None` for a node of version 0.2.0.
     pub storage: Option<Storage>,
+    /// Identifies the content of the node's access file; `none` without a file. `None` for a node of version 0.2.0.
+    pub access_hash: Option<String>,
     /// The largest number of unread messages that a subscriber has.
     pub lag_messages_max: u64,
     /// The age of the oldest message that a subscriber has not read.

@@ -4,7 +4,7 @@
 //! port does, and needs the permission to subscribe to the pattern. So it shows nothing that the caller could not
 //! subscribe to.
 //!
-//! A browser can reach a loopback port on behalf of a foreign web page. So the route has the `Host` and `Origin` checks
+//! A browser can reach a loopback port on behalf of a foreign web page. So the route has the `Origin` check
 //! of a `POST`. It also rejects requests that the browser marks as coming from another site, because the duration of a
 //! search reveals whether a key exists.
 

@@ -2,6 +2,7 @@
 //!
 //! [`routes`] lists every URL with its handler, and [`json`] has the types of the answers.
 
+mod foreign;
 mod groups;
 pub mod json;
 mod messages;
@@ -14,8 +15,9 @@ mod server;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use broky_control::Control;
+use broky_control::{ClusterStatus, Control};
 use broky_net::port::Port;
+use broky_net::tls::NodeTls;
 use http::{HeaderMap, StatusCode};
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
@@ -25,6 +27,7 @@ use self::report::{Journal, keep_history};
 use self::routes::Answer;
 use crate::backlogs::Hub;
 use crate::config::NodeConfig;
+use crate::ready::Readiness;
 use crate::task::AbortOnDrop;
 use crate::worker::{Inbox, ToWorker};
 
@@ -44,13 +47,13 @@ pub(crate) struct Admin {
     pub(crate) started: Instant,
     pub(crate) journal: Journal,
     pub(crate) hub: Arc<Hub>,
+    pub(crate) readiness: Arc<Readiness>,
 }
 
 /// Serves the requests to the admin port. Never returns.
 pub(crate) async fn serve(listener: TcpListener, admin: Arc<Admin>) {
     let port = admin.admin_port.clone();
-    // A port that only this machine can reach does not use TLS.
-    let tls = admin.config.tls.clone().filter(|_| !admin.config.admin_listen.ip().is_loopback());
+    let tls = admin.tls().cloned();
     admin.answer_peers();
     let _keeping =
         [tokio::spawn(keep_history(admin.clone())), tokio::spawn(keep_watching(admin.clone()))].map(AbortOnDrop);
@@ -58,6 +61,16 @@ pub(crate) async fn serve(listener: TcpListener, admin: Arc<Admin>) {
 }
 
 impl Admin {
+    /// The certificate of the admin port. A port that only this machine can reach does not use TLS.
+    fn tls(&self) -> Option<&Arc<NodeTls>> {
+        self.config.tls.as_ref().filter(|_| !self.config.admin_listen.ip().is_loopback())
+    }
+
+    /// The cluster as this node sees it, with the readiness of the whole node.
+    fn cluster(&self) -> ClusterStatus {
+        ClusterStatus { waiting_for: self.readiness.obstacle_besides_workers(), ..self.control.status() }
+    }
+
     /// Checks that the client is an admin user. `certificate` is the name in the client's certificate, and `headers`
     /// can contain a token.
     fn authorize(&self, certificate: Option<&str>, headers: &HeaderMap) -> Result<(), Answer> {

@@ -1,12 +1,7 @@
 //! The URLs of the admin port, and their handlers.
 //!
-//! `GET` never changes anything. A request that changes something is a `POST`, and its `Host` header must name this
-//! node. This check stops DNS rebinding, an attack through an operator's browser. In that attack, a web page makes its
-//! own host name resolve to this machine. The browser then sends the page's requests here, but their `Host` header
-//! still names the page.
-//!
-//! A page can also post a form directly to this node's address. The browser then names the page in the `Origin` header,
-//! so the node rejects a `POST` whose `Origin` differs from its `Host`.
+//! `GET` never changes anything. A request that changes something is a `POST`. [`foreign`] keeps the web pages of other
+//! hosts away from both.
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -25,8 +20,7 @@ use percent_encoding::percent_decode_str;
 use serde::Serialize;
 use serde_json::Value;
 
-use super::{Admin, groups, json, messages, metrics, page};
-use crate::hosts::{OwnHosts, host_of};
+use super::{Admin, foreign, groups, json, messages, metrics, page};
 use crate::worker::{ToWorker, WorkerStats};
 
 type Node = State<Arc<Admin>>;
@@ -66,7 +60,7 @@ impl IntoResponse for Answer {
 
 /// All routes. `docs/monitoring.md` describes them.
 pub(super) fn router(admin: Arc<Admin>) -> Router {
-    let from_own_page = from_fn_with_state(admin.clone(), reject_foreign_pages);
+    let from_own_page = from_fn(foreign::check_origin);
     Router::new()
         .merge(page::router())
         .merge(messages::router().route_layer(from_own_page.clone()))
@@ -75,7 +69,7 @@ pub(super) fn router(admin: Arc<Admin>) -> Router {
         .route("/metrics", get(metrics))
         .route("/status", get(status))
         .route("/logs", get(logs))
-        .route("/overview", get(async |State(admin): Node| Answer::json(&admin.overview().await)))
+        .route("/overview", get(overview))
         .route("/subscribers", get(async |State(admin): Node| Answer::json(&admin.all_subscribers().await)))
         .route("/groups", get(async |State(admin): Node| Answer::json(&admin.all_groups().await)))
         .route("/explain", get(explain))
@@ -87,27 +81,13 @@ pub(super) fn router(admin: Arc<Admin>) -> Router {
         .route("/nodes/{name}/drain", post(drain).route_layer(from_own_page.clone()))
         .route("/nodes/{name}/forget", post(forget).route_layer(from_own_page))
         .layer(from_fn(reject_empty_names))
+        .layer(from_fn_with_state(Arc::new(foreign::Hosts::new(&admin)), foreign::check_host))
         .with_state(admin)
 }
 
 /// A route's `{name}` would also match an empty name.
 async fn reject_empty_names(request: Request, next: Next) -> Response {
     if request.uri().path().contains("//") { StatusCode::NOT_FOUND.into_response() } else { next.run(request).await }
-}
-
-/// Rejects a request that a foreign web page may have sent. Every route that changes something, or shows messages,
-/// needs this check.
-async fn reject_foreign_pages(State(admin): Node, request: Request, next: Next) -> Response {
-    let host = host_of(request.uri(), request.headers());
-    if !host.is_some_and(|host| OwnHosts::new(&admin.config).contains(host)) {
-        return Answer::text(StatusCode::FORBIDDEN, "the Host header names no host of this node").into_response();
-    }
-    let origin = request.headers().get(header::ORIGIN).map(|origin| origin.to_str().unwrap_or_default());
-    if origin.is_some_and(|origin| origin.split_once("://").map(|(_, authority)| authority) != host) {
-        return Answer::text(StatusCode::FORBIDDEN, "the Origin header names a web page of another host")
-            .into_response();
-    }
-    next.run(request).await
 }
 
 /// The URL ends with `?key=K&partition=P`, where P is the key_partition. Both values are percent-encoded, so they can
@@ -118,23 +98,31 @@ async fn explain(State(admin): Node, RawQuery(query): RawQuery) -> Answer {
     let Some(key) = value("key") else { return Answer::text(StatusCode::BAD_REQUEST, "?key= is missing") };
     match admin.explain(key, value("partition").unwrap_or_default()).await {
         Some(explained) => Answer::json(&explained),
-        None => Answer::text(StatusCode::SERVICE_UNAVAILABLE, "this node is in no cluster yet"),
+        None => without_cluster(),
     }
 }
 
-/// The percent-decoded value of a parameter in a URL's query.
+/// The value of a parameter in a URL's query, decoded as HTML forms encode it: `+` is a space.
 pub(super) fn query_value(query: &str, name: &str) -> Option<Vec<u8>> {
     let (_, value) = query.split('&').filter_map(|pair| pair.split_once('=')).find(|(key, _)| *key == name)?;
-    Some(percent_decode_str(value).collect())
+    Some(percent_decode_str(&value.replace('+', " ")).collect())
+}
+
+fn is_on(query: Option<&str>, name: &str) -> bool {
+    query_value(query.unwrap_or_default(), name).is_some_and(|value| value == b"true")
 }
 
 async fn drain(State(admin): Node, Path(name): Path<String>, RawQuery(query): RawQuery) -> Answer {
-    let force = query.as_deref() == Some("force=true");
+    let force = is_on(query.as_deref(), "force");
     propose(&admin, &name, |node| Command::Drain { node, force }).await
 }
 
 async fn forget(State(admin): Node, Path(name): Path<String>) -> Answer {
     propose(&admin, &name, |node| Command::Forget { node }).await
+}
+
+fn without_cluster() -> Answer {
+    Answer::text(StatusCode::SERVICE_UNAVAILABLE, "this node is in no cluster yet")
 }
 
 fn unresponsive() -> Answer {
@@ -149,22 +137,28 @@ async fn metrics(State(admin): Node) -> Answer {
 }
 
 async fn readiness(State(admin): Node) -> Answer {
-    if let Some(reason) = admin.control.not_ready() {
-        return Answer::text(StatusCode::SERVICE_UNAVAILABLE, reason);
+    match admin.readiness.obstacle().await {
+        Some(reason) => Answer::text(StatusCode::SERVICE_UNAVAILABLE, reason),
+        None => Answer::text(StatusCode::OK, "ready"),
     }
-    if admin.inboxes.get().is_none() {
-        return Answer::text(StatusCode::SERVICE_UNAVAILABLE, "starting");
+}
+
+/// With `?lag=true`, the answer also has the number of messages that the copies of each node lack.
+async fn overview(State(admin): Node, RawQuery(query): RawQuery) -> Answer {
+    if !is_on(query.as_deref(), "lag") {
+        return Answer::json(&admin.overview().await);
     }
-    match admin.ask_workers(ToWorker::Stats).await {
-        Some(_) => Answer::text(StatusCode::OK, "ready"),
-        None => unresponsive(),
+    let (mut overview, lags) = tokio::join!(admin.overview(), admin.copy_lags());
+    for node in &mut overview.nodes {
+        node.uncopied_messages = lags.get(&node.name).copied();
     }
+    Answer::json(&overview)
 }
 
 async fn status(State(admin): Node) -> Answer {
     let Some(workers) = admin.ask_workers(ToWorker::Stats).await else { return unresponsive() };
     let sum = |of: fn(&WorkerStats) -> u64| workers.iter().map(of).sum::<u64>();
-    let cluster = admin.control.status();
+    let cluster = admin.cluster();
     let status = json::Status {
         name: admin.name.clone(),
         cluster_id: cluster.cluster_id.clone(),
@@ -191,10 +185,7 @@ async fn status(State(admin): Node) -> Answer {
 /// Returns one entry for each vbucket log on this node: the vbucket's number, its lineage, the first offset and the end
 /// offset. Compare the answers of two nodes to see how far one node is behind the other.
 async fn logs(State(admin): Node) -> Answer {
-    let Some(logs) = admin.ask_workers(ToWorker::Logs).await else { return unresponsive() };
-    let logs: Vec<_> =
-        logs.iter().flatten().map(|log| json::HeldLog(log.vbucket.0, log.lineage.0, log.start.0, log.end.0)).collect();
-    Answer::json(&logs)
+    admin.own_logs().await.map_or_else(unresponsive, |logs| Answer::json(&logs))
 }
 
 /// Reports whether the cluster tolerates a stop of the node called `name`. The status is 200 if the node may stop. It
@@ -211,6 +202,9 @@ async fn can_stop(State(admin): Node, Path(name): Path<String>) -> Answer {
 /// Proposes an operator's command about the node called `name`.
 async fn propose(admin: &Admin, name: &str, command: impl FnOnce(NodeId) -> Command) -> Answer {
     let map = admin.control.map().borrow().clone();
+    if map.nodes().next().is_none() {
+        return without_cluster();
+    }
     let Some((node, _)) = map.nodes().find(|(_, node)| node.name == name) else {
         return Answer::text(StatusCode::NOT_FOUND, format!("no node is called {name:?}"));
     };

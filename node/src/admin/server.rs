@@ -22,8 +22,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Notify;
 use tower_service::Service as _;
 
-use super::Admin;
 use super::routes::router;
+use super::{Admin, page};
 
 /// How long a client may take to send the head of its request: the request line and the headers.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
@@ -47,7 +47,7 @@ pub(super) struct Certificate(pub(super) String);
 
 /// Accepts the connections of the admin port, and serves one request on each. Never returns.
 ///
-/// With `tls`, clients must use TLS. Then only admin users may request pages other than probes and metrics.
+/// With `tls`, clients must use TLS. Then only admin users may request data other than probes and metrics.
 pub(super) async fn serve(listener: TcpListener, tls: Option<Arc<NodeTls>>, port: Arc<Port>, admin: Arc<Admin>) {
     let router = router(admin.clone());
     loop {
@@ -113,7 +113,8 @@ async fn serve_one(
         if let Some(name) = &certificate {
             request.extensions_mut().insert(Certificate(name.clone()));
         }
-        let is_open = is_trusted || OPEN.contains(&request.uri().path());
+        // A browser needs the files of the status page to ask for a token.
+        let is_open = is_trusted || OPEN.contains(&request.uri().path()) || page::has_file(request.uri().path());
         let allowed = if is_open { Ok(()) } else { admin.authorize(certificate.as_deref(), request.headers()) };
         let mut router = router.clone();
         async move {

@@ -21,7 +21,7 @@ use broky_net::port::Permit;
 use broky_net::tls::NodeTls;
 use tokio::net::TcpStream;
 
-pub(crate) use self::grpc::StandardServices;
+pub(crate) use self::grpc::{StandardServices, serve_lobby};
 use self::http::WebPages;
 pub use self::http::{Origin, OriginError};
 use self::sniff::{Sniffed, sniff};

@@ -26,7 +26,7 @@ pub(super) fn render(admin: &Admin, workers: &[WorkerStats], groups: Vec<GroupRe
         record_worker_gauges(workers);
         record_storage(admin.storage(workers));
         record_ports(admin);
-        record_cluster(&admin.control.status());
+        record_cluster(&admin.cluster());
         record_process(admin);
         record_groups(groups);
     });

@@ -1,5 +1,6 @@
 // Shows the newest messages or the retained values of a pattern. A search reads the nodes' memory, so it runs only on request.
 
+import { get } from "./api.js";
 import { $, fill, make } from "./dom.js";
 import { bytes, clock, some } from "./format.js";
 
@@ -31,15 +32,8 @@ export async function showMessages(query) {
   }
 }
 
-/** The token stays in its field: it is in no link, and the browser does not store it. */
-async function fetchMessages(pattern, from) {
-  const token = $("token").value.trim();
-  const url = `messages?pattern=${encodeURIComponent(pattern)}&from=${encodeURIComponent(from)}&limit=${LIMIT}`;
-  const headers = token ? { authorization: `Bearer ${token}` } : {};
-  const answer = await fetch(url, { headers, signal: AbortSignal.timeout(PATIENCE_MS), cache: "no-store" });
-  if (answer.status === 401 || answer.status === 403) $("token-field").hidden = false;
-  if (!answer.ok) throw new Error((await answer.text()).trim() || `status ${answer.status}`);
-  return answer.json();
+function fetchMessages(pattern, from) {
+  return get(`messages?${new URLSearchParams({ pattern, from, limit: LIMIT })}`, PATIENCE_MS);
 }
 
 function say(text, isBad = false) {

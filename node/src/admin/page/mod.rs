@@ -18,10 +18,11 @@ struct File {
 }
 
 /// The path of each file, and the file.
-const FILES: [(&str, File); 10] = [
+const FILES: [(&str, File); 11] = [
     ("/", File { kind: "text/html; charset=utf-8", text: include_str!("page.html") }),
     ("/page.css", File { kind: "text/css; charset=utf-8", text: include_str!("page.css") }),
     ("/page.js", script(include_str!("page.js"))),
+    ("/api.js", script(include_str!("api.js"))),
     ("/chart.js", script(include_str!("chart.js"))),
     ("/cluster.js", script(include_str!("cluster.js"))),
     ("/dom.js", script(include_str!("dom.js"))),
@@ -34,6 +35,11 @@ const FILES: [(&str, File); 10] = [
 /// The routes of the page's files.
 pub(super) fn router<S: Clone + Send + Sync + 'static>() -> Router<S> {
     FILES.into_iter().fold(Router::new(), |router, (path, file)| router.route(path, get(async move || file)))
+}
+
+/// Whether `path` names a file of the page. These files are the same on every node, and hold no data of the cluster.
+pub(super) fn has_file(path: &str) -> bool {
+    FILES.iter().any(|(own, _)| *own == path)
 }
 
 const fn script(text: &'static str) -> File {

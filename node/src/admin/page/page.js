@@ -1,6 +1,7 @@
 // Fetches /overview each second, and shows the view that the URL's fragment names:
 // `#/` for the cluster, `#/groups/NAME` for one group, `#/messages?pattern=P&from=F` for messages.
 
+import { Denied, get, onLogin } from "./api.js";
 import { showCluster } from "./cluster.js";
 import { $, fill } from "./dom.js";
 import { showEvents } from "./events.js";
@@ -12,7 +13,7 @@ const EVERY_MS = 1000, PATIENCE_MS = 2500;
 /** The verdict names at most this many groups. */
 const NAMED_MAX = 3;
 
-let paused = false, heard = Date.now();
+let paused = false, locked = false, heard = Date.now();
 /** The last two overviews, and the groups that are known with the last one. */
 let latest = null, before = null, groups = [];
 
@@ -65,24 +66,28 @@ function navigate() {
   show();
 }
 
-async function get(path) {
-  const answer = await fetch(path, { signal: AbortSignal.timeout(PATIENCE_MS), cache: "no-store" });
-  if (!answer.ok) throw new Error(`status ${answer.status}`);
-  return answer.json();
-}
-
 /** The overview, and its groups. Adds the opened group if the overview omits it. */
 async function fetchState() {
-  const overview = await get("overview"), { name } = route();
+  const overview = await get("overview", PATIENCE_MS), { name } = route();
   const isOmitted = name && overview.groups_omitted && !overview.groups.some((group) => group.name === name);
-  const others = isOmitted ? (await get("groups")).groups.filter((group) => group.name === name) : [];
+  const others = isOmitted ? (await get("groups", PATIENCE_MS)).groups.filter((group) => group.name === name) : [];
   return [overview, [...overview.groups, ...others]];
 }
 
+/** A locked page shows only the form for a token. It sends no requests, because the node logs each refusal. */
+function lock(isLocked) {
+  locked = isLocked;
+  document.body.classList.toggle("locked", locked);
+}
+
 async function update() {
-  const state = await fetchState().catch(() => null);
-  document.body.classList.toggle("stale", !state);
-  if (!state) {
+  const state = await fetchState().catch((error) => error);
+  if (state instanceof Denied) {
+    lock(true);
+    return say(`Log in with the token of an admin. The node says: ${state.message}`, "bad");
+  }
+  document.body.classList.toggle("stale", state instanceof Error);
+  if (state instanceof Error) {
     const silence = age((Date.now() - heard) / 1000);
     return say(`${latest?.node ?? location.host} has not answered for ${silence}; the page shows its last answer`, "bad");
   }
@@ -96,7 +101,7 @@ async function update() {
 
 async function run() {
   for (;;) {
-    if (!paused && !document.hidden) await update().catch(reportError);
+    if (!paused && !locked && !document.hidden) await update().catch(reportError);
     await new Promise((done) => setTimeout(done, EVERY_MS));
   }
 }
@@ -108,6 +113,12 @@ $("pause").addEventListener("click", () => {
 });
 $("groups").addEventListener("click", ({ target }) => {
   if (!target.closest("a") && getSelection().isCollapsed) target.closest("tr")?.querySelector("a")?.click();
+});
+onLogin(() => {
+  if (locked) say("Loading", "");
+  heard = Date.now();
+  lock(false);
+  navigate();
 });
 addEventListener("hashchange", navigate);
 addEventListener("resize", show);

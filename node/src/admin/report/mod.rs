@@ -4,6 +4,7 @@
 //! The gathering node sends a [`Question`] to every node over the peer connections, and gets the answers in JSON. When
 //! a node does not answer in time, the result lists it as silent.
 
+mod copies;
 pub(crate) mod events;
 mod groups;
 mod history;
@@ -47,6 +48,8 @@ pub(crate) enum Question {
     Round(Round),
     /// The first offsets of the node's logs.
     Starts,
+    /// The lineage and the offsets of the node's logs.
+    Logs,
     /// The subscribers that get messages with this key and key_partition. Also the node's log offsets in the vbucket
     /// that stores such messages.
     Key { key: Vec<u8>, key_partition: Vec<u8> },
@@ -114,6 +117,7 @@ impl Admin {
             }
             Question::Round(round) => serde_json::to_value(self.answer_round(round).await?).ok(),
             Question::Starts => serde_json::to_value(self.own_starts().await?).ok(),
+            Question::Logs => serde_json::to_value(self.own_logs().await?).ok(),
             Question::Messages(wanted) => serde_json::to_value(self.own_messages(wanted).await?).ok(),
             Question::Key { key, key_partition } => {
                 let count = self.control.map().borrow().vbucket_count()?;
@@ -144,6 +148,7 @@ impl Admin {
             memory_used_bytes: sum(|w| w.memory_used_bytes as u64),
             memory_max_bytes: self.config.memory_bytes as u64,
             storage: Some(self.storage(&workers)),
+            access_hash: Some(self.config.access.file_hash()),
             lag_messages_max: lag.messages_max,
             lag_seconds_max: lag.seconds_max,
             slowest,
@@ -231,7 +236,7 @@ impl Admin {
 
     /// The overview of the whole cluster, as the status page and `broky top` show it.
     pub(crate) async fn overview(self: &Arc<Self>) -> Overview {
-        let cluster = self.control.status();
+        let cluster = self.cluster();
         let map = self.control.map().borrow().clone();
         let mut events = Journal::events(&self.journal.cluster);
         let (mut nodes, mut slowest) = (Vec::new(), Vec::new());
@@ -242,7 +247,7 @@ impl Admin {
                 events.append(&mut report.more_events);
                 slowest.extend(report.slowest.drain(..).map(|report| OnNode { node: name.clone(), report }));
             }
-            nodes.push(NodeAnswer { name, answers: report.is_some(), report });
+            nodes.push(NodeAnswer { name, answers: report.is_some(), report, uncopied_messages: None });
         }
         sort_by_lag(&mut slowest);
         slowest.truncate(SLOWEST_MAX);

@@ -7,6 +7,7 @@
 mod body;
 mod consume;
 mod http2;
+mod lobby;
 mod push;
 mod read;
 mod service;
@@ -17,4 +18,5 @@ mod subscribe;
 mod topology;
 
 pub(super) use self::http2::serve;
+pub(crate) use self::lobby::serve_lobby;
 pub(crate) use self::standard::StandardServices;

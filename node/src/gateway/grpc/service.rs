@@ -14,7 +14,7 @@ use super::body::ServerBody;
 use super::consume::Consume;
 use super::push::{PushStream, push};
 use super::small::SmallFrames;
-use super::standard::StandardServices;
+use super::standard::{HEALTH, StandardServices};
 use super::status::{not_grpc, refuse, respond};
 use super::subscribe::Subscribe;
 use super::topology::Topology;
@@ -75,10 +75,6 @@ impl ClientService {
         Box::pin(async move { Ok(response.await.map(ServerBody::Standard)) })
     }
 }
-
-/// The path prefix of gRPC health checks. These calls need no token or certificate, because load balancers often have
-/// neither.
-const HEALTH: &str = "/grpc.health.v1.Health/";
 
 fn ready(response: Response<ServerBody>) -> Pin<Box<dyn Future<Output = Result<Response<ServerBody>, Infallible>>>> {
     Box::pin(std::future::ready(Ok(response)))

@@ -1,16 +1,29 @@
 //! The standard gRPC services on the client port: health checks and reflection.
 
 use std::io;
+use std::sync::Arc;
+use std::time::Duration;
 
+use broky_control::rest;
 use http::{Request, Response};
 use hyper::body::Incoming;
+use tokio::sync::Mutex;
 use tonic::service::Routes;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 use tower_service::Service as _;
 
+use crate::ready::Readiness;
+
 /// The name under which health checks ask for the client API.
 const SERVICE: &str = "broky.v1.Broker";
+/// The path prefix of gRPC health checks. These calls need no token or certificate, because load balancers often have
+/// neither.
+pub(super) const HEALTH: &str = "/grpc.health.v1.Health/";
+/// How often a ready node checks its readiness for open `Watch` calls. An idle node wakes at this interval anyway.
+const WATCH_READY: Duration = Duration::from_secs(2);
+/// The same for a node that is not ready.
+const WATCH_UNREADY: Duration = Duration::from_millis(256);
 
 /// The response body of a call to [`StandardServices`].
 pub(super) type StandardBody = tonic::body::Body;
@@ -20,16 +33,18 @@ pub(super) type StandardBody = tonic::body::Body;
 pub(crate) struct StandardServices {
     routes: Routes,
     health: HealthReporter,
+    readiness: Arc<Readiness>,
+    /// The status in `health`. `None` before the first check, which precedes the first call.
+    reported: Arc<Mutex<Option<ServingStatus>>>,
 }
 
 impl StandardServices {
-    /// Creates the services. Health checks succeed until [`Self::set_not_serving`] is called.
+    /// Creates the services. Health checks report `readiness`.
     ///
     /// # Errors
     /// When the protobuf descriptors in the binary are invalid.
-    pub(crate) async fn start() -> io::Result<Self> {
+    pub(crate) fn new(readiness: Arc<Readiness>) -> io::Result<Self> {
         let (health, checks) = tonic_health::server::health_reporter();
-        health.set_service_status(SERVICE, ServingStatus::Serving).await;
         let reflection = || {
             tonic_reflection::server::Builder::configure()
                 .register_encoded_file_descriptor_set(broky_proto::DESCRIPTORS)
@@ -39,19 +54,44 @@ impl StandardServices {
             // Serve both versions of the reflection protocol, because older clients know only `v1alpha`.
             .add_service(reflection().build_v1().map_err(io::Error::other)?)
             .add_service(reflection().build_v1alpha().map_err(io::Error::other)?);
-        Ok(Self { routes: routes.prepare(), health })
+        Ok(Self { routes: routes.prepare(), health, readiness, reported: Arc::default() })
     }
 
     /// Serves one call.
     pub(super) async fn call(mut self, request: Request<Incoming>) -> Response<StandardBody> {
+        if request.uri().path().starts_with(HEALTH) {
+            self.refresh().await;
+        }
         let Ok(response) = self.routes.call(request.map(StandardBody::new)).await;
         response
     }
 
-    /// Makes health checks report that the node takes no more calls.
-    pub(crate) async fn set_not_serving(&self) {
-        for service in ["", SERVICE] {
-            self.health.set_service_status(service, ServingStatus::NotServing).await;
+    /// Reports each change of the readiness to open `Watch` calls. Never returns.
+    pub(crate) async fn keep_fresh(self) {
+        loop {
+            rest(if self.refresh().await { WATCH_READY } else { WATCH_UNREADY }).await;
         }
+    }
+
+    /// Makes the node unready, and reports that to open `Watch` calls.
+    pub(crate) async fn stop(&self) {
+        self.readiness.stop();
+        self.refresh().await;
+    }
+
+    /// Checks the readiness, and reports it if it has changed. Returns whether the node is ready.
+    async fn refresh(&self) -> bool {
+        let is_ready = self.readiness.obstacle().await.is_none();
+        let mut reported = self.reported.lock().await;
+        // A check that began before the stop must not undo the report of the stop.
+        let is_ready = is_ready && !self.readiness.is_stopping();
+        let status = if is_ready { ServingStatus::Serving } else { ServingStatus::NotServing };
+        if *reported != Some(status) {
+            for service in ["", SERVICE] {
+                self.health.set_service_status(service, status).await;
+            }
+            *reported = Some(status);
+        }
+        is_ready
     }
 }

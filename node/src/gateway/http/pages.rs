@@ -48,6 +48,13 @@ impl FromStr for Origin {
     }
 }
 
+impl Origin {
+    /// The host without its port. `None` for `*`.
+    pub(crate) fn host(&self) -> Option<&str> {
+        Some(split(self.0.split_once("://")?.1).0)
+    }
+}
+
 /// The web pages that may use a node.
 pub(crate) struct WebPages {
     origins: Vec<Origin>,
@@ -83,10 +90,7 @@ impl WebPages {
     pub(super) fn check_host(&self, head: &Parts) -> Result<(), Failure> {
         // A browser always sends the header.
         let Some(host) = host_of(&head.uri, &head.headers) else { return Ok(()) };
-        let hosts = self.origins.iter().filter_map(|Origin(origin)| Some(split(origin.split_once("://")?.1).0));
-        if self.hosts.contains(host) || self.is_listed("*") || { hosts }
-            .any(|it| it.eq_ignore_ascii_case(split(host).0))
-        {
+        if self.hosts.contains(host) || self.is_listed("*") {
             return Ok(());
         }
         let reason = format!(

@@ -1,0 +1,102 @@
+//! The client port while the node waits for a cluster. There are no workers yet, so the control thread answers.
+//!
+//! Health checks get `NOT_SERVING`, and all other requests get `NOT_READY`. When the wait ends, the lobby asks its
+//! clients to reconnect. Open `Watch` calls continue.
+
+use std::convert::Infallible;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use broky_net::handshakes::Handshakes;
+use broky_net::port::{Permit, Port};
+use broky_net::tls::NodeTls;
+use broky_proto::error::Refusal;
+use broky_proto::v1::ErrorCode;
+use http::{HeaderValue, Request, Response, StatusCode, header};
+use hyper::body::Incoming;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::server::conn::auto;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
+
+use super::standard::{HEALTH, StandardBody, StandardServices};
+use super::status::refuse;
+use crate::gateway::FIRST_REQUEST_TIMEOUT;
+use crate::gateway::sniff::{Sniffed, sniff};
+
+/// The lobby opens after this time. A node usually has its cluster before that, and its first clients just wait.
+const OPEN_AFTER: Duration = Duration::from_millis(800);
+const REASON: &str = "this node is in no cluster yet: /readyz on its admin port names the cause";
+
+/// The state that the connections share.
+struct Lobby {
+    tls: Option<Arc<NodeTls>>,
+    handshakes: Handshakes,
+    standard: StandardServices,
+    /// Never gets a value. Its sender is dropped when the lobby closes.
+    open: watch::Receiver<()>,
+}
+
+/// Answers the clients of `listener`, until the caller drops this future.
+pub(crate) async fn serve_lobby(
+    listener: &TcpListener,
+    port: &Arc<Port>,
+    tls: Option<Arc<NodeTls>>,
+    standard: StandardServices,
+) -> Infallible {
+    tokio::time::sleep(OPEN_AFTER).await;
+    let (_closes_on_drop, open) = watch::channel(());
+    let lobby = Arc::new(Lobby { tls, handshakes: Handshakes::new(1), standard, open });
+    loop {
+        // At the port's limit of connections, `accept` returns no permit. Dropping the connection then closes it.
+        if let (socket, Some(permit)) = port.accept(listener).await {
+            tokio::spawn(serve(lobby.clone(), socket, permit));
+        }
+    }
+}
+
+async fn serve(lobby: Arc<Lobby>, socket: TcpStream, mut permit: Permit) {
+    let sniffed = sniff(socket, lobby.tls.as_deref(), &lobby.handshakes);
+    let sniffed = permit.first_request(FIRST_REQUEST_TIMEOUT, sniffed).await;
+    let Some(Sniffed::Http2(stream) | Sniffed::Http1(stream)) = sniffed else { return };
+    let standard = lobby.standard.clone();
+    let service = service_fn(move |request| answer(standard.clone(), request));
+    let mut builder = auto::Builder::new(TokioExecutor::new());
+    builder.http1().keep_alive(false);
+    let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), service));
+    let mut open = lobby.open.clone();
+    let served = async {
+        tokio::select! {
+            _ = connection.as_mut() => return,
+            _ = open.changed() => {}
+        }
+        connection.as_mut().graceful_shutdown();
+        // The client has nothing to lose, so a broken connection needs no log line.
+        let _ = connection.await;
+    };
+    // No call here has proved an identity. So at the port's limit, each connection closes in favour of a new one.
+    tokio::select! {
+        () = served => {}
+        () = permit.revoked() => {}
+    }
+}
+
+async fn answer(standard: StandardServices, request: Request<Incoming>) -> Result<Response<StandardBody>, Infallible> {
+    if request.uri().path().starts_with(HEALTH) {
+        return Ok(standard.call(request).await);
+    }
+    let kind = request.headers().get(header::CONTENT_TYPE);
+    if kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc")) {
+        return Ok(refuse(Refusal::new(ErrorCode::NotReady, REASON)).map(|_| StandardBody::empty()));
+    }
+    let failure = serde_json::json!({ "code": ErrorCode::NotReady.name(), "reason": REASON, "retry": true });
+    let mut response = Response::new(StandardBody::new(format!("{failure}\n")));
+    *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
+    response.headers_mut().extend([
+        (header::CONTENT_TYPE, HeaderValue::from_static("application/json")),
+        (header::RETRY_AFTER, HeaderValue::from_static("1")),
+    ]);
+    Ok(response)
+}

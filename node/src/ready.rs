@@ -1,0 +1,61 @@
+//! Decides whether this node is ready. `/readyz`, `/status`, the metric `broky_ready` and gRPC health all ask here.
+//!
+//! Readiness has two users. A load balancer sends clients only to ready nodes, so trouble of another node must not make
+//! this one unready. A rolling restart stops the next node when this one is ready, so a new process must not be ready
+//! too early. [`Control::not_ready`] weighs both for the copies and the vote.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::SystemTime;
+
+use broky_control::Control;
+use broky_net::tls::NodeTls;
+
+use crate::admin::ask;
+use crate::worker::{Inbox, ToWorker};
+
+/// The parts of the node on which its readiness depends.
+#[derive(Debug)]
+pub(crate) struct Readiness {
+    control: Control,
+    tls: Option<Arc<NodeTls>>,
+    /// The inboxes of the workers. Empty until the workers run.
+    inboxes: Arc<OnceLock<Vec<Inbox>>>,
+    is_stopping: AtomicBool,
+}
+
+impl Readiness {
+    pub(crate) fn new(control: Control, tls: Option<Arc<NodeTls>>, inboxes: Arc<OnceLock<Vec<Inbox>>>) -> Self {
+        Self { control, tls, inboxes, is_stopping: AtomicBool::new(false) }
+    }
+
+    /// The reason why this node is not ready. `None` when it is ready.
+    pub(crate) async fn obstacle(&self) -> Option<String> {
+        for inbox in self.inboxes.get().into_iter().flatten() {
+            if !self.is_stopping() && ask(inbox, ToWorker::Counts).await.is_none() {
+                return Some("a worker does not answer".to_owned());
+            }
+        }
+        self.obstacle_besides_workers()
+    }
+
+    /// Does the same as [`Readiness::obstacle`], for a caller that has just had an answer from each worker.
+    pub(crate) fn obstacle_besides_workers(&self) -> Option<String> {
+        if self.is_stopping() {
+            return Some("this node is stopping".to_owned());
+        }
+        if self.tls.as_ref().is_some_and(|tls| tls.expires() < SystemTime::now()) {
+            return Some("the certificate of this node has expired: renew it".to_owned());
+        }
+        self.control.not_ready().or_else(|| self.inboxes.get().is_none().then(|| "starting".to_owned()))
+    }
+
+    /// Makes this node unready for the rest of its life.
+    pub(crate) fn stop(&self) {
+        self.is_stopping.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.is_stopping.load(Ordering::Relaxed)
+    }
+}
