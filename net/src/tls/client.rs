@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use rustls::client::WebPkiServerVerifier;
+use rustls::client::danger::ServerCertVerifier;
 use rustls::pki_types::ServerName;
 use rustls::sign::SingleCertAndKey;
 use rustls::{AlertDescription, CertificateError, ClientConfig, ClientConnection, StreamOwned};
@@ -13,6 +14,7 @@ use tokio_rustls::TlsConnector;
 
 use super::error::{TlsError, cure_of};
 use super::files::{Identity, Versions, find_roots, read_roots, versions};
+use super::forwarded::AnyNameOnLoopback;
 use super::stream::{Socket, Stream};
 use super::{HTTP1, HTTP2, provider};
 
@@ -60,6 +62,18 @@ impl ClientTls {
         key: impl AsRef<Path>,
     ) -> Result<Self, TlsError> {
         Self::load(&find_roots(ca.as_ref())?, Some([certificate.as_ref(), key.as_ref()]), configure)
+    }
+
+    /// The settings for admin ports only. At a loopback address, such as a forwarded port, the node's certificate need
+    /// not list that address. `identity` has the client's certificate and key.
+    ///
+    /// # Errors
+    /// When a file cannot be used; see [`TlsError`].
+    #[doc(hidden)]
+    pub fn for_admin_ports(ca: &Path, identity: Option<[&Path; 2]>) -> Result<Self, TlsError> {
+        Self::load(&find_roots(ca)?, identity, |ca, identity| {
+            configure_with(Arc::new(AnyNameOnLoopback(verifier(ca)?)), ca, identity)
+        })
     }
 
     pub(crate) fn load(ca: &Path, identity: Option<[&Path; 2]>, configure: Configure) -> Result<Self, TlsError> {
@@ -130,10 +144,21 @@ fn read_identity(files: &[impl AsRef<Path>]) -> Result<Option<Identity>, TlsErro
 }
 
 fn configure(ca: &Path, identity: Option<Identity>) -> Result<ClientConfig, TlsError> {
+    configure_with(verifier(ca)?, ca, identity)
+}
+
+fn verifier(ca: &Path) -> Result<Arc<WebPkiServerVerifier>, TlsError> {
     let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(read_roots(ca)?), provider()).build();
-    let verifier = verifier.map_err(|error| TlsError::content(ca, error.to_string()))?;
+    verifier.map_err(|error| TlsError::content(ca, error.to_string()))
+}
+
+fn configure_with(
+    verifier: Arc<dyn ServerCertVerifier>,
+    ca: &Path,
+    identity: Option<Identity>,
+) -> Result<ClientConfig, TlsError> {
     let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
-    let builder = builder.map_err(TlsError::unusable(ca))?.with_webpki_verifier(verifier);
+    let builder = builder.map_err(TlsError::unusable(ca))?.dangerous().with_custom_certificate_verifier(verifier);
     Ok(match identity {
         Some(identity) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity.certified))),
         None => builder.with_no_client_auth(),

@@ -18,6 +18,7 @@ mod fields;
 mod files;
 #[cfg(feature = "node")]
 mod folder;
+mod forwarded;
 #[cfg(feature = "node")]
 mod issue;
 #[cfg(feature = "node")]
