@@ -81,7 +81,7 @@ pub(crate) enum Command {
     Top(TopArgs),
     /// Show the vbucket of a key, its replicas, and the groups and subscribers that match.
     Explain(ExplainArgs),
-    /// Move all replicas from a node to other nodes, and wait until the node is empty. Nothing is lost.
+    /// Move all replicas from a node, or from all but some nodes, and wait until that is done. Nothing is lost.
     Drain(DrainArgs),
     /// Remove a node that is empty or dead. Messages that only a dead node held are lost.
     Forget(ForgetArgs),

@@ -34,6 +34,10 @@ pub(crate) fn prepare(args: &Args) -> anyhow::Result<()> {
             use_files_of_node(&args.command);
             return Ok(());
         }
+        (Some(ca), None, None) if is_for_admin_port(&args.command) => ClientTls::for_admin_ports(ca, None),
+        (Some(ca), Some(certificate), Some(key)) if is_for_admin_port(&args.command) => {
+            ClientTls::for_admin_ports(ca, Some([certificate, key]))
+        }
         (Some(ca), None, None) => ClientTls::new(ca),
         (Some(ca), Some(certificate), Some(key)) => ClientTls::with_identity(ca, certificate, key),
         _ => return Err(fail(USAGE, "--tls-cert and --tls-key need each other, and --tls-ca")),
@@ -47,7 +51,16 @@ pub(crate) fn prepare(args: &Args) -> anyhow::Result<()> {
 /// Unusable files are no error, because an admin port on loopback needs none.
 fn use_files_of_node(command: &Command) {
     let variable = |name| std::env::var(name).ok().map(|it| it.trim().to_owned()).filter(|it| !it.is_empty());
-    let is_for_client_port = matches!(
+    let Some(folder) = variable("BROKY_TLS").filter(|_| is_for_admin_port(command)) else { return };
+    match NodeFiles::in_folder(Path::new(&folder), &variable("BROKY_NAME").unwrap_or_else(host_name)).client() {
+        Ok(tls) => use_tls(tls),
+        Err(error) => say!("broky: BROKY_TLS is ignored: {error}"),
+    }
+}
+
+/// Whether a command that connects to nodes uses their admin port.
+fn is_for_admin_port(command: &Command) -> bool {
+    !matches!(
         command,
         Command::Push(_)
             | Command::Sub(_)
@@ -55,12 +68,7 @@ fn use_files_of_node(command: &Command) {
             | Command::Reply(_)
             | Command::Bench(_)
             | Command::Tool(_)
-    );
-    let Some(folder) = variable("BROKY_TLS").filter(|_| !is_for_client_port) else { return };
-    match NodeFiles::in_folder(Path::new(&folder), &variable("BROKY_NAME").unwrap_or_else(host_name)).client() {
-        Ok(tls) => use_tls(tls),
-        Err(error) => say!("broky: BROKY_TLS is ignored: {error}"),
-    }
+    )
 }
 
 fn open_token_file(file: &Path) -> anyhow::Result<TokenFile> {

@@ -23,6 +23,8 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// A longer answer is an error: 16 MiB.
 const ANSWER_BYTES_MAX: usize = 16 << 20;
 const TLS_FAILED: &str = "the TLS connection failed";
+/// The beginning of the answer with which a node rejects the header `Host`.
+const FOREIGN_HOST: &str = "the Host header";
 const NO_ADMIN: &str = "this is not the admin port of a node";
 
 pub(crate) struct Answer {
@@ -61,11 +63,19 @@ pub(crate) fn post_json(address: &str, path: &str, body: &str) -> anyhow::Result
 ///
 /// An admin port on a loopback address uses no TLS. So when a loopback address answers without TLS, this function
 /// retries in plain text.
+///
+/// To keep web pages out, a node rejects host names that it does not know, such as an alias in DNS. This function then
+/// retries with a name that every node accepts. The first attempt has the real name, because proxies route by it.
 fn ask(address: &str, method: &Method, path: &str, body: &str, timeout: Duration) -> anyhow::Result<Answer> {
-    let answer = match exchange(address, tls(), method, path, body, timeout) {
+    let attempt = |tls, host| exchange(address, tls, request(host, method, path, body)?, timeout);
+    let as_host = |host| match attempt(tls(), host) {
         Err(error) if tls().is_some() && error.downcast_ref().is_some_and(is_without_tls) && is_local(address) => {
-            exchange(address, None, method, path, body, timeout)
+            attempt(None, host)
         }
+        outcome => outcome,
+    };
+    let answer = match as_host(address) {
+        Ok(Answer { status: 403, body }) if body.starts_with(FOREIGN_HOST) => as_host("localhost"),
         outcome => outcome,
     };
     answer.map_err(|error| match error.downcast_ref().map(io::Error::kind) {
@@ -86,22 +96,23 @@ fn is_local(address: &str) -> bool {
     address.to_socket_addrs().is_ok_and(|mut all| all.all(|address| address.ip().is_loopback()))
 }
 
-fn exchange(
-    address: &str,
-    tls: Option<&ClientTls>,
-    method: &Method,
-    path: &str,
-    body: &str,
-    timeout: Duration,
-) -> anyhow::Result<Answer> {
-    let mut request = Request::builder().method(method).uri(path).header(header::HOST, address);
+fn request(host: &str, method: &Method, path: &str, body: &str) -> anyhow::Result<Request<Full<Bytes>>> {
+    let mut request = Request::builder().method(method).uri(path).header(header::HOST, host);
     if let Some(token) = token() {
         request = request.header(header::AUTHORIZATION, format!("Bearer {token}"));
     }
     if !body.is_empty() {
         request = request.header(header::CONTENT_TYPE, "application/json");
     }
-    let request = request.header(header::CONTENT_LENGTH, body.len()).body(Full::from(body.to_owned()))?;
+    Ok(request.header(header::CONTENT_LENGTH, body.len()).body(Full::from(body.to_owned()))?)
+}
+
+fn exchange(
+    address: &str,
+    tls: Option<&ClientTls>,
+    request: Request<Full<Bytes>>,
+    timeout: Duration,
+) -> anyhow::Result<Answer> {
     block_on(async {
         let answer = tokio::time::timeout(timeout, send(address, tls, request)).await;
         answer.map_err(|_| anyhow!("no answer within {timeout:?}"))?

@@ -131,16 +131,19 @@ pub(crate) struct StatusArgs {
     #[arg(long, conflicts_with = "json")]
     pub ready: bool,
     /// Report only whether NODE may stop now, and if not, why. Exit code: 0 if it may, 1 if not, 68 if there is no such
-    /// node, 69 if the state of the cluster is not known.
+    /// node, 69 if the state of the cluster is not known. Default: the node at --admin.
     #[arg(long, value_name = "NODE", conflicts_with_all = ["json", "ready"])]
-    pub can_stop: Option<String>,
+    pub can_stop: Option<Option<String>>,
 }
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct DrainArgs {
-    /// The node's name.
-    pub node: String,
-    /// Drain even if fewer live nodes remain than a commit needs (--min-isr).
+    /// The node's name. Default: the node at --admin.
+    pub node: Option<String>,
+    /// Drain all nodes but these, separated by commas.
+    #[arg(long, value_name = "NODE,..", value_delimiter = ',', value_parser = parse_name, conflicts_with = "node")]
+    pub except: Vec<String>,
+    /// Drain even if fewer live nodes remain than a commit needs (--min-isr), or with --except than --replicas.
     #[arg(long)]
     pub force: bool,
     /// How long to wait, in seconds. A timeout ends only this command: the cluster continues the drain. Default: wait
@@ -155,8 +158,20 @@ pub(crate) struct DrainArgs {
 #[derive(Debug, clap::Args)]
 pub(crate) struct ForgetArgs {
     /// The node's name.
-    pub node: String,
+    #[arg(required_unless_present = "except")]
+    pub node: Option<String>,
+    /// Forget all nodes but these, separated by commas. Waits until each of the others has ended and holds no copy.
+    #[arg(long, value_name = "NODE,..", value_delimiter = ',', value_parser = parse_name, conflicts_with = "node")]
+    pub except: Vec<String>,
+    /// How long to wait with --except, in seconds.
+    #[arg(long, value_name = "S", default_value = "120", value_parser = parse_seconds, conflicts_with = "node")]
+    pub timeout: Duration,
     /// The admin address of any node: host:port.
     #[arg(long, env = "BROKY_ADMIN", value_name = "ADDR", default_value = "127.0.0.1:7402", value_parser = parse_host_port)]
     pub admin: String,
+}
+
+/// An empty name is an error, because it is usually an unset variable of a script.
+fn parse_name(text: &str) -> Result<String, &'static str> {
+    Some(text.trim().to_owned()).filter(|name| !name.is_empty()).ok_or("a name is empty")
 }

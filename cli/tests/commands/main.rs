@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test may fail")]
 #![expect(clippy::print_stderr, reason = "the test runner shows it when a test fails")]
 
+mod admin_port;
 mod back_pressure;
 mod blocked;
 mod certificates;
@@ -30,10 +31,12 @@ mod pipes;
 mod position;
 mod procedures;
 mod process;
+mod ready;
 mod released;
 mod requests;
 mod restarted;
 mod retained;
+mod scaling;
 mod secrets;
 mod secure;
 mod serve;

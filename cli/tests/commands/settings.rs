@@ -25,8 +25,8 @@ fn empty_variables_count_as_unset() {
     // `start_as` reads the node's log lines, so it also shows that an empty `BROKY_LOG` keeps the default filter.
     ServedNode::start_as(&mut serve).stop();
     // The error must be about the missing argument, and not about the empty variable.
-    let ended = Process::start(command(&["drain"]).envs(variables("drain"))).wait().with_code(2);
-    assert!(ended.stderr.contains("<NODE>") && !ended.stderr.contains("--admin"), "{}", ended.stderr);
+    let ended = Process::start(command(&["explain"]).envs(variables("explain"))).wait().with_code(2);
+    assert!(ended.stderr.contains("<KEY>") && !ended.stderr.contains("--admin"), "{}", ended.stderr);
 }
 
 #[test]

@@ -1,7 +1,4 @@
 //! `broky status`: shows the state of a cluster and of each of its nodes.
-//!
-//! Every node knows the cluster's members, leaders and replicas. But a node does not know the lag and activity of other
-//! nodes. So the command queries every node that may be alive. It takes the addresses from the cluster map.
 
 mod gather;
 mod show;
@@ -21,7 +18,7 @@ use super::args::StatusArgs;
 use crate::shell::exit::{FAILED, IO_ERROR, NO_NODE, OrExit as _, UNAVAILABLE, fail};
 use crate::shell::stdio::{Stdout, print};
 
-const NO_STATUS: &str = "the node's answer is not a status";
+pub(super) const NO_STATUS: &str = "the node's answer is not a status";
 
 /// Asks a node for its own status and the status of its cluster, and shows both.
 pub(crate) fn run(args: &StatusArgs) -> anyhow::Result<()> {
@@ -29,7 +26,7 @@ pub(crate) fn run(args: &StatusArgs) -> anyhow::Result<()> {
         return ready(args);
     }
     if let Some(node) = &args.can_stop {
-        return can_stop(args, node);
+        return can_stop(args, &name_or_own(node.as_deref(), &args.admin)?);
     }
     let body = get(&args.admin, "/status").or_exit(UNAVAILABLE)?;
     let status: Status = serde_json::from_str(&body).context(NO_STATUS)?;
@@ -75,10 +72,9 @@ fn can_stop(args: &StatusArgs, node: &str) -> anyhow::Result<()> {
     }
 }
 
-/// Does the same as [`request`], without blocking the runtime.
-pub(crate) async fn fetch(admin: &str) -> anyhow::Result<Status> {
-    let admin = admin.to_owned();
-    tokio::task::spawn_blocking(move || request(&admin)).await?
+/// The name that the user gave, or else the name of the node at `admin`.
+pub(super) fn name_or_own(name: Option<&str>, admin: &str) -> anyhow::Result<String> {
+    name.map_or_else(|| Ok(request(admin).or_exit(UNAVAILABLE)?.name), |name| Ok(name.to_owned()))
 }
 
 /// Requests the status of a node and its cluster. Blocks until the node answers or the request times out.

@@ -118,7 +118,7 @@ fn show_nodes(out: &mut impl Write, nodes: &[NodeStatus], facts: &[Facts]) -> Re
     rows.sort_by_key(|(node, _)| name_order(&node.name));
     write!(out, "{}", table(&columns, &rows, usize::MAX))?;
     for (node, _) in rows.iter().filter(|(node, facts)| may_answer(node) && !facts.answers) {
-        writeln!(out, "\n{} does not answer on {}, its admin address", node.name, node.admin)?;
+        writeln!(out, "\n{} does not answer on {}, its address for other nodes", node.name, node.peer)?;
     }
     for (node, facts) in rows.iter().filter(|(_, facts)| facts.access_differs) {
         let difference = match facts.access_hash.as_deref() {

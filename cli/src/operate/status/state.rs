@@ -2,7 +2,7 @@
 
 use broky_node::json::NodeStatus;
 
-/// Whether to ask the node for its status: it is alive, or its state is unknown.
+/// Whether the node should answer: it is alive, or its state is unknown.
 pub(crate) fn may_answer(node: &NodeStatus) -> bool {
     node.is_alive() || node.liveness == "unknown"
 }

@@ -1,0 +1,117 @@
+//! Tests of readiness: `/readyz`, `broky status --ready` and gRPC health give one answer.
+
+use std::time::{Duration, Instant, SystemTime};
+
+use broky_cluster_tests::grpc::{Call, Connection};
+use broky_cluster_tests::wire::{Wire, framed};
+use broky_proto::v1::ErrorCode;
+
+use crate::cluster::{Cluster, free, http};
+use crate::node::serve_on_free_ports;
+use crate::process::{Process, command, run, until};
+use crate::secure::Folder;
+
+const SERVING: [u8; 2] = [8, 1];
+const NOT_SERVING: [u8; 2] = [8, 2];
+
+fn is_ready(admin: &str) -> bool {
+    http(admin, "GET /readyz HTTP/1.0\r\n\r\n").contains(" 200 ")
+}
+
+pub(crate) fn until_ready(admin: &str) {
+    until("the node is ready", || is_ready(admin).then_some(()));
+}
+
+async fn health(connection: &mut Connection, method: &str) -> Call {
+    let mut call = connection.call_path(&format!("/grpc.health.v1.Health/{method}")).await;
+    call.send(framed(0, Wire::new().bytes(1, "")));
+    call.half_close();
+    call
+}
+
+async fn check(address: &str) -> Vec<u8> {
+    let mut connection = Connection::open(address.parse().unwrap()).await;
+    health(&mut connection, "Check").await.next_bytes().await.unwrap().to_vec()
+}
+
+#[tokio::test]
+async fn client_port_answers_before_the_founding() {
+    let [clients, admin, first, second] = free(4).try_into().unwrap();
+    let join = format!("{first},{second}");
+    let serve = |flags: &[&str]| {
+        let common = ["--join", &join, "--expect", "2", "--vbuckets", "16"];
+        Process::start(&mut command(&serve_on_free_ports(&[flags, &common].concat())))
+    };
+    let _a = serve(&["--name", "a", "--listen", &clients, "--admin-listen", &admin, "--peer-listen", &first]);
+    until("it runs", || http(&admin, "GET /healthz HTTP/1.0\r\n\r\n").contains(" 200 ").then_some(()));
+    assert_eq!(check(&clients).await, NOT_SERVING);
+    let answer = http(&clients, "POST /v1/push/k HTTP/1.0\r\ncontent-length: 0\r\n\r\n");
+    assert!(answer.contains(" 503 ") && answer.contains("NOT_READY"), "{answer}");
+    let mut connection = Connection::open(clients.parse().unwrap()).await;
+    connection.call("Topology").await.end().await.assert_refused(ErrorCode::NotReady, "in no cluster yet");
+    let mut watch = health(&mut connection, "Watch").await;
+    assert_eq!(watch.next_bytes().await.unwrap(), NOT_SERVING[..]);
+    let push = Process::start(&mut command(&["push", "k", "--server", &clients, "--timeout", "30"]));
+
+    let _b = serve(&["--name", "b", "--peer-listen", &second]);
+    assert_eq!(watch.next_bytes().await.unwrap(), SERVING[..]);
+    assert_eq!(check(&clients).await, SERVING);
+    push.finish(b"early\n").with_code(0);
+}
+
+#[tokio::test]
+async fn node_stays_ready_for_an_election_and_not_without_a_majority() {
+    let mut cluster = Cluster::start(&["a", "b", "c"]);
+    cluster.admins.iter().for_each(|admin| until_ready(admin));
+    let (admin, clients) = (cluster.admins[0].clone(), cluster.status(0)["address"].as_str().unwrap().to_owned());
+    let mut connection = Connection::open(clients.parse().unwrap()).await;
+    let mut watch = health(&mut connection, "Watch").await;
+    assert_eq!(watch.next_bytes().await.unwrap(), SERVING[..]);
+    cluster.processes.truncate(1);
+    let killed = Instant::now();
+    until("the node is not ready", || (!is_ready(&admin)).then_some(()));
+    assert!(killed.elapsed() > Duration::from_secs(4), "{:?}", killed.elapsed());
+    assert_eq!(check(&clients).await, NOT_SERVING);
+    assert_eq!(watch.next_bytes().await.unwrap(), NOT_SERVING[..]);
+    run(&["status", "--ready", "--admin", &admin]).with_code(1);
+}
+
+#[test]
+fn next_node_may_stop_as_soon_as_a_restarted_one_is_ready() {
+    let mut cluster = Cluster::start(&["a", "b", "c"]);
+    cluster.admins.iter().for_each(|admin| until_ready(admin));
+    for (name, next) in [("a", "b"), ("b", "c"), ("c", "a")] {
+        cluster.stop(0);
+        let at = cluster.join(name);
+        until_ready(&cluster.admins[at]);
+        let status = cluster.status(at);
+        assert!(status["cluster"]["raft"]["voters"].as_array().unwrap().contains(&name.into()), "{status}");
+        run(&["status", "--can-stop", next, "--admin", &cluster.admins[at]]).with_code(0);
+    }
+}
+
+/// Replaces the certificate of the node n1. The new one lists only the host `broky.test`.
+pub(crate) fn reissue(folder: &Folder, expires: SystemTime) {
+    use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
+
+    let key = |file| rcgen::KeyPair::from_pem(&std::fs::read_to_string(folder.file(file)).unwrap()).unwrap();
+    let mut ca = rcgen::CertificateParams::default();
+    ca.distinguished_name.push(rcgen::DnType::CommonName, "broky CA");
+    let mut own = rcgen::CertificateParams::new(["broky.test".to_owned()]).unwrap();
+    (own.extended_key_usages, own.not_after) = (vec![ClientAuth, ServerAuth], expires.into());
+    let own = own.signed_by(&key("n1.key"), &rcgen::Issuer::new(ca, key("ca.key"))).unwrap();
+    std::fs::write(folder.file("n1.pem"), own.pem()).unwrap();
+}
+
+#[test]
+fn node_is_not_ready_while_its_certificate_is_expired() {
+    let folder = Folder::new();
+    reissue(&folder, SystemTime::now() + Duration::from_secs(5));
+    let node = folder.serve(&["--vbuckets", "16"]);
+    until("the node is not ready", || (!is_ready(&node.admin)).then_some(()));
+    let ended = run(&["status", "--ready", "--admin", &node.admin]).with_code(1);
+    assert!(ended.stderr.contains("certificate of this node has expired"), "{}", ended.stderr);
+    assert!(http(&node.admin, "GET /metrics HTTP/1.0\r\n\r\n").contains("\nbroky_ready 0"));
+    reissue(&folder, SystemTime::now() + Duration::from_secs(600));
+    until_ready(&node.admin);
+}

@@ -1,0 +1,93 @@
+//! Tests of `drain --except` and `forget --except`, and of the commands that default to the node at `--admin`.
+
+use std::net::{Shutdown, TcpListener, TcpStream};
+
+use crate::cluster::{Cluster, free, until_nodes};
+use crate::process::{Ended, Process, command, run, until};
+use crate::ready::until_ready;
+
+/// Starts a load balancer, which passes each connection to the next of `targets`. Returns its address.
+pub(crate) fn service(targets: Vec<String>) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    std::thread::spawn(move || {
+        for (near, target) in listener.incoming().map_while(Result::ok).zip(targets.iter().cycle()) {
+            let Ok(far) = TcpStream::connect(target) else { continue };
+            for (mut from, mut to) in [(near.try_clone().unwrap(), far.try_clone().unwrap()), (far, near)] {
+                std::thread::spawn(move || {
+                    let _ = std::io::copy(&mut from, &mut to);
+                    let _ = to.shutdown(Shutdown::Write);
+                });
+            }
+        }
+    });
+    address
+}
+
+/// The names of the nodes that are draining, in alphabetical order.
+fn draining(cluster: &Cluster) -> Vec<String> {
+    let status = cluster.status(0);
+    let nodes = status["cluster"]["nodes"].as_array().unwrap().iter().filter(|node| node["is_draining"] == true);
+    let mut names: Vec<_> = nodes.map(|node| node["name"].as_str().unwrap().to_owned()).collect();
+    names.sort();
+    names
+}
+
+#[track_caller]
+fn assert_ends(ended: Ended, code: i32, words: &str) {
+    let ended = ended.with_code(code);
+    assert!(ended.stderr.contains(words), "{words:?} is not in {}", ended.stderr);
+}
+
+#[test]
+fn five_nodes_shrink_to_three_through_a_load_balancer() {
+    let mut cluster = Cluster::start(&["a", "b", "c", "d", "e"]);
+    cluster.admins.iter().for_each(|admin| until_ready(admin));
+    // One address has no node, as during a restart.
+    let admin = service([cluster.admins.clone(), free(1)].concat());
+    let ask = |args: &[&str]| run(&[args, &["--admin", &admin]].concat());
+    assert_ends(ask(&["drain", "--except", "a,b,c,d,e,f,g"]), 0, "no living node has to be drained");
+    assert_ends(ask(&["drain", "--except", "a,b,c,dd", "--force"]), 68, "no node is called \"dd\"");
+    assert_ends(ask(&["drain", "--except", "a,b"]), 1, "2 nodes would remain for 3 replicas");
+    assert_ends(ask(&["drain", "--except", ""]), 2, "a name is empty");
+    assert_eq!(draining(&cluster), [""; 0]);
+
+    assert_ends(ask(&["drain", "--except", "a, b,c"]), 0, "e is empty");
+    assert_eq!(draining(&cluster), ["d", "e"]);
+    until_ready(&cluster.admins[4]);
+    let early = run(&["forget", "--except", "a,b,c", "--timeout", "0.2", "--admin", &cluster.admins[0]]);
+    assert_ends(early, 75, "d is not forgotten: it still runs");
+    let forget = Process::start(&mut command(&["forget", "--except", "a,b,c", "--admin", &admin]));
+    cluster.stop(4);
+    cluster.stop(3);
+    forget.wait().with_code(0);
+    until_nodes(&cluster.admins[0], &[("a", "alive"), ("b", "alive"), ("c", "alive")]);
+    until("every vbucket has three copies", || (cluster.status(0)["cluster"]["under_replicated"] == 0).then_some(()));
+    ask(&["forget", "--except", "a,b,c,d"]).with_code(0);
+}
+
+#[test]
+fn dead_node_that_is_not_listed_is_forgotten_only_without_copies() {
+    let mut cluster = Cluster::start(&["a", "b", "c", "d"]);
+    cluster.admins.iter().for_each(|admin| until_ready(admin));
+    cluster.stop(3);
+    until_nodes(&cluster.admins[0], &[("a", "alive"), ("b", "alive"), ("c", "alive"), ("d", "fenced")]);
+    let ask = |args: &[&str]| run(&[args, &["--admin", &cluster.admins[0]]].concat());
+    assert_ends(ask(&["forget", "--except", "a,b,c", "--timeout", "0.5"]), 75, "it is dead, but holds");
+    ask(&["drain", "--except", "a,b,c,x"]).with_code(0);
+    assert_eq!(draining(&cluster), [""; 0]);
+    ask(&["drain", "--except", "a,b,c"]).with_code(0);
+    assert_ends(ask(&["forget", "--except", "a,b,c"]), 0, "d is forgotten");
+}
+
+#[test]
+fn commands_without_a_name_mean_the_node_that_they_reach() {
+    let cluster = Cluster::start(&["a", "b", "c"]);
+    cluster.admins.iter().for_each(|admin| until_ready(admin));
+    let admin = &cluster.admins[1];
+    let answer =
+        until("b may stop", || Some(run(&["status", "--can-stop", "--admin", admin])).filter(|it| it.code != Some(1)));
+    assert_eq!(answer.with_code(0).stdout, b"b may stop\n");
+    assert_ends(run(&["drain", "--admin", admin]), 0, "b is empty");
+    run(&["forget", "--admin", admin]).with_code(2);
+}
