@@ -48,7 +48,7 @@ use broky_ring::map::ClusterMap;
 use broky_ring::member::BootId;
 pub use liveness::evidence::NoAnswer;
 pub use local_node::End;
-pub use peer::{DataConnection, DialError, PeerStats, greet};
+pub use peer::{DataConnection, DialError, Dialler, PeerStats};
 pub use raft::propose::ProposeError;
 pub use report::audit::{Audit, AuditEvent, AuditRecord};
 pub use report::exchange::Reporter;
@@ -65,8 +65,9 @@ use self::peer::{Link, accept_peers};
 use self::raft::group::{GroupError, RaftGroup};
 use self::raft::store::{DataDirectory, StoreError};
 use self::shared::Shared;
-use crate::forming::{refound, seek};
+use crate::forming::{refound, resolve, seek};
 use crate::liveness::{detector, heartbeat};
+use crate::peer::links::Use;
 use crate::peer::{links, server};
 use crate::raft::{store, types};
 
@@ -137,6 +138,7 @@ impl Control {
         let directory = config.data_dir.as_deref().map(|path| DataDirectory::take(path, &config.name));
         let directory = directory.transpose().map_err(GroupError::from)?;
         let shared = Arc::new(Shared::new(config, BootId(random()?), directory, suspicions));
+        shared.locations().note_bound(listener.local_addr()?);
         if let Some(directory) = &shared.config.data_dir
             && let Some(group) = reopen(&shared, directory).await?
         {
@@ -149,6 +151,7 @@ impl Control {
         let server = Served(server);
         let tls = shared.config.tls.clone();
         tokio::spawn(accept_peers(listener, tls, shared.clone(), server, data, shared.peers.clone()));
+        tokio::spawn(resolve::keep_resolving(shared.clone()));
         tokio::spawn(seek::keep_seeking(shared.clone()));
         tokio::spawn(heartbeat::keep_beating(shared.clone()));
         tokio::spawn(detector::keep_inquiring(shared.clone(), suspected));
@@ -199,7 +202,7 @@ impl Control {
         let Some(group) = self.0.groups.joined() else { return };
         let mut metrics = group.raft.metrics();
         let is_out = |metrics: &types::Metrics| !metrics.membership_config.voter_ids().any(|id| id == metrics.id);
-        let _ = tokio::time::timeout(timing::CALL, metrics.wait_for(is_out)).await;
+        let _ = tokio::time::timeout(self.0.patience().limit_for_all(timing::CALL), metrics.wait_for(is_out)).await;
     }
 
     /// Connection counters of the port to which other nodes connect.
@@ -222,9 +225,17 @@ impl Control {
         self.0.node.me()
     }
 
+    /// Opens connections to other nodes.
+    pub fn dialler(&self) -> Dialler {
+        self.0.dialler.clone()
+    }
+
     /// Reports to the raft leader that a link to `member` broke, or that `member` does not answer.
     pub fn report_unreachable(&self, member: Member, how: NoAnswer) {
         self.0.evidence.report_unreachable(member, how, self.me());
+        if let (NoAnswer::Silent, Some(node)) = (how, self.0.node.map().node(member.node)) {
+            self.0.note_silence(&node.addresses.peer, Use::Other);
+        }
     }
 }
 

@@ -3,6 +3,7 @@
 //! All parts run on the control thread. The locks exist because other threads hold handles to this state. No task holds
 //! a lock across an await.
 
+use std::net::SocketAddr;
 use std::num::NonZeroU16;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -24,7 +25,9 @@ use crate::liveness::evidence::{Evidence, Suspicion};
 use crate::liveness::pulse;
 use crate::liveness::quiet::Quiet;
 use crate::peer::links::Links;
-use crate::peer::{Gate, PeerStats};
+use crate::peer::locations::{Locations, is_name};
+use crate::peer::patience::Patience;
+use crate::peer::{Dialler, Gate, PeerStats};
 use crate::raft::groups::Groups;
 use crate::raft::store::DataDirectory;
 use crate::report::audit::Audit;
@@ -70,6 +73,7 @@ pub(crate) struct Shared {
     pub(super) node: LocalNode,
     pub(super) groups: Groups,
     pub(super) known_peers: KnownPeers,
+    pub(super) dialler: Dialler,
     pub(super) links: Links,
     pub(super) evidence: Evidence,
     pub(super) losses: Losses,
@@ -93,11 +97,13 @@ impl Shared {
         directory: Option<DataDirectory>,
         suspicions: mpsc::UnboundedSender<Suspicion>,
     ) -> Self {
+        let dialler = Dialler::new(config.tls.clone());
         Self {
             node: LocalNode::new(config.name.clone(), boot, directory, config.audit.clone()),
             config,
             groups: Groups::default(),
-            known_peers: KnownPeers::new(boot),
+            known_peers: KnownPeers::new(boot, dialler.patience.clone()),
+            dialler,
             links: Links::default(),
             evidence: Evidence::new(suspicions),
             losses: Losses::default(),
@@ -107,9 +113,19 @@ impl Shared {
         }
     }
 
+    pub(super) fn patience(&self) -> &Patience {
+        &self.dialler.patience
+    }
+
+    pub(super) fn locations(&self) -> &Locations {
+        &self.dialler.locations
+    }
+
     /// The description that this process sends to peers.
     pub(super) fn process(&self) -> pb::Process {
+        let socket = self.locations().own().filter(|_| is_name(&self.config.addresses.peer));
         pb::Process {
+            socket: socket.map(|socket| socket.to_string()).unwrap_or_default(),
             boot: self.node.boot.0.to_vec().into(),
             name: self.config.name.clone(),
             address: self.config.addresses.peer.clone(),
@@ -127,7 +143,8 @@ impl Shared {
     pub(super) fn hears(&self, member: Member) -> bool {
         let Some(group) = self.groups.joined() else { return false };
         let leader = group.leader().and_then(|(_, peer)| self.node.node_called(&peer.name));
-        let is_fresh = group.leaderless().is_some_and(|time| time < timing::RAFT_HEARTBEAT * 2);
+        let limit = self.patience().limit_for_all(timing::RAFT_HEARTBEAT * 2);
+        let is_fresh = group.leaderless().is_some_and(|time| time < limit);
         is_fresh && leader.is_some_and(|(leader, _)| leader == member)
     }
 }
@@ -170,6 +187,10 @@ impl Gate for Shared {
     fn place_of(&self, member: Member) -> Option<String> {
         let map = self.node.map();
         let node = map.node(member.node).filter(|node| node.incarnation == member.incarnation)?;
-        Some(node.addresses.peer.clone())
+        Some(self.locations().of(&node.addresses.peer).unwrap_or_else(|| node.addresses.peer.clone()))
+    }
+
+    fn note_local(&self, local: SocketAddr) {
+        self.locations().note_local(local);
     }
 }

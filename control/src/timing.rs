@@ -1,5 +1,8 @@
 //! Timeouts and intervals of the control plane. They are in one place because they depend on one another.
 //!
+//! The limits of requests, commits and elections are the usual ones. They grow while peers answer slowly
+//! ([`crate::peer::patience`]).
+//!
 //! Periodic tasks pause with [`rest`]. It ends their pauses at common moments, the *beats*, so that one wake of the
 //! thread serves all of them.
 

@@ -438,7 +438,7 @@ impl Shell {
             map: map.clone(),
             to_control: to_control.clone(),
             group_idle: self.config.group_idle,
-            tls: self.config.tls.clone(),
+            dialler: self.control.dialler(),
             access: self.config.access.clone(),
             hub: self.hub.clone(),
         };

@@ -25,6 +25,7 @@ mod limits;
 mod log;
 mod losses;
 mod messages;
+mod names;
 mod node;
 mod notices;
 mod pipes;

@@ -30,6 +30,7 @@ use thiserror::Error;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use super::waiting::unreachable_address;
 use crate::ids::{group_id, log_id, pb_log_id, random, random_raft_id};
 use crate::peer::links::CallError;
 use crate::raft::group::{GroupError, RaftGroup};
@@ -144,7 +145,7 @@ impl Shared {
             let (shared, request) = (self.clone(), request.clone());
             asking.spawn(async move {
                 let call = |mut client: crate::Client| async move { client.promise(request).await };
-                let answer = shared.ask(&process.address, timing::CALL, call).await.ok();
+                let answer = shared.ask(&process.address, timing::CALL * 2, call).await.ok();
                 (process, answer)
             });
         }
@@ -159,6 +160,13 @@ impl Shared {
                 self.release(id).await;
             }
             return pb::PromiseResponse::default();
+        }
+        // A founder that its voters cannot reach would lead a cluster in which no other node can register.
+        if let Some(founder) = request.founder.as_ref().filter(|_| request.previous.is_empty())
+            && let Err(error) = self.try_introduce(&founder.address).await
+        {
+            let reason = unreachable_address(&format!("node {}", founder.name), &founder.address, &error);
+            return pb::PromiseResponse { reason, ..Default::default() };
         }
         match self.promise(&request).await {
             Ok(raft) => pb::PromiseResponse { granted: true, raft: raft.0, reason: String::new() },
@@ -265,13 +273,16 @@ impl Shared {
 
     /// Like [`introduce`](Self::introduce), but returns the error when the process does not answer.
     pub(crate) async fn try_introduce(self: &Arc<Self>, address: &str) -> Result<pb::MeetResponse, CallError> {
-        let request = pb::MeetRequest { me: Some(self.process()), known: self.known_peers.recent() };
-        let call = |mut client: crate::Client| async move { client.meet(request).await };
+        // Describe this process after the dial, which can show it its own socket.
+        let call = |mut client: crate::Client| async move {
+            client.meet(pb::MeetRequest { me: Some(self.process()), known: self.known_peers.recent() }).await
+        };
         let answer = self.ask(address, timing::CALL, call).await?;
         if let Some(process) = &answer.me {
             self.known_peers.meet(process.clone());
         }
-        self.known_peers.note_reported(answer.known.clone());
+        self.known_peers.note_known(&answer.known);
+        answer.me.iter().chain(&answer.located).for_each(|process| self.locate(process));
         Ok(answer)
     }
 }

@@ -8,6 +8,7 @@ use std::time::Instant;
 use broky_proto::peer_v1 as pb;
 use broky_ring::member::BootId;
 
+use crate::peer::patience::Patience;
 use crate::shared::lock;
 use crate::timing;
 
@@ -21,8 +22,9 @@ pub(crate) struct KnownPeers {
     me: BootId,
     /// Processes with which this process has exchanged messages, by boot id.
     met: Mutex<BTreeMap<Vec<u8>, Acquaintance>>,
-    /// Addresses of other processes that peers have reported, with the time of the report.
+    /// Addresses of other processes that peers or DNS have reported, with the time of the report.
     reported: Mutex<BTreeMap<String, Instant>>,
+    patience: Patience,
 }
 
 #[derive(Clone, Debug)]
@@ -31,15 +33,13 @@ struct Acquaintance {
     heard: Instant,
 }
 
-impl Acquaintance {
-    fn is_recent(&self) -> bool {
-        self.heard.elapsed() < timing::MET
-    }
-}
-
 impl KnownPeers {
-    pub(crate) fn new(me: BootId) -> Self {
-        Self { me, met: Mutex::default(), reported: Mutex::default() }
+    pub(crate) fn new(me: BootId, patience: Patience) -> Self {
+        Self { me, met: Mutex::default(), reported: Mutex::default(), patience }
+    }
+
+    fn is_recent(&self, at: Instant) -> bool {
+        at.elapsed() < self.patience.limit_for_all(timing::MET)
     }
 
     /// Records that this process has just exchanged messages with `process`. Also deletes the records that are too old.
@@ -48,19 +48,25 @@ impl KnownPeers {
             return;
         }
         let mut met = lock(&self.met);
-        met.retain(|_, peer| peer.is_recent());
+        met.retain(|_, peer| self.is_recent(peer.heard));
         if met.len() < PROCESSES_MAX {
             met.insert(process.boot.to_vec(), Acquaintance { process, heard: Instant::now() });
         }
     }
 
     /// Records the addresses of the processes that a peer knows, so that the search for a cluster contacts them.
-    pub(crate) fn note_reported(&self, processes: Vec<pb::Process>) {
+    pub(crate) fn note_known(&self, processes: &[pb::Process]) {
+        let others = processes.iter().filter(|process| process.boot.as_ref() != self.me.0);
+        self.note_reported(others.map(|process| process.address.clone()));
+    }
+
+    /// Records addresses at which the search for a cluster may find other processes.
+    pub(crate) fn note_reported(&self, addresses: impl Iterator<Item = String>) {
         let mut reported = lock(&self.reported);
-        reported.retain(|_, at| at.elapsed() < timing::MET);
-        for process in processes.into_iter().filter(|process| process.boot.as_ref() != self.me.0) {
+        reported.retain(|_, at| self.is_recent(*at));
+        for address in addresses {
             if reported.len() < PROCESSES_MAX {
-                reported.insert(process.address, Instant::now());
+                reported.insert(address, Instant::now());
             }
         }
     }
@@ -68,19 +74,19 @@ impl KnownPeers {
     /// Addresses that peers have reported recently.
     pub(crate) fn reported(&self) -> Vec<String> {
         let reported = lock(&self.reported);
-        reported.iter().filter(|(_, at)| at.elapsed() < timing::MET).map(|(address, _)| address.clone()).collect()
+        reported.iter().filter(|(_, at)| self.is_recent(**at)).map(|(address, _)| address.clone()).collect()
     }
 
     /// The processes with which this process has exchanged messages recently.
     pub(crate) fn recent(&self) -> Vec<pb::Process> {
-        lock(&self.met).values().filter(|it| it.is_recent()).map(|it| it.process.clone()).collect()
+        lock(&self.met).values().filter(|it| self.is_recent(it.heard)).map(|it| it.process.clone()).collect()
     }
 
     /// Of the recently contacted processes with the node name `name`, returns the one with the latest contact. Its
     /// address can be newer than the one in the cluster map, because a restart can change a node's address.
     pub(crate) fn latest(&self, name: &str) -> Option<pb::Process> {
         let met = lock(&self.met);
-        let named = met.values().filter(|it| it.process.name == name && it.is_recent());
+        let named = met.values().filter(|it| it.process.name == name && self.is_recent(it.heard));
         named.max_by_key(|it| it.heard).map(|it| it.process.clone())
     }
 }
@@ -91,7 +97,7 @@ mod tests {
 
     #[test]
     fn latest_process_of_a_name_counts() {
-        let known_peers = KnownPeers::new(BootId([9; 16]));
+        let known_peers = KnownPeers::new(BootId([9; 16]), Patience::default());
         let process = |boot: u8, address: &str| pb::Process {
             boot: vec![boot; 16].into(),
             name: "n1".to_owned(),

@@ -5,6 +5,7 @@ pub(crate) mod founding;
 pub(crate) mod known_peers;
 pub(crate) mod refound;
 pub(crate) mod rejoin;
+pub(crate) mod resolve;
 pub(crate) mod seek;
 pub(crate) mod settings;
 pub(crate) mod waiting;

@@ -38,12 +38,13 @@ const PATIENCE: Duration = Duration::from_millis(500);
 
 /// Founds a new raft group when the current one has lost its majority for good. Runs until the node stops.
 pub(crate) async fn keep_ready(shared: Arc<Shared>) {
-    let mut leaderless: Option<Instant> = None;
+    let (mut leaderless, mut awaited): (Option<Instant>, _) = (None, Vec::new());
     while !shared.node.has_ended() {
         shared.quiet.rest(timing::HEARTBEAT).await;
         let group = shared.groups.joined().filter(|group| group.is_seeded() && group.living_leader().is_none());
         let Some(group) = group.filter(|_| shared.groups.promised().is_none()) else {
             leaderless = None;
+            awaited.clear();
             continue;
         };
         let since = *leaderless.get_or_insert_with(Instant::now);
@@ -54,7 +55,7 @@ pub(crate) async fn keep_ready(shared: Arc<Shared>) {
         if answers.iter().any(|answer| answer.is_elsewhere) {
             tracing::info!(group = %group.id, "the cluster continues in another raft group");
             shared.groups.leave(group.id).await;
-        } else if let Some(plan) = plan(&shared, &group, &answers)
+        } else if let Some(plan) = plan(&shared, &group, &answers, &mut awaited)
             && let Err(error) = shared.found(plan).await
         {
             tracing::info!(%error, "the raft group was not re-founded yet");
@@ -80,8 +81,8 @@ struct Answer {
 }
 
 /// The plan for a new raft group. `None` unless the old group has lost its majority for good and this process has the
-/// newest log.
-fn plan(shared: &Arc<Shared>, group: &RaftGroup, answers: &[Answer]) -> Option<Plan> {
+/// newest log. `awaited` has the missing voters that the log has already named.
+fn plan(shared: &Arc<Shared>, group: &RaftGroup, answers: &[Answer], awaited: &mut Vec<String>) -> Option<Plan> {
     let metrics = group.metrics();
     let membership = metrics.membership_config.membership();
     if answers.iter().any(|answer| answer.has_leader) {
@@ -102,10 +103,13 @@ fn plan(shared: &Arc<Shared>, group: &RaftGroup, answers: &[Answer]) -> Option<P
         membership.voter_ids().filter(|id| !lives(id)).filter_map(|id| membership.get_node(&id)).collect();
     let unaccounted = unaccounted(&missing, &shared.config.name, answers);
     if !unaccounted.is_empty() {
-        tracing::warn!(
-            ?unaccounted,
-            "the raft group has lost its majority; nothing can be decided before these return"
-        );
+        if *awaited != unaccounted {
+            tracing::warn!(
+                ?unaccounted,
+                "the raft group has lost its majority; nothing can be decided before these return"
+            );
+            *awaited = unaccounted.into_iter().map(str::to_owned).collect();
+        }
         return None;
     }
     if !is_newest(mine, group.raft_id, members.values().copied()) {

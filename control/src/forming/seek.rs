@@ -16,11 +16,12 @@ use broky_ring::member::{Addresses, Zone};
 use broky_ring::state::RegisterRefusal;
 use tokio::task::JoinSet;
 
-use super::founding::Plan;
-use super::settings;
+use super::founding::{FoundingError, Plan};
+use super::{settings, waiting};
 use crate::End;
 use crate::ids::{group_id, member, random, random_raft_id};
-use crate::raft::group::RaftGroup;
+use crate::peer::links::CallError;
+use crate::raft::group::{GroupError, RaftGroup};
 use crate::raft::types::{Answer, Machine, RaftId, Request};
 use crate::shared::Shared;
 use crate::timing;
@@ -54,7 +55,9 @@ pub(crate) async fn keep_seeking(shared: Arc<Shared>) {
                 false
             }
         };
-        shared.links.forget_unknown(&shared.known_addresses());
+        let known = shared.known_addresses();
+        shared.links.forget_unknown(&known);
+        shared.locations().forget_unknown(&known);
         tokio::select! {
             () = shared.groups.search.notified() => {}
             () = shared.quiet.rest(SETTLED), if is_settled => {}
@@ -135,7 +138,9 @@ impl Shared {
         // A process that was in a cluster looks for that cluster, and must not found another cluster.
         let may_found = self.node.me().is_none();
         if self.config.join.is_empty() && may_found {
-            self.found_with(Vec::new()).await;
+            if let Err(error) = self.found_with(Vec::new()).await {
+                self.node.waiting.set(format!("the founding of a cluster: {error}"));
+            }
             return false;
         }
         let mut meeting = JoinSet::new();
@@ -143,28 +148,37 @@ impl Shared {
             let shared = self.clone();
             meeting.spawn(async move { (shared.try_introduce(&address).await, address) });
         }
-        let answers: Vec<_> = meeting.join_all().await;
-        let given = answers.iter().filter(|(_, address)| self.config.join.contains(address));
-        let mut faults: Vec<_> = given.filter_map(|(answer, address)| self.fault_of(address, answer)).collect();
-        faults.sort();
-        let answers: Vec<_> =
-            answers.into_iter().filter_map(|(answer, address)| Some((answer.ok()?, address))).collect();
-        for (answer, address) in &answers {
-            if answer.cluster.is_empty() {
-                continue;
-            }
-            self.node.waiting.set(format!("the cluster at {address}: it has no leader that could register this node"));
-            // A process that helped to found the cluster's raft group is already a voter there. It must join under the
-            // raft id of that voter, because a new raft id would have no vote for a while.
-            let raft = self.groups.by_id(&answer.group).map_or(raft, |group| group.raft_id);
-            if self.join_at(address, raft).await {
+        let (mut answers, mut faults) = (Vec::new(), Vec::new());
+        // Take each answer as it arrives. Stale DNS entries give addresses that never answer.
+        while let Some(Ok((answer, address))) = meeting.join_next().await {
+            faults.extend(self.fault_of(&address, &answer));
+            let Ok(answer) = answer else { continue };
+            if !answer.cluster.is_empty() && self.join_answerer(&answer, &address, raft).await {
                 return true;
             }
+            // An address of `--join` can belong to a load balancer, which leads the next connection to another node.
+            if self.config.join.contains(&address) && answer.me.as_ref().is_some_and(|it| it.address != address) {
+                self.links.close(&address);
+            }
+            answers.push((answer, address));
         }
+        faults.sort();
         if may_found && answers.iter().all(|(answer, _)| answer.cluster.is_empty()) {
             self.found_if_complete(&answers, faults).await;
         }
         false
+    }
+
+    /// Asks to join the cluster of the process that has answered at `address`. Returns true when this process is
+    /// registered.
+    async fn join_answerer(self: &Arc<Self>, answer: &pb::MeetResponse, address: &str, raft: RaftId) -> bool {
+        if !answer.has_leader {
+            self.node.waiting.set(format!("the cluster at {address}: it has no leader that could register this node"));
+        }
+        // A process that helped to found the cluster's raft group is already a voter there. It must join under the raft
+        // id of that voter, because a new raft id would have no vote for a while.
+        let raft = self.groups.by_id(&answer.group).map_or(raft, |group| group.raft_id);
+        self.join_at(address, raft).await
     }
 
     /// Founds a cluster if all of these hold:
@@ -173,7 +187,7 @@ impl Shared {
     /// - Their settings are equal.
     /// - This process has the smallest boot id.
     ///
-    /// `faults` has an error text for each unusable address of `--join`. The node shows these texts while it waits for
+    /// `faults` has an error text for each unusable address of `--join` or of a peer. The node shows these texts while it waits for
     /// a cluster.
     async fn found_if_complete(self: &Arc<Self>, answers: &[(pb::MeetResponse, String)], mut faults: Vec<String>) {
         let wait_for = |reason: String, faults: Vec<String>| {
@@ -200,18 +214,18 @@ impl Shared {
         if !is_agreed {
             return wait_for("all nodes of a new cluster need the same settings".to_owned(), faults);
         }
-        wait_for(format!("the founding of a cluster by {names:?}"), faults);
         let is_first = others.iter().all(|process| process.boot.as_ref() > self.node.boot.0.as_slice());
         if is_first && names.len() == others.len() + 1 {
-            self.found_with(others).await;
+            faults.extend(self.found_with(others.clone()).await.err().map(|error| error.to_string()));
         }
+        wait_for(format!("the founding of a cluster by {names:?}"), faults);
     }
 
-    async fn found_with(self: &Arc<Self>, others: Vec<pb::Process>) {
+    async fn found_with(self: &Arc<Self>, others: Vec<pb::Process>) -> Result<(), FoundingError> {
         if self.groups.promised().is_some() {
-            return;
+            return Ok(());
         }
-        let Ok(cluster) = random().map(ClusterId) else { return };
+        let cluster = ClusterId(random().map_err(GroupError::System)?);
         let found = Command::Found {
             cluster,
             vbuckets: self.config.vbuckets,
@@ -220,11 +234,10 @@ impl Shared {
             expect: self.config.expect.unwrap_or(1),
         };
         let Some(seed) = Machine::founded(found) else {
-            return self.node.end(End::Refused("the number of copies is out of range".to_owned()));
+            self.node.end(End::Refused("the number of copies is out of range".to_owned()));
+            return Ok(());
         };
-        if let Err(error) = self.found(Plan { cluster, seed, others, previous: None }).await {
-            tracing::info!(%error, "no cluster was founded yet");
-        }
+        self.found(Plan { cluster, seed, others, previous: None }).await
     }
 
     /// All peer addresses that this process knows. They come from `--join`, the cluster map, recently contacted
@@ -245,10 +258,16 @@ impl Shared {
     /// Asks the node at `address` to register this process. When that node names the raft leader, asks the leader.
     /// Returns true when this process is registered.
     async fn join_at(self: &Arc<Self>, address: &str, raft: RaftId) -> bool {
-        let Some(mut answer) = self.ask_to_join(address, raft).await else { return false };
+        let Ok(mut answer) = self.ask_to_join(address, raft).await else { return false };
         if answer.joining() == pb::Joining::Redirect {
-            let Some(of_leader) = self.ask_to_join(&answer.leader, raft).await else { return false };
-            answer = of_leader;
+            match self.ask_to_join(&answer.leader, raft).await {
+                Ok(of_leader) => answer = of_leader,
+                Err(error @ CallError::Dial(_)) => {
+                    self.node.waiting.set(waiting::unreachable_address("the raft leader", &answer.leader, &error));
+                    return false;
+                }
+                Err(CallError::Status(_) | CallError::Silent(_)) => return false,
+            }
         }
         match answer.joining() {
             pb::Joining::Done => return self.joined(&answer, raft).await.is_some(),
@@ -262,7 +281,7 @@ impl Shared {
         false
     }
 
-    async fn ask_to_join(self: &Arc<Self>, address: &str, raft: RaftId) -> Option<pb::JoinResponse> {
+    async fn ask_to_join(self: &Arc<Self>, address: &str, raft: RaftId) -> Result<pb::JoinResponse, CallError> {
         let Addresses { client, peer, admin } = self.config.addresses.clone();
         let Zone(zone) = self.config.zone.clone();
         let request = pb::JoinRequest {
@@ -273,7 +292,7 @@ impl Shared {
             group: self.groups.joined().map(|group| group.id.0.to_vec()).unwrap_or_default().into(),
         };
         let call = |mut client: crate::Client| async move { client.join(request).await };
-        self.ask(address, timing::COMMIT + timing::CALL, call).await.ok()
+        self.ask(address, timing::COMMIT + timing::CALL, call).await
     }
 
     /// Handles the raft leader's answer to a successful join. `None` when the answer is invalid, or when this process
@@ -298,6 +317,11 @@ impl Shared {
         if !overruled.is_empty() {
             tracing::info!(settings = overruled.join(", "), "the settings of the cluster apply");
         }
+        // Raft's entries arrive on a connection that the raft leader opens. Until then, the node cannot start.
+        let address = &self.config.addresses.peer;
+        self.node.waiting.set_silently(format!(
+            "a connection from the raft leader to {address}; if it cannot resolve or reach that, change --advertise"
+        ));
         self.node.registered(me);
         self.node.check_standing();
         Some(())

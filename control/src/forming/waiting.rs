@@ -1,6 +1,7 @@
 //! The reason why a process is not in a cluster yet, as text for the log, `/readyz` and `broky status`.
 //!
-//! The text lists each unusable `--join` address and says why it is unusable, so that users notice a mistyped address.
+//! The text lists each unusable address and says why it is unusable. So users notice a mistyped `--join`, and a node that
+//! publishes an address which the others cannot reach.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -29,6 +30,16 @@ impl Waiting {
         if lock(&self.0).set(reason.clone(), Instant::now()) {
             tracing::info!(reason, "waiting");
         }
+    }
+
+    /// Sets a reason that usually ends within milliseconds. The log shows it only after [`repeat`](Self::repeat).
+    pub(crate) fn set_silently(&self, reason: String) {
+        lock(&self.0).text = reason;
+    }
+
+    /// Logs the current reason, unless the log already has it.
+    pub(crate) fn repeat(&self) {
+        self.set(self.reason());
     }
 
     pub(crate) fn reason(&self) -> String {
@@ -64,18 +75,28 @@ impl Reason {
 }
 
 impl Shared {
-    /// Describes why an address of `--join` is unusable: the call failed, or another process there has this node's
-    /// name. `None` if the address is usable.
+    /// Describes why an address is unusable: the call failed, or another process there has this node's name. `None` if
+    /// the address is usable, or if neither `--join` nor a living process names it.
     pub(crate) fn fault_of(&self, address: &str, answer: &Result<pb::MeetResponse, CallError>) -> Option<String> {
+        let is_given = self.config.join.iter().any(|given| given == address);
         match answer {
             Ok(answer) => {
-                let process = answer.me.as_ref()?;
+                let process = answer.me.as_ref().filter(|_| is_given)?;
                 let is_namesake = process.name == self.config.name && process.boot.as_ref() != self.node.boot.0;
                 is_namesake.then(|| format!("{address} is another node named {:?}: names must differ", process.name))
             }
-            Err(error) => Some(format!("{address} {}", describe(error))),
+            Err(error) if is_given => Some(format!("{address} {}", describe(error))),
+            Err(error) => {
+                let process = self.known_peers.recent().into_iter().find(|process| process.address == address)?;
+                Some(unreachable_address(&format!("node {}", process.name), address, error))
+            }
         }
     }
+}
+
+/// Describes that `node` lives, but cannot be reached at its published address.
+pub(crate) fn unreachable_address(node: &str, address: &str, error: &CallError) -> String {
+    format!("{node} publishes {address}, which {} (if it runs, check its --advertise)", describe(error))
 }
 
 fn describe(error: &CallError) -> String {

@@ -113,7 +113,8 @@ async fn watch_once(shared: &Arc<Shared>, group: &Arc<RaftGroup>, map: &ClusterM
 
 /// Whether a quorum confirms that this process is still the raft leader.
 async fn still_leads(group: &RaftGroup) -> bool {
-    matches!(tokio::time::timeout(timing::CALL, group.raft.ensure_linearizable()).await, Ok(Ok(_)))
+    let limit = group.patience.limit_for_all(timing::CALL);
+    matches!(tokio::time::timeout(limit, group.raft.ensure_linearizable()).await, Ok(Ok(_)))
 }
 
 async fn decide(group: &RaftGroup, command: Command) {

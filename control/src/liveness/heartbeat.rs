@@ -93,7 +93,7 @@ pub(crate) async fn keep_beating(shared: Arc<Shared>) {
             Err(error) => {
                 tracing::debug!(%error, is_broken, "the raft leader did not take a heartbeat");
                 let silent = leader.answered.elapsed().min(group.leaderless().unwrap_or_default());
-                if silent > timing::SILENCE {
+                if silent > shared.patience().limit(&peer.address, timing::SILENCE) {
                     let now = Instant::now();
                     leader.answered = now;
                     replace_leader(&shared, &group, raft, &peer, NoAnswer::Silent, now - silent).await;
@@ -159,7 +159,7 @@ async fn replace_leader(
 ) {
     let Some((member, _)) = shared.node.node_called(&peer.name) else { return };
     shared.evidence.note_unreachable(member, how);
-    let voters = group.voters();
+    let (voters, vote) = (group.voters(), group.metrics().vote);
     if !voters.contains(&group.raft_id) || !is_agreed(shared, group, &voters, old, member, peer).await {
         return;
     }
@@ -170,15 +170,9 @@ async fn replace_leader(
     let rank = u32::try_from(rank).unwrap_or_default();
     let others = u32::try_from(voters.len()).unwrap_or(1);
     tokio::time::sleep(timing::ELECTION_STAGGER * rank).await;
-    for _ in 0..ELECTIONS_MAX {
-        if group.leader().is_some_and(|(leader, _)| leader != old) || shared.node.has_ended() {
-            return;
-        }
+    if group.leader().is_none_or(|(leader, _)| leader == old) && !shared.node.has_ended() {
         tracing::info!(rank, "the raft leader is gone; an election begins");
-        if group.raft.trigger().elect().await.is_err() {
-            return;
-        }
-        tokio::time::sleep(timing::ELECTION_STAGGER * others).await;
+        group.campaign(vote, ELECTIONS_MAX, timing::ELECTION_STAGGER * others).await;
     }
 }
 

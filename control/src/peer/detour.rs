@@ -21,7 +21,8 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::links::Use;
-use crate::peer::{DialError, Ending, Link, dial, dial_through};
+use super::locations::is_name;
+use crate::peer::{DialError, Ending, Link};
 use crate::shared::{Shared, lock};
 use crate::timing;
 
@@ -153,8 +154,9 @@ impl Path {
 
 impl Shared {
     /// Starts a search for a connection to the member at `address`: directly, or through a third node. Does nothing
-    /// when such a search is already running.
+    /// when such a search is already running. The member may only be slow, so this also measures its delay.
     pub(crate) fn seek_way(self: &Arc<Self>, address: &str, how: Use) {
+        self.measure(address);
         let path = self.links.path(address, how);
         if !path.is_sought.swap(true, Ordering::Relaxed) {
             let (shared, address) = (self.clone(), address.to_owned());
@@ -177,9 +179,9 @@ impl Shared {
             let hello = self.hello(None);
             // The dial timeout grows with each round. It starts short because most peers answer quickly, but a busy or
             // distant peer needs more time.
-            let patience = (timing::PROBE * (round + 1)).min(timing::DIAL);
-            let mut direct = std::pin::pin!(dial(address, &hello, patience, self.tls()));
-            let mut detour = std::pin::pin!(self.dial_around(to, &hello, round, patience));
+            let usual = (timing::PROBE * (round + 1)).min(timing::DIAL);
+            let mut direct = std::pin::pin!(self.dialler.dial(address, &hello, usual));
+            let mut detour = std::pin::pin!(self.dial_around(to, &hello, round, usual));
             let had_detour = path.has_detour();
             let mut is_open = !had_detour;
             let direct = loop {
@@ -190,7 +192,7 @@ impl Shared {
                         self.take_detour(address, how, path, found);
                     }
                     () = path.detour_lost(), if !is_open && path.has_detour() => {
-                        detour.set(self.dial_around(to, &hello, round, patience));
+                        detour.set(self.dial_around(to, &hello, round, usual));
                         is_open = true;
                     }
                 }
@@ -206,6 +208,9 @@ impl Shared {
                 Err(error) => {
                     if let DialError::Reply(reply) = error {
                         self.node.note_reply(reply);
+                    }
+                    if is_name(address) {
+                        self.ask_for_locations(address, round as usize);
                     }
                     // The direct attempt has failed, perhaps at once because there is no route to the peer. If the
                     // attempts through other nodes are still running, wait for their result.
@@ -237,7 +242,7 @@ impl Shared {
 
     /// Tries up to [`VIAS_MAX`] detours to the peer in parallel, each through one other node. Returns the first
     /// connection that succeeds.
-    async fn dial_around(&self, to: Member, hello: &Hello, round: u32, patience: Duration) -> Option<Link> {
+    async fn dial_around(&self, to: Member, hello: &Hello, round: u32, usual: Duration) -> Option<Link> {
         // Give the direct attempt, which runs in parallel, a head start. A peer that is only slow needs no detour.
         tokio::time::sleep(timing::HEAD_START / 2).await;
         let (map, me) = (self.node.map(), self.node.me()?);
@@ -248,8 +253,8 @@ impl Shared {
         let mut dialling = JoinSet::new();
         let first = (me.node.0 as usize + round as usize * VIAS_MAX).checked_rem(others.len()).unwrap_or_default();
         for via in others.iter().cycle().skip(first).take(others.len().min(VIAS_MAX)) {
-            let (via, hello, tls) = (via.clone(), *hello, self.config.tls.clone());
-            dialling.spawn(async move { dial_through(&via, &detour, &hello, patience, tls.as_deref()).await });
+            let (via, hello, dialler) = (via.clone(), *hello, self.dialler.clone());
+            dialling.spawn(async move { dialler.dial_through(&via, &detour, &hello, usual).await });
         }
         while let Some(dialled) = dialling.join_next().await {
             if let Ok(Some(link)) = dialled {
@@ -285,7 +290,7 @@ mod tests {
             let _ = stream.read_to_end(&mut Vec::new()).await;
         });
         let hello = Hello { purpose: Purpose::Control, shard: 0, cluster: None, from: None, to: None };
-        dial(&address, &hello, timing::DIAL, None).await.unwrap()
+        crate::Dialler::default().dial(&address, &hello, timing::DIAL).await.unwrap()
     }
 
     #[tokio::test]

@@ -1,6 +1,7 @@
 //! Connects to a peer: opens a TCP connection, identifies this process with a [`Hello`], and starts HTTP/2.
 
 use std::io;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -15,6 +16,10 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tonic::body::Body;
+
+use super::locations::Locations;
+use super::patience::Patience;
+use crate::timing;
 
 /// Interval of the HTTP/2 pings that detect a dead connection. The pings are only a fallback, because requests have
 /// their own, shorter timeouts.
@@ -117,40 +122,95 @@ impl tower_service::Service<Request<Body>> for Link {
     }
 }
 
-/// Connects to a peer, exchanges the hello, and begins HTTP/2, all within the deadline.
-pub(crate) async fn dial(
-    address: &str,
-    hello: &Hello,
-    deadline: Duration,
-    tls: Option<&NodeTls>,
-) -> Result<Link, DialError> {
-    let dialling = async { begin(greet(address, hello, tls).await?).await };
-    tokio::time::timeout(deadline, dialling).await.unwrap_or(Err(DialError::Silent(deadline)))
+/// Opens connections to the peer ports of other nodes. Clones share their knowledge of the peers.
+#[derive(Clone, Debug, Default)]
+pub struct Dialler {
+    /// The certificate of this node. `None` when the connections between nodes use no TLS.
+    tls: Option<Arc<NodeTls>>,
+    pub(crate) locations: Arc<Locations>,
+    pub(crate) patience: Patience,
 }
 
-/// Connects to a peer through the process at `via`. Sends `detour` to that process to request forwarding, and then
-/// `hello` to the peer. Returns `None` on failure, which does not prove that the peer is dead.
-pub(crate) async fn dial_through(
-    via: &str,
-    detour: &Hello,
-    hello: &Hello,
-    deadline: Duration,
-    tls: Option<&NodeTls>,
-) -> Option<Link> {
-    let dialling = async {
-        // `encrypt` starts a second TLS session, with the peer, inside the session with `via`. So `via` cannot decrypt
-        // the bytes that it forwards. Without TLS, `encrypt` does nothing.
-        let mut stream = encrypt(greet(via, detour, tls).await?, tls).await?;
-        greet_over(&mut stream, hello).await?;
-        begin(stream).await
-    };
-    match tokio::time::timeout(deadline, dialling).await {
-        Ok(Ok(link)) => Some(link),
-        Ok(Err(error)) => {
-            tracing::debug!(%error, via, "no detour");
-            None
+impl Dialler {
+    pub(crate) fn new(tls: Option<Arc<NodeTls>>) -> Self {
+        Self { tls, ..Self::default() }
+    }
+
+    /// The time limit for connecting to `address`. It is `usual`, or longer while that peer answers slowly.
+    #[must_use]
+    pub fn limit(&self, address: &str, usual: Duration) -> Duration {
+        self.patience.limit(address, usual)
+    }
+
+    /// Connects to a peer, sends the hello, and reads the answer. The hello names the two processes and the purpose of
+    /// the connection. With TLS, all this is encrypted.
+    ///
+    /// # Errors
+    /// See [`DialError`].
+    pub async fn greet(&self, address: &str, hello: &Hello) -> Result<Stream, DialError> {
+        loop {
+            let location = self.locations.of(address);
+            tokio::select! {
+                greeted = self.greet_either(address, location.as_deref(), hello) => return greeted,
+                () = self.locations.moved(address, location.as_deref()) => {}
+            }
         }
-        Err(_) => None,
+    }
+
+    /// Dials the peer's location. When that fails or takes long, also dials its published address. Only the error of
+    /// the published address counts, because the location can be that of an earlier process.
+    async fn greet_either(&self, address: &str, location: Option<&str>, hello: &Hello) -> Result<Stream, DialError> {
+        let Some(location) = location else { return self.greet_at(address, hello).await };
+        let mut located = std::pin::pin!(self.greet_at(location, hello));
+        match tokio::time::timeout(timing::HEAD_START, &mut located).await {
+            Ok(Ok(stream)) => return Ok(stream),
+            Ok(Err(_)) => return self.greet_at(address, hello).await,
+            Err(_) => {}
+        }
+        let mut named = std::pin::pin!(self.greet_at(address, hello));
+        tokio::select! {
+            greeted = &mut located => if greeted.is_ok() { greeted } else { named.await },
+            greeted = &mut named => match greeted {
+                Ok(stream) => Ok(stream),
+                Err(error) => located.await.map_err(|_| error),
+            },
+        }
+    }
+
+    async fn greet_at(&self, address: &str, hello: &Hello) -> Result<Stream, DialError> {
+        let socket = TcpStream::connect(address).await?;
+        socket.set_nodelay(true)?;
+        self.locations.note_local(socket.local_addr()?);
+        let mut stream = encrypt(Stream::Plain(socket), self.tls.as_deref()).await?;
+        greet_over(&mut stream, hello).await?;
+        Ok(stream)
+    }
+
+    /// Connects to a peer, exchanges the hello, and begins HTTP/2, all within the [limit](Self::limit) for `usual`.
+    pub(crate) async fn dial(&self, address: &str, hello: &Hello, usual: Duration) -> Result<Link, DialError> {
+        let limit = self.limit(address, usual);
+        let dialling = async { begin(self.greet(address, hello).await?).await };
+        tokio::time::timeout(limit, dialling).await.unwrap_or(Err(DialError::Silent(limit)))
+    }
+
+    /// Connects to a peer through the process at `via`. Sends `detour` to that process to request forwarding, and then
+    /// `hello` to the peer. Returns `None` on failure, which does not prove that the peer is dead.
+    pub(crate) async fn dial_through(&self, via: &str, detour: &Hello, hello: &Hello, usual: Duration) -> Option<Link> {
+        let dialling = async {
+            // `encrypt` starts a second TLS session, with the peer, inside the session with `via`. So `via` cannot
+            // decrypt the bytes that it forwards. Without TLS, `encrypt` does nothing.
+            let mut stream = encrypt(self.greet(via, detour).await?, self.tls.as_deref()).await?;
+            greet_over(&mut stream, hello).await?;
+            begin(stream).await
+        };
+        match tokio::time::timeout(self.limit(via, usual), dialling).await {
+            Ok(Ok(link)) => Some(link),
+            Ok(Err(error)) => {
+                tracing::debug!(%error, via, "no detour");
+                None
+            }
+            Err(_) => None,
+        }
     }
 }
 
@@ -171,19 +231,6 @@ async fn begin(stream: Stream) -> Result<Link, DialError> {
         closing.send_replace(true);
     });
     Ok(Link { sender, closed })
-}
-
-/// Connects to a peer, sends the hello, and reads the answer. The hello names the two processes and the purpose of the
-/// connection. With `tls`, all this is encrypted.
-///
-/// # Errors
-/// See [`DialError`].
-pub async fn greet(address: &str, hello: &Hello, tls: Option<&NodeTls>) -> Result<Stream, DialError> {
-    let socket = TcpStream::connect(address).await?;
-    socket.set_nodelay(true)?;
-    let mut stream = encrypt(Stream::Plain(socket), tls).await?;
-    greet_over(&mut stream, hello).await?;
-    Ok(stream)
 }
 
 async fn encrypt(stream: Stream, tls: Option<&NodeTls>) -> Result<Stream, DialError> {

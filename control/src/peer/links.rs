@@ -7,7 +7,6 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use broky_net::tls::NodeTls;
 use broky_proto::id::Member;
 use broky_proto::peer_v1::control_client::ControlClient;
 use http::Uri;
@@ -16,7 +15,7 @@ use tonic::{Response, Status};
 
 use super::detour::Path;
 use crate::liveness::evidence::{NoAnswer, Suspicion};
-use crate::peer::{DialError, Link, dial};
+use crate::peer::{DialError, Link};
 use crate::shared::{Shared, lock};
 use crate::timing;
 
@@ -42,6 +41,12 @@ impl Links {
     /// The [`Path`] to an address for one purpose. The first call for an address creates the path.
     pub(crate) fn path(&self, address: &str, how: Use) -> Arc<Path> {
         lock(&self.0).entry((address.to_owned(), how)).or_default().clone()
+    }
+
+    /// Closes the connections to `address`, so that the next request dials again.
+    pub(crate) fn close(&self, address: &str) {
+        let paths = lock(&self.0);
+        paths.iter().filter(|((to, _), _)| to == address).for_each(|(_, path)| path.close());
     }
 
     /// Closes and removes the connections to all addresses that are not in `known`. But a connection that a request has
@@ -92,7 +97,7 @@ impl Shared {
             return Ok(link);
         }
         let hello = self.hello(None);
-        let mut dialling = std::pin::pin!(dial(address, &hello, timing::DIAL, self.tls()));
+        let mut dialling = std::pin::pin!(self.dialler.dial(address, &hello, timing::DIAL));
         // If the dial takes longer than `HEAD_START`, also search for a connection through a third node. Do not wait
         // for the dial to fail, because the caller may time out before that.
         let dialled = match tokio::time::timeout(timing::HEAD_START, &mut dialling).await {
@@ -142,35 +147,40 @@ impl Shared {
         }
     }
 
-    /// Sends a request to the process at `address`. `deadline` applies twice: first to connecting, and then to the wait
-    /// for the answer. After a timeout, a search for another path to the process runs in the background.
+    /// Sends a request to the process at `address`. The time limit is `usual`, or longer while that peer answers slowly.
+    /// It applies twice: first to connecting, and then to the wait for the answer. After a timeout, a search for another
+    /// path to the process runs in the background.
     pub(crate) async fn ask<A, F>(
         self: &Arc<Self>,
         address: &str,
-        deadline: Duration,
+        usual: Duration,
         call: impl FnOnce(ControlClient<Link>) -> F,
     ) -> Result<A, CallError>
     where
         F: Future<Output = Result<Response<A>, Status>>,
     {
-        let link = tokio::time::timeout(deadline, self.link(address, Use::Other)).await;
-        let link = link.unwrap_or(Err(DialError::Silent(deadline)))?;
-        let answer = ask_over(link.clone(), deadline, call).await;
-        self.note_answer(address, Use::Other, &link, answer)
+        self.ask_for(Use::Other, address, usual, call).await
     }
 
-    /// Returns `answer` unchanged. When the peer did not answer in time, starts a search for another path to it.
-    pub(crate) fn note_answer<A>(
+    /// Like [`ask`](Self::ask), on the connection for `how`.
+    pub(crate) async fn ask_for<A, F>(
         self: &Arc<Self>,
-        address: &str,
         how: Use,
-        link: &Link,
-        answer: Result<A, CallError>,
-    ) -> Result<A, CallError> {
+        address: &str,
+        usual: Duration,
+        call: impl FnOnce(ControlClient<Link>) -> F,
+    ) -> Result<A, CallError>
+    where
+        F: Future<Output = Result<Response<A>, Status>>,
+    {
+        let limit = self.patience().limit(address, usual);
+        let link = tokio::time::timeout(limit, self.link(address, how)).await;
+        let link = link.unwrap_or(Err(DialError::Silent(limit)))?;
+        let answer = ask_over(link.clone(), limit, call).await;
         match &answer {
-            Ok(_) => self.links.path(address, how).trust(link),
+            Ok(_) => self.links.path(address, how).trust(&link),
             Err(CallError::Silent(_)) => {
-                self.links.path(address, how).doubt(link);
+                self.links.path(address, how).doubt(&link);
                 self.note_silence(address, how);
             }
             Err(CallError::Dial(_) | CallError::Status(_)) => {}
@@ -184,19 +194,14 @@ impl Shared {
         self.seek_way(address, how);
     }
 
-    /// The certificate of this node. `None` when the connections between nodes use no TLS.
-    pub(crate) fn tls(&self) -> Option<&NodeTls> {
-        self.config.tls.as_deref()
-    }
-
     /// Dials a process on a new connection, to find out whether it can be reached.
     pub(crate) async fn probe(&self, member: Member, address: &str) -> Result<(), DialError> {
-        dial(address, &self.hello(Some(member)), timing::PROBE, self.tls()).await.map(drop)
+        self.dialler.dial(address, &self.hello(Some(member)), timing::PROBE).await.map(drop)
     }
 }
 
 /// Sends a request over `link`, and waits for the answer until the deadline.
-pub(crate) async fn ask_over<A, F>(
+async fn ask_over<A, F>(
     link: Link,
     deadline: Duration,
     call: impl FnOnce(ControlClient<Link>) -> F,

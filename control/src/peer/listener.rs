@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 use std::io::{self, Read as _, Write as _};
+use std::net::SocketAddr;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -91,6 +92,9 @@ pub(crate) trait Gate: Send + Sync + 'static {
 
     /// The address of `member`'s peer port. `None` if this incarnation is not in the cluster map.
     fn place_of(&self, member: Member) -> Option<String>;
+
+    /// Records this host's end of a connection from a peer.
+    fn note_local(&self, local: SocketAddr);
 }
 
 /// Accepts connections of peers for ever. `service` handles the requests on control plane connections.
@@ -119,10 +123,12 @@ pub(crate) async fn accept_peers<G, S>(
         let (gate, service, data, stats) = (gate.clone(), service.clone(), data.clone(), stats.clone());
         let detours = detours.clone();
         tokio::spawn(async move {
+            let local = stream.local_addr();
             let Some((stream, hello)) = greet(stream, tls.as_deref(), &mut permit, &*gate, &stats).await else {
                 return;
             };
             permit.note_request();
+            local.into_iter().for_each(|local| gate.note_local(local));
             match hello.purpose {
                 Purpose::Control => serve(stream, hello, service).await,
                 Purpose::Data => hand_on(stream, hello, permit, &data),

@@ -9,9 +9,11 @@ pub(crate) mod detour;
 mod dial;
 pub(crate) mod links;
 mod listener;
+pub(crate) mod locations;
+pub(crate) mod patience;
 pub(crate) mod server;
 
-pub use dial::{DialError, greet};
-pub(crate) use dial::{Ending, Link, dial, dial_through};
+pub use dial::{DialError, Dialler};
+pub(crate) use dial::{Ending, Link};
 pub use listener::{DataConnection, PeerStats};
 pub(crate) use listener::{Gate, accept_peers};

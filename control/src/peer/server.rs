@@ -102,9 +102,10 @@ impl Control for Server {
     async fn meet(&self, request: Request<pb::MeetRequest>) -> Answered<pb::MeetResponse> {
         let request = request.into_inner();
         if let Some(process) = request.me {
+            self.shared.locate(&process);
             self.shared.known_peers.meet(process);
         }
-        self.shared.known_peers.note_reported(request.known);
+        self.shared.known_peers.note_known(&request.known);
         Ok(Response::new(self.shared.introduction()))
     }
 
@@ -215,6 +216,7 @@ impl Shared {
         pb::MeetResponse {
             me: Some(self.process()),
             known: self.known_peers.recent(),
+            located: self.locations().processes(),
             cluster: cluster.into(),
             raft: bound.as_ref().map_or(0, |group| group.raft_id.0),
             group: bound.map(|group| group.id.0.to_vec()).unwrap_or_default().into(),
@@ -228,6 +230,7 @@ impl Shared {
 impl Server {
     async fn join(&self, request: pb::JoinRequest) -> pb::JoinResponse {
         if let Some(process) = &request.me {
+            self.shared.locate(process);
             self.shared.known_peers.meet(process.clone());
         }
         let answer = |joining: pb::Joining| pb::JoinResponse { joining: joining.into(), ..Default::default() };

@@ -20,7 +20,8 @@ use super::propose::ProposeError;
 use super::store::{Header, LogStore, MachineStore, Replicated, Store, StoreError};
 use super::types::{Answer, GroupId, Machine, Metrics, Peer, Raft, RaftId, Request, Vote};
 use crate::forming::contact::{Contacts, Followed};
-use crate::liveness::{detector, pulse};
+use crate::liveness::{detector, elections, pulse};
+use crate::peer::patience::Patience;
 use crate::shared::{Shared, lock};
 use crate::{steward, timing};
 
@@ -52,9 +53,12 @@ pub(crate) struct RaftGroup {
     pub(crate) replicated: Arc<Replicated>,
     pub(crate) log: LogStore,
     store: Store,
+    pub(crate) patience: Patience,
     /// The initial state of the cluster, for the group's first log entry. `None` unless this process took part in the
     /// founding.
     pub(crate) seed: Option<Machine>,
+    /// Set when a voter has rejected this process's latest candidacy with a newer log.
+    pub(crate) is_outrun: AtomicBool,
     /// When this process last heard from a raft leader that was in contact with a quorum.
     led: Mutex<Option<Instant>>,
     followed: Mutex<Followed>,
@@ -113,7 +117,9 @@ impl RaftGroup {
             replicated,
             log,
             store,
+            patience: shared.patience().clone(),
             seed,
+            is_outrun: AtomicBool::new(false),
             led: Mutex::default(),
             followed: Mutex::default(),
             contacts: Mutex::default(),
@@ -125,6 +131,7 @@ impl RaftGroup {
             tokio::spawn(steward::keep_in_order(shared.clone(), group.clone())).abort_handle(),
             tokio::spawn(detector::keep_watch(shared.clone(), group.clone())).abort_handle(),
             tokio::spawn(pulse::keep_pulsing(shared.clone(), group.clone())).abort_handle(),
+            tokio::spawn(elections::keep_pacing(shared.clone(), group.clone())).abort_handle(),
             tokio::spawn(follow(shared.clone(), group.clone())).abort_handle(),
         ];
         Ok(group)
@@ -195,7 +202,7 @@ impl RaftGroup {
     pub(crate) fn living_leader(&self) -> Option<RaftId> {
         let metrics = self.metrics();
         let leader = metrics.current_leader?;
-        let limit = timing::LEADERLESS;
+        let limit = self.patience.limit_for_all(timing::LEADERLESS);
         let lives = if leader == self.raft_id {
             let is_alone = metrics.membership_config.voter_ids().count() == 1;
             let is_acked = metrics.millis_since_quorum_ack.is_some_and(|millis| Duration::from_millis(millis) < limit);
@@ -262,7 +269,7 @@ impl RaftGroup {
 
     /// Appends an entry to the log, and waits for the entry's outcome. Only the raft leader can do this.
     pub(crate) async fn write(&self, request: Request) -> Result<Answer, ProposeError> {
-        write(&self.raft, &self.log, request, timing::COMMIT).await
+        write(&self.raft, &self.log, request, self.patience.limit_for_all(timing::COMMIT)).await
     }
 }
 
@@ -304,7 +311,7 @@ const HEALTH: Duration = Duration::from_millis(512);
 
 /// Whenever raft commits a new cluster map, publishes the map to the rest of the node.
 async fn follow(shared: Arc<Shared>, group: Arc<RaftGroup>) {
-    let mut map = group.replicated.map();
+    let (mut map, mut has_waited) = (group.replicated.map(), false);
     loop {
         let newest = map.borrow_and_update().clone();
         if newest.vbucket_count().is_some() {
@@ -321,6 +328,9 @@ async fn follow(shared: Arc<Shared>, group: Arc<RaftGroup>) {
             // `broky forget` has removed the node, or a newer process has taken its name. Pull another node's map, so
             // that this process notices that and shuts down.
             shared.pull_led_map(&group).await;
+            if std::mem::replace(&mut has_waited, true) && !group.is_seeded() {
+                shared.node.waiting.repeat();
+            }
         }
         let running = group.raft.metrics().borrow().running_state.clone();
         if let Err(error @ (openraft::error::Fatal::StorageError(_) | openraft::error::Fatal::Panicked)) = running {

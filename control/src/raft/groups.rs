@@ -62,7 +62,8 @@ impl Groups {
 
     /// Records that this process has promised to help create the raft group `group` (see [`crate::forming::founding`]).
     pub(crate) fn promise(&self, group: Arc<RaftGroup>) {
-        lock(&self.current).promised = Some(Promised { group, expires: Instant::now() + timing::PROMISE });
+        let expires = Instant::now() + group.patience.limit_for_all(timing::PROMISE);
+        lock(&self.current).promised = Some(Promised { group, expires });
     }
 
     /// Ends this process's promise to help create a raft group, and returns that group. Does nothing if `is_expected`

@@ -1,6 +1,7 @@
 //! Sends raft's requests to the other members of a raft group.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use broky_proto::peer_v1 as pb;
@@ -17,7 +18,8 @@ use thiserror::Error;
 use tokio::time::Instant;
 
 use super::types::{GroupId, Peer, RaftId, TypeConfig};
-use crate::peer::links::{CallError, Use, ask_over};
+use crate::peer::DialError;
+use crate::peer::links::{CallError, Use};
 use crate::shared::Shared;
 use crate::timing;
 
@@ -52,8 +54,8 @@ impl Failure {
     /// Whether an immediate retry would fail again.
     fn is_lasting(&self) -> bool {
         match self {
+            Self::Call(CallError::Status(_) | CallError::Silent(_) | CallError::Dial(DialError::Silent(_))) => false,
             Self::Call(CallError::Dial(_)) | Self::Refused(_) | Self::Malformed => true,
-            Self::Call(CallError::Status(_) | CallError::Silent(_)) => false,
         }
     }
 }
@@ -67,16 +69,13 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 }
 
 impl Route {
-    /// Sends a raft request, and waits at most `deadline` for the answer. A timeout starts a search for a connection
-    /// through a third node.
-    ///
-    /// `deadline` must be shorter than raft's own timeout. Otherwise raft cancels this call first, and the search never
-    /// starts.
+    /// Sends a raft request, and waits for the answer. The time limit is `usual`, or longer while the member answers
+    /// slowly. A timeout starts a search for a connection through a third node.
     async fn send<Q: Serialize, A: DeserializeOwned>(
         &self,
         kind: pb::RaftKind,
         request: &Q,
-        deadline: Duration,
+        usual: Duration,
     ) -> Result<A, Failure> {
         let request = pb::RaftRequest {
             group: self.group.0.to_vec().into(),
@@ -86,11 +85,8 @@ impl Route {
             payload: postcard::to_stdvec(request).map_err(|_| Failure::Malformed)?.into(),
             has_quorum: self.has_quorum(),
         };
-        let address = self.address();
-        let link = self.shared.link(&address, Use::Raft).await.map_err(CallError::Dial)?;
         let call = |mut client: crate::Client| async move { client.raft(request).await };
-        let answer = ask_over(link.clone(), deadline, call).await;
-        let response = self.shared.note_answer(&address, Use::Raft, &link, answer)?;
+        let response = self.shared.ask_for(Use::Raft, &self.address(), usual, call).await?;
         match response.refusal() {
             pb::RaftRefusal::None => postcard::from_bytes(&response.payload).map_err(|_| Failure::Malformed),
             refusal => Err(Failure::Refused(refusal)),
@@ -163,7 +159,14 @@ impl RaftNetwork<TypeConfig> for Route {
         rpc: VoteRequest<RaftId>,
         option: RPCOption,
     ) -> Result<VoteResponse<RaftId>, RPCError<RaftId, Peer, RaftError<RaftId>>> {
-        let sent = self.send(pb::RaftKind::Vote, &rpc, option.soft_ttl()).await;
+        let group = self.shared.groups.by_id(&self.group.0);
+        group.iter().for_each(|group| group.is_outrun.store(false, Ordering::Relaxed));
+        let sent: Result<VoteResponse<RaftId>, _> = self.send(pb::RaftKind::Vote, &rpc, option.soft_ttl()).await;
+        if let (Some(group), Ok(response)) = (group, &sent)
+            && response.last_log_id > rpc.last_log_id
+        {
+            group.is_outrun.store(true, Ordering::Relaxed);
+        }
         sent.map_err(|failure| rpc_error(&failure))
     }
 

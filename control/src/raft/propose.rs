@@ -33,7 +33,7 @@ impl Control {
     /// # Errors
     /// See [`ProposeError`].
     pub async fn propose(&self, command: Command) -> Result<Outcome, ProposeError> {
-        let deadline = Instant::now() + timing::PROPOSE;
+        let deadline = Instant::now() + self.0.patience().limit_for_all(timing::PROPOSE);
         loop {
             match self.0.submit(Request::Command(command.clone())).await {
                 Ok(Answer::Outcome(outcome)) => return Ok(outcome),

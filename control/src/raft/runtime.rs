@@ -1,14 +1,18 @@
-//! The async runtime for openraft. It is tokio with one change: openraft's periodic timer fires at the same moments as
-//! the *pulses*. These are the one-byte heartbeats of a stable cluster ([`crate::liveness::pulse`]).
+//! The async runtime for openraft. It is tokio with two changes.
 //!
-//! openraft's timer keeps running even while its ticks are disabled. If the timer fired between the pulses, it would
-//! wake an idle node five more times a second.
+//! openraft's periodic timer fires at the same moments as the *pulses*, the one-byte heartbeats of a stable cluster
+//! ([`crate::liveness::pulse`]). That timer keeps running even while its ticks are disabled. If it fired between the
+//! pulses, it would wake an idle node five more times a second.
+//!
+//! openraft's own timeouts of requests are so long that [`super::network`] always ends a request first. Only there do
+//! the limits follow the peer's delay.
 
 use std::time::Duration;
 
 use openraft::{AsyncRuntime, OptionalSend, TokioRuntime};
 use tokio::time::{Instant, Sleep, Timeout};
 
+use crate::peer::patience::EXTRA_MAX;
 use crate::timing;
 
 #[derive(PartialEq, Eq, Default, Debug)]
@@ -45,7 +49,8 @@ impl AsyncRuntime for RaftRuntime {
     }
 
     fn timeout<R, F: Future<Output = R> + OptionalSend>(duration: Duration, future: F) -> Timeout<F> {
-        TokioRuntime::timeout(duration, future)
+        // The network's limit applies twice: to the dial, and to the request.
+        TokioRuntime::timeout((duration + EXTRA_MAX) * 2, future)
     }
 
     fn timeout_at<R, F: Future<Output = R> + OptionalSend>(deadline: Instant, future: F) -> Timeout<F> {

@@ -150,10 +150,11 @@ impl Control {
     /// A rolling restart stops the next node as soon as this one is ready. So a new process needs its copies and its
     /// vote. After that, it stays ready during an election, if the caller asks every few seconds.
     pub fn not_ready(&self) -> Option<String> {
-        let Some(me) = self.0.node.me() else { return Some(self.0.node.waiting.reason()) };
+        let is_seeded = self.0.groups.joined().is_none_or(|group| group.is_seeded());
+        let Some(me) = self.0.node.me().filter(|_| is_seeded) else { return Some(self.0.node.waiting.reason()) };
         let mut ready_at = lock(&self.0.node.ready_at);
         let Some(group) = self.0.groups.joined().filter(|group| group.living_leader().is_some()) else {
-            if ready_at.is_some_and(|at| at.elapsed() < timing::READY_WITHOUT_LEADER) {
+            if ready_at.is_some_and(|at| at.elapsed() < self.0.patience().limit_for_all(timing::READY_WITHOUT_LEADER)) {
                 return self.lacks_copies(me);
             }
             return Some("no raft leader is heard: what this node knows may be out of date".to_owned());

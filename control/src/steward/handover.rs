@@ -51,9 +51,7 @@ impl Shared {
             });
         }
         asking.join_all().await;
-        let mut metrics = group.raft.metrics();
-        let is_over = |metrics: &Metrics| metrics.current_leader.is_some_and(|leader| leader != group.raft_id);
-        let _ = tokio::time::timeout(PERIOD * ELECTIONS_MAX, metrics.wait_for(is_over)).await;
+        group.wait_for_successor(metrics.vote, PERIOD * ELECTIONS_MAX).await;
     }
 
     /// Starts a raft election at the request of a raft leader that is being drained. If this process is the chosen
@@ -61,17 +59,10 @@ impl Shared {
     pub(crate) fn succeed(&self, request: &pb::SucceedRequest) {
         let (old, successor) = (RaftId(request.leader), RaftId(request.successor));
         let Some(group) = self.groups.joined().filter(|group| group.id.0 == *request.group) else { return };
-        tokio::spawn(async move {
-            let rounds = if group.raft_id == successor { ELECTIONS_MAX } else { 1 };
-            for _ in 0..rounds {
-                if group.leader().is_some_and(|(leader, _)| leader != old)
-                    || group.raft.trigger().elect().await.is_err()
-                {
-                    return;
-                }
-                tokio::time::sleep(PERIOD).await;
-            }
-        });
+        if group.leader().is_none_or(|(leader, _)| leader == old) {
+            let (vote, count) = (group.metrics().vote, if group.raft_id == successor { ELECTIONS_MAX } else { 1 });
+            tokio::spawn(async move { group.campaign(vote, count, PERIOD).await });
+        }
     }
 }
 

@@ -138,9 +138,9 @@ impl Steward {
         }
         self.registered.retain(|id| wanted.contains_key(id) || self.unregistered.contains_key(id));
         self.registered.extend(wanted.keys().copied());
-        let is_overdue = |(id, since): (&RaftId, &Instant)| {
-            (self.registered.contains(id) || since.elapsed() > timing::UNREGISTERED).then_some(*id)
-        };
+        let limit = self.group.patience.limit_for_all(timing::UNREGISTERED);
+        let is_overdue =
+            |(id, since): (&RaftId, &Instant)| (self.registered.contains(id) || since.elapsed() > limit).then_some(*id);
         let overdue = self.unregistered.iter().filter_map(is_overdue).collect();
         let caught_up = caught_up(&metrics);
         let view = View {
@@ -168,7 +168,7 @@ impl Steward {
         };
         // `true` keeps former voters as learners, so that they learn of the change. A separate change removes them.
         let changing = self.group.raft.change_membership(change, true);
-        match tokio::time::timeout(timing::COMMIT, changing).await {
+        match tokio::time::timeout(self.group.patience.limit_for_all(timing::COMMIT), changing).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(error)) => {
                 tracing::debug!(%error, "the raft group was not changed");

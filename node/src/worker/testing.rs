@@ -51,7 +51,7 @@ pub(super) fn found(state: &mut ClusterState, access: Access) -> Rc<Worker> {
         map: Arc::new(state.map().clone()),
         to_control: mpsc::unbounded_channel().0,
         group_idle: Duration::MAX,
-        tls: None,
+        dialler: broky_control::Dialler::default(),
         access: Arc::new(access),
         hub: Hub::new(Definitions::default()).0,
     };

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use broky_net::tls::NodeTls;
+use broky_control::Dialler;
 use broky_proto::v1::TopologyResponse;
 use broky_ring::map::ClusterMap;
 use broky_shard::ShardConfig;
@@ -43,8 +43,8 @@ pub(crate) struct WorkerConfig {
     pub to_control: mpsc::UnboundedSender<FromWorker>,
     /// The worker deletes a consumer group after this time without members.
     pub group_idle: Duration,
-    /// The certificate of this node. `None` without TLS.
-    pub tls: Option<Arc<NodeTls>>,
+    /// Opens connections to other nodes.
+    pub dialler: Dialler,
     /// The users and their permissions.
     pub access: Arc<Access>,
     /// The state that coordinators share with the control thread.

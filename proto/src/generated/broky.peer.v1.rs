@@ -65,6 +65,9 @@ pub struct Process {
     /// The settings that must be the same on all nodes of a cluster.
     #[prost(message, repeated, tag = "4")]
     pub settings: ::prost::alloc::vec::Vec<Setting>,
+    /// The IP address and port behind `address`, when that has a host name. Empty: it has none, or the process does not know them.
+    #[prost(string, tag = "5")]
+    pub socket: ::prost::alloc::string::String,
 }
 /// A setting as its user wrote it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -117,6 +120,9 @@ pub struct MeetResponse {
     /// Whether it had contact when its group lost its majority. Then it knows every decision of the group.
     #[prost(bool, tag = "9")]
     pub knew_every_decision: bool,
+    /// The processes that it has reached at their `socket`.
+    #[prost(message, repeated, tag = "11")]
+    pub located: ::prost::alloc::vec::Vec<Process>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PromiseRequest {

@@ -12,7 +12,6 @@ use broky_proto::peer::{Hello, Purpose};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::{Offer, receive, send};
-use crate::peer::greet;
 use crate::peer::links::Use;
 use crate::raft::group::RaftGroup;
 use crate::shared::Shared;
@@ -102,7 +101,7 @@ async fn connect(shared: &Shared) -> io::Result<Vec<Follower>> {
         let (member, address) = (Member { node: id, incarnation: node.incarnation }, node.addresses.peer.clone());
         if shared.node.me() != Some(member) {
             let hello = Hello { purpose: Purpose::Pulse, ..shared.hello(Some(member)) };
-            let stream = timeout(timing::DIAL, greet(&address, &hello, shared.tls())).await?;
+            let stream = timeout(timing::DIAL, shared.dialler.greet(&address, &hello)).await?;
             followers.push(Follower { member, address, stream: stream.map_err(io::Error::other)? });
         }
     }

@@ -4,8 +4,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use broky_control::{DialError, greet};
-use broky_net::tls::NodeTls;
+use broky_control::{DialError, Dialler};
 use broky_proto::frame::Deframer;
 use broky_proto::peer::Hello;
 use broky_proto::replicate::{FRAME_BYTES_MAX as MESSAGE_BYTES_MAX, PeerError};
@@ -40,11 +39,12 @@ pub(crate) async fn open(
     hello: &Hello,
     (method, serial): (Method, u64),
     queue: &FrameQueue,
-    deadline: Duration,
-    tls: Option<&NodeTls>,
+    usual: Duration,
+    dialler: &Dialler,
 ) -> Result<Outbound, DialError> {
+    let deadline = dialler.limit(address, usual);
     let dialling = async {
-        let stream = greet(address, hello, tls).await?;
+        let stream = dialler.greet(address, hello).await?;
         let timer = PingTimer::default();
         timer.adapt(method);
         let (mut sender, connection) = http2::Builder::new(LocalExecutor)
@@ -151,7 +151,8 @@ mod tests {
             let peer = tokio::task::spawn_local(serve_for_a_while(listener, fallen_silent));
             let queue = FrameQueue::default();
             let limit = Duration::from_secs(60);
-            let mut link = open(&address, &hello, (Method::Relay, 1), &queue, limit, None).await.unwrap();
+            let mut link =
+                open(&address, &hello, (Method::Relay, 1), &queue, limit, &Dialler::default()).await.unwrap();
             fall_silent.send(()).unwrap();
             // With our ping settings, the link ends after about 3 s. With hyper's default ping timeout, it would take
             // longer than 15 s. So this test fails if `open` does not set its own timeout.
@@ -186,7 +187,8 @@ mod tests {
                     tokio::task::yield_now().await
                 }
             };
-            let opened = open(&address, &hello, (Method::Forward, 1), &queue, Duration::from_secs(60), None);
+            let dialler = Dialler::default();
+            let opened = open(&address, &hello, (Method::Forward, 1), &queue, Duration::from_secs(60), &dialler);
             tokio::select! {
                 _ = opened => panic!("no peer has answered"),
                 () = given => {}

@@ -7,8 +7,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use broky_control::{DataConnection, DialError, NoAnswer};
-use broky_net::tls::NodeTls;
+use broky_control::{DataConnection, DialError, Dialler, NoAnswer};
 use broky_proto::id::Member;
 use broky_proto::peer::{Hello, Purpose};
 use broky_proto::replicate::{decode_to_follower, decode_to_leader};
@@ -64,7 +63,7 @@ pub(crate) struct Peers {
     /// Wakes [`Worker::keep_noticing`] when the high watermark has moved.
     has_late_notices: Notify,
     /// The certificate of this node. `None` without TLS.
-    tls: Option<Arc<NodeTls>>,
+    dialler: Dialler,
 }
 
 impl Peers {
@@ -77,7 +76,7 @@ impl Peers {
             hello: Hello { purpose: Purpose::Data, shard: shard.shard.0, cluster, from, to: None },
             map: RefCell::default(),
             to_control: config.to_control.clone(),
-            tls: config.tls.clone(),
+            dialler: config.dialler.clone(),
             links: Links::default(),
             sessions: RefCell::default(),
             inbound: RefCell::default(),
@@ -123,8 +122,7 @@ impl Peers {
         let map = self.map();
         let address = &map.node(member.node).filter(|node| node.incarnation == member.incarnation)?.addresses.peer;
         let hello = Hello { to: Some(member), shard: shard.0, ..self.hello };
-        let opened =
-            peer::open(address, &hello, (method, self.next_id()), queue, DIAL_TIMEOUT, self.tls.as_deref()).await;
+        let opened = peer::open(address, &hello, (method, self.next_id()), queue, DIAL_TIMEOUT, &self.dialler).await;
         Some(opened.inspect_err(|error| tracing::debug!(%member, %address, %error, "a node cannot be reached")))
     }
 

@@ -1,0 +1,35 @@
+//! Finds all addresses behind the host names of `--join`.
+//!
+//! One name can stand for all nodes, as a headless Service does in Kubernetes. A connection to that name reaches only
+//! one of them, which may be this process itself.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::net::lookup_host;
+use tokio::task::JoinSet;
+
+use crate::peer::locations::is_name;
+use crate::shared::Shared;
+
+/// The pause between two lookups of a name. It is shorter than [`crate::timing::MET`], after which the results expire.
+const PAUSE: Duration = Duration::from_millis(500);
+
+/// Looks up each name of `--join` again and again, until this process is registered.
+pub(crate) async fn keep_resolving(shared: Arc<Shared>) {
+    let mut names = JoinSet::new();
+    for name in shared.config.join.iter().filter(|address| is_name(address)) {
+        let (shared, name) = (shared.clone(), name.clone());
+        names.spawn(async move {
+            while shared.node.me().is_none() && !shared.node.has_ended() {
+                // The search for a cluster also dials the name itself, and reports a failed lookup.
+                let sockets: Vec<_> = lookup_host(&name).await.into_iter().flatten().collect();
+                if sockets.len() > 1 {
+                    shared.known_peers.note_reported(sockets.iter().map(ToString::to_string));
+                }
+                tokio::time::sleep(PAUSE).await;
+            }
+        });
+    }
+    names.join_all().await;
+}

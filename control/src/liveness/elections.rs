@@ -1,0 +1,87 @@
+//! Paces raft's elections, so that they also succeed while peers answer slowly.
+//!
+//! An election raises the term, which cancels all earlier candidacies and unseats a new leader. So a voter must give each
+//! candidacy time for its round trips. And a voter with an outdated log must leave the others even more time, because it
+//! can only disturb them.
+//!
+//! openraft's own timeouts for this are fixed. So [`keep_pacing`] turns its elections off, until a longer limit has
+//! passed. This limit grows with each election that brings no lasting leader.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::raft::group::RaftGroup;
+use crate::raft::types::Vote;
+use crate::shared::Shared;
+use crate::timing;
+
+/// A voter with an outdated log waits this many times longer than the others. A candidate with a low term can need two
+/// elections.
+const OUTRUN_FACTOR: u32 = 3;
+/// Each recent term lengthens the limit by its first value, up to this factor.
+const TERMS_MAX: u32 = 4;
+/// Earlier terms stop counting when a leader has lasted this long.
+const STABLE: Duration = Duration::from_secs(20);
+
+/// Decides again and again whether raft may begin an election by its own timeout. Never returns.
+pub(crate) async fn keep_pacing(shared: Arc<Shared>, group: Arc<RaftGroup>) {
+    let mut metrics = group.raft.server_metrics();
+    let (mut vote, mut voted, mut terms) = (metrics.borrow().vote, Instant::now(), 1);
+    loop {
+        tokio::select! {
+            Ok(()) = metrics.changed() => {}
+            () = shared.quiet.rest(timing::HEARTBEAT) => {}
+        }
+        let newest = metrics.borrow_and_update().vote;
+        if newest != vote {
+            terms = (terms + u32::from(newest.leader_id.term > vote.leader_id.term)).min(TERMS_MAX);
+            (vote, voted) = (newest, Instant::now());
+        } else if group.living_leader().is_some() && voted.elapsed() > STABLE {
+            terms = 1;
+        }
+        let is_outrun = group.is_outrun.load(Ordering::Relaxed) && !vote.is_committed();
+        let extra = group.patience.limit_for_all(Duration::ZERO);
+        let limit = (timing::RAFT_ELECTION_MIN + extra) * terms * if is_outrun { OUTRUN_FACTOR } else { 1 };
+        let waited = group.leaderless().map_or(voted.elapsed(), |silence| silence.min(voted.elapsed()));
+        group.raft.runtime_config().elect(extra.is_zero() || waited > limit);
+    }
+}
+
+impl RaftGroup {
+    /// Begins up to `count` elections to replace the leader with the vote `old`, without waiting for raft's timeout.
+    /// Each election gets the limit for `usual`. Ends early when there is a new leader. While peers are slow, also
+    /// ends when a voter has a newer log.
+    pub(crate) async fn campaign(&self, old: Vote, count: u32, usual: Duration) {
+        // Another voter's candidacy may already have this process's vote.
+        if self.metrics().vote != old && self.wait_for_successor(old, usual).await {
+            return;
+        }
+        for _ in 0..count {
+            if self.raft.trigger().elect().await.is_err()
+                || self.wait_for_successor(old, usual).await
+                || self.is_outrun.load(Ordering::Relaxed) && !self.patience.limit_for_all(Duration::ZERO).is_zero()
+            {
+                return;
+            }
+        }
+    }
+
+    /// Waits until raft knows a leader with another vote than `old`. That can be the same member in a later term.
+    /// Returns false when this process's vote has not changed for the limit for `usual`.
+    pub(crate) async fn wait_for_successor(&self, old: Vote, usual: Duration) -> bool {
+        let mut metrics = self.raft.server_metrics();
+        loop {
+            let vote = metrics.borrow_and_update().vote;
+            if vote != old && vote.is_committed() {
+                return true;
+            }
+            if !matches!(tokio::time::timeout(self.patience.limit_for_all(usual), metrics.changed()).await, Ok(Ok(())))
+            {
+                return false;
+            }
+        }
+    }
+}
