@@ -1,0 +1,164 @@
+{{/* The name of the StatefulSet and of the Service for clients. The other objects add a suffix to it. */}}
+{{- define "broky.name" -}}
+{{- $name := contains "broky" .Release.Name | ternary .Release.Name (printf "%s-broky" .Release.Name) -}}
+{{- if gt (len $name) 52 -}}
+{{- fail (printf "the name %s has more than the 52 characters that a StatefulSet allows: shorten the release name" $name) -}}
+{{- end -}}
+{{- $name -}}
+{{- end -}}
+
+{{/* The host name of the Service for clients. */}}
+{{- define "broky.host" -}}
+{{ include "broky.name" . }}.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
+{{- end -}}
+
+{{/* The host name of the headless Service. Each pod has the name POD.THIS. */}}
+{{- define "broky.nodesHost" -}}
+{{ include "broky.name" . }}-nodes.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
+{{- end -}}
+
+{{/* Selects the nodes and the pods of the hooks. */}}
+{{- define "broky.releaseSelector" -}}
+app.kubernetes.io/name: broky
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
+{{- end -}}
+
+{{- define "broky.nodeSelector" -}}
+{{ include "broky.releaseSelector" . }}
+app.kubernetes.io/component: node
+{{- end -}}
+
+{{- define "broky.labels" -}}
+{{ include "broky.releaseSelector" . }}
+app.kubernetes.io/managed-by: {{ .Release.Service }}
+helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version | replace "+" "_" }}
+{{- end -}}
+
+{{/* The name of the Secret with the certificate. Empty without TLS. */}}
+{{- define "broky.tlsSecret" -}}
+{{- if and .Values.tls.secret .Values.tls.issuerRef -}}
+{{- fail "set only one of tls.secret and tls.issuerRef" -}}
+{{- else if .Values.tls.issuerRef -}}
+{{ include "broky.name" . }}-tls
+{{- else -}}
+{{ .Values.tls.secret }}
+{{- end -}}
+{{- end -}}
+
+{{/*
+The memory for messages. A node's own default stays at 512 MiB under any larger limit. A busy node needs 150 MiB more, and an
+eighth of the limit remains for socket buffers and many connections.
+*/}}
+{{- define "broky.memory" -}}
+{{- $limit := .Values.resources.limits.memory -}}
+{{- $mebibytes := mul (regexFind "^[0-9]+" $limit) (hasSuffix "Gi" $limit | ternary 1024 1) -}}
+{{- if lt $mebibytes 256 -}}
+{{- fail (printf "resources.limits.memory is %s, but a node needs at least 256Mi" $limit) -}}
+{{- end -}}
+{{ sub $mebibytes (add 150 (div $mebibytes 8)) }}MiB
+{{- end -}}
+
+{{/* The fields that the pods of nodes and hooks share. */}}
+{{- define "broky.pod" -}}
+# Kubernetes' variables for a Service named broky would begin with BROKY_, like the settings.
+enableServiceLinks: false
+automountServiceAccountToken: false
+securityContext:
+  runAsNonRoot: true
+  runAsUser: 65532
+  runAsGroup: 65532
+  fsGroup: 65532
+  seccompProfile:
+    type: RuntimeDefault
+{{- with .Values.image.pullSecrets }}
+imagePullSecrets:
+  {{- range . }}
+  - name: {{ quote . }}
+  {{- end }}
+{{- end }}
+{{- with .Values.nodeSelector }}
+nodeSelector: {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- with .Values.tolerations }}
+tolerations: {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- with .Values.priorityClassName }}
+priorityClassName: {{ quote . }}
+{{- end }}
+{{- end -}}
+
+{{/* The fields that the containers of nodes and hooks share. */}}
+{{- define "broky.container" -}}
+image: {{ printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion) | quote }}
+imagePullPolicy: {{ .Values.image.pullPolicy }}
+terminationMessagePolicy: FallbackToLogsOnError
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities:
+    drop: [ALL]
+{{- end -}}
+
+{{/* The variables of a node that the chart sets. `env` must not replace them. */}}
+{{- define "broky.wiring" -}}
+- name: BROKY_NAME
+  valueFrom:
+    fieldRef:
+      fieldPath: metadata.name
+- name: BROKY_LISTEN
+  value: 0.0.0.0:7400
+- name: BROKY_PEER_LISTEN
+  value: 0.0.0.0:7401
+- name: BROKY_ADMIN_LISTEN
+  value: 0.0.0.0:7402
+- name: BROKY_ADVERTISE
+  value: $(BROKY_NAME).{{ include "broky.nodesHost" . }}
+- name: BROKY_JOIN
+  value: {{ include "broky.name" . }}-join.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}:7401,{{ include "broky.nodesHost" . }}:7401
+- name: BROKY_EXPECT
+  valueFrom:
+    configMapKeyRef:
+      name: {{ include "broky.name" . }}
+      key: nodes
+{{- if include "broky.tlsSecret" . }}
+- name: BROKY_TLS
+  value: /tls
+{{- else }}
+- name: BROKY_INSECURE
+  value: "true"
+{{- end }}
+{{- if .Values.access.secret }}
+- name: BROKY_ACCESS
+  value: /access/access.toml
+{{- end }}
+{{- if .Values.volume.enabled }}
+- name: BROKY_DATA_DIR
+  value: /data
+{{- end }}
+{{- end -}}
+
+{{/* All variables of a node. */}}
+{{- define "broky.env" -}}
+{{- range include "broky.wiring" . | fromYamlArray -}}
+{{- if hasKey $.Values.env .name -}}
+{{- fail (printf "env must not have %s, because the chart sets it" .name) -}}
+{{- end -}}
+{{- end -}}
+{{ include "broky.wiring" . }}
+{{- if not (hasKey .Values.env "BROKY_MEMORY") }}
+- name: BROKY_MEMORY
+  value: {{ include "broky.memory" . }}
+{{- end }}
+{{- if not (hasKey .Values.env "BROKY_ZONE") }}
+# Kubernetes can copy this label from the host to the pod. Without the label, the variable is empty.
+- name: BROKY_ZONE
+  valueFrom:
+    fieldRef:
+      fieldPath: metadata.labels['topology.kubernetes.io/zone']
+{{- end }}
+{{- range $name, $value := .Values.env }}
+- name: {{ $name }}
+  {{- /* Helm reads numbers as floats, and would print 1048576 with an exponent. */}}
+  value: {{ kindIs "float64" $value | ternary (int64 $value) $value | quote }}
+{{- end }}
+{{- end -}}

@@ -1,0 +1,119 @@
+{{- $name := include "broky.name" . }}
+{{- $tls := include "broky.tlsSecret" . }}
+{{- $scheme := empty $tls | ternary "HTTP" "HTTPS" }}
+# The number of nodes is not in the pod template, so that scaling restarts no pod. A node reads it at its start, as --expect.
+# A new cluster thus needs all nodes, and added pods can never found a second cluster among themselves.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ $name }}
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{- include "broky.labels" . | nindent 4 }}
+data:
+  nodes: {{ int .Values.nodes | quote }}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ $name }}
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{- include "broky.labels" . | nindent 4 }}
+spec:
+  replicas: {{ int .Values.nodes }}
+  serviceName: {{ $name }}-nodes
+  # No node is ready before the nodes have met, so they must start together. A rollout still takes one pod at a time.
+  podManagementPolicy: Parallel
+  selector:
+    matchLabels: {{- include "broky.nodeSelector" . | nindent 6 }}
+  template:
+    metadata:
+      labels: {{- include "broky.nodeSelector" . | nindent 8 }}
+      {{- with .Values.podAnnotations }}
+      annotations: {{- toYaml . | nindent 8 }}
+      {{- end }}
+    spec:
+      {{- include "broky.pod" . | nindent 6 }}
+      {{- with .Values.affinity }}
+      affinity: {{- toYaml . | nindent 8 }}
+      {{- end }}
+      topologySpreadConstraints:
+        {{- range list "kubernetes.io/hostname" "topology.kubernetes.io/zone" }}
+        - topologyKey: {{ . }}
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {{- include "broky.nodeSelector" $ | nindent 14 }}
+        {{- end }}
+      containers:
+        - name: broky
+          {{- include "broky.container" . | nindent 10 }}
+          args: [serve]
+          env: {{- include "broky.env" . | nindent 12 }}
+          ports:
+            - {name: clients, containerPort: 7400}
+            - {name: peers, containerPort: 7401}
+            - {name: admin, containerPort: 7402}
+          resources: {{- toYaml .Values.resources | nindent 12 }}
+          # A restarted node is ready when the next node may stop. A rollout waits for this probe, so its period is short.
+          readinessProbe:
+            httpGet: {path: /readyz, port: admin, scheme: {{ $scheme }}}
+            periodSeconds: 1
+            timeoutSeconds: 3
+          # A restart discards the node's messages, so only a minute without an answer causes one.
+          livenessProbe:
+            httpGet: {path: /healthz, port: admin, scheme: {{ $scheme }}}
+            periodSeconds: 10
+            timeoutSeconds: 5
+            failureThreshold: 6
+          {{- if or $tls .Values.access.secret .Values.volume.enabled }}
+          # Without subPath, Kubernetes updates the files of a changed Secret, and the node reloads them.
+          volumeMounts:
+            {{- if $tls }}
+            - {name: tls, mountPath: /tls, readOnly: true}
+            {{- end }}
+            {{- if .Values.access.secret }}
+            - {name: access, mountPath: /access, readOnly: true}
+            {{- end }}
+            {{- if .Values.volume.enabled }}
+            - {name: data, mountPath: /data}
+            {{- end }}
+          {{- end }}
+      {{- if or $tls .Values.access.secret }}
+      volumes:
+        {{- with $tls }}
+        - name: tls
+          secret: {secretName: {{ quote . }}}
+        {{- end }}
+        {{- with .Values.access.secret }}
+        - name: access
+          secret: {secretName: {{ quote . }}}
+        {{- end }}
+      {{- end }}
+  {{- if .Values.volume.enabled }}
+  # A forgotten node cannot start with its old control log, so a later pod of the same name needs an empty volume.
+  persistentVolumeClaimRetentionPolicy:
+    whenScaled: Delete
+    whenDeleted: Delete
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with .Values.volume.storageClass }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+        resources:
+          requests:
+            storage: {{ .Values.volume.size }}
+  {{- end }}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: {{ $name }}
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{- include "broky.labels" . | nindent 4 }}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {{- include "broky.nodeSelector" . | nindent 6 }}

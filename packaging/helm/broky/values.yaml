@@ -1,0 +1,65 @@
+# docs/kubernetes.md describes these values.
+
+# Change this number with `helm upgrade`. `kubectl scale` removes pods without moving their messages.
+nodes: 3
+
+image:
+  # There is no public image: build one, and name it here.
+  repository: broky
+  # Empty: the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+  # Names of Secrets.
+  pullSecrets: []
+
+# Of each node. The CPU limit sets the number of workers. The memory limit, in Mi or Gi, sets the memory for messages.
+resources:
+  requests:
+    cpu: 250m
+  limits:
+    cpu: 2
+    memory: 768Mi
+
+# Further settings of `broky serve`, such as `BROKY_SHARDS: 4`.
+env: {}
+
+# Either value turns TLS on. Without TLS, every pod that reaches the nodes may do everything.
+tls:
+  # An existing Secret with tls.crt, tls.key and ca.crt.
+  secret: ""
+  # An issuer of cert-manager, such as {name: broky-ca, kind: Issuer}.
+  issuerRef: {}
+
+access:
+  # An existing Secret with access.toml: the users and their permissions.
+  secret: ""
+
+# A volume for the control log of each node. Messages are never on it.
+volume:
+  enabled: false
+  size: 1Gi
+  # Empty: the default class.
+  storageClass: ""
+
+# The two lists have entries as in the `from` of a NetworkPolicy. The default is all pods of the release's namespace.
+networkPolicy:
+  enabled: true
+  # May use the client port.
+  clients:
+    - podSelector: {}
+  # May use the admin port. Prometheus needs it.
+  admins:
+    - podSelector: {}
+
+# A PodMonitor and a PrometheusRule, for the Prometheus Operator.
+prometheus:
+  enabled: false
+  # Labels by which your Prometheus selects them.
+  labels: {}
+
+podAnnotations: {}
+nodeSelector: {}
+tolerations: []
+affinity: {}
+priorityClassName: ""
+clusterDomain: cluster.local
