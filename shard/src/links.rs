@@ -10,7 +10,7 @@ use broky_proto::id::{Epoch, Member};
 use broky_proto::replicate::{PeerError, vbucket as vbucket_of};
 use broky_proto::time::Timestamp;
 
-use crate::follower::{Attached, InboundError, detach};
+use crate::follower::{Attached, InboundError, check_vbuckets, detach};
 use crate::leader::{CatchUp, IDLE_AFTER, IDLE_PERIOD, PING_PERIOD, TICK};
 use crate::outbox::{InboundId, Outbox, SessionId};
 use crate::shard::Shard;
@@ -161,6 +161,7 @@ impl Shard {
 
     /// Makes the logs continue at the offsets that the leader sends next.
     fn handle_begin(&mut self, id: InboundId, begin: Begin, out: &mut Outbox) -> Result<u64, InboundError> {
+        check_vbuckets(begin.vbuckets.iter().map(|entry| entry.vbucket), self.config.vbuckets)?;
         let mut detached = Detached::default();
         for entry in begin.vbuckets {
             let vbucket = vbucket_of(entry.vbucket, self.config.vbuckets)?;
@@ -192,6 +193,7 @@ impl Shard {
     /// # Errors
     /// The vbucket does not exist.
     fn handle_values(&mut self, leader: Member, values: Vec<Values>, out: &mut Outbox) -> Result<(), PeerError> {
+        check_vbuckets(values.iter().map(|entry| entry.vbucket), self.config.vbuckets)?;
         for Values { vbucket, epoch, messages, is_last } in values {
             let vbucket = vbucket_of(vbucket, self.config.vbuckets)?;
             if !self.follower().follows_in(vbucket, leader, Epoch(epoch)) {

@@ -9,7 +9,7 @@ use broky_proto::id::{Epoch, Lineage, MapVersion, Offset, VBucketId};
 use broky_proto::replicate::{encode_to_leader, vbucket as vbucket_of};
 use broky_replication::{AttachError, Attachment, Role};
 
-use super::{Follower, InboundError};
+use super::{Follower, InboundError, check_vbuckets};
 use crate::outbox::{InboundId, Outbox};
 
 /// How an attachment has changed a follower's log. The caller applies these changes to the blocks and the readers.
@@ -40,7 +40,7 @@ impl Follower<'_> {
         attach: Attach,
         out: &mut Outbox,
     ) -> Result<(), InboundError> {
-        attach.vbuckets.iter().try_for_each(|asked| vbucket_of(asked.vbucket, self.vbuckets).map(drop))?;
+        check_vbuckets(attach.vbuckets.iter().map(|asked| asked.vbucket), self.vbuckets)?;
         if MapVersion(attach.map_version) > self.map_version {
             self.from_leaders.link_mut(id).waiting = Some(attach);
             return Ok(());

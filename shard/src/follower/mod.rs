@@ -12,6 +12,7 @@
 //! so the old leader does not count the ignored messages as replicated.
 
 mod attach;
+mod check;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use std::sync::Arc;
 use broky_delivery::{ArenaId, Block, Run};
 use broky_proto::data_v1::{Ack, Attach, Committed, Detached, Reading, Replicated, Synced, to_leader};
 use broky_proto::id::{Epoch, MapVersion, Member, Offset, ProducerId, Sequence, VBucketCount, VBucketId};
-use broky_proto::replicate::{PeerError, ReplicatedOrigin, ReplicatedRun, encode_to_leader, vbucket as vbucket_of};
+use broky_proto::replicate::{PeerError, ReplicatedRun, encode_to_leader, vbucket as vbucket_of};
 use broky_proto::vbucket_map::VBucketMap;
 use broky_proto::wire::{stored_messages, stored_position};
 use broky_replication::{Following, ProducerState, Replica, Role, SequenceRun};
@@ -27,6 +28,8 @@ use bytes::Bytes;
 use thiserror::Error;
 
 pub(crate) use self::attach::Attached;
+use self::check::Header;
+pub(crate) use self::check::check_vbuckets;
 use crate::commit::block::{Part, origins_of, part_of};
 use crate::commit::pending::Pending;
 use crate::memory::arena::Arenas;
@@ -91,12 +94,6 @@ pub(crate) struct FromLeaders {
     /// of the log starts after messages that the leader had already evicted. So the leader still has to send their
     /// retained values separately.
     lacks_values: BTreeSet<VBucketId>,
-}
-
-/// The checked header of a replicated block.
-pub(crate) struct Header {
-    runs: Vec<ReplicatedRun>,
-    origins: Vec<Origin>,
 }
 
 /// Stores the vbuckets that a shard follows. Borrows only the necessary components of [`crate::Shard`].
@@ -191,11 +188,11 @@ impl Follower<'_> {
         leader: Member,
         block: &Replicated,
     ) -> Result<Header, InboundError> {
-        block.check()?;
+        let header = Header::of(block, self.vbuckets)?;
         if let Some(committed) = &block.committed {
             self.handle_committed(id, leader, committed)?;
         }
-        Ok(Header { runs: block.runs(self.vbuckets)?, origins: block.origins()?.iter().map(origin).collect() })
+        Ok(header)
     }
 
     /// Appends a block to the logs of its vbuckets. `framed` is this shard's copy of the messages, and lies in `arena`.
@@ -204,11 +201,10 @@ impl Follower<'_> {
         id: InboundId,
         leader: Member,
         block: &Replicated,
-        Header { mut runs, origins }: Header,
+        Header { mut runs, origins, messages }: Header,
         (arena, framed): (ArenaId, Bytes),
         out: &mut Outbox,
     ) -> Result<u64, InboundError> {
-        let messages = runs.iter().map(|run| run.count).fold(0_u32, u32::saturating_add);
         let whole = Block {
             framed,
             runs: merged(&runs),
@@ -234,7 +230,7 @@ impl Follower<'_> {
             self.arenas.note_gone(stored.arena);
             return Err(error);
         }
-        self.note_producers(&origins, &runs, &stored)?;
+        self.note_producers(&origins, &runs, &stored);
         if block.is_committed {
             for run in stored.runs.iter() {
                 self.commit_to(leader, run.vbucket, run.end());
@@ -293,14 +289,9 @@ impl Follower<'_> {
     }
 
     /// Records which producers sent the messages. So this node recognises their retries if it becomes the leader.
-    fn note_producers(
-        &mut self,
-        origins: &[Origin],
-        runs: &[ReplicatedRun],
-        stored: &Block,
-    ) -> Result<(), InboundError> {
+    fn note_producers(&mut self, origins: &[Origin], runs: &[ReplicatedRun], stored: &Block) {
         if origins.is_empty() {
-            return Ok(());
+            return;
         }
         if let [run] = runs {
             for origin in origins {
@@ -310,27 +301,28 @@ impl Follower<'_> {
                     replica.note_producer(origin.producer, noted);
                 }
             }
-            return Ok(());
+            return;
         }
         let offsets = offsets_of(stored);
         for origin in origins {
-            let messages = offsets.get(origin.first as usize..).and_then(|rest| rest.get(..origin.count as usize));
-            let messages = messages.ok_or(InboundError::Content)?;
-            for (sequence, (vbucket, offset)) in (origin.sequence.0..).map(Sequence).zip(messages) {
-                let noted = SequenceRun { first: sequence, count: 1, offset: *offset };
+            let messages = offsets.iter().skip(origin.first as usize).take(origin.count as usize);
+            for (number, (vbucket, offset)) in (0..).zip(messages) {
+                let noted = SequenceRun { first: origin.sequence.plus(number), count: 1, offset: *offset };
                 if let Some(replica) = self.replica_mut(*vbucket) {
                     replica.note_producer(origin.producer, noted);
                 }
             }
         }
-        Ok(())
     }
 
     /// Restores the deduplication state that the leader sends at the end of a catch-up.
     pub(crate) fn handle_synced(&mut self, leader: Member, synced: Synced) -> Result<u64, InboundError> {
-        for entry in synced.vbuckets {
-            let vbucket = vbucket_of(entry.vbucket, self.vbuckets)?;
-            let states = entry.producers.into_iter().map(producer_state).collect::<Result<Vec<_>, _>>()?;
+        let mut checked = Vec::with_capacity(synced.vbuckets.len());
+        for mut entry in synced.vbuckets {
+            let states = entry.producers.drain(..).map(producer_state).collect::<Result<Vec<_>, _>>()?;
+            checked.push((vbucket_of(entry.vbucket, self.vbuckets)?, states, entry));
+        }
+        for (vbucket, states, entry) in checked {
             if self.follows_in(vbucket, leader, Epoch(entry.epoch))
                 && let Some(replica) = self.replica_mut(vbucket)
             {
@@ -355,6 +347,10 @@ impl Follower<'_> {
         leader: Member,
         notice: &Committed,
     ) -> Result<(), InboundError> {
+        if notice.vbuckets.len() != notice.high_watermarks.len() {
+            return Err(PeerError::Lengths.into());
+        }
+        check_vbuckets(notice.vbuckets.iter().copied(), self.vbuckets)?;
         for seq in &notice.seqs {
             let link = self.from_leaders.link_mut(id);
             let at = link.blocks.iter().position(|(known, _)| known == seq);
@@ -362,9 +358,6 @@ impl Follower<'_> {
             for run in runs.iter() {
                 self.commit_to(leader, run.vbucket, run.end());
             }
-        }
-        if notice.vbuckets.len() != notice.high_watermarks.len() {
-            return Err(PeerError::Lengths.into());
         }
         for (number, high) in notice.vbuckets.iter().zip(&notice.high_watermarks) {
             let vbucket = vbucket_of(*number, self.vbuckets)?;
@@ -432,11 +425,6 @@ pub(crate) fn detach(id: InboundId, detached: Detached, out: &mut Outbox) {
 /// replica ignores the leader's frames.
 fn is_following(role: &Role, leader: Member) -> bool {
     matches!(role, Role::Follower(following) if following.leader == leader && following.is_attached)
-}
-
-fn origin(origin: &ReplicatedOrigin) -> Origin {
-    let ReplicatedOrigin { first, count, producer, sequence } = *origin;
-    Origin { first, index: first, count, producer, sequence, reply: None }
 }
 
 /// Merges the offset ranges of the same vbucket: for example, `0..3` and `3..5` become `0..5`. The search for a range

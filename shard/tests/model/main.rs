@@ -10,6 +10,7 @@
 mod across;
 mod cluster;
 mod cursors;
+mod frames;
 mod gates;
 mod log;
 mod memory;

@@ -178,7 +178,7 @@ pub(crate) fn record(group: &str, name: &str, payload_bytes: usize) -> v1::Messa
 }
 
 /// A frame without its gRPC prefix.
-fn body(frame: &Frame) -> Bytes {
+pub(crate) fn body(frame: &Frame) -> Bytes {
     let bytes = [&frame.head[5..], &frame.body[..]].concat();
     assert!(bytes.len() <= broky_proto::replicate::FRAME_BYTES_MAX, "a frame has {} bytes", bytes.len());
     bytes.into()
