@@ -269,6 +269,7 @@ impl Shard {
         self.flush(out);
         self.send_late_notices(out);
         self.rewatch(out);
+        self.end_overdue_readers(out);
         self.settle_subscriptions(out);
         if self.now.since(self.periodic.passed_at) >= PASS_PERIOD {
             self.periodic.passed_at = self.now;

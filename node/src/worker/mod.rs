@@ -82,13 +82,16 @@ struct Worker {
 
 impl Worker {
     fn new(config: &WorkerConfig) -> Self {
+        let (mut shard, peers) = (Shard::new(config.shard.clone()), Peers::new(config));
+        // Timeouts can begin before the first tick.
+        shard.handle_time(peers.now());
         Self {
-            shard: OwnShard::new(Shard::new(config.shard.clone())),
+            shard: OwnShard::new(shard),
             inboxes: config.inboxes.clone(),
             clients: Clients::new(config),
             pushes: Pushes::new(config),
             readers: Readers::default(),
-            peers: Peers::new(config),
+            peers,
             forwards: Forwards::default(),
             relays: Relays::default(),
             groups: Groups::new(config.hub.clone()),

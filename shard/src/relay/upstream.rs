@@ -93,8 +93,8 @@ pub(crate) struct Upstreams {
     /// For each vbucket: the number of interests with a key_partition filter that selects this vbucket.
     narrow: VBucketMap<u32>,
     sources: VBucketMap<Source>,
-    /// Per vbucket: since when readers have waited for it. Readers wait while no node relays the vbucket and this node
-    /// has no in-sync copy. `None` while no reader waits.
+    /// Per vbucket: the first tick at which readers have waited for it. Readers wait while no node relays the vbucket
+    /// and this node has no in-sync copy. `None` while no reader waits.
     missing_since: VBucketMap<Option<Timestamp>>,
     /// Per vbucket: the skipped offsets that have not counted as news yet ([`NEWS_OFFSETS`]).
     unrated: VBucketMap<u64>,
@@ -308,7 +308,7 @@ impl Shard {
                     watch.entry(link).or_default().vbuckets.push(entry);
                 }
             }
-            self.note_missing(vbucket, out);
+            self.note_missing(vbucket);
         }
         for (link, frame) in unwatch {
             out.to_upstreams.push((link, encode_to_owner(to_owner::Frame::Unwatch(frame)).into()));
@@ -318,25 +318,36 @@ impl Shard {
         }
     }
 
-    /// Ends the relay of a vbucket that no reader wants any more. When readers have waited for a vbucket for
-    /// [`PATIENCE`], ends their subscriptions.
-    fn note_missing(&mut self, vbucket: VBucketId, out: &mut Outbox) {
-        let is_wanted = self.upstreams.wants(vbucket);
-        let view = self.delivery.feed().view(vbucket);
-        let is_missing = is_wanted && !view.is_ready();
-        if !is_wanted && view.is_relayed() {
+    /// Ends the relay of a vbucket that no reader wants any more, and records whether readers wait for the vbucket.
+    fn note_missing(&mut self, vbucket: VBucketId) {
+        if !self.upstreams.wants(vbucket) && self.delivery.feed().view(vbucket).is_relayed() {
             self.delivery.view_mut(vbucket).end_relayed();
         }
-        self.upstreams.lacks_vbuckets |= is_missing;
-        let now = self.now;
-        let since = self.upstreams.missing_since.at_mut(vbucket);
-        if !is_missing {
-            *since = None;
+        if self.is_missing(vbucket) {
+            self.upstreams.lacks_vbuckets = true;
+        } else {
+            *self.upstreams.missing_since.at_mut(vbucket) = None;
+        }
+    }
+
+    fn is_missing(&self, vbucket: VBucketId) -> bool {
+        self.upstreams.wants(vbucket) && !self.delivery.feed().view(vbucket).is_ready()
+    }
+
+    /// Ends the subscriptions that have waited for a vbucket for [`PATIENCE`].
+    ///
+    /// Call this only in a tick. At other times the shard's clock can be far behind, for example in a new or paused
+    /// process. A wait that began at such a time would end at the next tick.
+    pub(crate) fn end_overdue_readers(&mut self, out: &mut Outbox) {
+        if !self.upstreams.lacks_vbuckets {
             return;
         }
-        if now.since(*since.get_or_insert(now)) >= PATIENCE {
-            *since = Some(now);
-            self.delivery.end_readers_of(vbucket, &mut out.woken_parts);
+        for vbucket in self.owned().filter(|vbucket| self.is_missing(*vbucket)).collect::<Vec<_>>() {
+            let since = self.upstreams.missing_since.at_mut(vbucket).get_or_insert(self.now);
+            if self.now.since(*since) >= PATIENCE {
+                *since = self.now;
+                self.delivery.end_readers_of(vbucket, &mut out.woken_parts);
+            }
         }
     }
 

@@ -244,3 +244,19 @@ fn each_new_subscription_waits_the_full_time_for_an_unreachable_leader() {
     shard.handle_tick(at(72), at(72), out);
     assert!(matches!(shard.poll_subscription(&|| 0, second, out), Poll::Ended(_)));
 }
+
+#[test]
+fn subscription_before_the_first_tick_waits_the_full_time() {
+    let (mut shard, out) = (leading(0, 1), &mut Outbox::default());
+    // The clock of a node does not start at zero.
+    let at = |seconds: u64| Timestamp::default().plus(Duration::from_secs(86_400 + seconds));
+    let start = Some(v1::Start { start: Some(v1::start::Start::Earliest(v1::Earliest {})) });
+    let open = v1::Open { patterns: vec!["*".into()], start, ..v1::Open::default() };
+    let reader = shard.open_subscription(open, out).unwrap();
+    for seconds in [0, 9] {
+        shard.handle_tick(at(seconds), at(seconds), out);
+        assert!(matches!(shard.poll_subscription(&|| 0, reader, out), Poll::Pending), "after {seconds} s");
+    }
+    shard.handle_tick(at(10), at(10), out);
+    assert!(matches!(shard.poll_subscription(&|| 0, reader, out), Poll::Ended(_)));
+}
