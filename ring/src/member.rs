@@ -59,6 +59,12 @@ impl Copies {
     /// Three copies. A commit needs at least two of them in sync.
     pub const DEFAULT: Self = Self { replicas: 3, min_isr: 2 };
 
+    /// `replicas` copies with the default `min_isr`: two, or one with a single copy.
+    #[must_use]
+    pub fn of(replicas: u8) -> Self {
+        Self { replicas, min_isr: replicas.min(Self::DEFAULT.min_isr) }
+    }
+
     /// Whether `replicas` and `min_isr` are within their documented ranges.
     #[must_use]
     pub fn is_valid(self) -> bool {

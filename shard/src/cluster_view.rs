@@ -21,7 +21,7 @@ pub(crate) struct Assignment {
     /// Former ISR members that can still be elected. They hold all committed messages, because the ISR has been too
     /// small to commit ever since they left it.
     pub(crate) eligible: Vec<Member>,
-    /// Whether every replica is in the ISR.
+    /// Whether every replica is in the ISR, and the vbucket has as many replicas as its target.
     pub(crate) is_whole: bool,
     pub(crate) lineage: Lineage,
     pub(crate) lineage_end: Lineage,
@@ -44,7 +44,7 @@ impl Assignment {
             isr_version: vbucket.isr_version,
             min_isr: usize::from(vbucket.min_isr).max(1),
             eligible: vbucket.eligible.clone(),
-            is_whole: vbucket.isr.len() >= vbucket.replicas.len(),
+            is_whole: vbucket.isr.len() >= vbucket.replicas.len().max(vbucket.target.0.len()),
             lineage: vbucket.lineage,
             lineage_end: vbucket.lineage_end,
             learners: vbucket.learners.clone(),

@@ -28,7 +28,7 @@ pub struct ClusterStatus {
     pub vbuckets: usize,
     /// Vbuckets without a leader.
     pub leaderless: usize,
-    /// Vbuckets with a replica that is not in sync, or without any replica.
+    /// Vbuckets with a replica that is not in sync, or with fewer copies than the cluster should have.
     pub under_replicated: usize,
     /// Vbuckets that cannot commit messages, because too few replicas are in sync.
     pub frozen: usize,
@@ -133,7 +133,7 @@ impl Control {
             is_current,
             vbuckets: map.vbuckets().count(),
             leaderless: count(&|vb| vb.leader.is_none()),
-            under_replicated: count(&|vb| vb.isr.len() < vb.replicas.len().max(1)),
+            under_replicated: map.missing_copies().filter(|missing| *missing > 0).count(),
             frozen: count(&|vb| vb.is_frozen()),
             moving: count(&|vb| !vb.learners.is_empty()),
             misplaced: count(&is_misplaced),

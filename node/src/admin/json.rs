@@ -112,7 +112,7 @@ pub struct Overview {
     /// For each vbucket: the index of its leader in `nodes`.
     #[serde(default)]
     pub leaders: Vec<Option<usize>>,
-    /// For each vbucket: the number of its replicas that are not in sync.
+    /// For each vbucket: the number of in-sync copies that it lacks.
     #[serde(default)]
     pub missing_copies: Vec<usize>,
     /// The groups with problems, then those with the largest lag. `None` in the answer of a node of version 0.2.0.

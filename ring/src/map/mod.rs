@@ -124,6 +124,36 @@ impl ClusterMap {
         self.copies
     }
 
+    /// The number of replicas and the `min_isr` that each vbucket should have now. These are the configured values,
+    /// capped at the number of nodes that are not draining. Dead nodes count too, so only draining or removing a node
+    /// lowers the cap.
+    #[must_use]
+    pub fn goal(&self) -> Copies {
+        self.capped(self.copies)
+    }
+
+    /// For each vbucket: the number of in-sync copies that it lacks. A replica outside the ISR counts, and so does a
+    /// copy that no node holds yet, for example after the removal of a dead node.
+    pub fn missing_copies(&self) -> impl Iterator<Item = usize> {
+        let wanted = usize::from(self.goal().replicas);
+        self.vbuckets.iter().map(move |vb| wanted.max(vb.replicas.len()).saturating_sub(vb.isr.len()))
+    }
+
+    /// The number of vbuckets that would reject pushes if the cluster got the settings `copies` now. A higher `min_isr`
+    /// waits for new copies, but not for a replica that is out of sync.
+    #[must_use]
+    pub fn frozen_by(&self, copies: Copies) -> usize {
+        let wanted = usize::from(self.capped(copies).min_isr);
+        let freezes = |vb: &&VBucket| wanted.min(vb.replicas.len()) > vb.isr.len().max(vb.min_isr.into());
+        if copies == self.copies { 0 } else { self.vbuckets.iter().filter(freezes).count() }
+    }
+
+    /// Lowers `copies` to the number of nodes that are not draining.
+    #[must_use]
+    pub fn capped(&self, copies: Copies) -> Copies {
+        copies.capped(self.nodes.values().filter(|node| !node.is_draining).count())
+    }
+
     /// The number of vbuckets. `None` before the cluster is founded.
     #[must_use]
     pub fn vbucket_count(&self) -> Option<VBucketCount> {

@@ -1,4 +1,8 @@
 //! Founds the cluster, and changes its number of replicas and its `min_isr`.
+//!
+//! New settings move no copy themselves. Placement computes new targets, and ordinary moves follow. A vbucket gets a
+//! higher `min_isr` as its new copies enter the ISR. But replicas that are out of sync count at once, so a proposer must
+//! check [`ClusterMap::frozen_by`] first.
 
 use std::num::NonZeroU16;
 

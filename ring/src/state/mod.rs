@@ -98,12 +98,10 @@ impl ClusterState {
         !self.map.vbuckets.is_empty()
     }
 
-    /// The number of replicas and the `min_isr` that each vbucket should have now. These are the configured values,
-    /// capped at the number of nodes that are not draining. Dead nodes count too, so only draining or removing a node
-    /// lowers the cap.
+    /// The number of replicas and the `min_isr` that each vbucket should have now: see [`ClusterMap::goal`].
     #[must_use]
     pub fn goal(&self) -> Copies {
-        self.map.copies.capped(self.staying().count())
+        self.map.goal()
     }
 
     /// Applies the raft entry at `index`. The index must be above those of all applied entries. A rejected command

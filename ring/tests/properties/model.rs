@@ -309,7 +309,7 @@ impl World {
             0 => Command::Drain { node, force: b > 128 },
             1 => Command::Undrain { node },
             2 => Command::Forget { node },
-            3 => Command::Configure { copies: Copies { replicas: 3, min_isr: 1 + b % 3 } },
+            3 => Command::Configure { copies: Copies { replicas: 1 + c / 8 % 4, min_isr: 1 + b % 3 } },
             4 => Command::Move { steps: vec![Step::TransferLeadership { vbucket: id, to: node }] },
             5 => return self.start(b % 5),
             _ => {

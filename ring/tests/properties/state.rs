@@ -27,6 +27,11 @@ fn ops(len: usize) -> impl Strategy<Value = Vec<Op>> {
     prop::collection::vec(op, 1..len)
 }
 
+/// Valid settings for four nodes.
+fn copies() -> impl Strategy<Value = Copies> {
+    (1..=4_u8, 1..=4_u8).prop_map(|(replicas, min_isr)| Copies { replicas, min_isr: min_isr.min(replicas) })
+}
+
 const VBUCKETS: u16 = 8;
 
 fn node(at: u8) -> NodeId {
@@ -259,17 +264,33 @@ proptest! {
         prop_assert_eq!(state.next_moves(MoveLimits::default()), []);
     }
 
-    /// After any history, all nodes return and the controller runs. Then every vbucket is replicated, balanced and at
-    /// its target, and no move is left to propose.
+    /// After any history, `frozen_by` predicts the effect of new settings. If it allows them, no vbucket freezes.
     #[test]
-    fn any_state_heals(ops in ops(80)) {
+    fn new_settings_freeze_only_the_predicted_vbuckets(ops in ops(80), copies in copies()) {
         let mut state = founded(2);
         for op in ops {
             for command in commands(&state, op) {
                 state.apply(LogIndex(state.applied().0 + 1), command);
             }
         }
-        let mut heal = vec![Command::Configure { copies: Copies::DEFAULT }];
+        let before = state.map().clone();
+        state.apply(LogIndex(state.applied().0 + 1), Command::Configure { copies });
+        let pairs = before.vbuckets().zip(state.map().vbuckets());
+        let frozen = pairs.filter(|((_, old), (_, new))| new.is_frozen() && new.min_isr > old.min_isr).count();
+        prop_assert_eq!(frozen, before.frozen_by(copies));
+    }
+
+    /// After any history, all nodes return and the controller runs. Then every vbucket has the configured copies, is
+    /// balanced and at its target, and no move is left to propose.
+    #[test]
+    fn any_state_heals(ops in ops(80), copies in copies()) {
+        let mut state = founded(2);
+        for op in ops {
+            for command in commands(&state, op) {
+                state.apply(LogIndex(state.applied().0 + 1), command);
+            }
+        }
+        let mut heal = vec![Command::Configure { copies }];
         for name in 0..4_u8 {
             let (name, boot) = (format!("n{name}"), BootId([name, 255, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14]));
             heal.push(Command::Register { name, boot, addresses: Addresses::default(), zone: Zone::default() });
@@ -284,7 +305,7 @@ proptest! {
         converge(&mut state);
         for (_, vb) in state.map().vbuckets() {
             prop_assert_eq!(vb.leader.map(|leader| leader.node), vb.target.leader(), "{:?}", vb);
-            prop_assert_eq!((vb.isr.len(), vb.min_isr, vb.learners.len()), (3, 2, 0));
+            prop_assert_eq!((vb.isr.len(), vb.min_isr, vb.learners.len()), (copies.replicas.into(), copies.min_isr, 0));
             prop_assert_eq!(&vb.replicas, &vb.target.0);
         }
     }

@@ -110,8 +110,8 @@ impl Leader<'_> {
         session.is_synced_throughout() || !session.stages().any(lacks)
     }
 
-    /// Whether the follower on this link is catching up in an under-replicated vbucket: one with a replica outside its
-    /// ISR.
+    /// Whether the follower on this link is catching up in an under-replicated vbucket: one with too few in-sync
+    /// copies.
     fn lacks_copies(&self, id: SessionId) -> bool {
         let session = self.leading.session(id);
         if session.is_settled() {

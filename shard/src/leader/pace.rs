@@ -8,12 +8,12 @@ use broky_delivery::Block;
 /// The work for each message, in addition to its bytes. Reading, sending and storing a message takes about as long as
 /// copying this many bytes.
 const MESSAGE_WORK: usize = 512;
-/// The allowance while one of the copied vbuckets is under-replicated: a replica is outside its ISR.
+/// The allowance while one of the copied vbuckets is under-replicated: it has too few in-sync copies.
 ///
 /// That allows about 400 MiB/s with messages of 1 KiB, or 140 MiB/s with messages of 128 B. Copying at this rate takes
 /// a third of a core, at both the leader and the follower.
 const CATCH_UP_PER_TICK: usize = 32 << 20;
-/// The allowance for rebalancing, while all existing replicas of the copied vbuckets are in sync. No redundancy is
+/// The allowance for rebalancing, while the copied vbuckets have all their copies in sync. No redundancy is
 /// missing then, and faster copying would delay pushes.
 const MOVE_PER_TICK: usize = 1 << 20;
 

@@ -236,7 +236,7 @@ fn record_cluster(cluster: &ClusterStatus) {
     for (fault, count) in faults {
         labelled(Kind::Gauge, "broky_cluster_vbuckets", ("fault", fault), *count as u64).help(
             "Vbuckets by fault, as this node knows it. leaderless and frozen take no messages; under_replicated \
-             have lost a replica; moving are being copied.",
+             lack an in-sync copy; moving are being copied.",
         );
     }
 }

@@ -253,13 +253,12 @@ impl Admin {
         slowest.truncate(SLOWEST_MAX);
         events.sort_by(|one, other| one.time.total_cmp(&other.time));
         events.drain(..events.len().saturating_sub(EVENTS_MAX));
-        let missing = map.vbuckets().map(|(_, it)| it.replicas.len().max(1).saturating_sub(it.isr.len()));
         let mut overview = Overview {
             node: self.name.clone(),
             time: unix_seconds(),
             cluster,
             leaders: leaders(&map),
-            missing_copies: missing.collect(),
+            missing_copies: map.missing_copies().collect(),
             groups: None,
             groups_omitted: 0,
             groups_silent: Vec::new(),
