@@ -80,12 +80,7 @@ impl ClusterState {
         if !is_placed && self.map.nodes.len() < usize::from(self.expect) {
             return Vec::new();
         }
-        let candidates: Vec<Candidate> = self
-            .map
-            .nodes()
-            .filter(|(id, _)| self.is_placeable(*id))
-            .map(|(id, node)| Candidate { node: id, zone: node.zone.clone(), is_open: self.map.alive(id).is_some() })
-            .collect();
+        let candidates = self.candidates();
         if candidates.is_empty() {
             return Vec::new();
         }
@@ -101,6 +96,28 @@ impl ClusterState {
             .filter(|((_, after), before)| after != before)
             .map(|(new, _)| new)
             .collect()
+    }
+
+    /// The nodes over which placement spreads the copies.
+    ///
+    /// A dead node normally keeps its copies until it is evicted, so that a restart moves no data. But a living node
+    /// without copies needs data anyway. Dead nodes are then left out, so that this node restores the missing copies.
+    /// They stay out until they return, unless the other nodes are too few.
+    fn candidates(&self) -> Vec<Candidate> {
+        let placed: BTreeSet<NodeId> = self.map.vbuckets.iter().flat_map(|it| it.target.0.iter().copied()).collect();
+        let mut candidates: Vec<Candidate> = self
+            .map
+            .nodes()
+            .filter(|(id, _)| self.is_placeable(*id))
+            .map(|(id, node)| Candidate { node: id, zone: node.zone.clone(), is_open: self.map.alive(id).is_some() })
+            .collect();
+        let has_newcomer = candidates.iter().any(|it| it.is_open && !placed.contains(&it.node));
+        let dead = candidates.iter().filter(|it| !it.is_open).map(|it| it.node);
+        let mut left_out: Vec<NodeId> = dead.filter(|node| has_newcomer || !placed.contains(node)).collect();
+        left_out.sort_by_key(|node| placed.contains(node));
+        left_out.truncate(candidates.len().saturating_sub(self.map.copies.replicas.into()));
+        candidates.retain(|it| !left_out.contains(&it.node));
+        candidates
     }
 
     fn next_steps(&self, limits: MoveLimits, unsettled: &BTreeSet<VBucketId>) -> Vec<Step> {
@@ -152,8 +169,16 @@ impl ClusterState {
         }
         // Drop old copies only when all live nodes that should hold the vbucket are in the ISR.
         let has_it = |node: &NodeId| self.map.alive(*node).is_none_or(|member| vbucket.isr.contains(&member));
-        let mut obsolete = vbucket.replicas.iter().map(|node| Step::Drop { vbucket: id, node: *node });
-        if vbucket.target.0.iter().all(has_it) { obsolete.find(can) } else { None }
+        let obsolete = vbucket.replicas.iter().copied().filter(|node| !self.is_substitute(vbucket, *node));
+        let mut drops = obsolete.map(|node| Step::Drop { vbucket: id, node });
+        if vbucket.target.0.iter().all(has_it) { drops.find(can) } else { None }
+    }
+
+    /// Whether the vbucket needs the in-sync copy of `node`, because a node of its target is dead. A draining node gives
+    /// up its copy nevertheless.
+    fn is_substitute(&self, vbucket: &VBucket, node: NodeId) -> bool {
+        let is_in_sync = vbucket.isr.iter().any(|member| member.node == node);
+        is_in_sync && vbucket.isr.len() <= vbucket.target.0.len() && !self.is_draining(node)
     }
 
     /// The node that should take over from `leader`. `None` when `leader` should stay.
