@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use broky_proto::id::{Member, NodeId};
 use broky_ring::map::Liveness;
+use broky_ring::member::Copies;
 
 use super::network::Place;
 use super::rng::Rng;
@@ -32,6 +33,8 @@ pub(super) enum Fault {
     Total,
     Leaderless,
     Churn,
+    /// An operator changes `replicas` and `min_isr`.
+    Set,
 }
 
 impl Fault {
@@ -48,6 +51,7 @@ impl Fault {
             Self::Total => "total",
             Self::Leaderless => "leaderless",
             Self::Churn => "churn",
+            Self::Set => "set",
         }
     }
 
@@ -68,6 +72,7 @@ impl Fault {
             Self::Churn => 13,
             Self::Stall => 14,
             Self::EndStall(at) => 15 | at.code() << 8,
+            Self::Set => 16,
         }
     }
 }
@@ -103,6 +108,7 @@ impl World {
             Fault::Total,
             Fault::Leaderless,
             Fault::Churn,
+            Fault::Set,
         ] {
             self.strike_later(fault);
         }
@@ -121,6 +127,7 @@ impl World {
             Fault::Total => options.total_every_ms,
             Fault::Leaderless => options.leaderless_every_ms,
             Fault::Churn => options.churn_every_ms,
+            Fault::Set => options.set_every_ms,
             Fault::Restart(_) | Fault::Resume(_) | Fault::EndStall(_) | Fault::CutWay(..) | Fault::ClogWay(..) => 0,
         };
         if every > 0 {
@@ -182,6 +189,7 @@ impl World {
                 self.metadata.lose_leader(until);
             }
             Fault::Churn => self.churn(),
+            Fault::Set => self.set_copies(),
             Fault::Restart(_) | Fault::Resume(_) | Fault::EndStall(_) | Fault::CutWay(..) | Fault::ClogWay(..) => {}
         }
     }
@@ -256,6 +264,12 @@ impl World {
         self.note_decisions();
     }
 
+    fn set_copies(&mut self) {
+        let [replicas, min_isr] = [(); 2].map(|()| self.nemesis.rng.pick(&[1, 2, 3]).unwrap());
+        self.metadata.set(Copies { replicas, min_isr: min_isr.min(replicas) });
+        self.note_decisions();
+    }
+
     fn is_evicted_alive(&self, id: NodeId) -> bool {
         let Some(node) = self.metadata.map().node(id) else { return false };
         let member = Member { node: id, incarnation: node.incarnation };
@@ -297,6 +311,8 @@ impl World {
         let now = self.now();
         self.metadata.lose_leader(now);
         self.metadata.undrain();
+        // The history checker expects the number of copies with which the run began.
+        self.metadata.restore(self.options.copies());
         for at in 0..self.nodes.len() {
             self.resume_node(at);
             self.workers_of(at).for_each(|worker| self.end_stall(worker));

@@ -70,8 +70,7 @@ impl Metadata {
             is_broadcast_due: false,
             changes: is_recorded.then(Vec::new),
         };
-        let small = |number: u64| u8::try_from(number).unwrap_or(u8::MAX);
-        let copies = Copies { replicas: small(options.replicas), min_isr: small(options.min_isr) };
+        let copies = options.copies();
         let vbuckets = VBucketCount::new(u32::try_from(options.vbuckets).unwrap()).unwrap();
         let shards = NonZeroU16::new(u16::try_from(options.shards).unwrap()).unwrap();
         let (cluster, shards, expect) = (CLUSTER, shards, u16::try_from(options.nodes).unwrap_or(1));
@@ -197,6 +196,20 @@ impl Metadata {
             Liveness::Alive => drop(self.apply(Command::Drain { node: id, force: false })),
             Liveness::Fenced => drop(self.apply(Command::Evict { member })),
             Liveness::Evicted => drop(self.apply(Command::Forget { node: id })),
+        }
+    }
+
+    /// Changes the number of copies as `broky set` does: not if a vbucket would then reject pushes.
+    pub(super) fn set(&mut self, copies: Copies) {
+        if self.map().frozen_by(copies) == 0 {
+            self.restore(copies);
+        }
+    }
+
+    /// Changes the number of copies, even if vbuckets then reject pushes until their replicas are in sync.
+    pub(super) fn restore(&mut self, copies: Copies) {
+        if copies != self.map().copies() {
+            self.apply(Command::Configure { copies });
         }
     }
 

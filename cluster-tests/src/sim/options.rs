@@ -7,6 +7,8 @@
 use std::fmt;
 use std::time::Duration;
 
+use broky_ring::member::Copies;
+
 use super::rng::Rng;
 
 /// The options of a run.
@@ -85,6 +87,8 @@ pub struct Options {
     /// The mean time between two changes to the set of nodes, in milliseconds. 0 means never. A change adds a node,
     /// takes one step to remove a node, or cancels all drains.
     pub churn_every_ms: u64,
+    /// The mean time between two changes of `replicas` and `min_isr`, in milliseconds. 0 means never.
+    pub set_every_ms: u64,
     /// The number of consumer groups, 0 to 9.
     pub groups: u64,
     /// A group saves its messages at once when it has this many unsaved ones. 0 means the group's own limit.
@@ -117,8 +121,10 @@ impl Options {
         // options.
         let mut of_groups = Rng::stream(seed, "group options");
         let mut of_workers = Rng::stream(seed, "worker options");
+        let mut of_copies = Rng::stream(seed, "copy options");
         Self {
             seed,
+            set_every_ms: if of_copies.chance(150) { of_copies.between(1_000, 8_000) } else { 0 },
             shards: of_workers.between(1, 7),
             spare_workers: of_workers.between(0, 3),
             credit_per_mille: if of_workers.chance(400) { of_workers.between(200, 1_000) } else { 0 },
@@ -167,7 +173,13 @@ impl Options {
         Duration::from_secs(self.seconds)
     }
 
-    fn fields(&mut self) -> [(&'static str, &mut u64); 39] {
+    /// The settings with which the cluster is founded.
+    pub(super) fn copies(&self) -> Copies {
+        let small = |number: u64| u8::try_from(number).unwrap_or(u8::MAX);
+        Copies { replicas: small(self.replicas), min_isr: small(self.min_isr) }
+    }
+
+    fn fields(&mut self) -> [(&'static str, &mut u64); 40] {
         [
             ("nodes", &mut self.nodes),
             ("shards", &mut self.shards),
@@ -202,6 +214,7 @@ impl Options {
             ("total_every_ms", &mut self.total_every_ms),
             ("leaderless_every_ms", &mut self.leaderless_every_ms),
             ("churn_every_ms", &mut self.churn_every_ms),
+            ("set_every_ms", &mut self.set_every_ms),
             ("groups", &mut self.groups),
             ("unsaved_max", &mut self.unsaved_max),
             ("backlog_messages", &mut self.backlog_messages),
@@ -245,7 +258,7 @@ mod tests {
         let mut again = Options { seed: 7, ..Options::of(8) };
         options.to_string().split(' ').skip(1).for_each(|assignment| again.set(assignment).unwrap());
         assert_eq!(again, options);
-        assert_eq!(options.to_string().split(' ').count(), 40);
+        assert_eq!(options.to_string().split(' ').count(), 41);
         assert!(again.set("nodes").is_err() && again.set("nodes=x").is_err() && again.set("node=1").is_err());
     }
 }
