@@ -13,6 +13,7 @@ use crate::cert::args::CertArgs;
 use crate::demo::args::DemoArgs;
 use crate::manual::ManualArgs;
 use crate::operate::args::{DrainArgs, ExplainArgs, ForgetArgs, GroupsArgs, ListArgs, StatusArgs, TopArgs};
+use crate::operate::set::SetArgs;
 use crate::push::args::PushArgs;
 use crate::reply::args::ReplyArgs;
 use crate::request::args::RequestArgs;
@@ -85,6 +86,8 @@ pub(crate) enum Command {
     Drain(DrainArgs),
     /// Remove a node that is empty or dead. Messages that only a dead node held are lost.
     Forget(ForgetArgs),
+    /// Change the number of copies in a running cluster, and wait until every vbucket has them. Nothing is lost.
+    Set(SetArgs),
     /// Measure a broker.
     Bench(BenchArgs),
     /// Make certificates for nodes and clients, to use TLS.
@@ -169,6 +172,7 @@ fn addresses(command: &mut Command) -> Option<&mut Vec<String>> {
         | Command::Explain(_)
         | Command::Drain(_)
         | Command::Forget(_)
+        | Command::Set(_)
         | Command::Cert(_)
         | Command::Token
         | Command::Manual(_) => None,

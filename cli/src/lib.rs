@@ -16,7 +16,7 @@ mod sub;
 mod tools;
 
 use crate::args::{Args, Command};
-use crate::operate::{explain, groups, nodes, status, subscribers, top};
+use crate::operate::{explain, groups, nodes, set, status, subscribers, top};
 use crate::shell::{exit, say};
 pub use crate::tools::lbroker;
 
@@ -50,6 +50,7 @@ fn run(args: Args) -> anyhow::Result<()> {
         Command::Explain(args) => explain::run(&args),
         Command::Drain(args) => nodes::drain(&args),
         Command::Forget(args) => nodes::forget(&args),
+        Command::Set(args) => set::run(&args),
         Command::Bench(args) => bench::run(&args),
         Command::Cert(args) => cert::run(&args),
         Command::Token => cert::print_token(),

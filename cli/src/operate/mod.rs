@@ -8,6 +8,7 @@ pub(crate) mod explain;
 mod group_changes;
 pub(crate) mod groups;
 pub(crate) mod nodes;
+pub(crate) mod set;
 pub(crate) mod status;
 pub(crate) mod subscribers;
 mod table;

@@ -171,7 +171,7 @@ fn config(args: &ServeArgs, tls: &TlsArgs) -> anyhow::Result<NodeConfig> {
     {
         faults.push(describe_memory(memory, limit));
     }
-    let copies = Copies { replicas: args.replicas, min_isr: args.min_isr.unwrap_or(args.replicas.min(2)) };
+    let copies = Copies { replicas: args.replicas, min_isr: args.min_isr.unwrap_or(Copies::of(args.replicas).min_isr) };
     faults.extend(cluster_faults(args, copies));
     let origins = args.allow_origin.iter().filter(|text| !text.is_empty()).filter_map(|text| {
         text.parse().inspect_err(|error| faults.push(format!("--allow-origin {text:?}: {error}"))).ok()

@@ -9,6 +9,7 @@ mod blocked;
 mod certificates;
 mod cluster;
 mod coordinator;
+mod copies;
 mod demo;
 mod elsewhere;
 mod ends;

@@ -254,6 +254,9 @@ fn admin_port_for_other_hosts_needs_tls_and_an_admin() {
     assert_says(&status(&[]), "this port requires TLS");
     assert_says(&status(&["--tls-ca", &ca]), "refuses the request: status 401");
     assert_says(&status_as(&folder, "app"), "refuses the request: status 403: app is no admin");
+    let [certificate, key] = ["app.pem", "app.key"].map(|name| folder.file(name));
+    let identity = ["--tls-ca", &ca, "--tls-cert", &certificate, "--tls-key", &key];
+    assert_says(&run(&[&["set", "--replicas", "2", "--admin", &admin], &identity[..]].concat()), "app is no admin");
     until("the node names the cause", || node.stderr().contains("the client does not use TLS").then_some(()));
     let theirs = Folder::new();
     // Repeat the check, because the node's TLS alert races with the client's request.

@@ -20,7 +20,7 @@ use percent_encoding::percent_decode_str;
 use serde::Serialize;
 use serde_json::Value;
 
-use super::{Admin, foreign, groups, json, messages, metrics, page};
+use super::{Admin, copies, foreign, groups, json, messages, metrics, page};
 use crate::worker::{ToWorker, WorkerStats};
 
 type Node = State<Arc<Admin>>;
@@ -74,6 +74,7 @@ pub(super) fn router(admin: Arc<Admin>) -> Router {
         .route("/groups", get(async |State(admin): Node| Answer::json(&admin.all_groups().await)))
         .route("/explain", get(explain))
         .route("/nodes/{name}/can-stop", get(can_stop))
+        .route("/copies", post(copies::set).route_layer(from_own_page.clone()))
         .route("/groups/{name}/create", post(groups::create).route_layer(from_own_page.clone()))
         .route("/groups/{name}/update", post(groups::update).route_layer(from_own_page.clone()))
         .route("/groups/{name}/seek", post(groups::seek).route_layer(from_own_page.clone()))

@@ -78,8 +78,8 @@ fn check_list(cluster: &ClusterStatus, listed: &[String], force: bool) -> Result
     if staying.len() < needed {
         let count = staying.len();
         return Err(Setback::Refused(format!(
-            "{count} nodes would remain for {needed} replicas, so the other nodes are not drained; lower --replicas, or \
-             give --force"
+            "{count} nodes would remain for {needed} replicas, so the other nodes are not drained; lower that with \
+             `broky set --replicas N`, or give --force"
         )));
     }
     let dead: Vec<_> = staying.iter().filter(|node| !node.is_alive()).map(|node| node.name.as_str()).collect();

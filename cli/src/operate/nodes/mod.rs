@@ -28,7 +28,7 @@ const REPORT_EVERY: Duration = Duration::from_secs(1);
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Why a round has failed.
-enum Setback {
+pub(super) enum Setback {
     /// A later round can succeed. The exit code applies if none does.
     Passing(u8, String),
     /// The cluster has no node of the given name.
@@ -48,7 +48,7 @@ impl From<Setback> for anyhow::Error {
 }
 
 /// The result of a round.
-enum Progress {
+pub(super) enum Progress {
     Done,
     /// The command waits. `report` describes the state, and `too_slow` is the error after a timeout.
     Waiting {
@@ -58,7 +58,7 @@ enum Progress {
 }
 
 /// Runs rounds until one is done or fails for good. After a signal, prints `interrupted`.
-fn in_rounds(
+pub(super) fn in_rounds(
     admin: &str,
     timeout: Option<Duration>,
     interrupted: &str,
