@@ -115,41 +115,40 @@ impl Pool {
         if let Some(found) = self.find(dialing, fits) {
             return Ok(found);
         }
-        let (last, others): (Vec<_>, Vec<_>) =
+        // `avoid` must not wait until the other attempts have timed out. It can be a load balancer, and the only address
+        // that works while DNS still has the old addresses of restarted nodes.
+        let (last, mut addresses): (Vec<_>, Vec<_>) =
             self.order(wanted, avoid).into_iter().partition(|address| avoid == Some(&**address));
-        let mut attempts = Vec::new();
-        for addresses in [others, last] {
-            // Reuse an open connection to `avoid` only in the second pass, after all other addresses have failed.
-            if addresses.iter().any(|address| avoid == Some(&**address))
-                && let Some(found) = self.find(dialing, |address| avoid == Some(address))
-            {
-                return Ok(found);
-            }
-            if let Some(connection) = self.dial_first(addresses, &mut attempts).await {
-                let lease = connection.lease();
-                if dialing == Dialing::Shared {
-                    self.keep(&connection);
-                }
-                return Ok((connection, lease));
-            }
-        }
-        Err(ConnectError::Unreachable { attempts })
-    }
-
-    /// Connects to the first of these addresses that answers.
-    async fn dial_first(&self, addresses: Vec<Arc<str>>, attempts: &mut Vec<Attempt>) -> Option<Connection> {
-        let dial = |address: Arc<str>| {
+        addresses.extend(last);
+        let attempt = |address: Arc<str>| {
+            let open = self.find(dialing, |open| avoid == Some(open) && *open == *address);
             let settings = self.settings.clone();
             async move {
-                let dialed = Connection::dial(&address, &settings).await;
-                dialed.map_err(|error| Attempt { address: address.to_string(), error })
+                match open {
+                    Some((connection, lease)) => Ok((connection, Some(lease))),
+                    None => match Connection::dial(&address, &settings).await {
+                        Ok(connection) => Ok((connection, None)),
+                        Err(error) => Err(Attempt { address: address.to_string(), error }),
+                    },
+                }
             }
         };
+        let mut attempts = Vec::new();
         let handle_error = |attempt: Attempt| {
             self.handle_failure(&attempt.address);
             attempts.push(attempt);
         };
-        first_success(addresses, dial, handle_error).await
+        match first_success(addresses, attempt, handle_error).await {
+            Some((connection, Some(lease))) => Ok((connection, lease)),
+            Some((connection, None)) => {
+                let lease = connection.lease();
+                if dialing == Dialing::Shared {
+                    self.keep(&connection);
+                }
+                Ok((connection, lease))
+            }
+            None => Err(ConnectError::Unreachable { attempts }),
+        }
     }
 
     /// How long the client waits for one address to answer.
@@ -340,6 +339,21 @@ mod tests {
         tokio::time::timeout(Duration::from_secs(20), ended).await.unwrap();
         let refused = pool.connection(Dialing::Shared, None, None).await.err().unwrap();
         assert_eq!(refused, ConnectError::Closed);
+    }
+
+    #[tokio::test]
+    async fn avoided_address_does_not_wait_for_addresses_that_drop_packets() {
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        // When the queue of a listener is full, the system drops further attempts to connect.
+        let (stale, service) = (socket.listen(0).unwrap(), TcpListener::bind("127.0.0.1:0").await.unwrap());
+        let _queued = tokio::net::TcpStream::connect(stale.local_addr().unwrap()).await.unwrap();
+        let [stale, service] = [&stale, &service].map(|port| Arc::<str>::from(port.local_addr().unwrap().to_string()));
+        let settings = Settings { connect_timeout: Duration::from_secs(3600), ..empty_pool().settings };
+        let pool = Pool::new(vec![stale, service.clone()], settings);
+        let connecting = pool.connection(Dialing::Shared, None, Some(&service));
+        let (connection, _) = tokio::time::timeout(Duration::from_secs(20), connecting).await.unwrap().ok().unwrap();
+        assert_eq!(*connection.address(), service);
     }
 
     #[tokio::test]
