@@ -97,7 +97,7 @@ fn plus_in_a_query_is_a_space() {
 }
 
 #[test]
-fn foreign_page_reads_nothing_and_probes_and_scrapers_do() {
+fn foreign_page_reads_nothing_and_probes_and_scripts_do() {
     let local = ServedNode::start_with(&["--allow-origin", "https://ops.example"]);
     let open = ServedNode::start_with(&["--admin-listen", "0.0.0.0:0", "--insecure", "--advertise", "127.0.0.1"]);
     let open = (open.admin.replace("0.0.0.0", "127.0.0.1"), open);
@@ -113,11 +113,13 @@ fn foreign_page_reads_nothing_and_probes_and_scrapers_do() {
                 assert_eq!(get(admin, path, host, browser), "200", "{path} at {host}");
             }
         }
-        assert_eq!(get(admin, "/status", "foreign.example", ""), "403");
+        assert_eq!(get(admin, "/messages?key=k", "foreign.example", ""), "403");
         assert_eq!(get(admin, "/readyz", "balancer.example", ""), "200");
     }
-    assert_eq!(get(&open.0, "/metrics", "n1.corp.example:7402", ""), "200");
-    assert_eq!(get(&local.admin, "/metrics", "foreign.example", ""), "403");
+    for path in ["/metrics", "/status"] {
+        assert_eq!(get(&open.0, path, "n1.corp.example:7402", ""), "200");
+        assert_eq!(get(&local.admin, path, "foreign.example", ""), "403");
+    }
     assert_eq!(get(&local.admin, "/status", "ops.example", browser), "200");
 }
 

@@ -30,14 +30,14 @@ impl Hosts {
         Self { own, is_loopback: admin.config.admin_listen.ip().is_loopback() }
     }
 
-    /// Whether a request may name any host. Load balancers and Prometheus use names that the node cannot know.
+    /// Whether a request may name any host. Load balancers, Prometheus and scripts use names that the node cannot know.
     fn is_exempt(&self, request: &Request) -> bool {
-        // Browsers send this header with every request, and probes and scrapers do not.
+        // Browsers send this header with every request, and other programs rarely do.
         let is_program = !request.headers().contains_key(header::ACCEPT_LANGUAGE);
         match request.uri().path() {
             "/healthz" | "/readyz" => is_program,
-            "/metrics" => is_program && !self.is_loopback,
-            _ => false,
+            "/messages" => false,
+            _ => is_program && !self.is_loopback && request.method().is_safe(),
         }
     }
 }
