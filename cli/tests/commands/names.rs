@@ -4,7 +4,7 @@
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::process::Command;
 
-use crate::cluster::{free, http, until_nodes};
+use crate::cluster::{free, http, status, until_nodes};
 use crate::process::{Process, command, until};
 
 /// The addresses of a host that only this test process uses. All hosts of one test have the same ports.
@@ -98,6 +98,26 @@ fn waiting_node_names_a_published_address_that_cannot_be_reached() {
     until("b says why it waits", || {
         (second.stderr().contains(&cause) && readiness(&hosts[1]).contains(&cause)).then_some(())
     });
+}
+
+#[test]
+fn node_that_publishes_the_name_of_another_node_does_not_take_its_place() {
+    let (hosts, names) = (hosts(4), ["a", "b", "c"]);
+    let flags = ["--join", &hosts[0].peer, "--expect", "3", "--advertise"];
+    let start = |name, host, published: &str| serve(name, host, &[&flags[..], &[&published.repeat(64)]].concat());
+    let _nodes: Vec<Process> = names.iter().zip(&hosts).map(|(name, host)| start(name, host, name)).collect();
+    hosts[..3].iter().for_each(until_ready);
+    let leader =
+        until("a node leads", || Some(status(&hosts[0].admin)?["cluster"]["raft"]["leader"].as_str()?.to_owned()));
+    let copy = start("d", &hosts[3], &leader);
+    until("d waits", || copy.stderr().contains("a connection from the raft leader").then_some(()));
+    // Raft does not reach d, so d never gets a vote. The other nodes still reach the leader.
+    for host in &hosts[..3] {
+        let cluster = until("the node knows d", || {
+            Some(status(&host.admin)?["cluster"].take()).filter(|it| it["raft"]["learners"] == serde_json::json!(["d"]))
+        });
+        assert!(cluster["nodes"].as_array().unwrap().iter().all(|it| it["name"] == "d" || it["liveness"] == "alive"));
+    }
 }
 
 #[test]

@@ -181,7 +181,7 @@ impl Shared {
             // distant peer needs more time.
             let usual = (timing::PROBE * (round + 1)).min(timing::DIAL);
             let mut direct = std::pin::pin!(self.dialler.dial(address, &hello, usual));
-            let mut detour = std::pin::pin!(self.dial_around(to, &hello, round, usual));
+            let mut detour = std::pin::pin!(self.dial_around(address, to, &hello, round, usual));
             let had_detour = path.has_detour();
             let mut is_open = !had_detour;
             let direct = loop {
@@ -192,7 +192,7 @@ impl Shared {
                         self.take_detour(address, how, path, found);
                     }
                     () = path.detour_lost(), if !is_open && path.has_detour() => {
-                        detour.set(self.dial_around(to, &hello, round, usual));
+                        detour.set(self.dial_around(address, to, &hello, round, usual));
                         is_open = true;
                     }
                 }
@@ -242,9 +242,9 @@ impl Shared {
 
     /// Tries up to [`VIAS_MAX`] detours to the peer in parallel, each through one other node. Returns the first
     /// connection that succeeds.
-    async fn dial_around(&self, to: Member, hello: &Hello, round: u32, usual: Duration) -> Option<Link> {
+    async fn dial_around(&self, address: &str, to: Member, hello: &Hello, round: u32, usual: Duration) -> Option<Link> {
         // Give the direct attempt, which runs in parallel, a head start. A peer that is only slow needs no detour.
-        tokio::time::sleep(timing::HEAD_START / 2).await;
+        tokio::time::sleep(self.patience().limit(address, timing::HEAD_START / 2)).await;
         let (map, me) = (self.node.map(), self.node.me()?);
         let alive = map.nodes().filter_map(|(id, node)| Some((map.alive(id)?, node.addresses.peer.clone())));
         let others: Vec<String> =

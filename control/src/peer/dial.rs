@@ -162,12 +162,22 @@ impl Dialler {
     async fn greet_either(&self, address: &str, location: Option<&str>, hello: &Hello) -> Result<Stream, DialError> {
         let Some(location) = location else { return self.greet_at(address, hello).await };
         let mut located = std::pin::pin!(self.greet_at(location, hello));
-        match tokio::time::timeout(timing::HEAD_START, &mut located).await {
+        let named = async {
+            let socket = TcpStream::connect(address).await?;
+            let is_elsewhere = socket.peer_addr()?.to_string() != location;
+            let stream = self.greet_on(socket, hello).await?;
+            // The wanted process has answered at another socket. It is of a version that does not report its socket.
+            if is_elsewhere && hello.to.is_some() {
+                self.locations.forget(address, location);
+            }
+            Ok(stream)
+        };
+        match tokio::time::timeout(self.limit(address, timing::HEAD_START), &mut located).await {
             Ok(Ok(stream)) => return Ok(stream),
-            Ok(Err(_)) => return self.greet_at(address, hello).await,
+            Ok(Err(_)) => return named.await,
             Err(_) => {}
         }
-        let mut named = std::pin::pin!(self.greet_at(address, hello));
+        let mut named = std::pin::pin!(named);
         tokio::select! {
             greeted = &mut located => if greeted.is_ok() { greeted } else { named.await },
             greeted = &mut named => match greeted {
@@ -178,7 +188,10 @@ impl Dialler {
     }
 
     async fn greet_at(&self, address: &str, hello: &Hello) -> Result<Stream, DialError> {
-        let socket = TcpStream::connect(address).await?;
+        self.greet_on(TcpStream::connect(address).await?, hello).await
+    }
+
+    async fn greet_on(&self, socket: TcpStream, hello: &Hello) -> Result<Stream, DialError> {
         socket.set_nodelay(true)?;
         self.locations.note_local(socket.local_addr()?);
         let mut stream = encrypt(Stream::Plain(socket), self.tls.as_deref()).await?;

@@ -100,13 +100,14 @@ impl Shared {
         let mut dialling = std::pin::pin!(self.dialler.dial(address, &hello, timing::DIAL));
         // If the dial takes longer than `HEAD_START`, also search for a connection through a third node. Do not wait
         // for the dial to fail, because the caller may time out before that.
-        let dialled = match tokio::time::timeout(timing::HEAD_START, &mut dialling).await {
-            Ok(dialled) => dialled,
-            Err(_) => {
-                self.seek_way(address, how);
-                dialling.await
-            }
-        };
+        let dialled =
+            match tokio::time::timeout(self.patience().limit(address, timing::HEAD_START), &mut dialling).await {
+                Ok(dialled) => dialled,
+                Err(_) => {
+                    self.seek_way(address, how);
+                    dialling.await
+                }
+            };
         match &dialled {
             Ok(link) => {
                 path.take_direct(link.clone());

@@ -14,6 +14,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
 
 use broky_proto::peer_v1 as pb;
+use broky_ring::map::Node;
 use bytes::Bytes;
 use tokio::sync::watch;
 
@@ -79,6 +80,13 @@ impl Locations {
         self.known.borrow().values().cloned().collect()
     }
 
+    /// Removes the location for `address`, unless a newer one has replaced `location`.
+    pub(crate) fn forget(&self, address: &str, location: &str) {
+        self.known.send_if_modified(|known| {
+            known.get(address).is_some_and(|it| it.socket == location) && known.remove(address).is_some()
+        });
+    }
+
     /// Removes the locations of all addresses that are not in `addresses`.
     pub(crate) fn forget_unknown(&self, addresses: &BTreeSet<String>) {
         self.known.send_if_modified(|known| {
@@ -102,7 +110,9 @@ impl Shared {
     /// Checks in the background whether `process` answers at its reported socket. If so, connections use that socket.
     pub(crate) fn locate(self: &Arc<Self>, process: &pb::Process) {
         let is_of_use = !is_name(&process.socket) && is_name(&process.address) && *process.boot != self.node.boot.0;
-        if !is_of_use || !self.locations().begin_check(process) {
+        // A process with a wrong `--advertise` must not draw the connections of the node that has this address.
+        let is_taken = |(_, node): (_, &Node)| node.addresses.peer == process.address && node.name != process.name;
+        if !is_of_use || self.node.map().nodes().any(is_taken) || !self.locations().begin_check(process) {
             return;
         }
         let (shared, process) = (self.clone(), pb::Process { settings: Vec::new(), ..process.clone() });

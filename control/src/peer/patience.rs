@@ -28,6 +28,8 @@ const UNANSWERED_MAX: u32 = 3;
 const ROUND_TRIPS: u32 = 3;
 /// The most by which a limit grows.
 pub(crate) const EXTRA_MAX: Duration = DELAY_MAX.saturating_mul(ROUND_TRIPS);
+/// The longest time between two dials of a slow peer.
+const PAUSE_MAX: Duration = Duration::from_secs(8);
 /// How many recent dials decide on a peer's delay.
 const SAMPLES: usize = 6;
 /// How many peers a process measures at the same time. Further peers keep the usual limits.
@@ -88,6 +90,13 @@ impl Dials {
         slow.iter().rev().nth(1).copied().unwrap_or_default().min(DELAY_MAX)
     }
 
+    /// The time from the latest dial to the next one. Each dial costs both nodes a handshake, so the time grows while the
+    /// dials confirm the known delay.
+    fn next_pause(&self, previous: Duration) -> Duration {
+        let is_confirmed = self.0.front().is_some_and(|took| *took > timing::HEAD_START && *took < self.delay() * 2);
+        if is_confirmed { (previous * 2).min(PAUSE_MAX) } else { timing::HEARTBEAT }
+    }
+
     /// Whether enough dials show that the peer is quick.
     fn is_quick(&self) -> bool {
         self.0.len() == SAMPLES && self.delay().is_zero()
@@ -107,13 +116,16 @@ impl Shared {
     }
 
     async fn keep_dialling(&self, address: &str) {
-        let (mut was_slow, mut unanswered) = (false, 0);
+        let (mut was_slow, mut unanswered, mut pause) = (false, 0, timing::HEARTBEAT);
         while !self.node.has_ended() {
             let begun = Instant::now();
             match tokio::time::timeout(DELAY_MAX, self.dialler.greet(address, &self.hello(None))).await {
                 Ok(Ok(_) | Err(DialError::Reply(_))) => unanswered = 0,
-                // A slow peer has probably become even slower. The usual limits would then be the worst choice.
-                Err(_) if was_slow && unanswered < UNANSWERED_MAX => unanswered += 1,
+                // A slow peer has probably become even slower, so keep its delay for now.
+                Err(_) if was_slow && unanswered < UNANSWERED_MAX => {
+                    unanswered += 1;
+                    continue;
+                }
                 Ok(Err(_)) | Err(_) => return,
             }
             let dials = self.patience().note(address, begun.elapsed());
@@ -125,10 +137,10 @@ impl Shared {
             }
             if !dials.delay().is_zero() && !std::mem::replace(&mut was_slow, true) {
                 let delay_ms = dials.delay().as_millis();
-                tracing::warn!(address, delay_ms, "a node answers slowly; does it or this node lack CPU time?");
+                tracing::warn!(address, delay_ms, "a node answers slowly: it is far away, or a host lacks CPU time");
             }
-            // After a slow dial, the next one begins at once, so that the limits grow soon.
-            tokio::time::sleep_until(begun + timing::HEARTBEAT).await;
+            pause = dials.next_pause(pause);
+            tokio::time::sleep_until(begun + pause).await;
         }
     }
 }
@@ -161,6 +173,17 @@ mod tests {
         let quick: Vec<bool> = (1..SAMPLES).map(|_| patience.note("a", QUICK).is_quick()).collect();
         assert_eq!(quick, [false, false, false, false, true]);
         assert_eq!(patience.limit("a", USUAL), USUAL);
+    }
+
+    #[test]
+    fn peer_with_a_steady_delay_is_dialled_rarely_until_that_changes() {
+        let mut dials = Dials::default();
+        let mut pause_after = |took, previous| {
+            dials.note(took);
+            dials.next_pause(previous)
+        };
+        assert_eq!((0..10).fold(USUAL, |pause, _| pause_after(SLOW, pause)), PAUSE_MAX);
+        assert_eq!([pause_after(SLOW * 3, PAUSE_MAX), pause_after(QUICK, PAUSE_MAX)], [USUAL; 2]);
     }
 
     #[test]
