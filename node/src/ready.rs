@@ -6,7 +6,6 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::SystemTime;
 
 use broky_control::Control;
 use broky_net::tls::NodeTls;
@@ -44,7 +43,7 @@ impl Readiness {
         if self.is_stopping() {
             return Some("this node is stopping".to_owned());
         }
-        if self.tls.as_ref().is_some_and(|tls| tls.expires() < SystemTime::now()) {
+        if self.tls.as_ref().is_some_and(|tls| tls.has_expired()) {
             return Some("the certificate of this node has expired: renew it".to_owned());
         }
         self.control.not_ready().or_else(|| self.inboxes.get().is_none().then(|| "starting".to_owned()))

@@ -112,6 +112,9 @@ fn node_is_not_ready_while_its_certificate_is_expired() {
     let ended = run(&["status", "--ready", "--admin", &node.admin]).with_code(1);
     assert!(ended.stderr.contains("certificate of this node has expired"), "{}", ended.stderr);
     assert!(http(&node.admin, "GET /metrics HTTP/1.0\r\n\r\n").contains("\nbroky_ready 0"));
+    // The expired certificate stays in the file, as an intermediate that the chain does not need.
+    let expired = std::fs::read_to_string(folder.file("n1.pem")).unwrap();
     reissue(&folder, SystemTime::now() + Duration::from_secs(600));
+    std::fs::write(folder.file("n1.pem"), std::fs::read_to_string(folder.file("n1.pem")).unwrap() + &expired).unwrap();
     until_ready(&node.admin);
 }

@@ -94,6 +94,15 @@ impl NodeTls {
         self.loaded().expires
     }
 
+    /// Whether other nodes reject this node's certificate by now. An expired certificate that the chain does not need is
+    /// harmless, and so is an expired public one.
+    #[must_use]
+    pub fn has_expired(&self) -> bool {
+        let loaded = self.loaded();
+        loaded.expires < SystemTime::now()
+            && loaded.nodes.check_own(&loaded.shown.own.certified.cert, &self.files.ca).is_err()
+    }
+
     /// Whether the node has a certificate for the host in `address`, which has the form `host:port`.
     #[must_use]
     pub fn is_valid_for(&self, address: &str) -> bool {
