@@ -19,7 +19,8 @@ pub(crate) struct SetArgs {
     /// Copies of each message, 1 to 7. Default: the cluster's current number.
     #[arg(long, value_name = "N", required_unless_present = "min_isr")]
     replicas: Option<u8>,
-    /// Copies that must hold a message before it is committed. Default: 2, or 1 with --replicas 1.
+    /// Copies that must hold a message before it is committed. Default: 2, or 1 with --replicas 1. A higher value
+    /// stays, unless --replicas falls.
     #[arg(long, value_name = "N")]
     min_isr: Option<u8>,
     /// How long to wait, in seconds. A timeout ends only this command: the cluster continues the change. Default: wait

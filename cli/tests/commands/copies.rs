@@ -123,7 +123,9 @@ fn data_directory_keeps_the_settings() {
     let node = start();
     let ended = set(&node.admin, &["--replicas", "5"]).with_code(0);
     assert!(ended.stderr.contains("1 replica(s); 5 once there are as many nodes"), "{}", ended.stderr);
-    set(&node.admin, &["--min-isr", "3"]).with_code(0);
+    set(&node.admin, &["--replicas", "3", "--min-isr", "3"]).with_code(0);
+    let raised = set(&node.admin, &["--replicas", "5"]).with_code(0);
+    assert!(raised.stderr.contains("--replicas 5 --min-isr 3"), "more copies keep --min-isr: {}", raised.stderr);
     let wrong: [&[&str]; 5] =
         [&[], &["--replicas", "0"], &["--replicas", "8"], &["--min-isr", "0"], &["--min-isr", "6"]];
     for flags in wrong {

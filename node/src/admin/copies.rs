@@ -108,7 +108,7 @@ async fn check_room(admin: &Arc<Admin>, copies: Copies) -> Result<(), SetError> 
 }
 
 /// The settings that `query` asks for. Without `replicas`, the `current` number stays. Without `min_isr`, the default of
-/// a new cluster applies.
+/// a new cluster applies, but more replicas never lower it.
 fn parse(query: &str, current: Copies) -> Result<Copies, SetError> {
     let (mut replicas, mut min_isr) = (current.replicas, None);
     for pair in query.split('&') {
@@ -122,6 +122,7 @@ fn parse(query: &str, current: Copies) -> Result<Copies, SetError> {
     if !default.is_valid() {
         return Err(SetError::Replicas(replicas));
     }
-    let copies = min_isr.map_or(default, |min_isr| Copies { replicas, min_isr });
+    let kept = if replicas >= current.replicas { current.min_isr } else { 1 };
+    let copies = Copies { replicas, min_isr: min_isr.unwrap_or(default.min_isr.max(kept)) };
     if copies.is_valid() { Ok(copies) } else { Err(SetError::MinIsr(copies)) }
 }
