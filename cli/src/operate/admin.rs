@@ -92,7 +92,7 @@ pub(crate) fn show_status(address: &str, status: u16, body: &str) -> String {
     }
 }
 
-fn is_local(address: &str) -> bool {
+pub(super) fn is_local(address: &str) -> bool {
     address.to_socket_addrs().is_ok_and(|mut all| all.all(|address| address.ip().is_loopback()))
 }
 

@@ -138,7 +138,7 @@ pub(crate) struct StatusArgs {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct DrainArgs {
-    /// The node's name. Default: the node at --admin.
+    /// The node's name. Default: the node at --admin, if that is a loopback address.
     pub node: Option<String>,
     /// Drain all nodes but these, separated by commas.
     #[arg(long, value_name = "NODE,..", value_delimiter = ',', value_parser = parse_name, conflicts_with = "node")]

@@ -3,7 +3,7 @@
 use std::net::{Shutdown, TcpListener, TcpStream};
 
 use crate::cluster::{Cluster, free, until_nodes};
-use crate::process::{Ended, Process, command, run, until};
+use crate::process::{Ended, Process, Signal, command, run, until};
 use crate::ready::until_ready;
 
 /// Starts a load balancer, which passes each connection to the next of `targets`. Returns its address.
@@ -76,8 +76,23 @@ fn dead_node_that_is_not_listed_is_forgotten_only_without_copies() {
     assert_ends(ask(&["forget", "--except", "a,b,c", "--timeout", "0.5"]), 75, "it is dead, but holds");
     ask(&["drain", "--except", "a,b,c,x"]).with_code(0);
     assert_eq!(draining(&cluster), [""; 0]);
+    ask(&["set", "--replicas", "4"]).with_code(0);
+    assert_ends(ask(&["drain", "--except", "a,b,c"]), 1, "3 nodes would remain for 4 replicas");
+    ask(&["set", "--replicas", "3"]).with_code(0);
     ask(&["drain", "--except", "a,b,c"]).with_code(0);
     assert_ends(ask(&["forget", "--except", "a,b,c"]), 0, "d is forgotten");
+}
+
+#[test]
+fn drain_waits_for_a_paused_node_with_the_last_copies() {
+    let cluster = Cluster::start_with(&["a", "b", "c"], &["--replicas", "1"]);
+    cluster.admins.iter().for_each(|admin| until_ready(admin));
+    cluster.processes[2].signal(Signal::STOP);
+    until_nodes(&cluster.admins[0], &[("a", "alive"), ("b", "alive"), ("c", "fenced")]);
+    let drain = |timeout| run(&["drain", "--except", "a,b", "--timeout", timeout, "--admin", &cluster.admins[0]]);
+    assert_ends(drain("1"), 75, "c is not empty in time");
+    cluster.processes[2].signal(Signal::CONT);
+    assert_ends(drain("30"), 0, "c is empty");
 }
 
 #[test]
@@ -88,6 +103,7 @@ fn commands_without_a_name_mean_the_node_that_they_reach() {
     let answer =
         until("b may stop", || Some(run(&["status", "--can-stop", "--admin", admin])).filter(|it| it.code != Some(1)));
     assert_eq!(answer.with_code(0).stdout, b"b may stop\n");
+    assert_ends(run(&["drain", "--admin", &admin.replace("127.0.0.1", "0.0.0.0")]), 2, "name the node");
     assert_ends(run(&["drain", "--admin", admin]), 0, "b is empty");
     run(&["forget", "--admin", admin]).with_code(2);
 }

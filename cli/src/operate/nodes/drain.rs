@@ -5,15 +5,21 @@ use std::collections::BTreeSet;
 use broky_node::json::{ClusterStatus, NodeStatus};
 
 use super::{Progress, Setback, decide, in_rounds};
+use crate::operate::admin::is_local;
 use crate::operate::args::DrainArgs;
 use crate::operate::status::name_or_own;
-use crate::shell::exit::{FAILED, UNAVAILABLE};
+use crate::shell::exit::{FAILED, UNAVAILABLE, USAGE, fail};
 use crate::shell::say::say;
 
 /// Requests that the cluster moves all replicas away from the chosen nodes, and waits until they are empty.
 pub(crate) fn drain(args: &DrainArgs) -> anyhow::Result<()> {
     let (admin, force) = (args.admin.clone(), args.force);
     if args.except.is_empty() {
+        if args.node.is_none() && !is_local(&admin) {
+            let words =
+                "name the node to drain: --admin is not on this host, and a load balancer would choose any node";
+            return Err(fail(USAGE, words));
+        }
         let name = name_or_own(args.node.as_deref(), &admin)?;
         begin(&admin, &name, force)?;
         let interrupted = format!("{name} is still being drained; `broky status` shows what it still holds");
@@ -37,18 +43,27 @@ pub(crate) fn drain(args: &DrainArgs) -> anyhow::Result<()> {
         let others: Vec<_> = cluster.nodes.iter().filter(|node| !listed.contains(&node.name)).collect();
         awaited.extend(others.iter().filter(|node| node.is_alive()).map(|node| node.name.clone()));
         let fresh: Vec<_> = others.iter().filter(|node| !node.is_draining).collect();
-        // Dead nodes are drained too, so that they lose their copies. But they are no reason to reject a list.
+        // Dead nodes are drained too, so that they lose their copies. But a list with names that are still to come must
+        // not fail because of a dead node.
         match check_list(cluster, &listed, force) {
             Ok(()) => fresh.iter().try_for_each(|node| begin(&admin, &node.name, force).map_err(stale_is_passing))?,
             Err(setback) if fresh.iter().any(|node| awaited.contains(&node.name)) => return Err(setback),
-            Err(_) => {}
+            Err(Setback::NoNode(_)) if awaited.is_empty() => return Ok(nothing_to_do()),
+            Err(Setback::NoNode(_)) => {}
+            Err(setback) if fresh.iter().any(|node| node.copies > 0) => return Err(setback),
+            Err(Setback::Refused(_) | Setback::Passing(..)) => {}
         }
-        let leaving: Vec<_> = others.into_iter().filter(|node| awaited.contains(&node.name)).collect();
-        if leaving.is_empty() {
-            say!("no living node has to be drained");
-        }
-        Ok(progress(cluster, &leaving))
+        // A node that counts as dead may only be paused, with the last copy of a vbucket.
+        let is_needed = |node: &NodeStatus| node.copies > 0 && cluster.leaderless > 0 && !force;
+        let leaving: Vec<_> =
+            others.into_iter().filter(|node| awaited.contains(&node.name) || is_needed(node)).collect();
+        Ok(if leaving.is_empty() { nothing_to_do() } else { progress(cluster, &leaving) })
     })
+}
+
+fn nothing_to_do() -> Progress {
+    say!("no living node has to be drained");
+    Progress::Done
 }
 
 fn begin(admin: &str, node: &str, force: bool) -> Result<(), Setback> {
