@@ -13,6 +13,7 @@ use crate::group::{GroupBuilder, GroupChangeBuilder, GroupChangeError, GroupChan
 use crate::message::{AsMessage, Message};
 use crate::producer::{Lanes, Producer, ProducerOptions, PushError, PushNumbers, Receipt, unary};
 use crate::request::{ReplyError, Request, Requests, reply};
+use crate::stream::ConfirmLimit;
 use crate::subscription::{MessageView, Opener, SubscribeError, SubscribeOptions, Subscription, Upstream};
 use crate::sync::lock;
 use crate::topology::{Feed, Topology, TopologyError, TopologyWatch};
@@ -35,6 +36,7 @@ pub struct Client {
 pub(crate) struct Shared {
     pub(crate) pool: Arc<Pool>,
     pub(crate) backoff: Backoff,
+    pub(crate) confirm_limit: ConfirmLimit,
     is_closed: AtomicBool,
     pub(crate) feed: Arc<Feed>,
     producers: Mutex<Vec<Weak<Lanes>>>,
@@ -48,6 +50,7 @@ impl Client {
             feed: Arc::new(Feed::new(Arc::clone(&pool), backoff)),
             pool,
             backoff,
+            confirm_limit: ConfirmLimit::default(),
             is_closed: AtomicBool::new(false),
             producers: Mutex::default(),
             upstreams: Mutex::default(),

@@ -153,8 +153,14 @@ impl Reach<'_> {
         self,
         open: impl AsyncFn(&Client) -> Result<T, Refusal>,
     ) -> anyhow::Result<(Client, T)> {
+        // Keep the client between attempts, because it lengthens its time limit for slow nodes.
+        let kept = RefCell::new(None);
         let attempt = async || {
-            let client = connect(self.servers).await?;
+            let client = match kept.take() {
+                Some(client) => client,
+                None => connect(self.servers).await?,
+            };
+            kept.replace(Some(client.clone()));
             open(&client).await.map(|opened| (client, opened))
         };
         self.retry(attempt).await

@@ -3,6 +3,7 @@
 //! [`Opening`] opens a stream, and retries until a node confirms it. [`OpenStream`] reads the responses, and notices
 //! when the node goes silent.
 
+mod limit;
 mod opening;
 
 use std::pin::Pin;
@@ -14,6 +15,7 @@ use broky_proto::v1::ErrorCode;
 use bytes::Bytes;
 use tokio::time::{Instant, Sleep};
 
+pub(crate) use self::limit::ConfirmLimit;
 pub(crate) use self::opening::{Call, LastFailure, OpenError, Opened, Opening};
 use crate::transport::{CallError, Connection, Pool, Responses};
 

@@ -136,13 +136,18 @@ impl<C: Call> Opening<C> {
                 None => Err(CallError::Connection("the stream ended before it was confirmed".to_owned())),
             }
         };
-        match within(self.silence_timeout, confirmed).await {
+        let (begun, confirm) = (Instant::now(), &self.shared.confirm_limit);
+        match within(confirm.limit(self.silence_timeout), confirmed).await {
             Ok((responses, first)) => {
+                confirm.handle_confirmation(begun.elapsed(), self.silence_timeout);
                 self.shared.pool.handle_answer(connection.address());
                 let stream = OpenStream::new(connection, responses, self.silence_timeout);
                 Ok(Opened { stream, first, backoff: self.backoff })
             }
             Err(error) => {
+                if matches!(error, CallError::TimedOut(_)) {
+                    confirm.handle_timeout();
+                }
                 self.shared.pool.handle_call_error(&connection, &error);
                 // Whatever the error, the next attempt prefers another node. That node may accept a stream that this
                 // node rejected.

@@ -163,7 +163,7 @@ pub struct SubscribeOptions {
     /// flow control limits the bytes in flight.
     pub credit: u64,
     /// When neither a delivery nor a heartbeat arrives for this long, the client opens another stream. Default 3 s.
-    /// Nodes send a heartbeat each second.
+    /// Nodes send a heartbeat each second. After attempts that timed out, a new stream gets up to four times as long.
     pub silence_timeout: Duration,
 }
 
