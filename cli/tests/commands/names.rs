@@ -6,6 +6,7 @@ use std::process::Command;
 
 use crate::cluster::{free, http, status, until_nodes};
 use crate::process::{Process, command, until};
+use crate::secure::Folder;
 
 /// The addresses of a host that only this test process uses. All hosts of one test have the same ports.
 struct Host {
@@ -60,11 +61,23 @@ fn load_balancer(backends: Vec<String>) -> String {
 
 #[test]
 fn nodes_whose_names_do_not_resolve_form_a_cluster_and_return_at_other_addresses() {
+    restart_at_other_addresses(|_| Vec::new());
+}
+
+#[test]
+fn nodes_with_data_directories_return_at_other_addresses() {
+    let folder = Folder::new();
+    restart_at_other_addresses(|name| vec![format!("--data-dir={}", folder.file(name))]);
+}
+
+/// Starts five nodes behind a load balancer, and restarts one after the other. `flags_of` gives further flags of a node.
+fn restart_at_other_addresses(flags_of: impl Fn(&str) -> Vec<String>) {
     let (hosts, names) = (hosts(10), ["a", "b", "c", "d", "e"]);
     let service = load_balancer(hosts.iter().map(|host| host.peer.clone()).collect());
     let start = |name: &str, host: &Host| {
         // A part of a host name has 63 bytes at most. So this name fails without a request to a name server.
-        serve(name, host, &["--advertise", &name.repeat(64), "--join", &service, "--expect", "3"])
+        let flags = ["--advertise", &name.repeat(64), "--join", &service, "--expect", "3"];
+        Process::start(command(&arguments(name, host, &flags)).args(flags_of(name)))
     };
     let mut nodes: Vec<Process> = names.iter().zip(&hosts).map(|(name, host)| start(name, host)).collect();
     hosts[..5].iter().for_each(until_ready);

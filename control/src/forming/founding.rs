@@ -281,6 +281,11 @@ impl Shared {
         if let Some(process) = &answer.me {
             self.known_peers.meet(process.clone());
         }
+        // An address of `--join` can belong to a load balancer, which leads the next connection to another node.
+        let is_balanced = answer.me.as_ref().is_some_and(|process| process.address != address);
+        if is_balanced && !answer.has_leader && self.config.join.iter().any(|given| given == address) {
+            self.links.close(address);
+        }
         self.known_peers.note_known(&answer.known);
         answer.me.iter().chain(&answer.located).for_each(|process| self.locate(process));
         Ok(answer)

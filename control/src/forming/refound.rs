@@ -154,13 +154,16 @@ fn unaccounted<'a>(missing: &[&'a Peer], me: &str, answers: &[Answer]) -> Vec<&'
 
 /// Sends a `Meet` request to every raft group member, every node of the cluster map, and every process that was
 /// recently in contact. Returns their answers.
+///
+/// A process that has just restarted also asks at `--join`, because the published names may not lead to the others.
 async fn meet_all(shared: &Arc<Shared>, group: &Arc<RaftGroup>) -> Vec<Answer> {
     let metrics = group.metrics();
     let members = metrics.membership_config.membership().nodes().map(|(_, peer)| peer.address.clone());
     let map = shared.node.map();
     let nodes = map.nodes().map(|(_, node)| node.addresses.peer.clone());
     let met = shared.known_peers.recent().into_iter().map(|process| process.address);
-    let addresses: BTreeSet<String> = members.chain(nodes).chain(met).collect();
+    let given = shared.node.me().is_none().then(|| shared.places()).into_iter().flatten();
+    let addresses: BTreeSet<String> = members.chain(nodes).chain(met).chain(given).collect();
     let mut meeting = JoinSet::new();
     for address in addresses.into_iter().filter(|address| *address != shared.config.addresses.peer) {
         let shared = shared.clone();

@@ -156,10 +156,6 @@ impl Shared {
             if !answer.cluster.is_empty() && self.join_answerer(&answer, &address, raft).await {
                 return true;
             }
-            // An address of `--join` can belong to a load balancer, which leads the next connection to another node.
-            if self.config.join.contains(&address) && answer.me.as_ref().is_some_and(|it| it.address != address) {
-                self.links.close(&address);
-            }
             answers.push((answer, address));
         }
         faults.sort();
