@@ -231,6 +231,9 @@ impl Control {
     }
 
     /// Reports to the raft leader that a link to `member` broke, or that `member` does not answer.
+    ///
+    /// # Panics
+    /// Outside the runtime of the control plane.
     pub fn report_unreachable(&self, member: Member, how: NoAnswer) {
         self.0.evidence.report_unreachable(member, how, self.me());
         if let (NoAnswer::Silent, Some(node)) = (how, self.0.node.map().node(member.node)) {

@@ -76,9 +76,11 @@ fn dead_node_that_is_not_listed_is_forgotten_only_without_copies() {
     assert_ends(ask(&["forget", "--except", "a,b,c", "--timeout", "0.5"]), 75, "it is dead, but holds");
     ask(&["drain", "--except", "a,b,c,x"]).with_code(0);
     assert_eq!(draining(&cluster), [""; 0]);
-    ask(&["set", "--replicas", "4"]).with_code(0);
+    // The setting applies at once. Only the wait for the copies of the dead node times out.
+    let set = |replicas| ask(&["set", "--replicas", replicas, "--timeout", "0.1"]).with_code(75);
+    set("4");
     assert_ends(ask(&["drain", "--except", "a,b,c"]), 1, "3 nodes would remain for 4 replicas");
-    ask(&["set", "--replicas", "3"]).with_code(0);
+    set("3");
     ask(&["drain", "--except", "a,b,c"]).with_code(0);
     assert_ends(ask(&["forget", "--except", "a,b,c"]), 0, "d is forgotten");
 }

@@ -83,7 +83,10 @@ fn paused_raft_leader_is_replaced_and_returns_as_a_follower() {
         let started = Instant::now();
         until("there is another leader", || {
             // This test runs no workers. So report the silent leader to the control plane, as workers would.
-            instances.iter().for_each(|other| other.control().report_unreachable(me, NoAnswer::Silent));
+            for other in &instances {
+                let _runtime = other.runtime.as_ref().unwrap().enter();
+                other.control().report_unreachable(me, NoAnswer::Silent);
+            }
             instances.iter().any(Instance::is_raft_leader).then_some(())
         });
         let elected = started.elapsed();
