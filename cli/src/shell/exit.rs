@@ -4,6 +4,7 @@ use std::io;
 use std::process::ExitCode;
 
 use super::say::say;
+use super::stdio::ReaderGone;
 
 /// A message or request was rejected, a message was lost, or the command failed for a reason without its own code.
 pub(crate) const FAILED: u8 = 1;
@@ -74,12 +75,24 @@ pub(crate) fn code_of(outcome: anyhow::Result<()>) -> ExitCode {
 }
 
 /// Whether the error comes from a closed stdout, and not from a broken connection to a server.
-fn is_broken_pipe(error: &anyhow::Error) -> bool {
+pub(crate) fn is_broken_pipe(error: &anyhow::Error) -> bool {
     let inner = match error.downcast_ref::<Failure>() {
         Some(failure) if failure.code == IO_ERROR => &failure.error,
         Some(_) => return false,
         None => error,
     };
     let mut causes = inner.chain().filter_map(|cause| cause.downcast_ref::<io::Error>());
-    causes.any(|cause| cause.kind() == io::ErrorKind::BrokenPipe)
+    causes.any(|cause| cause.get_ref().is_some_and(|inner| inner.is::<ReaderGone>()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn broken_connection_does_not_count_as_a_closed_stdout() {
+        let wrap = |error: io::Error| anyhow::Error::new(error).context("cannot write");
+        assert!(is_broken_pipe(&wrap(ReaderGone.into())));
+        assert!(!is_broken_pipe(&wrap(io::ErrorKind::BrokenPipe.into())));
+    }
 }

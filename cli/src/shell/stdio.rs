@@ -30,6 +30,18 @@ pub(crate) fn when_ready<T>(
     }
 }
 
+/// The reader of stdout has closed the pipe. This type tells that case from a broken connection to a server, which has
+/// the same [`io::ErrorKind`].
+#[derive(Debug, thiserror::Error)]
+#[error("the reader of stdout has ended")]
+pub(crate) struct ReaderGone;
+
+impl From<ReaderGone> for io::Error {
+    fn from(gone: ReaderGone) -> Self {
+        Self::new(io::ErrorKind::BrokenPipe, gone)
+    }
+}
+
 /// Stdout without the standard library's buffer. That buffer would search all data for line ends, and hold bytes back.
 pub(crate) struct Stdout(File);
 
@@ -46,7 +58,8 @@ impl Stdout {
 impl Write for Stdout {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let mut file = &self.0;
-        when_ready(&self.0, PollFlags::OUT, || file.write(bytes))
+        let written = when_ready(&self.0, PollFlags::OUT, || file.write(bytes));
+        written.map_err(|error| if error.kind() == io::ErrorKind::BrokenPipe { ReaderGone.into() } else { error })
     }
 
     fn flush(&mut self) -> io::Result<()> {

@@ -6,7 +6,7 @@
 //! and the wait ends at once.
 
 use std::ffi::OsString;
-use std::io::{self, ErrorKind};
+use std::io;
 use std::mem::MaybeUninit;
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt as _;
@@ -21,6 +21,7 @@ use super::args::FilebusArgs;
 use super::files::Files;
 use super::report;
 use crate::shell::exit::{IO_ERROR, OrExit as _};
+use crate::shell::stdio::ReaderGone;
 use crate::shell::stdout::CLOSED_EVENTS;
 
 /// Size of the buffer for events. One event takes at most 272 bytes.
@@ -39,7 +40,8 @@ pub(crate) struct Watch {
     /// The inotify descriptor. `None` when inotify is off or unavailable. The process then checks FILE every
     /// `--sleep-interval`.
     events: Option<OwnedFd>,
-    change: Change,
+    /// Whether a wait fails when stdout has no reader.
+    needs_reader: bool,
     /// The name of FILE in its folder.
     name: OsString,
     interval: Duration,
@@ -62,16 +64,20 @@ impl Watch {
         };
         let events = if args.no_file_monitoring { None } else { start().inspect_err(failed).ok() };
         let name = files.data.file_name().unwrap_or_default().to_owned();
-        Self { events, change, name, interval: args.sleep_interval }
+        let needs_reader = change == Change::Published && !args.back_pressure;
+        Self { events, needs_reader, name, interval: args.sleep_interval }
     }
 
-    /// Waits until FILE changes or `--sleep-interval` has passed. In a consumer, the wait fails when stdout is a closed
-    /// pipe. Without this check, `consumer | head -1` would not exit until a producer replaces FILE.
+    /// Waits until FILE changes or `--sleep-interval` has passed.
+    ///
+    /// In a lossy consumer, the wait fails when stdout is a closed pipe, so that `consumer | head -1` ends at once. A
+    /// lossless consumer must keep waiting. The next FILE may be the end marker, which would otherwise stay behind and
+    /// end the next stream.
     pub(crate) fn wait(&self) -> anyhow::Result<()> {
         let deadline = Instant::now() + self.interval;
         let stdout = io::stdout();
         let mut watched = Vec::with_capacity(2);
-        if self.change == Change::Published {
+        if self.needs_reader {
             // Watch stdout only to notice a closed pipe. `poll` reports that even with empty flags.
             watched.push(PollFd::new(&stdout, PollFlags::empty()));
         }
@@ -85,7 +91,7 @@ impl Watch {
                 Err(error) => return Err(error).context("cannot wait for file events").or_exit(IO_ERROR),
             }
             if watched.iter().any(|fd| fd.revents().intersects(CLOSED_EVENTS)) {
-                return Err(io::Error::from(ErrorKind::BrokenPipe)).context("cannot write to stdout").or_exit(IO_ERROR);
+                return Err(io::Error::from(ReaderGone)).context("cannot write to stdout").or_exit(IO_ERROR);
             }
             if self.has_changed() {
                 return Ok(());

@@ -6,7 +6,7 @@ use std::fs;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
-use super::{Bus, RESIDUE, noise, read, records};
+use super::{Bus, RESIDUE, noise, read, read_line, records};
 use crate::process::{Process, Signal, command, until};
 
 /// Size of a chunk that does not fit in a pipe. So its consumer blocks before the acknowledgement.
@@ -30,13 +30,27 @@ fn chunk_of_a_failed_consumer_goes_to_the_next_one() {
 
 /// `consumer | head -1` ends with `head`, even if there is no next chunk.
 #[test]
-fn consumer_ends_when_its_reader_ends() {
+fn lossy_consumer_ends_when_its_reader_ends() {
     let bus = Bus::new("reader-ends");
-    for mode in [&["--lossless"][..], &[]] {
-        let mut consumer = bus.join(&[mode, &["consumer"]].concat());
+    let mut consumer = bus.join(&["consumer"]);
+    consumer.close_stdout();
+    let ended = consumer.wait().with_code(141);
+    assert!(!ended.stderr.contains("cannot"), "{}", ended.stderr);
+}
+
+/// After `consumer | head -1` on a stream of one line, the next stream works.
+#[test]
+fn lossless_consumer_takes_the_end_after_its_reader_has_left() {
+    let bus = Bus::new("reader-has-all");
+    for line in ["one\n", "two\n"] {
+        let mut consumer = bus.join(&["--lossless", "consumer"]);
+        let mut producer = bus.join(&["--lossless", "producer"]);
+        producer.write(line.as_bytes());
+        assert_eq!(read_line(&mut consumer), line);
         consumer.close_stdout();
-        let ended = consumer.wait().with_code(141);
-        assert!(!ended.stderr.contains("cannot"), "{}", ended.stderr);
+        producer.finish(b"").with_code(0);
+        consumer.wait().with_code(0);
+        assert_eq!(bus.names(), RESIDUE);
     }
 }
 
