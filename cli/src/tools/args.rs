@@ -25,16 +25,22 @@ pub(crate) const NAMES: [(&str, &str); 6] = [
 #[derive(Debug, Subcommand)]
 pub(crate) enum Tool {
     /// Publish the lines of stdin to a topic, as its only publisher.
+    #[command(version)]
     Pubmsg(PubmsgArgs),
     /// Print the lines of topics.
+    #[command(version)]
     Submsg(SubmsgArgs),
     /// Connect programs through a file, without a broker.
+    #[command(version)]
     Filebus(FilebusArgs),
     /// Serve clients of the lbroker protocol.
+    #[command(version)]
     Lbroker(LbrokerArgs),
     /// Share the records of a topic among service instances, with the fanout protocol.
+    #[command(version)]
     Fanout(FanoutArgs),
     /// Copy the records of a Kafka topic into broky.
+    #[command(version)]
     Kafka(KafkaArgs),
     /// Create symbolic links, so that broky runs under the names of the tools that it replaces.
     Tools(ToolsArgs),

@@ -22,8 +22,11 @@ const EXAMPLE: &str = "Example:
 
 // `--filename` is mandatory, but the tool checks that itself. clap cannot require an option that is accepted both
 // before and after the subcommand.
+//
+// The original accepts every unique prefix of a flag, as Python's argparse does. Hidden aliases keep those prefixes
+// that further flags make ambiguous here.
 #[derive(Debug, clap::Args)]
-#[command(args_override_self = true, override_usage = USAGE_LINE, after_help = EXAMPLE)]
+#[command(args_override_self = true, infer_long_args = true, override_usage = USAGE_LINE, after_help = EXAMPLE)]
 pub(crate) struct FilebusArgs {
     #[command(subcommand)]
     pub side: Side,
@@ -48,7 +51,7 @@ pub(crate) struct FilebusArgs {
     #[arg(long, global = true)]
     pub no_file_monitoring: bool,
     /// Report on stderr what happens. Twice: also report each chunk.
-    #[arg(long, short, global = true, action = ArgAction::Count)]
+    #[arg(long, short, global = true, aliases = ["v", "ve", "ver"], action = ArgAction::Count)]
     pub verbose: u8,
 }
 
@@ -64,7 +67,7 @@ pub(crate) enum Side {
 #[command(args_override_self = true)]
 pub(crate) struct ProducerArgs {
     /// Accepted for old scripts, without an effect: the producer never changes the mode of stdin.
-    #[arg(long)]
+    #[arg(long, aliases = ["bl", "blo", "bloc", "block"])]
     blocking_read: bool,
     /// End a lossless stream when this producer ends, even if other producers still write. The original filebus program
     /// behaves this way.

@@ -15,13 +15,13 @@ pub(crate) struct LbrokerArgs {
     #[arg(hide = true)]
     name: Option<String>,
     /// Without an effect; accepted for old scripts.
-    #[arg(short, long, value_name = "FILE", hide = true)]
+    #[arg(short, long, global = true, value_name = "FILE", hide = true)]
     config: Option<std::path::PathBuf>,
     /// Write the metrics to stderr every 10 seconds.
-    #[arg(short, long, action = clap::ArgAction::Count)]
+    #[arg(short, long, global = true, action = clap::ArgAction::Count)]
     pub debug: u8,
     /// Write the metrics to stderr every 10 seconds, as JSON.
-    #[arg(long)]
+    #[arg(long, global = true)]
     pub json: bool,
     #[command(subcommand)]
     pub action: LbrokerAction,
@@ -155,6 +155,7 @@ mod tests {
             "server",
             "-d -d server -p 1",
             "-c file name server -p 1",
+            "server --json -d",
             "--json server --mode low-latency",
             "server --buffer-size 64 --flush-strategy periodic --flush-interval 5",
             "test-client --address localhost:36912 --number 30 --interval 0.01 --subscribe a",

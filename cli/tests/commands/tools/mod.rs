@@ -5,3 +5,4 @@ mod filebus;
 mod kafka;
 mod lbroker;
 mod pubsub;
+mod version;

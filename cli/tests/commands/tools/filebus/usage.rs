@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 use super::Bus;
-use crate::process::{Process, run};
+use crate::process::{Process, command, run};
 
 const BROKY: &str = env!("CARGO_BIN_EXE_broky");
 
@@ -38,6 +38,23 @@ fn flags_of_the_original_are_accepted() {
     assert_eq!(consumer.stdout, b"some input");
     let said = producer.wait().with_code(0).stderr;
     assert_eq!(said.matches("published 5 bytes").count(), 2, "{said}");
+}
+
+/// The original accepts every unique prefix of a flag. After `producer`, `--block` means `--blocking-read`.
+#[test]
+fn flags_can_be_abbreviated() {
+    let bus = Bus::new("abbreviated");
+    let filebus = bus.folder.join("filebus");
+    symlink(BROKY, &filebus).unwrap();
+    let start = |mut command: Command, flags: &str| {
+        Process::start(command.arg("--f").arg(bus.file()).args(flags.split(' ')).env_clear())
+    };
+    let consumer = start(command(&["filebus"]), "--l --no-file --sleep=0.01 --implem bash --v consumer");
+    let producer = start(Command::new(filebus), "--back --block 2 --i python --ver --verb producer --block");
+    let said = producer.finish(b"four").with_code(0).stderr;
+    assert_eq!(said.matches("published 2 bytes").count(), 2, "{said}");
+    assert_eq!(consumer.wait().with_code(0).stdout, b"four");
+    run(&["filebus", "--filename", "x", "--b", "consumer"]).with_code(2);
 }
 
 #[test]
