@@ -9,6 +9,8 @@ use std::process::{Command, Stdio};
 use broky_proto::limits::MESSAGE_BYTES_HARD_MAX;
 use bytes::Bytes;
 
+use crate::request::too_large;
+
 /// A request, and the command to run for it.
 pub(super) struct Job {
     pub(super) command: Vec<OsString>,
@@ -21,11 +23,8 @@ pub(super) struct Job {
 impl Job {
     /// Runs the command with the payload as its stdin, and returns its stdout. Blocks until the command has ended.
     ///
-    /// Longer output is cut off at `MESSAGE_BYTES_HARD_MAX` bytes. Even that is too large for a payload, so the client
-    /// library rejects it instead of sending a truncated reply.
-    ///
     /// # Errors
-    /// When the command cannot be started, or fails. The error is a text for the requester.
+    /// When the command cannot be started, fails, or writes more than any node accepts. The error is a text for the requester.
     pub(super) fn run(self) -> Result<Vec<u8>, String> {
         let Some((program, arguments)) = self.command.split_first() else { return Err("no command".to_owned()) };
         let mut command = Command::new(program);
@@ -47,6 +46,8 @@ impl Job {
             stdout.map_or(Ok(0), |stdout| stdout.take(bytes_max).read_to_end(&mut output))
         });
         match read.and_then(|_| child.wait()) {
+            // The read above has closed the pipe at the limit. So the status may only show the resulting SIGPIPE.
+            Ok(_) if output.len() >= MESSAGE_BYTES_HARD_MAX => Err(too_large("the command's output")),
             Ok(status) if status.success() => Ok(output),
             Ok(status) => Err(format!("the command failed: {status}")),
             Err(error) => Err(format!("the command's output cannot be read: {error}")),

@@ -6,7 +6,7 @@ use std::io::{self, IsTerminal as _, Read as _, Write as _};
 use std::os::unix::ffi::OsStrExt as _;
 
 use anyhow::Context as _;
-use broky_client::{Message, PushError, Received, RequestError};
+use broky_client::{ErrorCode, Message, PushError, Received, RequestError};
 use broky_proto::limits::MESSAGE_BYTES_HARD_MAX;
 use rustix::event::PollFlags;
 use tokio::time::Instant;
@@ -16,6 +16,7 @@ use crate::shell::connect::Reach;
 use crate::shell::exit::{FAILED, IO_ERROR, NO_INPUT, NOT_IN_TIME, OrExit as _, UNAVAILABLE, fail};
 use crate::shell::runtime::block_on;
 use crate::shell::stdio::{Stdout, when_ready};
+use crate::shell::units::show_bytes;
 
 /// Sends the request, and writes the payload of the reply to stdout.
 pub(crate) fn run(args: &RequestArgs) -> anyhow::Result<()> {
@@ -23,6 +24,9 @@ pub(crate) fn run(args: &RequestArgs) -> anyhow::Result<()> {
         b"-" => read_stdin().context("cannot read stdin").or_exit(NO_INPUT)?,
         payload => payload.to_vec(),
     };
+    if payload.len() >= MESSAGE_BYTES_HARD_MAX {
+        return Err(fail(FAILED, too_large("the request")));
+    }
     let reply = block_on(request(args, payload))?;
     print(reply.payload()).or_exit(IO_ERROR)
 }
@@ -47,8 +51,16 @@ async fn request(args: &RequestArgs, payload: Vec<u8>) -> anyhow::Result<Receive
     })
 }
 
-/// Reads stdin, and cuts it off at `MESSAGE_BYTES_HARD_MAX` bytes. Even that is too large for a payload, so the client
-/// library rejects it instead of sending a truncated request.
+/// The error text for a payload that was read only up to `MESSAGE_BYTES_HARD_MAX` bytes, so that its size is unknown.
+pub(crate) fn too_large(subject: &str) -> String {
+    format!(
+        "{subject} is too large ({}): it has {} or more, and the limit is the nodes' --message-max",
+        ErrorCode::MessageTooLarge.name(),
+        show_bytes(MESSAGE_BYTES_HARD_MAX as u64)
+    )
+}
+
+/// Reads stdin, and cuts it off at `MESSAGE_BYTES_HARD_MAX` bytes. Even that is too large for a payload.
 fn read_stdin() -> io::Result<Vec<u8>> {
     let mut payload = Vec::new();
     let mut stdin = io::stdin().lock().take(u64::try_from(MESSAGE_BYTES_HARD_MAX).unwrap_or(u64::MAX));

@@ -98,6 +98,16 @@ fn requester_learns_why_it_gets_no_reply() {
 }
 
 #[test]
+fn payload_over_any_limit_is_reported_as_too_large() {
+    let node = ServedNode::start();
+    let _responder = reply(&node, &[], "exec head -c 50000000 /dev/zero");
+    let error = node.run(&["request", "k"]).wait().with_code(1).stderr;
+    assert!(error.contains("output is too large") && error.contains("--message-max"), "{error}");
+    let error = node.run(&["request", "k", "-"]).finish(&vec![0; 10 << 20]).with_code(1).stderr;
+    assert!(error.contains("request is too large") && error.contains("or more"), "{error}");
+}
+
+#[test]
 fn responder_skips_a_request_that_expired_while_it_was_busy() {
     let node = ServedNode::start();
     let gate = folder("expired-requests").join("gate");
