@@ -40,7 +40,7 @@ use self::pusher::Pusher;
 use self::readers::Readers;
 use self::report::Report;
 use self::tally::Verdict;
-use crate::shell::exit::{FAILED, INTERRUPTED, fail};
+use crate::shell::exit::{FAILED, INTERRUPTED, fail, is_broken_pipe};
 use crate::shell::runtime::block_on;
 use crate::shell::signals::Signals;
 use crate::shell::units::show_count;
@@ -92,7 +92,7 @@ async fn demo(input: &Arc<Input>, workers: u16, narrator: Narrator) -> anyhow::R
     ));
     let mut nodes = Nodes::start(&NAMES, workers).await?;
     let outcome = async { Demo::start(input, narrator, &nodes).await?.run(&mut nodes).await }.await;
-    if outcome.is_err() {
+    if outcome.as_ref().is_err_and(|error| !is_broken_pipe(error)) {
         narrator.say(format_args!("what the nodes said is in {}", nodes.keep_logs().display()));
     }
     outcome
@@ -175,8 +175,8 @@ impl Demo {
         self.client.close().await;
         let verdicts: Vec<Verdict> = tallies.iter().map(|tally| tally.judge(&self.input, &pushed.unacked)).collect();
         let report = Report { victim: victim.name, pushed, verdicts, interruption, returned };
-        report.print()?;
-        if report.is_good() { Ok(()) } else { Err(fail(FAILED, "the demo did not go as promised")) }
+        let printed = report.print();
+        if report.is_good() { printed } else { Err(fail(FAILED, "the demo did not go as promised")) }
     }
 
     fn kill(&self, victim: &Victim, nodes: &mut Nodes) {

@@ -161,6 +161,9 @@ impl Session<'_> {
         };
         let delivered = self.deliver(join_after, notices, &mut then, &mut signals).await;
         let outcome = self.finish(delivered, &mut signals).await;
+        // A program that has decided about all messages of `--count` may exit before its decisions are read.
+        let is_done = self.is_over && self.output.is_drained() && !self.settlements.has_open() && !then.is_running();
+        let outcome = outcome.map(|code| if code == PIPE_CLOSED && is_done { 0 } else { code });
         if args.delivery.exclusive {
             // The `--then` command may run only while this process is the group's sole member. Stop it before leaving.
             let ending = if matches!(outcome, Ok(INTERRUPTED)) { Ending::Interrupt } else { Ending::Terminate };
@@ -205,7 +208,8 @@ impl Session<'_> {
                     self.is_signalled = true;
                     break if ending == Ending::Interrupt { INTERRUPTED } else { 0 };
                 }
-                () = &mut reader_gone => break PIPE_CLOSED,
+                // After the last message, only a failed write or a missing decision counts.
+                () = &mut reader_gone, if !self.is_over || self.settlements.has_open() => break PIPE_CLOSED,
                 written = self.output.written(), if self.output.is_writing() => {
                     written.or_exit(IO_ERROR)?;
                     self.writing.drain(..).for_each(GroupMessage::ack);
@@ -242,8 +246,12 @@ impl Session<'_> {
         if delivered.as_ref().is_ok_and(|code| *code != PIPE_CLOSED) {
             // If stdout does not take all messages within `DRAIN_WAIT`, the group delivers the rest to another member.
             drained = tokio::time::timeout(DRAIN_WAIT, self.drain()).await.unwrap_or(Ok(()));
-        } else if let Some(Ok(())) = self.output.written().now_or_never() {
-            self.writing.drain(..).for_each(GroupMessage::ack);
+        } else {
+            // The last write may have succeeded just before the pipe closed.
+            let time = if delivered.is_ok() { DRAIN_WAIT } else { Duration::ZERO };
+            if self.output.last_write(time).await.is_some() {
+                self.writing.drain(..).for_each(GroupMessage::ack);
+            }
         }
         let has_open = self.settlements.has_open() || !self.writing.is_empty() || !self.gathered.is_empty();
         if has_open && !self.is_signalled {

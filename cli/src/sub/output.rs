@@ -5,6 +5,7 @@
 //! position after the last message. So the stored position is never ahead of the written messages.
 
 use std::io;
+use std::time::Duration;
 
 use crate::shell::stdout::Writer;
 
@@ -88,5 +89,13 @@ impl<R: Send + 'static> Output<R> {
             self.spare = bytes;
         }
         Ok(receipt)
+    }
+
+    /// Waits up to `time` for the write in progress. Returns its receipt if there is such a write, and it succeeds.
+    pub(super) async fn last_write(&mut self, time: Duration) -> Option<R> {
+        if !self.is_writing() {
+            return None;
+        }
+        tokio::time::timeout(time, self.written()).await.ok()?.ok()
     }
 }

@@ -128,7 +128,8 @@ impl<'a> Session<'a> {
             tokio::select! {
                 biased;
                 ending = signals.next() => break if ending == Ending::Interrupt { INTERRUPTED } else { 0 },
-                () = &mut reader_gone => break PIPE_CLOSED,
+                // When the end is known, only a failed write counts. The reader may have left after the last message.
+                () = &mut reader_gone, if !self.is_over && !args.until_end => break PIPE_CLOSED,
                 _ = keep.tick(), if self.file.is_some() => self.keep()?,
                 position = self.output.written(), if self.output.is_writing() => {
                     self.written = position.or_exit(IO_ERROR)?;
@@ -151,6 +152,12 @@ impl<'a> Session<'a> {
             // If stdout is too slow, give up. The position file covers only written messages, so a run that resumes
             // from it gets the rest.
             tokio::time::timeout(DRAIN_WAIT, self.drain()).await.unwrap_or(Ok(()))?;
+        }
+        // The last write may have succeeded just before the pipe closed.
+        if code == PIPE_CLOSED
+            && let Some(position) = self.output.last_write(DRAIN_WAIT).await
+        {
+            self.written = position;
         }
         self.keep()?;
         self.failure.take().map_or(Ok(code), Err)

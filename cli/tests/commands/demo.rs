@@ -56,6 +56,13 @@ fn demo_pushes_the_file_it_is_given() {
 }
 
 #[test]
+fn demo_leaves_no_logs_when_stdout_is_closed() {
+    let logs = crate::position::folder("demo-closed");
+    Process::start_with_closed_socket(command(&["demo", "--lines", "1000"]).env("TMPDIR", &logs)).wait().with_code(141);
+    assert_eq!(logs.read_dir().unwrap().count(), 0);
+}
+
+#[test]
 fn demo_of_no_lines_or_of_no_file_is_refused() {
     demo(&["--lines", "0"]).wait().with_code(2);
     demo(&["/no/such/file"]).wait().with_code(66);

@@ -7,6 +7,7 @@ mod admin_port;
 mod back_pressure;
 mod blocked;
 mod certificates;
+mod closed_readers;
 mod cluster;
 mod coordinator;
 mod copies;
