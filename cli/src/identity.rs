@@ -73,10 +73,11 @@ fn is_for_admin_port(command: &Command) -> bool {
 
 fn open_token_file(file: &Path) -> anyhow::Result<TokenFile> {
     TokenFile::open(file).map_err(|error| {
-        let code = match error {
-            TokenFileError::Unreadable { .. } => NO_INPUT,
-            TokenFileError::Empty(_) | TokenFileError::Invalid(_) => CONFIG,
+        let (code, cure) = match error {
+            TokenFileError::Unreadable { .. } => (NO_INPUT, ""),
+            TokenFileError::Empty(_) => (CONFIG, ""),
+            TokenFileError::Invalid(_) => (CONFIG, "; if it looks right, save it as UTF-8 without control characters"),
         };
-        fail(code, format!("--token-file {error}"))
+        fail(code, format!("--token-file {error}{cure}"))
     })
 }

@@ -1,11 +1,11 @@
 //! The messages of the demo: the lines of a file, repeated as often as needed.
 
-use anyhow::Context as _;
 use bytes::Bytes;
 use svix_ksuid::{Ksuid, KsuidLike as _};
 
 use super::args::DemoArgs;
-use crate::shell::exit::{NO_INPUT, OrExit as _, fail};
+use crate::shell::exit::{NO_INPUT, fail};
+use crate::shell::text::read_file;
 
 /// The lines to push when the user names no file: broky's own `Cargo.lock`, as a text that is always available.
 const OWN: &str = include_str!("../../../Cargo.lock");
@@ -42,11 +42,7 @@ impl Input {
     pub(super) fn open(args: &DemoArgs) -> anyhow::Result<Self> {
         let (name, text) = match &args.file {
             None => ("broky's own Cargo.lock".to_owned(), Bytes::from_static(OWN.as_bytes())),
-            Some(path) => {
-                let name = path.display().to_string();
-                let text = std::fs::read(path).with_context(|| format!("cannot read {name}")).or_exit(NO_INPUT)?;
-                (name, text.into())
-            }
+            Some(path) => (path.display().to_string(), read_file(path)?.into()),
         };
         let lines = text.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
         let lines: Vec<_> = lines.map(|line| text.slice_ref(line.get(..LINE_BYTES_MAX).unwrap_or(line))).collect();

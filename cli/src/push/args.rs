@@ -15,7 +15,8 @@ pub(crate) struct PushArgs {
     /// The key of every message. Subscribers select messages by key.
     #[arg(required_unless_present = "keyed")]
     pub key: Option<OsString>,
-    /// Read each line as a key, DELIMITER, and a payload. Default delimiter: a tab.
+    /// Read each line as a key, DELIMITER, and a payload. Default delimiter: a tab. Blank lines are skipped. Blanks
+    /// around the key, and the quotes that spreadsheets add to cells, are removed.
     #[arg(long, value_name = "DELIMITER", num_args = 0..=1, require_equals = true, default_missing_value = "\t")]
     #[arg(conflicts_with_all = ["key", "chunk"])]
     pub keyed: Option<OsString>,
@@ -38,6 +39,10 @@ pub(crate) struct PushArgs {
     /// How to split stdin into messages.
     #[arg(long, value_enum, default_value_t = Chunk::Lines)]
     pub chunk: Chunk,
+    /// Split lines only at LF, and keep all other bytes: CR, byte order marks, and with --keyed blanks and quotes. Use
+    /// it for binary lines. --chunk raw and whole are always exact.
+    #[arg(long)]
+    pub exact: bool,
     /// Size of a message with --chunk raw.
     #[arg(long, value_name = "SIZE", default_value = "64KiB", value_parser = parse_bytes)]
     pub block_size: usize,
@@ -68,7 +73,7 @@ impl PushArgs {
 /// How to split stdin into messages.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub(crate) enum Chunk {
-    /// A message per line, without the line end.
+    /// A message per line, without the line end (LF or CRLF) and byte order marks. UTF-16 becomes UTF-8.
     Lines,
     /// A message per block of --block-size bytes.
     Raw,

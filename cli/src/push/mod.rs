@@ -2,12 +2,13 @@
 
 pub(crate) mod args;
 mod failed;
+mod keyed;
 mod outcomes;
 mod pace;
 mod source;
 
 use std::ffi::OsString;
-use std::io::IsTerminal as _;
+use std::io::{self, IsTerminal as _};
 use std::os::unix::ffi::OsStrExt as _;
 use std::time::Duration;
 
@@ -20,6 +21,7 @@ use tokio::time::Instant;
 
 use self::args::{Chunk, PushArgs};
 use self::failed::FailedFile;
+use self::keyed::{Cell, Doubt, Keyed, Row};
 use self::outcomes::Outcomes;
 use self::pace::Pace;
 use self::source::{Content, Input, Lines};
@@ -68,7 +70,7 @@ async fn push(args: &PushArgs) -> anyhow::Result<()> {
         producer.on_backlog_full(OnBacklogFull::WaitForever);
     }
     let failed = args.failed.as_deref().map(|path| FailedFile::create(path, args.chunk)).transpose()?;
-    let input = Input::open(args.chunk, args.block_size, message_bytes_max);
+    let input = Input::open(args, message_bytes_max);
     let mut input = input.context("cannot read stdin").or_exit(NO_INPUT)?;
     let progress = progress(args, input.bytes);
     let outcomes = Outcomes::new(&producer, args.timeout(), args.quiet, failed);
@@ -135,7 +137,7 @@ async fn save_unpushed(args: &PushArgs, pusher: &mut Pusher<'_>, input: &mut Inp
     let left = pusher.leave(input).await;
     let unpushed = if left > 0 { format!("; the last {left} were not pushed") } else { String::new() };
     let partial = if pusher.lines.rest().is_some() { "; the next line was read in part and is left out" } else { "" };
-    say!("broky: stdin was read up to message {}{unpushed}{partial}", pusher.pushed + left);
+    say!("broky: stdin was read up to message {}{unpushed}{partial}", pusher.number() + left);
 }
 
 /// The size limit for a message in this cluster. Older nodes do not report the limit. Then this function returns the
@@ -198,8 +200,10 @@ struct Pusher<'a> {
     outcomes: &'a Outcomes<'a>,
     chunk: Chunk,
     key: &'a [u8],
-    /// The text between the key and the payload of each line. `None` without `--keyed`.
-    delimiter: Option<&'a [u8]>,
+    /// How to find the key in each line. `None` without `--keyed`.
+    keyed: Option<Keyed<'a>>,
+    /// The warnings that were printed. Each kind is printed once.
+    doubts: Vec<Doubt>,
     partition: &'a [u8],
     headers: Vec<(String, Bytes)>,
     retain: bool,
@@ -210,6 +214,8 @@ struct Pusher<'a> {
     /// Number of messages handled so far: those passed to the producer, plus those that `broky push` rejected without
     /// sending them.
     pushed: u64,
+    /// Number of blank lines that `--keyed` has skipped.
+    skipped: u64,
     /// The message that waits for room in the producer.
     offered: Option<Bytes>,
 }
@@ -223,7 +229,8 @@ impl<'a> Pusher<'a> {
             outcomes,
             chunk: args.chunk,
             key: bytes(&args.key).unwrap_or_default(),
-            delimiter: bytes(&args.keyed),
+            keyed: bytes(&args.keyed).map(|delimiter| Keyed { delimiter, is_exact: args.exact }),
+            doubts: Vec::new(),
             partition: bytes(&args.partition).unwrap_or_default(),
             headers: headers.collect(),
             retain: args.retain,
@@ -233,13 +240,19 @@ impl<'a> Pusher<'a> {
             pace: Pace::new(args.rate),
             lines: Lines::new(message_bytes_max),
             pushed: 0,
+            skipped: 0,
             offered: None,
         }
     }
 
+    /// The number of the last message. Skipped lines count, so that the number leads to the line in the file.
+    fn number(&self) -> u64 {
+        self.pushed + self.skipped
+    }
+
     async fn push_all(&mut self, input: &mut Input, progress: &ProgressBar) -> anyhow::Result<()> {
         while let Some(content) = input.next().await {
-            let content = content.or_exit(IO_ERROR)?;
+            let content = content.map_err(unreadable)?;
             if let Content::Bytes(bytes) = &content {
                 progress.inc(bytes.len() as u64);
             }
@@ -267,39 +280,56 @@ impl<'a> Pusher<'a> {
                 let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
                 self.pushed += 1;
                 let error = PushError::MessageTooLarge { bytes, bytes_max: self.message_bytes_max };
-                self.outcomes.refuse(self.pushed, &too_large(&error), None);
+                self.outcomes.refuse(self.number(), &too_large(&error), None);
                 return Ok(());
             }
+        };
+        let (key, payload) = match self.keyed {
+            None => (self.key.into(), bytes[..].into()),
+            Some(keyed) => match self.divide(keyed, &bytes)? {
+                Some(cells) => cells,
+                None => return Ok(()),
+            },
         };
         // A signal can cancel this function at an `await` below. Keep the message in `offered`, so that [`Self::leave`]
         // can then count it as not pushed.
         self.offered = Some(bytes.clone());
         self.pace.wait().await;
-        let (key, payload) = match self.delimiter {
-            None => (self.key, &bytes[..]),
-            Some(delimiter) => match split(&bytes, delimiter) {
-                Some(parts) => parts,
-                None => {
-                    self.offered = None;
-                    self.pushed += 1;
-                    self.outcomes.refuse(self.pushed, &"the line has no key: the delimiter is missing", Some(&bytes));
-                    return Ok(());
-                }
-            },
-        };
         let (key_partition, headers, retain, ttl_ms) = (self.partition, &self.headers[..], self.retain, self.ttl_ms);
-        let message = MessageRef { key_partition, headers, retain, ttl_ms, ..MessageRef::new(key, payload) };
+        let message = MessageRef { key_partition, headers, retain, ttl_ms, ..MessageRef::new(&key, &payload) };
         let pushed = self.producer.push(message).await;
         self.offered = None;
         self.pushed += 1;
         match pushed {
-            Ok(ticket) => self.outcomes.add(self.pushed, ticket, &bytes),
+            Ok(ticket) => self.outcomes.add(self.number(), ticket, &bytes),
             Err(error @ PushError::MessageTooLarge { .. }) => {
-                self.outcomes.refuse(self.pushed, &too_large(&error), Some(&bytes));
+                self.outcomes.refuse(self.number(), &too_large(&error), Some(&bytes));
             }
             Err(error) => return Err(error).or_exit(FAILED),
         }
         Ok(())
+    }
+
+    /// The key and the payload of a line. Returns `None` after skipping or rejecting the line.
+    fn divide<'b>(&mut self, keyed: Keyed<'_>, line: &'b Bytes) -> anyhow::Result<Option<(Cell<'b>, Cell<'b>)>> {
+        match keyed.parse(line, self.number() == 0) {
+            Row::Message { key, payload, doubt } => {
+                if let Some(doubt) = doubt.filter(|doubt| !self.doubts.contains(doubt)) {
+                    self.doubts.push(doubt);
+                    say!("broky: warning: message {}: {doubt}; --exact hides this warning", self.number() + 1);
+                }
+                return Ok(Some((key, payload)));
+            }
+            Row::Blank => self.skipped += 1,
+            Row::Undivided => {
+                self.pushed += 1;
+                self.outcomes.refuse(self.number(), &keyed.explain_undivided(line), Some(line));
+            }
+            Row::Workbook => {
+                return Err(fail(IO_ERROR, "stdin is a workbook or an archive; save the sheet as CSV in UTF-8"));
+            }
+        }
+        Ok(None)
     }
 
     /// Takes the remaining messages of `input` without pushing them, and returns their number. With `--failed FILE`,
@@ -338,15 +368,15 @@ fn too_large(error: &PushError) -> String {
     format!("rejected ({}): {error}", ErrorCode::MessageTooLarge.name())
 }
 
-/// Splits a line at the first delimiter, into the key and the payload.
-fn split<'a>(line: &'a [u8], delimiter: &[u8]) -> Option<(&'a [u8], &'a [u8])> {
-    let at = line.windows(delimiter.len()).position(|window| window == delimiter)?;
-    Some((line.get(..at)?, line.get(at + delimiter.len()..)?))
+/// The error for a failed read of stdin.
+fn unreadable(error: io::Error) -> anyhow::Error {
+    let cure = if error.kind() == io::ErrorKind::InvalidData { "; for binary lines, use --exact" } else { "" };
+    fail(IO_ERROR, format!("cannot read stdin: {error}{cure}"))
 }
 
 /// A progress bar, if stderr is a terminal and the length of the input is known.
 fn progress(args: &PushArgs, bytes: Option<u64>) -> ProgressBar {
-    let (Some(bytes), false, true) = (bytes, args.quiet, std::io::stderr().is_terminal()) else {
+    let (Some(bytes), false, true) = (bytes, args.quiet, io::stderr().is_terminal()) else {
         return ProgressBar::hidden();
     };
     let bar = ProgressBar::with_draw_target(Some(bytes), ProgressDrawTarget::stderr_with_hz(5));

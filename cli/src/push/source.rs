@@ -11,8 +11,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::{Buf as _, Bytes, BytesMut};
 use tokio::sync::mpsc;
 
-use super::args::Chunk;
+use super::args::{Chunk, PushArgs};
 use crate::shell::stdin::{Stdin, read_on_thread};
+use crate::shell::text::Text;
 
 /// Maximum number of bytes in one read.
 const READ_BYTES: usize = 256 << 10;
@@ -43,28 +44,33 @@ impl Input {
     ///
     /// # Errors
     /// When stdin cannot be read.
-    pub(super) fn open(chunk: Chunk, block_size: usize, bytes_max: usize) -> io::Result<Self> {
-        let (mut stdin, running) = Stdin::open()?;
+    pub(super) fn open(args: &PushArgs, bytes_max: usize) -> io::Result<Self> {
+        let (stdin, running) = Stdin::open()?;
+        let PushArgs { chunk, block_size, exact, .. } = *args;
         let bytes = stdin.file_bytes()?;
         let mut is_first = true;
-        let mut read = move |stdin: &mut Stdin| match chunk {
-            Chunk::Lines => stdin.read_available(READ_BYTES).map(|read| read.map(|bytes| Content::Bytes(bytes.into()))),
-            Chunk::Raw => match read_block(stdin, block_size, bytes_max)? {
+        let mut read = move |text: &mut Text<Stdin>| match chunk {
+            Chunk::Lines => {
+                let read = if exact { text.source_mut().read_available(READ_BYTES) } else { text.next_chunk() };
+                read.map(|read| read.map(|bytes| Content::Bytes(bytes.into())))
+            }
+            Chunk::Raw => match read_block(text.source_mut(), block_size, bytes_max)? {
                 Content::Bytes(bytes) if bytes.is_empty() => Ok(None),
                 block => Ok(Some(block)),
             },
             // There is exactly one message, even if stdin is empty.
             Chunk::Whole if std::mem::take(&mut is_first) => {
-                let whole = read_block(stdin, usize::MAX, bytes_max)?;
-                Ok((!stdin.is_stopped()).then_some(whole))
+                let whole = read_block(text.source_mut(), usize::MAX, bytes_max)?;
+                Ok((!text.source().is_stopped()).then_some(whole))
             }
             Chunk::Whole => Ok(None),
         };
         let is_complete = Arc::new(AtomicBool::new(false));
         let shared = Arc::clone(&is_complete);
+        let mut text = Text::new(stdin);
         let chunks = read_on_thread(READ_AHEAD, move || {
-            let content = read(&mut stdin)?;
-            shared.store(content.is_none() && !stdin.is_stopped(), Ordering::Release);
+            let content = read(&mut text)?;
+            shared.store(content.is_none() && !text.source().is_stopped(), Ordering::Release);
             Ok(content)
         })?;
         Ok(Self { chunks, bytes, running: Some(running), is_complete })
@@ -152,7 +158,7 @@ impl Lines {
     }
 
     pub(super) fn next(&mut self) -> Option<Content> {
-        let Some(end) = self.chunk.iter().position(|byte| *byte == b'\n') else {
+        let Some(end) = memchr::memchr(b'\n', &self.chunk) else {
             self.partial.add(&std::mem::take(&mut self.chunk), self.bytes_max);
             return None;
         };

@@ -15,4 +15,5 @@ pub(crate) mod signals;
 pub(crate) mod stdin;
 pub(crate) mod stdio;
 pub(crate) mod stdout;
+pub(crate) mod text;
 pub(crate) mod units;

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use broky_client::ResumeToken;
 
-use crate::shell::exit::{IO_ERROR, NO_INPUT, OrExit as _};
+use crate::shell::exit::{IO_ERROR, NO_INPUT, OrExit as _, fail};
 
 /// Maximum number of symbolic links to follow. The kernel has the same limit.
 const LINKS_MAX: usize = 40;
@@ -24,8 +24,9 @@ impl PositionFile {
         let path = target(name);
         let kept = match fs::read(&path) {
             Ok(bytes) => {
-                let token = ResumeToken::from_bytes(bytes).with_context(|| format!("{}", name.display()));
-                Some(token.or_exit(NO_INPUT)?)
+                let cure = "a position file is binary, and must not be edited or converted; remove it to start anew";
+                let explain = |error| fail(NO_INPUT, format!("{}: {error}; {cure}", name.display()));
+                Some(ResumeToken::from_bytes(bytes).map_err(explain)?)
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) => return Err(error).with_context(|| name.display().to_string()).or_exit(NO_INPUT),

@@ -22,6 +22,7 @@ use tokio::sync::mpsc;
 use crate::shell::exit::{FAILED, IO_ERROR, OrExit as _, fail};
 use crate::shell::say::say;
 use crate::shell::stdin::{Stdin, read_on_thread};
+use crate::shell::text::Text;
 use crate::shell::units::parse_time;
 
 /// The maximum length of a line on stdin. Valid lines are far shorter.
@@ -58,7 +59,7 @@ impl Settlements {
     /// When the thread cannot be started.
     pub(super) fn read() -> anyhow::Result<Self> {
         let (stdin, reading) = Stdin::open().context("cannot read stdin").or_exit(IO_ERROR)?;
-        let mut stdin = BufReader::new(stdin.draining());
+        let mut stdin = BufReader::new(Text::new(stdin.draining()));
         let lines = read_on_thread(READ_AHEAD, move || read_line(&mut stdin));
         let lines = lines.context("cannot read stdin").or_exit(FAILED)?;
         Ok(Self { lines: Some(lines), reading: Some(reading), open: HashMap::new() })
@@ -94,6 +95,9 @@ impl Settlements {
         let Some(lines) = &mut self.lines else { return pending().await };
         let Some(line) = lines.recv().await else { return Ok(false) };
         let line = line.context("cannot read stdin").or_exit(IO_ERROR)?;
+        if line.is_empty() {
+            return Ok(true);
+        }
         let Some((id, decision)) = parse(&line) else {
             return Err(fail(
                 FAILED,
@@ -117,11 +121,11 @@ impl Settlements {
 }
 
 /// Reads a line from stdin. `None` at the end.
-fn read_line(stdin: &mut BufReader<Stdin>) -> io::Result<Option<String>> {
+fn read_line(stdin: &mut BufReader<Text<Stdin>>) -> io::Result<Option<String>> {
     let mut line = Vec::new();
     stdin.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut line)?;
     // Drop a line that the stop has cut, because a part of an id may name another message.
-    let is_whole = !line.is_empty() && !stdin.get_ref().is_stopped();
+    let is_whole = !line.is_empty() && !stdin.get_ref().source().is_stopped();
     Ok(is_whole.then(|| String::from_utf8_lossy(&line).trim_end().to_owned()))
 }
 

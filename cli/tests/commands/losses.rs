@@ -85,7 +85,7 @@ fn only_failed_lines_are_kept_and_the_input_can_be_the_same_file() {
     let node = ServedNode::start_with(&["--message-max", "1KiB"]);
     let file = folder("failed-again").join("lines");
     let long = "x".repeat(1020);
-    fs::write(&file, format!("one\n{long}\n{}\ntwo\n", "y".repeat(600_000))).unwrap();
+    fs::write(&file, format!("one\n{long}\n{}\ntwo\n", "y".repeat(2_000_000))).unwrap();
     let push = |code| {
         let flags = ["push", "k", "--failed", file.to_str().unwrap()];
         let stdin = fs::File::open(&file).unwrap().into();
@@ -96,7 +96,7 @@ fn only_failed_lines_are_kept_and_the_input_can_be_the_same_file() {
     assert!(ended.stderr.contains("has the 1 messages") && ended.stderr.contains("too long: 1"), "{}", ended.stderr);
     assert_eq!(fs::read_to_string(&file).unwrap(), format!("{long}\n"));
     let previous = ended.stderr.lines().find_map(|line| Some(line.split_once(" is kept as ")?.1)).unwrap();
-    assert!(fs::read_to_string(previous).unwrap().contains(&"y".repeat(600_000)), "the longest line is lost");
+    assert!(fs::read_to_string(previous).unwrap().contains(&"y".repeat(2_000_000)), "the longest line is lost");
     push(1);
     assert_eq!(fs::read_to_string(&file).unwrap(), format!("{long}\n"));
     node.stop();

@@ -39,6 +39,7 @@ mod released;
 mod requests;
 mod restarted;
 mod retained;
+mod saved_files;
 mod scaling;
 mod secrets;
 mod secure;

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use crate::shell::settings::{Setting, path};
 use crate::shell::units::{parse_bytes, parse_seconds, parse_time};
 
 #[derive(Debug, clap::Args)]
@@ -43,7 +44,7 @@ pub(crate) struct SubmsgArgs {
     pub raw: bool,
     /// When the reader of stdout is more than this many bytes behind, drop all waiting lines, and continue with later ones.
     /// Default: the nodes hold the lines while their memory lasts.
-    #[arg(long, env = "BROKY_BUFFER_SIZE", value_name = "SIZE", value_parser = parse_bytes)]
+    #[arg(long, env = "BROKY_BUFFER_SIZE", value_name = "SIZE", value_parser = Setting(parse_bytes))]
     pub buffer_size: Option<usize>,
     /// How long to retry the first connection, in seconds.
     #[arg(long, value_name = "S", default_value = "30", value_parser = parse_seconds)]
@@ -56,6 +57,6 @@ pub(crate) struct TopicArgs {
     #[arg(long, value_name = "TEXT", default_value = "baf.")]
     pub prefix: String,
     /// Accept only the topics in this file, one in each line, and the topic baf-test. Default: every topic exists.
-    #[arg(long = "static", env = "BROKY_TOPICS", value_name = "FILE")]
+    #[arg(long = "static", env = "BROKY_TOPICS", value_name = "FILE", value_parser = path())]
     pub list: Option<PathBuf>,
 }

@@ -4,14 +4,14 @@
 //! the broker's other messages. With an empty prefix, every key is a topic.
 
 use std::collections::BTreeSet;
-use std::fs;
-use std::path::PathBuf;
+use std::path::Path;
 
-use anyhow::Context as _;
 use bytes::Bytes;
 
 use super::args::TopicArgs;
-use crate::shell::exit::{NO_INPUT, OrExit as _};
+use crate::shell::exit::{NO_INPUT, fail};
+use crate::shell::text::cells::{trim, unquote};
+use crate::shell::text::read_file;
 
 /// A topic for tests. It is allowed even if the `--static` file does not list it.
 const TEST_TOPIC: &str = "baf-test";
@@ -35,16 +35,12 @@ pub(crate) struct Selection {
 impl Topics {
     /// Reads the list of `--static`, if there is one.
     pub(crate) fn open(args: &TopicArgs) -> anyhow::Result<Self> {
-        let read = |path: &PathBuf| fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()));
-        let list = args.list.as_ref().map(read).transpose().or_exit(NO_INPUT)?;
-        Ok(Self::new(&args.prefix, list.as_deref()))
+        let names = args.list.as_deref().map(|path| parse_list(&read_file(path)?, path)).transpose()?;
+        Ok(Self::new(&args.prefix, names))
     }
 
-    fn new(prefix: &str, list: Option<&str>) -> Self {
-        let known = list.map(|text| {
-            let names = text.lines().map(str::trim).filter(|line| !line.starts_with('#') && !line.is_empty());
-            names.chain([TEST_TOPIC]).map(str::to_owned).collect()
-        });
+    fn new(prefix: &str, names: Option<Vec<String>>) -> Self {
+        let known = names.map(|names| names.into_iter().chain([TEST_TOPIC.to_owned()]).collect());
         Self { prefix: prefix.to_owned(), known }
     }
 
@@ -83,6 +79,17 @@ impl Topics {
         };
         (!patterns.is_empty()).then(|| Selection { patterns, excluded: BTreeSet::new() })
     }
+}
+
+/// The topics in the text of a `--static` file. Skips comments and blank lines, and removes quotes.
+fn parse_list(text: &[u8], path: &Path) -> anyhow::Result<Vec<String>> {
+    let lines = text.split(|byte| *byte == b'\n').map(trim).zip(1_u64..);
+    let name = |(line, number): (&[u8], u64)| {
+        String::from_utf8(unquote(line).unwrap_or(line.into()).into_owned()).map_err(|_| {
+            fail(NO_INPUT, format!("{}: line {number} is not UTF-8; save the file as UTF-8", path.display()))
+        })
+    };
+    lines.filter(|(line, _)| !line.starts_with(b"#") && !line.is_empty()).map(name).collect()
 }
 
 /// Escapes the wildcards in a text, so that a pattern matches the text literally.
@@ -127,7 +134,7 @@ mod tests {
     /// - A static list can declare the topics. The topic `baf-test` always exists.
     #[test]
     fn static_list_limits_the_topics_and_has_a_test_topic() {
-        let topics = Topics::new("baf.", Some("# ours\n\n news \nweather\n"));
+        let topics = Topics::new("baf.", parse_list(b"# ours\n\n news \nweather\n", Path::new("list")).ok());
         assert_eq!(topics.key("news").as_deref(), Ok("baf.news"));
         assert_eq!(topics.key("baf-test").as_deref(), Ok("baf.baf-test"));
         assert!(topics.key("sport").is_err());
