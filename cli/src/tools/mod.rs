@@ -8,6 +8,7 @@
 pub(crate) mod args;
 mod fanout;
 mod filebus;
+mod group_name;
 mod kafka;
 pub mod lbroker;
 mod links;

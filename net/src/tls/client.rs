@@ -85,8 +85,8 @@ impl ClientTls {
         Ok(Self { files, configure, loaded: Arc::new(Mutex::new(loaded)) })
     }
 
-    /// Reloads the files if they have changed. Returns the configuration for a new connection with this ALPN protocol.
-    fn fresh(&self, protocol: &[u8]) -> Arc<ClientConfig> {
+    /// Reloads the files if they have changed. Returns the configuration for a new connection with these ALPN protocols.
+    fn fresh(&self, protocols: &[&[u8]]) -> Arc<ClientConfig> {
         let mut loaded = self.loaded.lock().unwrap_or_else(PoisonError::into_inner);
         let versions = versions(&self.files);
         // Do not reload when a file is missing or is a pipe (`None` in `versions`). A second read of a pipe could
@@ -99,7 +99,7 @@ impl ClientTls {
             *loaded = (versions, config);
         }
         let mut config = loaded.1.clone();
-        config.alpn_protocols = vec![protocol.to_vec()];
+        config.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
         Arc::new(config)
     }
 
@@ -109,7 +109,7 @@ impl ClientTls {
     /// When the node's certificate is wrong, the node rejects the client's certificate, or the connection breaks.
     pub async fn connect(&self, address: &str, socket: TcpStream) -> io::Result<Stream> {
         let name = server_name(address)?;
-        let connector = TlsConnector::from(self.fresh(HTTP2));
+        let connector = TlsConnector::from(self.fresh(&[HTTP2]));
         let stream = connector.connect(name, Socket::tcp(socket)).await.map_err(explain)?;
         Ok(Stream::Tls(Box::new(stream.into())))
     }
@@ -119,7 +119,20 @@ impl ClientTls {
     /// # Errors
     /// When the node's certificate is wrong, the port has no TLS ([`is_without_tls`]), or the connection breaks.
     pub async fn connect_admin(&self, address: &str, socket: TcpStream) -> io::Result<Stream> {
-        let connecting = TlsConnector::from(self.fresh(HTTP1)).connect(server_name(address)?, Socket::tcp(socket));
+        self.connect_with(&[HTTP1], address, socket).await
+    }
+
+    /// Begins TLS on a connection to a server with another protocol than HTTP, such as a Kafka broker.
+    ///
+    /// # Errors
+    /// As for [`ClientTls::connect_admin`].
+    #[doc(hidden)]
+    pub async fn connect_other(&self, address: &str, socket: TcpStream) -> io::Result<Stream> {
+        self.connect_with(&[], address, socket).await
+    }
+
+    async fn connect_with(&self, protocols: &[&[u8]], address: &str, socket: TcpStream) -> io::Result<Stream> {
+        let connecting = TlsConnector::from(self.fresh(protocols)).connect(server_name(address)?, Socket::tcp(socket));
         Ok(Stream::Tls(Box::new(connecting.await.map_err(explain_certificate)?.into())))
     }
 
@@ -132,7 +145,7 @@ impl ClientTls {
         address: &str,
         socket: std::net::TcpStream,
     ) -> io::Result<StreamOwned<ClientConnection, std::net::TcpStream>> {
-        let connection = ClientConnection::new(self.fresh(HTTP1), server_name(address)?);
+        let connection = ClientConnection::new(self.fresh(&[HTTP1]), server_name(address)?);
         Ok(StreamOwned::new(connection.map_err(io::Error::other)?, socket))
     }
 }

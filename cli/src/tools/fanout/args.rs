@@ -5,14 +5,15 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
-use crate::shell::units::{parse_host_port, parse_listen, parse_time};
+use crate::shell::units::{parse_listen, parse_time};
+use crate::tools::kafka::args::AccessArgs;
 
 /// The largest weight of a group's member.
 const WEIGHT_MAX: u32 = 10_000;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct FanoutArgs {
-    /// The name of the service. Daemons with the same id and topic share the records.
+    /// The name of the service. Daemons with the same id, topic and --server share the records.
     #[arg(long, value_name = "ID")]
     pub id: String,
     /// The topic to distribute: the key of the messages in broky. With --kafka, also the name of the Kafka topic to
@@ -23,13 +24,13 @@ pub(crate) struct FanoutArgs {
     #[arg(long, value_name = "ADDR", default_value = "0.0.0.0:4987", value_parser = parse_listen)]
     pub listen: SocketAddr,
     /// Nodes to connect to: host:port, separated by commas. By default, fanout runs its own node, and stops that node
-    /// on exit.
+    /// on exit. It then shares nothing with other daemons.
     #[arg(long, env = "BROKY_SERVER", value_name = "ADDR,..", value_delimiter = ',')]
     pub server: Vec<String>,
     /// Copy the topic from this Kafka cluster: host:port of its brokers, separated by commas. Default: the brokers in
     /// Docker link variables such as KAFKA_PORT_9092_TCP_ADDR. Without brokers, the records are the broky messages
     /// whose key is --topic.
-    #[arg(long, value_name = "ADDR,..", value_delimiter = ',', value_parser = parse_host_port)]
+    #[arg(long, value_name = "ADDR,..", value_delimiter = ',')]
     pub kafka: Vec<String>,
     /// How long an instance may take to acknowledge a record. After this time, another instance gets the record.
     #[arg(long, value_name = "TIME", default_value = "50ms", value_parser = parse_time)]
@@ -47,6 +48,8 @@ pub(crate) struct FanoutArgs {
     /// Log when instances connect or disconnect. With -vv, also log redelivered records. With -vvv, log every record.
     #[arg(short, action = clap::ArgAction::Count)]
     pub verbose: u8,
+    #[command(flatten)]
+    pub access: AccessArgs,
 }
 
 /// The weight of the instances whose ids match `pattern`.

@@ -21,6 +21,8 @@ use crate::shell::say::say;
 
 /// Time limit for a new connection to send its first line: the id of a service instance, or a health check.
 const GREETING_WITHIN: Duration = Duration::from_secs(10);
+/// How long a health check waits for the daemon to become ready. Then the daemon closes the connection.
+const READY_WITHIN: Duration = Duration::from_secs(30);
 /// While this many bytes wait for the socket, the instance gets no further record.
 const UNSENT_BYTES_MAX: usize = 256 << 10;
 /// Size of the read buffer, which holds hundreds of acknowledgements.
@@ -43,6 +45,8 @@ enum End {
     Frame(#[from] FrameError),
     #[error("it sent no id within {GREETING_WITHIN:?}")]
     NoGreeting,
+    #[error("its health check failed, because the daemon has no position in Kafka yet")]
+    NotReady,
     #[error("it cannot join the group: {0}")]
     Group(#[from] GroupError),
 }
@@ -57,7 +61,7 @@ impl End {
     /// Whether the connection ended in a normal way. Normal ends are logged only with `-v`.
     fn is_normal(&self) -> bool {
         match self {
-            Self::Closed | Self::Replaced | Self::Silent | Self::Io(_) => true,
+            Self::Closed | Self::Replaced | Self::Silent | Self::Io(_) | Self::NotReady => true,
             Self::Truncated | Self::Frame(_) | Self::NoGreeting | Self::Group(_) => false,
         }
     }
@@ -69,9 +73,9 @@ pub(crate) async fn serve(fanout: &Fanout, mut stream: TcpStream) {
     let mut received = BytesMut::with_capacity(RECEIVED_BYTES);
     let greeting = tokio::time::timeout(GREETING_WITHIN, greet(&mut stream, &mut received));
     let end = match greeting.await.unwrap_or(Err(End::NoGreeting)) {
-        Ok(Greeting::Ping) => match stream.write_all(b"+PONG\n").await {
+        Ok(Greeting::Ping) => match answer_ping(fanout, &mut stream).await {
             Ok(()) => return,
-            Err(error) => error.into(),
+            Err(end) => end,
         },
         Ok(Greeting::Instance(id)) => {
             let id = String::from_utf8_lossy(&id).trim_end_matches('\r').to_owned();
@@ -90,6 +94,12 @@ pub(crate) async fn serve(fanout: &Fanout, mut stream: TcpStream) {
     } else {
         say!("fanout: {name}: disconnected: {end}");
     }
+}
+
+/// Answers a health check once the daemon is ready.
+async fn answer_ping(fanout: &Fanout, stream: &mut TcpStream) -> Result<(), End> {
+    tokio::time::timeout(READY_WITHIN, fanout.until_ready()).await.map_err(|_| End::NotReady)?;
+    Ok(stream.write_all(b"+PONG\n").await?)
 }
 
 async fn greet(stream: &mut TcpStream, received: &mut BytesMut) -> Result<Greeting, End> {

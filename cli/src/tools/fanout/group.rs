@@ -16,6 +16,7 @@ use broky_client::{Client, Gap, GroupBuilder, GroupError, GroupEvent, GroupMembe
 use super::frames::RecordId;
 use super::instance::Limits;
 use crate::shell::say::say;
+use crate::tools::group_name;
 use crate::tools::kafka::{OFFSET_HEADER, PARTITION_HEADER};
 
 /// When a daemon hangs for this time, the group redelivers the daemon's records to other members.
@@ -39,11 +40,11 @@ pub(crate) struct Group {
 
 impl Group {
     pub(crate) fn new(client: Client, id: &str, topic: &str, limits: Limits) -> Self {
-        let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
-        // Replace the characters that a group name may not contain. Two topics, such as `a/b` and `a_b`, can then get
-        // the same name. Their messages are not mixed: the second daemon fails to join, because the group already reads
-        // another topic.
-        let name = format!("fanout.{id}.{topic}").replace(|c| !is_allowed(c), "_");
+        // Two topics, such as `a/b` and `a_b`, can get the same name. Their messages are not mixed: the second daemon
+        // fails to join, because the group already reads another topic.
+        let name = group_name::with_allowed_characters(&format!("fanout.{id}.{topic}"));
+        let name =
+            if group_name::is_valid(&name) { name } else { group_name::with_hash(&name, &format!("{id}\n{topic}")) };
         Self { client, name, topic: topic.to_owned(), limits }
     }
 

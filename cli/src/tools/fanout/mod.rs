@@ -1,8 +1,8 @@
 //! `broky fanout`: a daemon that distributes the records of a topic among the instances of a service. The instances
 //! connect to the daemon with the TCP protocol of the original fanout tool.
 //!
-//! Each connected instance is a member of a consumer group of broky. So several daemons with one `--id` share the work,
-//! and a daemon that dies loses nothing: the group delivers that daemon's unacknowledged records to other instances.
+//! Each connected instance is a member of a consumer group of broky. So several daemons with one `--id` at one cluster
+//! share the work. A daemon that dies loses nothing: the group delivers its unacknowledged records to other instances.
 //!
 //! - [`frames`]: the protocol as bytes.
 //! - [`instance`]: the records that an instance holds, and its time limits. It has no I/O.
@@ -28,7 +28,9 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use broky_client::{Client, GroupMember};
+use futures_util::future::OptionFuture;
 use tokio::net::TcpListener;
+use tokio::sync::watch;
 
 use self::args::FanoutArgs;
 use self::group::Group;
@@ -36,11 +38,11 @@ use self::instance::Limits;
 use self::profile::Profile;
 use self::slots::Slots;
 use self::weights::Weights;
-use super::kafka::Source;
 use super::kafka::args::Begin;
+use super::kafka::{Kafka, Source};
 use super::node::LocalNode;
 use crate::shell::connect::{Reach, connect};
-use crate::shell::exit::{CONFIG, OrExit as _};
+use crate::shell::exit::{CONFIG, OrExit as _, USAGE, fail};
 use crate::shell::runtime::block_on_with;
 use crate::shell::say::say;
 use crate::shell::signals::Signals;
@@ -63,9 +65,33 @@ pub(crate) struct Fanout {
     verbosity: u8,
     /// Whether the daemon has reported the current outage of broky on stderr.
     is_outage_reported: AtomicBool,
+    /// Whether the copy from Kafka has its start position. `None` without Kafka.
+    source_ready: Option<watch::Receiver<bool>>,
 }
 
 impl Fanout {
+    fn new(args: &FanoutArgs, group: Group, source: Option<&Source>) -> Self {
+        Self {
+            group,
+            limits: limits(args),
+            weights: Weights(args.weight.clone()),
+            slots: Slots::default(),
+            verbosity: args.verbose,
+            is_outage_reported: AtomicBool::new(false),
+            source_ready: source.map(Source::ready),
+        }
+    }
+
+    /// Waits until every record that is sent from now on reaches an instance.
+    async fn until_ready(&self) {
+        if let Some(mut ready) = self.source_ready.clone()
+            && ready.wait_for(|is_ready| *is_ready).await.is_err()
+        {
+            // The source has ended, and so will the daemon.
+            std::future::pending().await
+        }
+    }
+
     /// Writes a line to stderr, if the user gave `-v` at least `level` times.
     fn report(&self, level: u8, words: impl FnOnce() -> String) {
         if self.verbosity >= level {
@@ -95,49 +121,68 @@ pub(crate) fn run(args: &FanoutArgs) -> anyhow::Result<()> {
 }
 
 async fn serve_until_signal(args: &FanoutArgs) -> anyhow::Result<()> {
+    let kafka = find_kafka(args)?;
     let mut signals = Signals::of_command()?;
     let listener = TcpListener::bind(args.listen).await;
     let listener = listener.with_context(|| format!("cannot listen on {}", args.listen)).or_exit(CONFIG)?;
     let node = if args.server.is_empty() { Some(LocalNode::start()?) } else { None };
+    if node.is_some() {
+        say!(
+            "fanout: without --server, this daemon works alone: other daemons with --id {} deliver the same records \
+             again, and a restart forgets the position. Give all daemons the --server of one cluster",
+            args.id
+        );
+    }
     let servers = node.as_ref().map_or_else(|| args.server.clone(), |node| vec![node.address.clone()]);
-    let (client, fanout) = tokio::select! {
+    let (client, group) = tokio::select! {
         joined = join(args, &servers) => joined?,
         ending = signals.next() => return ending.outcome(),
     };
-    let kafka = if args.kafka.is_empty() { links::brokers(std::env::vars_os()) } else { args.kafka.clone() };
-    let from = if kafka.is_empty() { String::new() } else { format!(" of Kafka at {}", kafka.join(",")) };
+    let from = kafka.as_ref().map_or_else(String::new, |kafka| format!(" of Kafka at {}", kafka.addresses.join(",")));
     let (topic, address, servers) = (&args.topic, listener.local_addr()?, servers.join(","));
-    say!("fanout: ready: topic {topic}{from}, instances connect to {address}, broky is at {servers}");
-    let mut source = Source::new(client.clone(), kafka, "kafka", &args.topic, Begin::Newest);
-    let copy = async { if source.kafka.is_empty() { std::future::pending().await } else { source.copy().await } };
+    let mut source = kafka.map(|kafka| Source::new(client.clone(), kafka, "kafka", topic, Begin::Newest));
+    let fanout = Arc::new(Fanout::new(args, group, source.as_ref()));
+    let announce = async {
+        fanout.until_ready().await;
+        say!("fanout: ready: topic {topic}{from}, instances connect to {address}, broky is at {servers}");
+        keep_group(&fanout).await
+    };
     let ending = tokio::select! {
         ending = signals.next() => ending,
-        Err(error) = copy => return Err(error),
+        Some(Err(error)) = OptionFuture::from(source.as_mut().map(Source::copy)) => return Err(error),
         never = accept(&fanout, listener) => match never {},
-        never = keep_group(&fanout) => match never {},
+        never = announce => match never {},
     };
-    source.finish().await;
+    OptionFuture::from(source.as_ref().map(Source::finish)).await;
     // Closing the client removes this daemon's service instances from the consumer group. The group then at once
     // redelivers the unacknowledged records to the instances of other daemons.
     client.close().await;
     ending.outcome()
 }
 
+/// The Kafka cluster that the flags or the variables of linked containers name.
+fn find_kafka(args: &FanoutArgs) -> anyhow::Result<Option<Kafka>> {
+    let addresses = if args.kafka.is_empty() { links::brokers(std::env::vars_os())? } else { args.kafka.clone() };
+    if addresses.is_empty() && args.access.is_given() {
+        return Err(fail(USAGE, "--kafka-tls-ca and --kafka-sasl need --kafka"));
+    }
+    (!addresses.is_empty()).then(|| Kafka::new(&addresses, &args.access)).transpose()
+}
+
+fn limits(args: &FanoutArgs) -> Limits {
+    Limits { ack: args.ack_timeout, in_flight: args.in_flight.into() }
+}
+
 /// Connects to broky, and creates the group if it does not exist.
-async fn join(args: &FanoutArgs, servers: &[String]) -> anyhow::Result<(Client, Arc<Fanout>)> {
-    let limits = Limits { ack: args.ack_timeout, in_flight: args.in_flight.into() };
+async fn join(args: &FanoutArgs, servers: &[String]) -> anyhow::Result<(Client, Group)> {
     let reach = Reach { servers, timeout: REACH_WITHIN, is_quiet: false };
     let joined = reach.retry(async || {
         let client = connect(servers).await?;
-        let group = Group::new(client.clone(), &args.id, &args.topic, limits);
+        let group = Group::new(client.clone(), &args.id, &args.topic, limits(args));
         group.touch().await?;
         Ok((client, group))
     });
-    let (client, group) = joined.await?;
-    let weights = Weights(args.weight.clone());
-    let (slots, verbosity) = (Slots::default(), args.verbose);
-    let fanout = Fanout { group, limits, weights, slots, verbosity, is_outage_reported: AtomicBool::new(false) };
-    Ok((client, Arc::new(fanout)))
+    joined.await
 }
 
 async fn accept(fanout: &Arc<Fanout>, listener: TcpListener) -> Infallible {

@@ -33,16 +33,22 @@ impl Attempts {
         self.failures
     }
 
-    /// Records a failure, and sleeps for the backoff time. Prints the error once when the failures have lasted for
-    /// [`REPORT_AFTER`].
+    /// Records a failure, and sleeps for the backoff time.
     pub(crate) async fn handle_failure(&mut self, error: &impl Display) {
+        tokio::time::sleep(self.record_failure(error)).await;
+    }
+
+    /// Records a failure, and returns the backoff time. Prints the error once when the failures have lasted for
+    /// [`REPORT_AFTER`].
+    pub(crate) fn record_failure(&mut self, error: &impl Display) -> Duration {
         let since = *self.since.get_or_insert_with(Instant::now);
         if !self.is_reported && since.elapsed() >= REPORT_AFTER {
             self.is_reported = true;
             say!("kafka: {}: {error}; retrying", self.place);
         }
-        tokio::time::sleep((PAUSE * (1 << self.failures.min(10))).min(PAUSE_MAX)).await;
+        let pause = (PAUSE * (1 << self.failures.min(10))).min(PAUSE_MAX);
         self.failures += 1;
+        pause
     }
 
     pub(crate) fn handle_success(&mut self) {
