@@ -1,76 +1,90 @@
-//! Tests of `broky kafka`. `scripts/check/kafka` also tests it with a mock cluster of Kafka.
+//! Tests of `broky kafka`, with a mock of a Kafka cluster. `scripts/check/kafka` also tests it with librdkafka's mock.
 
-mod fake;
+mod brokers;
+mod fanout;
+mod leaders;
+mod mock;
+mod records;
+mod recreated;
+mod security;
+mod target;
 
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use self::fake::Entry::{Hole, Marker, Record};
-use self::fake::Kafka;
-use crate::back_pressure::{node_with_small_backlog, take, until_slowed};
-use crate::node::ServedNode;
-use crate::process::{Process, Signal, run, until};
+use socket2::{Domain, Socket, Type};
 
-fn start(node: &ServedNode, address: &str) -> Process {
-    node.run(&["kafka", "--topic", "t", "--from", "earliest", "--kafka", address])
-}
+use self::mock::{Api, Batch, Kafka, Marker};
+use self::target::{Target, terminate, until_said};
+use crate::back_pressure::{node_with_small_backlog, take, until_slowed};
+use crate::process::{Process, Signal, run, until};
 
 /// Each record is copied once, across holes in the offsets and a restart after `kill -9`.
 #[test]
 fn offsets_without_records_are_no_obstacle() {
-    let node = ServedNode::start();
-    let mut reader = node.subscribe(&["t"]);
-    let kafka = Kafka::start(&[Record("a"), Record("b"), Marker, Hole, Record("c"), Hole, Marker]);
-    let source = start(&node, &kafka.address);
-    assert_eq!([(); 3].map(|()| reader.read_line()), ["a\n", "b\n", "c\n"]);
-    kafka.append(&[Record("d"), Marker]);
-    assert_eq!(reader.read_line(), "d\n");
+    let (kafka, target, marker) = (Kafka::start(), Target::start(), Batch::marker(1, Marker::Commit));
+    kafka.log(|log| log.append(&["a", "b"]).append_batch(&marker).append_hole());
+    kafka.log(|log| log.append(&["c"]).append_hole().append_batch(&marker));
+    let source = target.source(&kafka);
+    target.expect(&["a", "b", "c"]);
+    kafka.log(|log| log.append(&["d"]).append_batch(&marker));
+    target.expect(&["d"]);
     source.signal(Signal::KILL);
     source.wait();
-    kafka.append(&[Record("e"), Marker]);
-    let _source = start(&node, &kafka.address);
-    assert_eq!(reader.read_line(), "e\n");
+    kafka.log(|log| log.append(&["e"]).append_batch(&marker));
+    let _source = target.source(&kafka);
+    target.expect(&["e"]);
     // When the log ends with a transaction marker, `broky kafka` waits for new records, without a busy loop of fetches.
-    let (before, since) = (kafka.fetches(), Instant::now());
-    until("it fetches three times", || (kafka.fetches() >= before + 3).then_some(()));
+    let since = Instant::now();
+    kafka.until_asked(0, Api::Fetch, 3);
     assert!(since.elapsed() > Duration::from_millis(100), "three fetches in {:?}", since.elapsed());
 }
 
 #[test]
+fn position_is_a_retained_value() {
+    let (kafka, target) = (Kafka::start(), Target::start());
+    let _source = target.source(&kafka);
+    target.expect_only_new_records(&kafka);
+    let producer = until("the position is stored", || {
+        let ended = target.node.run(&["sub", "!system/kafka/kafka/t/0", "--from", "latest", "--until-end"]).wait();
+        Some(String::from_utf8(ended.stdout).unwrap().strip_prefix("next=2 producer=")?.trim_end().to_owned())
+    });
+    assert!(producer.len() == 16 && u64::from_str_radix(&producer, 16).is_ok(), "{producer}");
+}
+
+#[test]
 fn source_waits_for_a_group_with_a_full_backlog() {
-    let node = node_with_small_backlog("t");
-    let records: Vec<_> = (0..600).map(|n| &*format!("{n:040}").leak()).collect();
-    let kafka = Kafka::start(&records.iter().map(|record| Record(record)).collect::<Vec<_>>());
-    let source = start(&node, &kafka.address);
+    let (kafka, target) = (Kafka::start(), Target::start_with(node_with_small_backlog("t"), "%p"));
+    let records: Vec<_> = (0..600).map(|n| format!("{n:040}")).collect();
+    kafka.append(&records);
+    let source = target.source(&kafka);
     until_slowed(&source);
-    assert!(take(&node, 600).lines().eq(records));
+    assert!(take(&target.node, 600).lines().eq(&records));
 }
 
 #[test]
 fn second_source_takes_over() {
-    let node = ServedNode::start();
-    let mut reader = node.subscribe(&["t"]);
-    let kafka = Kafka::start(&[Record("a")]);
-    let first = start(&node, &kafka.address);
-    assert_eq!(reader.read_line(), "a\n");
-    let second = start(&node, &kafka.address);
-    until("it waits", || second.stderr().contains("another source copies this topic").then_some(()));
-    first.signal(Signal::TERM);
-    first.wait().with_code(0);
-    kafka.append(&[Record("b")]);
-    assert_eq!(reader.read_line(), "b\n");
+    let (kafka, target) = (Kafka::start(), Target::start());
+    let first = target.source(&kafka);
+    target.expect_only_new_records(&kafka);
+    let second = target.source(&kafka);
+    until_said(&second, "another source copies this topic");
+    terminate(first);
+    target.expect_only_new_records(&kafka);
 }
 
 #[test]
 fn unreachable_kafka_is_reported_and_retried() {
-    let node = ServedNode::start();
-    // Nothing listens on port 1.
-    let mut kafka = start(&node, "127.0.0.1:1");
-    until("it names the problem", || kafka.stderr().contains("kafka: t: Kafka: ").then_some(()));
-    assert!(kafka.stderr().contains("; retrying"), "{}", kafka.stderr());
-    assert!(kafka.is_running());
-    kafka.signal(Signal::INT);
-    kafka.wait().with_code(130);
-    node.stop();
+    // The socket holds a port, but does not listen.
+    let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
+    socket.bind(&SocketAddr::from(([127, 0, 0, 1], 0)).into()).unwrap();
+    let (address, target) = (socket.local_addr().unwrap().as_socket().unwrap(), Target::start());
+    let mut source = Process::start(&mut target.command(&address.to_string(), "t"));
+    until_said(&source, "kafka: t: Kafka: ");
+    assert!(source.stderr().contains("; retrying"), "{}", source.stderr());
+    assert!(source.is_running());
+    source.signal(Signal::INT);
+    source.wait().with_code(130);
 }
 
 #[test]
