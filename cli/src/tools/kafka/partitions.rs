@@ -11,7 +11,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -19,7 +19,7 @@ use super::args::Begin;
 use super::attempts::Attempts;
 use super::partition::Partition;
 use super::position::Position;
-use super::pusher::Target;
+use super::pusher::{PUSHES_MAX, Target};
 use super::source::{Interruption, Source};
 use super::wire::{Doubt, End, KafkaError, Layout, LeaderEpoch, Routes, TopicId};
 use crate::shell::say::say;
@@ -41,6 +41,7 @@ pub(super) struct Partitions<'a> {
     source: &'a mut Source,
     message_bytes_max: usize,
     tasks: JoinSet<()>,
+    turns: Arc<Semaphore>,
     /// `None` until Kafka has the topic.
     routes: Option<Routes>,
     doubts: (mpsc::Sender<Doubt>, mpsc::Receiver<Doubt>),
@@ -67,8 +68,8 @@ enum Trouble {
 
 impl<'a> Partitions<'a> {
     pub(super) fn new(source: &'a mut Source, message_bytes_max: usize, is_started: bool) -> Self {
-        let (tasks, doubts) = (JoinSet::new(), mpsc::channel(DOUBTS_MAX));
-        Self { source, message_bytes_max, tasks, routes: None, doubts, is_started, announced: None }
+        let (tasks, turns, doubts) = (JoinSet::new(), Arc::new(Semaphore::new(PUSHES_MAX)), mpsc::channel(DOUBTS_MAX));
+        Self { source, message_bytes_max, tasks, turns, routes: None, doubts, is_started, announced: None }
     }
 
     /// Copies the topic until the caller drops the future.
@@ -204,8 +205,14 @@ impl<'a> Partitions<'a> {
                 continue;
             };
             let (message_bytes_max, skips_large) = (self.message_bytes_max, *skips_large);
-            let target =
-                Target { topic: topic.clone(), partition, broky: broky.clone(), message_bytes_max, skips_large };
+            let target = Target {
+                topic: topic.clone(),
+                partition,
+                broky: broky.clone(),
+                turns: Arc::clone(&self.turns),
+                message_bytes_max,
+                skips_large,
+            };
             self.tasks.spawn(Partition { target, topic_id: routes.id(), position, begin }.copy(reader));
         }
         routes.update(layout);

@@ -3,10 +3,11 @@
 //! Each [`Run`] is one push request. A run is pushed only after the previous one is committed, so a retry cannot change
 //! the order.
 
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use broky_client::{Client, ErrorCode, PushError, PushNumbers};
-use tokio::sync::watch;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::Instant;
 
 use super::attempts::Attempts;
@@ -16,6 +17,8 @@ use super::runs::{Run, Runs};
 use crate::shell::back_pressure::BackPressure;
 use crate::shell::say::say;
 
+/// At most this many partitions decode and push at a time. That limits the memory, and the connections to broky.
+pub(super) const PUSHES_MAX: usize = 16;
 /// The minimum interval at which a partition saves its Kafka position in broky.
 const SAVE_EVERY: Duration = Duration::from_millis(300);
 /// The pause for a group with a full backlog. It doubles from the first time to the second, until a record is stored.
@@ -26,6 +29,8 @@ pub(super) struct Target {
     pub(super) topic: Topic,
     pub(super) partition: i32,
     pub(super) broky: Client,
+    /// [`PUSHES_MAX`] permits, which all partitions share. A partition holds none while it waits for a retry.
+    pub(super) turns: Arc<Semaphore>,
     /// The longest message that the nodes accept.
     pub(super) message_bytes_max: usize,
     /// Whether to leave out records that are too large for broky.
@@ -50,6 +55,11 @@ impl Target {
     /// The partition's name in notices.
     pub(super) fn place(&self) -> String {
         format!("{}, partition {}", self.topic.name, self.partition)
+    }
+
+    /// The result is never `None`, because the semaphore is never closed.
+    async fn turn(&self) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.turns).acquire_owned().await.ok()
     }
 }
 
@@ -86,8 +96,10 @@ impl Pusher {
     pub(super) async fn push(&mut self, batches: Vec<Batch>) -> Result<(), Damage> {
         let Target { topic, partition, message_bytes_max, .. } = &self.target;
         let mut runs = Runs::new(topic, *partition, *message_bytes_max, self.position, batches);
-        while let Some(run) = runs.next()? {
-            self.push_run(&run).await;
+        loop {
+            let turn = self.target.turn().await;
+            let Some(run) = runs.next()? else { break };
+            self.push_run(&run, turn).await;
             self.advance(run.after);
             self.save_if_due().await;
         }
@@ -102,7 +114,7 @@ impl Pusher {
         self.shown.send_replace(Some(position));
     }
 
-    async fn push_run(&mut self, run: &Run) {
+    async fn push_run(&mut self, run: &Run, mut turn: Option<OwnedSemaphorePermit>) {
         let producer_id = self.position.producer;
         let mut attempts = Attempts::new(self.target.place());
         let (mut first, mut messages) = (run.first, &run.messages[..]);
@@ -110,8 +122,12 @@ impl Pusher {
         let (mut records_max, mut pause) = (usize::MAX, FULL_PAUSES.0);
         while !messages.is_empty() {
             let numbers = PushNumbers { producer_id, epoch: self.epoch, sequence: Run::sequence(first) };
+            if turn.is_none() {
+                turn = self.target.turn().await;
+            }
             let pushed =
                 self.target.broky.push_numbered(numbers, messages.get(..records_max).unwrap_or(messages)).await;
+            turn = None;
             let outcomes = pushed.unwrap_or_else(|error| vec![Err(error)]);
             let stored = outcomes.iter().take_while(|outcome| outcome.is_ok()).count();
             messages = messages.get(stored..).unwrap_or_default();
@@ -172,6 +188,7 @@ impl Pusher {
 
     async fn save(&mut self, position: Position) -> Result<(), PushError> {
         let Target { topic, partition, broky, .. } = &self.target;
+        let _turn = self.target.turn().await;
         let outcome = topic.save(broky, *partition, position).await;
         self.saved = (if outcome.is_ok() { position } else { self.saved.0 }, Instant::now());
         outcome

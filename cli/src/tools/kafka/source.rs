@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use broky_client::{Client, GroupError, GroupMember, GroupMode};
 use broky_proto::limits::MESSAGE_BYTES_MAX;
-use futures_util::future::join_all;
+use futures_util::{StreamExt as _, stream};
 use tokio::sync::watch;
 
 use super::Kafka;
@@ -22,6 +22,7 @@ use super::args::Begin;
 use super::attempts::Attempts;
 use super::partitions::{Partitions, Positions};
 use super::position::{Position, Topic};
+use super::pusher::PUSHES_MAX;
 use super::wire::{Access, Directory, KafkaError};
 use crate::shell::exit::{FAILED, fail};
 use crate::shell::say::say;
@@ -133,7 +134,7 @@ impl Source {
             self.known_positions().map(|(partition, position)| self.topic.save(&self.broky, partition, position));
         if self.is_active {
             // Ignore errors: a restart then begins at an older position, and broky drops the duplicates.
-            let _ = tokio::time::timeout(SAVE_WITHIN, join_all(saves)).await;
+            let _ = tokio::time::timeout(SAVE_WITHIN, stream::iter(saves).buffer_unordered(PUSHES_MAX).count()).await;
         }
     }
 
