@@ -21,7 +21,7 @@ pub(crate) const IO_ERROR: u8 = 74;
 /// The command reached its timeout. The work may still complete later.
 pub(crate) const NOT_IN_TIME: u8 = 75;
 /// The cluster does not accept this node: another process has its name, or `broky forget` removed it, or the cluster
-/// rejected it.
+/// rejected it. Also: Kafka rejects the login.
 pub(crate) const NOT_PERMITTED: u8 = 77;
 /// The settings cannot work on this machine. For example, a port is in use, the memory is too small, or a certificate
 /// is invalid.

@@ -15,6 +15,11 @@ pub(super) fn with_allowed_characters(name: &str) -> String {
     name.replace(|c| !is_allowed(c), "_")
 }
 
+/// `name` itself if it is valid, else as [`with_hash`].
+pub(super) fn shortened(name: String, identity: &str) -> String {
+    if is_valid(&name) { name } else { with_hash(&name, identity) }
+}
+
 /// A valid name that begins like `name`, and differs for each `identity`.
 pub(super) fn with_hash(name: &str, identity: &str) -> String {
     let mut name = with_allowed_characters(name);

@@ -43,8 +43,7 @@ impl Group {
         // Two topics, such as `a/b` and `a_b`, can get the same name. Their messages are not mixed: the second daemon
         // fails to join, because the group already reads another topic.
         let name = group_name::with_allowed_characters(&format!("fanout.{id}.{topic}"));
-        let name =
-            if group_name::is_valid(&name) { name } else { group_name::with_hash(&name, &format!("{id}\n{topic}")) };
+        let name = group_name::shortened(name, &format!("{id}\n{topic}"));
         Self { client, name, topic: topic.to_owned(), limits }
     }
 

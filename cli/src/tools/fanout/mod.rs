@@ -127,9 +127,10 @@ async fn serve_until_signal(args: &FanoutArgs) -> anyhow::Result<()> {
     let listener = listener.with_context(|| format!("cannot listen on {}", args.listen)).or_exit(CONFIG)?;
     let node = if args.server.is_empty() { Some(LocalNode::start()?) } else { None };
     if node.is_some() {
+        let effect = if kafka.is_some() { "each of them delivers every record" } else { "each has its own records" };
         say!(
-            "fanout: without --server, this daemon works alone: other daemons with --id {} deliver the same records \
-             again, and a restart forgets the position. Give all daemons the --server of one cluster",
+            "fanout: without --server, this daemon forms no cluster with others of --id {}: {effect}. To share the \
+             records, run `broky serve`, and give its address to all daemons as --server",
             args.id
         );
     }

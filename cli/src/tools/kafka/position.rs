@@ -131,9 +131,9 @@ impl Topic {
     pub(crate) fn lock_name(&self) -> String {
         let name = format!("kafka.{}.{}", self.source, self.name);
         // Release 0.2 uses the plain name. A dot in the source would make it ambiguous.
-        match group_name::is_valid(&name) && !self.source.contains('.') {
-            true => name,
-            false => group_name::with_hash(&name, &self.key("")),
+        match self.source.contains('.') {
+            true => group_name::with_hash(&name, &self.key("")),
+            false => group_name::shortened(name, &self.key("")),
         }
     }
 

@@ -16,6 +16,7 @@ use tokio::time::Instant;
 use crate::shell::connect::{Reach, Refusal};
 use crate::shell::exit::{FAILED, USAGE, fail};
 use crate::shell::say::say;
+use crate::tools::group_name;
 
 /// The subscription pattern of the consumer group that serves as a topic's lock. No program pushes to this key, so the
 /// group receives nothing. The key is under `!system/inbox/`, because every user may subscribe there.
@@ -36,7 +37,7 @@ pub(crate) struct Lock<'a> {
 impl<'a> Lock<'a> {
     /// Locks the topic with this key. While another publisher has the lock, retries for the time `wait`.
     pub(crate) async fn take(reach: Reach<'a>, client: &Client, key: &str, wait: Duration) -> anyhow::Result<Self> {
-        let group = group_name(key);
+        let group = lock_name(key);
         if group.len() > GROUP_BYTES_MAX {
             return Err(fail(USAGE, format!("the name of the topic is too long for a lock: {key}")));
         }
@@ -103,7 +104,7 @@ fn in_use(reason: &str) -> anyhow::Error {
 
 /// The name of the consumer group that locks a key. Group names allow only ASCII letters, digits, `.`, `-` and `_`. So
 /// every other byte becomes `_` and two hex digits, and `_` itself is doubled. For example, `a/b` gives `pubmsg.a_2fb`.
-fn group_name(key: &str) -> String {
+fn lock_name(key: &str) -> String {
     let mut name = "pubmsg.".to_owned();
     for byte in key.bytes() {
         match byte {
@@ -114,7 +115,7 @@ fn group_name(key: &str) -> String {
             byte => drop(write!(name, "_{byte:02x}")),
         }
     }
-    name
+    group_name::shortened(name, key)
 }
 
 #[cfg(test)]
@@ -123,8 +124,8 @@ mod tests {
 
     #[test]
     fn different_keys_have_different_locks() {
-        assert_eq!(group_name("baf.room-1"), "pubmsg.baf.room-1");
-        assert_eq!(group_name("a_2f"), "pubmsg.a__2f");
-        assert_eq!(group_name("a/é"), "pubmsg.a_2f_c3_a9");
+        assert_eq!(lock_name("baf.room-1"), "pubmsg.baf.room-1");
+        assert_eq!(lock_name("a_2f"), "pubmsg.a__2f");
+        assert_eq!(lock_name("a/é"), "pubmsg.a_2f_c3_a9");
     }
 }

@@ -219,6 +219,30 @@ fn daemon_without_a_server_starts_a_node() {
     daemon.process.wait().with_code(130);
 }
 
+#[test]
+fn only_a_daemon_without_a_server_says_that_it_shares_no_records() {
+    let alone = ["fanout", "--id", "s", "--topic", "t", "--listen", "127.0.0.1:0"];
+    let stderr = Daemon::of(Process::start(&mut command(&alone))).process.stderr();
+    assert!(stderr.starts_with("fanout: without --server, this daemon forms no cluster"), "{stderr}");
+    let stderr = Daemon::start(&ServedNode::start(), &[]).process.stderr();
+    assert!(stderr.starts_with("fanout: ready"), "{stderr}");
+}
+
+#[test]
+fn topic_can_be_longer_than_the_name_of_a_group() {
+    let node = ServedNode::start();
+    let topics = ["1", "2"].map(|end| "t".repeat(248) + end);
+    let start = |topic| Daemon::of(node.run(&["fanout", "--id", "s", "--topic", topic, "--listen", "127.0.0.1:0"]));
+    for (topic, daemon) in topics.iter().zip(topics.each_ref().map(|topic| start(topic))) {
+        let service = Service::start(&daemon.address, "a");
+        let mut publisher = node.run(&["pubmsg", "--prefix", "", topic]);
+        publisher.write(topic.as_bytes());
+        publisher.close_stdin();
+        publisher.wait().with_code(0);
+        assert_eq!(service.next().text().trim_end(), topic);
+    }
+}
+
 /// A script takes the place of `perf`, which needs special permissions.
 #[test]
 fn profile_switch_runs_perf_on_the_daemon() {
