@@ -30,6 +30,8 @@ const LOOK_EVERY: Duration = Duration::from_secs(2);
 const LOOK_FOR_TOPIC_EVERY: Duration = Duration::from_millis(500);
 /// The shortest time between two looks, however many calls fail.
 const LOOK_PAUSE: Duration = Duration::from_millis(50);
+/// Brokers are asked in turn. So a dispute has ended only when no look has shown it for this time.
+const DISPUTE_LASTS: Duration = Duration::from_secs(10);
 /// At most this many doubts wait for a look. Further ones wait in their tasks, or are dropped if they need no reply.
 const DOUBTS_MAX: usize = 1024;
 
@@ -49,6 +51,8 @@ pub(super) struct Partitions<'a> {
     is_started: bool,
     /// The number of partitions in the latest notice. `Some(0)` after the notice that the topic is missing.
     announced: Option<usize>,
+    /// When a broker last described another topic, without a majority.
+    disputed_at: Option<Instant>,
 }
 
 /// Why a look at the metadata must be repeated soon.
@@ -69,7 +73,17 @@ enum Trouble {
 impl<'a> Partitions<'a> {
     pub(super) fn new(source: &'a mut Source, message_bytes_max: usize, is_started: bool) -> Self {
         let (tasks, turns, doubts) = (JoinSet::new(), Arc::new(Semaphore::new(PUSHES_MAX)), mpsc::channel(DOUBTS_MAX));
-        Self { source, message_bytes_max, tasks, turns, routes: None, doubts, is_started, announced: None }
+        Self {
+            source,
+            message_bytes_max,
+            tasks,
+            turns,
+            routes: None,
+            doubts,
+            is_started,
+            announced: None,
+            disputed_at: None,
+        }
     }
 
     /// Copies the topic until the caller drops the future.
@@ -82,7 +96,9 @@ impl<'a> Partitions<'a> {
         loop {
             let (earliest, latest) = match self.look(std::mem::take(&mut doubts)).await {
                 Ok(()) => {
-                    attempts.handle_success();
+                    if self.disputed_at.is_none_or(|time| time.elapsed() > DISPUTE_LASTS) {
+                        attempts.handle_success();
+                    }
                     (LOOK_PAUSE, if self.routes.is_some() { LOOK_EVERY } else { LOOK_FOR_TOPIC_EVERY })
                 }
                 Err(Trouble::Kafka(error)) if !self.source.has_reached_kafka && error.exit_code().is_some() => {
@@ -135,6 +151,7 @@ impl<'a> Partitions<'a> {
             }
         }
         if is_disputed {
+            self.disputed_at = Some(Instant::now());
             return Err(Trouble::Disputed);
         }
         if layout.id.is_some() && self.routes.as_ref().is_some_and(|routes| routes.id().is_none()) {
@@ -221,7 +238,7 @@ impl<'a> Partitions<'a> {
 
     async fn stop(&mut self) {
         self.tasks.shutdown().await;
-        (self.routes, self.announced) = (None, None);
+        (self.routes, self.announced, self.disputed_at) = (None, None, None);
     }
 
     async fn mark_started(&mut self) -> Result<(), broky_client::PushError> {

@@ -114,7 +114,7 @@ impl Pusher {
         self.shown.send_replace(Some(position));
     }
 
-    async fn push_run(&mut self, run: &Run, mut turn: Option<OwnedSemaphorePermit>) {
+    async fn push_run(&mut self, run: &Run, mut first_turn: Option<OwnedSemaphorePermit>) {
         let producer_id = self.position.producer;
         let mut attempts = Attempts::new(self.target.place());
         let (mut first, mut messages) = (run.first, &run.messages[..]);
@@ -122,12 +122,10 @@ impl Pusher {
         let (mut records_max, mut pause) = (usize::MAX, FULL_PAUSES.0);
         while !messages.is_empty() {
             let numbers = PushNumbers { producer_id, epoch: self.epoch, sequence: Run::sequence(first) };
-            if turn.is_none() {
-                turn = self.target.turn().await;
-            }
+            let turn = if first_turn.is_some() { first_turn.take() } else { self.target.turn().await };
             let pushed =
                 self.target.broky.push_numbered(numbers, messages.get(..records_max).unwrap_or(messages)).await;
-            turn = None;
+            drop(turn);
             let outcomes = pushed.unwrap_or_else(|error| vec![Err(error)]);
             let stored = outcomes.iter().take_while(|outcome| outcome.is_ok()).count();
             messages = messages.get(stored..).unwrap_or_default();

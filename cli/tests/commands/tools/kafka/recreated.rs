@@ -108,3 +108,15 @@ fn stale_broker_with_the_old_topic_causes_no_second_copy() {
     let _source = target.source(&kafka);
     target.expect_only_new_records(&kafka);
 }
+
+/// One of two brokers has the old topic, and the other has the new one.
+#[test]
+fn tie_about_a_new_topic_is_reported() {
+    let kafka = Kafka::start_with(Release::V3_9, 2);
+    let (_target, source) = copy_old_topic(&kafka);
+    kafka.with(|cluster| {
+        cluster.freeze(0);
+        cluster.create("t", 1).partitions[0].elect(1).append(&values("new", 5));
+    });
+    until_said(&source, "disagree");
+}
