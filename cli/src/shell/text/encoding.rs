@@ -9,6 +9,8 @@ const MARKS: [(&[u8], Encoding); 4] = [
     (b"\xff\xfe", Encoding::Wide { unit_bytes: 2, is_little_endian: true }),
     (b"\xfe\xff", Encoding::Wide { unit_bytes: 2, is_little_endian: false }),
 ];
+/// No characters, but signs of appended text in another encoding: a swapped byte order mark, and CRLF in 8-bit text.
+const FOREIGN: [u32; 2] = [0xfffe, 0x0a0d];
 /// How many characters of a line [`looks_like_utf16`] examines.
 const SAMPLE_UNITS: usize = 64;
 
@@ -29,6 +31,38 @@ pub(super) struct Decoder {
     encoding: Option<Encoding>,
     /// The beginning of a mark or a character.
     incomplete: Vec<u8>,
+    last_line: Line,
+}
+
+/// Whether the current line of UTF-16 is in fact 8-bit text, which a program has appended to the file.
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+enum Line {
+    #[default]
+    Empty,
+    /// Each character consists of two bytes of ASCII text. Some East Asian letters do that too.
+    Ascii,
+    /// The same, and the last byte is LF. At the end of the input, this is hardly ever UTF-16.
+    AsciiWithEnd,
+    Other,
+}
+
+impl Line {
+    fn after(self, code: u32, is_little_endian: bool) -> Self {
+        let is_text = |byte: u8| b"\t\r\n".contains(&byte) || (0x20..0x7f).contains(&byte);
+        match (self, code.to_be_bytes()) {
+            (_, [0, 0, 0, b'\n']) => Self::Empty,
+            (Self::Empty | Self::Ascii | Self::AsciiWithEnd, [0, 0, high, low]) if is_text(high) && is_text(low) => {
+                let last = if is_little_endian { high } else { low };
+                match (self, last) {
+                    // Gurmukhi letters look like that.
+                    (Self::Empty, b'\n') => Self::Empty,
+                    (_, b'\n') => Self::AsciiWithEnd,
+                    _ => Self::Ascii,
+                }
+            }
+            _ => Self::Other,
+        }
+    }
 }
 
 impl Decoder {
@@ -63,12 +97,17 @@ impl Decoder {
                 },
                 code => (code, 1),
             };
+            if FOREIGN.contains(&code) {
+                return Err(damaged);
+            }
+            self.last_line = self.last_line.after(code, is_little_endian);
             out.extend_from_slice(char::from_u32(code).ok_or(damaged)?.encode_utf8(&mut [0; 4]).as_bytes());
             used += count * unit_bytes;
         }
         drop(units);
         self.incomplete.drain(..used);
-        if input.is_empty() && !self.incomplete.is_empty() { Err(damaged) } else { Ok(()) }
+        let is_wrong_end = !self.incomplete.is_empty() || self.last_line == Line::AsciiWithEnd;
+        if input.is_empty() && is_wrong_end { Err(damaged) } else { Ok(()) }
     }
 }
 

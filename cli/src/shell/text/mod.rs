@@ -4,7 +4,7 @@
 //! |---|---|
 //! | UTF-16 or UTF-32 after a byte order mark (BOM) | UTF-8 |
 //! | UTF-16 without a BOM, or after other text | an error, because the bytes may be binary data |
-//! | a BOM at the start of a line, as in concatenated files | removed |
+//! | a BOM at the start of a line, also after Ctrl-Z, as in concatenated files | removed |
 //! | CR before LF | removed |
 //! | CR, when the input has no LF in its first [`HELD_BYTES_MAX`] bytes | a line end, as on old Macs |
 //! | CR or Ctrl-Z at the end of the input | removed |
@@ -47,7 +47,8 @@ pub(crate) enum TextError {
     Unmarked,
     /// The bytes do not have the encoding that the byte order mark names.
     #[error(
-        "the text begins with the byte order mark of UTF-{bits}, but is cut off or damaged; save it again as UTF-8"
+        "the text begins with the byte order mark of UTF-{bits}, but is cut off, damaged, or continues in another \
+         encoding; save it again as UTF-8"
     )]
     Damaged { bits: usize },
 }
@@ -187,7 +188,7 @@ impl<R: Read> Text<R> {
                     self.end = Some(Err(TextError::Unmarked));
                     break;
                 }
-                while let Some(rest) = line.strip_prefix(BOM) {
+                while let Some(rest) = line.strip_prefix(&[CTRL_Z]).unwrap_or(line).strip_prefix(BOM) {
                     line = rest;
                 }
             }

@@ -24,12 +24,13 @@ fn saved_forms_give_the_plain_text_however_the_reads_divide_them() {
     let plain = "a\t1\n\nzwölf \u{a0a}\u{1f600}\n";
     let marked = format!("\u{feff}{}", plain.replace('\n', "\r\n"));
     let utf32 = |bytes: fn(u32) -> [u8; 4]| marked.chars().map(u32::from).flat_map(bytes).collect();
-    let forms: [Vec<u8>; 9] = [
+    let forms: [Vec<u8>; 10] = [
         marked.clone().into(),
         plain.replace('\n', "\r").into(),
         plain.replace('\n', "\r\r\n").into(),
         plain.replace('\n', "\n\u{feff}").into(),
         format!("{marked}\x1a").into(),
+        plain.replace('\n', "\n\x1a\u{feff}").into(),
         utf16(&marked, u16::to_le_bytes),
         utf16(&marked, u16::to_be_bytes),
         utf32(u32::to_le_bytes),
@@ -68,6 +69,22 @@ fn damaged_utf16_is_rejected_after_the_earlier_lines() {
     for damage in [&b"x"[..], b"\0\xd8", b"\0\xd8x\0", b"\0\xdc"] {
         let input = [b"\xff\xfea\0\n\0b\0", damage].concat();
         assert_eq!(read(&input, 100), (b"a\n".into(), Some(TextError::Damaged { bits: 16 })));
+    }
+}
+
+/// PowerShell 5 writes such files with `>` and then `Add-Content`.
+#[test]
+fn other_encoding_after_utf16_is_rejected_after_the_earlier_lines() {
+    let other_order = utf16("\u{feff}b\r\n", u16::to_be_bytes);
+    for appended in [&b"b\t12\r\n"[..], b"b\t1\r\nc\t2\r\n", b"b\t1\nc\t2\n", b"\xe4b\r\n", &other_order] {
+        let input = [b"\xff\xfea\0\n\0", appended].concat();
+        assert_eq!(read(&input, 100), (b"a\n".into(), Some(TextError::Damaged { bits: 16 })), "{appended:?}");
+    }
+    for (text, bytes) in ["ਪਰ", "晚上\n", "天地"]
+        .into_iter()
+        .flat_map(|it| [(it, u16::to_le_bytes as fn(_) -> _), (it, u16::to_be_bytes)])
+    {
+        assert_eq!(read(&utf16(&format!("\u{feff}{text}"), bytes), 100), (text.into(), None));
     }
 }
 
