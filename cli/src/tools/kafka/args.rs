@@ -69,7 +69,7 @@ pub(crate) enum Mechanism {
 /// Where to start reading a Kafka topic that was never copied before.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
 pub(crate) enum Begin {
-    /// With the records that arrive from now on.
+    /// With the records that arrive from now on, or with the oldest open transaction.
     Newest,
     /// With the oldest record that Kafka has.
     Earliest,

@@ -1,14 +1,15 @@
 //! `broky kafka`: copies the records of a Kafka topic into broky, each of them once.
 //!
-//! - [`source`]: takes the topic's lock, so that one process copies.
+//! - [`source`] and [`lock`]: let one process copy, while others wait.
 //! - [`partitions`]: watches the topic in Kafka, and starts a task for each partition.
 //! - [`partition`]: follows the log of one partition.
 //! - [`wire`] and [`records`]: the protocol of Kafka, and its formats of records.
 //! - [`runs`] and [`pusher`]: convert records to messages, and push them.
-//! - [`position`]: stores how far each partition is copied, and explains why no record is copied twice.
+//! - [`position`] and [`store`]: keep how far each partition is copied, and explain why no record is copied twice.
 
 pub(crate) mod args;
 mod attempts;
+mod lock;
 mod partition;
 mod partitions;
 mod position;
@@ -16,6 +17,7 @@ mod pusher;
 mod records;
 mod runs;
 mod source;
+mod store;
 mod wire;
 
 use std::time::Duration;
@@ -52,6 +54,9 @@ impl Kafka {
         // clap does not check the addresses, because its errors repeat the value, which could hold a password.
         if addresses.iter().any(|address| address.contains('@')) {
             return Err(fail(USAGE, "--kafka takes no user or password; use --kafka-user and --kafka-password-file"));
+        }
+        if addresses.iter().any(|address| address.contains("://")) {
+            return Err(fail(USAGE, "--kafka takes host:port; for SSL use --kafka-tls-ca, and for SASL --kafka-sasl"));
         }
         let parse = |it: &String| parse_host_port(it).map_err(|error| fail(USAGE, format!("--kafka '{it}': {error}")));
         Ok(Self { addresses: addresses.iter().map(parse).collect::<Result<_, _>>()?, access: Access::load(access)? })

@@ -21,6 +21,7 @@ use super::partition::Partition;
 use super::position::Position;
 use super::pusher::{PUSHES_MAX, Target};
 use super::source::{Interruption, Source};
+use super::store::REPAIR_EVERY;
 use super::wire::{Doubt, End, KafkaError, Layout, LeaderEpoch, Routes, TopicId};
 use crate::shell::say::say;
 
@@ -47,8 +48,8 @@ pub(super) struct Partitions<'a> {
     /// `None` until Kafka has the topic.
     routes: Option<Routes>,
     doubts: (mpsc::Sender<Doubt>, mpsc::Receiver<Doubt>),
-    /// Whether broky has the marker that the copy has begun.
-    is_started: bool,
+    /// When this copy last stored the marker that the copy has begun.
+    marked_at: Option<Instant>,
     /// The number of partitions in the latest notice. `Some(0)` after the notice that the topic is missing.
     announced: Option<usize>,
     /// When a broker last described another topic, without a majority.
@@ -71,7 +72,7 @@ enum Trouble {
 }
 
 impl<'a> Partitions<'a> {
-    pub(super) fn new(source: &'a mut Source, message_bytes_max: usize, is_started: bool) -> Self {
+    pub(super) fn new(source: &'a mut Source, message_bytes_max: usize) -> Self {
         let (tasks, turns, doubts) = (JoinSet::new(), Arc::new(Semaphore::new(PUSHES_MAX)), mpsc::channel(DOUBTS_MAX));
         Self {
             source,
@@ -80,7 +81,7 @@ impl<'a> Partitions<'a> {
             turns,
             routes: None,
             doubts,
-            is_started,
+            marked_at: None,
             announced: None,
             disputed_at: None,
         }
@@ -91,7 +92,7 @@ impl<'a> Partitions<'a> {
     /// # Errors
     /// When the flags do not fit the Kafka cluster, or broky does not store the marker.
     pub(super) async fn copy(&mut self) -> Result<Infallible, Interruption> {
-        let mut attempts = Attempts::new(self.source.topic.name.clone());
+        let mut attempts = Attempts::new(self.source.store.topic.name.clone());
         let mut doubts = Vec::new();
         loop {
             let (earliest, latest) = match self.look(std::mem::take(&mut doubts)).await {
@@ -124,7 +125,7 @@ impl<'a> Partitions<'a> {
                 () = until_all_have_positions(&self.source.positions), if is_unannounced => {
                     self.mark_started().await?;
                     self.announced = Some(count);
-                    say!("kafka: {}: copying {count} partitions", self.source.topic.name);
+                    say!("kafka: {}: copying {count} partitions", self.source.store.topic.name);
                 }
             }
         }
@@ -158,7 +159,11 @@ impl<'a> Partitions<'a> {
             // Kafka was upgraded to a release with topic ids. The new tasks store the id with their positions.
             self.stop().await;
         }
-        self.follow(&layout).map_or(Ok(()), |partition| Err(Trouble::NoLeader(partition)))
+        let without_leader = self.follow(&layout);
+        if self.marked_at.is_some() {
+            self.mark_started().await?;
+        }
+        without_leader.map_or(Ok(()), |partition| Err(Trouble::NoLeader(partition)))
     }
 
     async fn handle_absence(&mut self) -> Result<(), Trouble> {
@@ -170,7 +175,7 @@ impl<'a> Partitions<'a> {
         // All records of the future topic are new ones, also for a later process.
         self.mark_started().await?;
         if self.announced.replace(0).is_none() {
-            say!("kafka: {}: Kafka has no such topic yet; waiting", self.source.topic.name);
+            say!("kafka: {}: Kafka has no such topic yet; waiting", self.source.store.topic.name);
         }
         Ok(())
     }
@@ -196,25 +201,25 @@ impl<'a> Partitions<'a> {
         let is_old = |position: Option<Position>| id.is_none() || position.is_none_or(|it| it.topic_id != id);
         let old: Vec<i32> = self.source.positions.iter().filter(|it| is_old(*it.1.borrow())).map(|it| *it.0).collect();
         for partition in &old {
-            self.source.topic.forget(&self.source.broky, *partition).await?;
+            self.source.store.forget(*partition).await?;
         }
         self.source.positions.retain(|partition, _| !old.contains(partition));
         say!(
             "kafka: {}: the topic was deleted and created again; records of the old topic that were not yet copied are \
              lost, and the copy continues at the first record of the new one",
-            self.source.topic.name
+            self.source.store.topic.name
         );
         Ok(())
     }
 
     /// Starts the tasks of new partitions, and updates the routes. Returns a partition without a leader.
     fn follow(&mut self, layout: &Layout) -> Option<i32> {
-        let Source { topic, broky, access, positions, begin, skips_large, .. } = &mut *self.source;
-        let new = || Routes::new(topic.name.clone(), layout.id, Arc::clone(access), self.doubts.0.clone());
+        let Source { store, access, positions, begin, skips_large, ready, .. } = &mut *self.source;
+        let new = || Routes::new(store.topic.name.clone(), layout.id, Arc::clone(access), self.doubts.0.clone());
         let routes = self.routes.get_or_insert_with(new);
         // `--from newest` skips only the records that existed when the tool first ran for this topic. A partition that
         // was created later has no such records, so it starts at its earliest offset.
-        let is_first = !self.is_started && self.tasks.is_empty();
+        let is_first = !*ready.borrow() && self.tasks.is_empty();
         let begin = if is_first && *begin == Begin::Newest { End::Last } else { End::First };
         for &partition in layout.leaders.keys() {
             let position = positions.entry(partition).or_default().clone();
@@ -223,9 +228,8 @@ impl<'a> Partitions<'a> {
             };
             let (message_bytes_max, skips_large) = (self.message_bytes_max, *skips_large);
             let target = Target {
-                topic: topic.clone(),
+                store: store.clone(),
                 partition,
-                broky: broky.clone(),
                 turns: Arc::clone(&self.turns),
                 message_bytes_max,
                 skips_large,
@@ -242,9 +246,9 @@ impl<'a> Partitions<'a> {
     }
 
     async fn mark_started(&mut self) -> Result<(), broky_client::PushError> {
-        if !self.is_started {
-            self.source.topic.save_started(&self.source.broky).await?;
-            self.is_started = true;
+        if self.marked_at.is_none_or(|time| time.elapsed() >= REPAIR_EVERY) {
+            self.source.store.save_started().await?;
+            self.marked_at = Some(Instant::now());
             self.source.ready.send_replace(true);
         }
         Ok(())

@@ -6,14 +6,15 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use broky_client::{Client, ErrorCode, PushError, PushNumbers};
+use broky_client::{ErrorCode, PushError, PushNumbers};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::Instant;
 
 use super::attempts::Attempts;
-use super::position::{Position, Topic};
+use super::position::Position;
 use super::records::{Batch, Damage};
 use super::runs::{Run, Runs};
+use super::store::{REPAIR_EVERY, Store};
 use crate::shell::back_pressure::BackPressure;
 use crate::shell::say::say;
 
@@ -26,9 +27,8 @@ const FULL_PAUSES: (Duration, Duration) = (Duration::from_millis(1), Duration::f
 
 /// A Kafka partition, and how its records get into broky.
 pub(super) struct Target {
-    pub(super) topic: Topic,
+    pub(super) store: Store,
     pub(super) partition: i32,
-    pub(super) broky: Client,
     /// [`PUSHES_MAX`] permits, which all partitions share. A partition holds none while it waits for a retry.
     pub(super) turns: Arc<Semaphore>,
     /// The longest message that the nodes accept.
@@ -54,7 +54,7 @@ pub(super) struct Pusher {
 impl Target {
     /// The partition's name in notices.
     pub(super) fn place(&self) -> String {
-        format!("{}, partition {}", self.topic.name, self.partition)
+        format!("{}, partition {}", self.store.topic.name, self.partition)
     }
 
     /// The result is never `None`, because the semaphore is never closed.
@@ -94,11 +94,16 @@ impl Pusher {
     /// # Errors
     /// When a batch cannot be decoded. The position is then before that batch.
     pub(super) async fn push(&mut self, batches: Vec<Batch>) -> Result<(), Damage> {
-        let Target { topic, partition, message_bytes_max, .. } = &self.target;
-        let mut runs = Runs::new(topic, *partition, *message_bytes_max, self.position, batches);
+        let Target { store, partition, message_bytes_max, .. } = &self.target;
+        let mut runs = Runs::new(&store.topic, *partition, *message_bytes_max, self.position, batches);
         loop {
-            let turn = self.target.turn().await;
+            let mut turn = self.target.turn().await;
             let Some(run) = runs.next()? else { break };
+            let (start, (saved, _)) = (Position { next: run.first, ..run.after }, self.saved);
+            if (start.producer, start.epoch) != (saved.producer, saved.epoch) {
+                drop(turn.take());
+                self.jump(start).await;
+            }
             self.push_run(&run, turn).await;
             self.advance(run.after);
             self.save_if_due().await;
@@ -115,7 +120,7 @@ impl Pusher {
     }
 
     async fn push_run(&mut self, run: &Run, mut first_turn: Option<OwnedSemaphorePermit>) {
-        let producer_id = self.position.producer;
+        let producer_id = run.after.producer;
         let mut attempts = Attempts::new(self.target.place());
         let (mut first, mut messages) = (run.first, &run.messages[..]);
         // While a full backlog admits few records, each request has about that many.
@@ -124,7 +129,7 @@ impl Pusher {
             let numbers = PushNumbers { producer_id, epoch: self.epoch, sequence: Run::sequence(first) };
             let turn = if first_turn.is_some() { first_turn.take() } else { self.target.turn().await };
             let pushed =
-                self.target.broky.push_numbered(numbers, messages.get(..records_max).unwrap_or(messages)).await;
+                self.target.store.broky.push_numbered(numbers, messages.get(..records_max).unwrap_or(messages)).await;
             drop(turn);
             let outcomes = pushed.unwrap_or_else(|error| vec![Err(error)]);
             let stored = outcomes.iter().take_while(|outcome| outcome.is_ok()).count();
@@ -177,7 +182,7 @@ impl Pusher {
     async fn save_if_due(&mut self) {
         let position = self.position;
         let (saved, tried_at) = self.saved;
-        if saved != position && tried_at.elapsed() >= SAVE_EVERY {
+        if tried_at.elapsed() >= if saved == position { REPAIR_EVERY } else { SAVE_EVERY } {
             // After an error, the next call retries. An outdated position is harmless: a restart pushes some records
             // again, and broky drops them as duplicates.
             let _ = self.save(position).await;
@@ -185,9 +190,8 @@ impl Pusher {
     }
 
     async fn save(&mut self, position: Position) -> Result<(), PushError> {
-        let Target { topic, partition, broky, .. } = &self.target;
         let _turn = self.target.turn().await;
-        let outcome = topic.save(broky, *partition, position).await;
+        let outcome = self.target.store.save(self.target.partition, position).await;
         self.saved = (if outcome.is_ok() { position } else { self.saved.0 }, Instant::now());
         outcome
     }

@@ -2,7 +2,7 @@
 //!
 //! A record's producer sequence number is its Kafka offset plus one, because sequence numbers start at 1. Within a
 //! request, sequence numbers must be consecutive. So a run ends at each hole in Kafka's offsets. Compaction and
-//! transaction markers leave such holes.
+//! transaction markers leave such holes. A run also ends with a leader epoch, because the producer id changes there.
 //!
 //! A node rejects an oversized message alone, and stores the later ones of the request. After that, the record could
 //! never be stored in its place. So a record that may be too large is a run of its own.
@@ -14,8 +14,9 @@ use std::vec;
 use broky_client::Message;
 use bytes::Bytes;
 
-use super::position::{Position, Topic};
+use super::position::Position;
 use super::records::{Batch, Damage, Record};
+use super::store::Topic;
 use super::wire::LeaderEpoch;
 use super::{OFFSET_HEADER, PARTITION_HEADER};
 
@@ -97,7 +98,8 @@ impl Runs {
         let (mut run, mut bytes) = (Run { first, messages: Vec::new(), after: self.position }, 0);
         while let Some((offset, size)) = self.peek() {
             let is_large = size > self.alone_above;
-            let fits = offset == run.after.next && bytes + size <= RUN_BYTES_MAX && !is_large;
+            let is_next = offset == run.after.next && self.current.2 == run.after.epoch.map(|epoch| epoch.number);
+            let fits = is_next && bytes + size <= RUN_BYTES_MAX && !is_large;
             let Some(record) = self.current.0.next_if(|_| fits || run.messages.is_empty()) else { break };
             run.messages.push(self.labels.message(offset, record));
             self.position = self.position.after(offset + 1, self.current.2);

@@ -1,48 +1,44 @@
 //! Copies a topic while this process holds the topic's lock.
 //!
-//! Several processes, called *sources*, can be started for one topic. Only the source with the topic's lock copies. The
-//! lock is an exclusive consumer group in broky, which admits one member at a time. When that member leaves, a waiting
-//! source takes over.
-//!
-//! A source can notice late that it has lost the lock, so two sources may copy for a moment. Both use the same producer
-//! id and sequences, so broky drops the duplicates.
+//! Several processes, called *sources*, can be started for one topic. A waiting source reads the stored positions
+//! regularly. So it can take over also when broky has lost them.
 
-use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use broky_client::{Client, GroupError, GroupMember, GroupMode};
+use broky_client::{Client, GroupError, SubscribeError};
 use broky_proto::limits::MESSAGE_BYTES_MAX;
 use futures_util::{StreamExt as _, stream};
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use super::Kafka;
 use super::args::Begin;
 use super::attempts::Attempts;
+use super::lock::{Lease, Lock};
 use super::partitions::{Partitions, Positions};
-use super::position::{Position, Topic};
+use super::position::Position;
 use super::pusher::PUSHES_MAX;
+use super::store::{Store, Topic};
 use super::wire::{Access, Directory, KafkaError};
 use crate::shell::exit::{FAILED, fail};
 use crate::shell::say::say;
 
 /// How often to retry the topic's lock while another process copies the topic.
 const TAKE_OVER_EVERY: Duration = Duration::from_millis(500);
+/// How often a waiting source reads the positions.
+const LOAD_EVERY: Duration = Duration::from_secs(2);
 /// How long the command waits at its end for broky to store the last positions.
 const SAVE_WITHIN: Duration = Duration::from_secs(2);
-/// A placeholder key, to which no program pushes. The consumer group that serves as the topic's lock needs no messages,
-/// but must subscribe to some key.
-const NO_KEY: &str = "!system/kafka-lock";
 
 /// Copies one Kafka topic into broky, with one task per partition.
 pub(crate) struct Source {
-    pub(super) broky: Client,
+    pub(super) store: Store,
     pub(super) access: Arc<Access>,
     pub(super) directory: Directory,
     /// Whether Kafka has answered this process. From then on, a rejected login or certificate is retried.
     pub(super) has_reached_kafka: bool,
-    pub(super) topic: Topic,
     pub(super) begin: Begin,
     /// Whether to leave out records that are too large for broky.
     pub(super) skips_large: bool,
@@ -50,9 +46,6 @@ pub(crate) struct Source {
     pub(super) positions: Positions,
     /// See [`Source::ready`].
     pub(super) ready: watch::Sender<bool>,
-    /// Whether this process holds the topic's lock and is copying. Only then may `finish` save `positions`. Otherwise
-    /// it could overwrite the newer positions of another process.
-    is_active: bool,
 }
 
 /// Why an attempt to copy the topic stopped. `Source::copy` retries, except after a permanent error of the topic's
@@ -62,7 +55,7 @@ pub(super) enum Interruption {
     #[error("{0}")]
     Lock(#[from] GroupError),
     #[error("the positions cannot be read: {0}")]
-    Load(#[from] broky_client::SubscribeError),
+    Load(#[from] SubscribeError),
     #[error("the positions cannot be stored: {0}")]
     Save(#[from] broky_client::PushError),
     #[error("Kafka: {0}")]
@@ -75,16 +68,18 @@ impl Source {
     pub(crate) fn new(broky: Client, kafka: Kafka, source: &str, topic: &str, begin: Begin) -> Self {
         let access = Arc::new(kafka.access);
         Self {
-            broky,
+            store: Store {
+                topic: Topic { source: source.to_owned(), name: topic.to_owned() },
+                broky,
+                lease: Lease::ended(),
+            },
             directory: Directory::new(&kafka.addresses, Arc::clone(&access), topic.to_owned()),
             access,
             has_reached_kafka: false,
-            topic: Topic { source: source.to_owned(), name: topic.to_owned() },
             begin,
             skips_large: false,
             positions: Positions::new(),
             ready: watch::Sender::new(false),
-            is_active: false,
         }
     }
 
@@ -96,30 +91,17 @@ impl Source {
 
     /// Copies the topic until the caller drops the future, or no further attempt can succeed.
     pub(crate) async fn copy(&mut self) -> anyhow::Result<Infallible> {
-        let mut attempts = Attempts::new(self.topic.name.clone());
-        let mut is_waiting = false;
+        let name = self.store.topic.name.clone();
+        let mut attempts = Attempts::new(name.clone());
         loop {
-            let interruption = match self.lock().await {
-                Ok(lock) => {
-                    is_waiting = false;
-                    self.copy_with(lock, &mut attempts).await
-                }
-                Err(GroupError::Mismatch(holder)) => {
-                    if !std::mem::replace(&mut is_waiting, true) {
-                        say!("kafka: {}: another source copies this topic: {holder}; waiting", self.topic.name);
-                    }
-                    if !*self.ready.borrow() && self.topic.load(&self.broky).await.is_ok_and(|it| it.is_started) {
-                        self.ready.send_replace(true);
-                    }
-                    tokio::time::sleep(TAKE_OVER_EVERY).await;
-                    continue;
-                }
-                Err(error) => error.into(),
+            let interruption = match self.wait_for_lock(&mut attempts).await {
+                Ok(lock) => self.copy_with(lock, &mut attempts).await,
+                Err(interruption) => interruption,
             };
             match interruption {
                 Interruption::Lock(GroupError::Mismatch(_)) => {}
                 Interruption::Lock(GroupError::PositionLost) => {
-                    say!("kafka: {}: the cluster has lost the lock; locking again", self.topic.name);
+                    say!("kafka: {name}: the cluster has lost the lock; locking again");
                 }
                 Interruption::Lock(error) if !error.is_retryable() => return Err(fail(FAILED, error)),
                 Interruption::Kafka(ref error) => return Err(fail(error.exit_code().unwrap_or(FAILED), &interruption)),
@@ -130,58 +112,85 @@ impl Source {
 
     /// Saves the Kafka position of each partition in broky at shutdown, so that the next run need not resend records.
     pub(crate) async fn finish(&self) {
-        let saves =
-            self.known_positions().map(|(partition, position)| self.topic.save(&self.broky, partition, position));
-        if self.is_active {
+        let positions = self.positions.iter().filter_map(|(partition, it)| Some((*partition, (*it.borrow())?)));
+        let saves = positions.map(|(partition, position)| self.store.save(partition, position));
+        if self.store.lease.is_valid() {
             // Ignore errors: a restart then begins at an older position, and broky drops the duplicates.
             let _ = tokio::time::timeout(SAVE_WITHIN, stream::iter(saves).buffer_unordered(PUSHES_MAX).count()).await;
         }
     }
 
-    fn known_positions(&self) -> impl Iterator<Item = (i32, Position)> {
-        self.positions.iter().filter_map(|(partition, position)| Some((*partition, (*position.borrow())?)))
+    async fn wait_for_lock(&mut self, attempts: &mut Attempts) -> Result<Lock, Interruption> {
+        let mut loaded_at: Option<Instant> = None;
+        loop {
+            let holder = match Lock::take(&self.store.broky, &self.store.topic).await {
+                Err(GroupError::Mismatch(holder)) => holder,
+                outcome => return Ok(outcome?),
+            };
+            if !*self.ready.borrow() || loaded_at.is_none_or(|time| time.elapsed() >= LOAD_EVERY) {
+                self.load().await?;
+                if loaded_at.replace(Instant::now()).is_none() {
+                    say!("kafka: {}: another source copies this topic: {holder}; waiting", self.store.topic.name);
+                }
+                self.try_kafka(attempts).await?;
+            }
+            tokio::time::sleep(TAKE_OVER_EVERY).await;
+        }
     }
 
-    async fn lock(&self) -> Result<GroupMember, GroupError> {
-        self.broky.group(self.topic.lock_name(), [NO_KEY]).mode(GroupMode::Exclusive).credit(1).await
+    /// Finds wrong flags while this source waits, and not only when it must take over.
+    async fn try_kafka(&mut self, attempts: &mut Attempts) -> Result<(), Interruption> {
+        if !self.has_reached_kafka {
+            match self.directory.look().await {
+                Ok(_) => self.has_reached_kafka = true,
+                Err(error) if error.exit_code().is_some() => return Err(Interruption::Kafka(error)),
+                Err(error) => {
+                    attempts.record_failure(&Interruption::Kafka(error));
+                    return Ok(());
+                }
+            }
+        }
+        attempts.handle_success();
+        Ok(())
     }
 
     /// Copies the topic until an error occurs, or this process loses the topic's lock.
-    async fn copy_with(&mut self, mut lock: GroupMember, attempts: &mut Attempts) -> Interruption {
-        let lost = async {
-            loop {
-                match lock.next().await {
-                    Some(Ok(_)) => {}
-                    Some(Err(error)) => return error.into(),
-                    // The client was closed, because the command ends.
-                    None => std::future::pending().await,
-                }
+    async fn copy_with(&mut self, mut lock: Lock, attempts: &mut Attempts) -> Interruption {
+        let interruption = loop {
+            let lease = lock.lease();
+            tokio::select! {
+                held = lock.hold() => if let Err(error) = held { break error.into() },
+                Err(interruption) = self.copy_partitions(lease, attempts) => break interruption,
             }
         };
-        let interruption = tokio::select! {
-            interruption = lost => interruption,
-            Err(interruption) = self.copy_partitions(attempts) => interruption,
-        };
-        self.is_active = false;
         lock.leave().await;
         interruption
     }
 
-    async fn copy_partitions(&mut self, attempts: &mut Attempts) -> Result<Infallible, Interruption> {
-        let message_bytes_max = self.broky.topology().await?.message_bytes_max().unwrap_or(MESSAGE_BYTES_MAX);
-        let stored = self.topic.load(&self.broky).await?;
-        let mut positions: BTreeMap<_, _> = self.known_positions().collect();
-        for (partition, stored) in stored.positions {
+    async fn copy_partitions(&mut self, lease: Lease, attempts: &mut Attempts) -> Result<Infallible, Interruption> {
+        let message_bytes_max = self.store.broky.topology().await?.message_bytes_max().unwrap_or(MESSAGE_BYTES_MAX);
+        self.load().await?;
+        // Only now may `finish` store the positions of this process.
+        self.store.lease = lease;
+        attempts.handle_success();
+        Partitions::new(self, message_bytes_max).copy().await
+    }
+
+    /// Adds the stored positions to those that this process knows.
+    async fn load(&mut self) -> Result<(), SubscribeError> {
+        let stored = self.store.load().await?;
+        // The channels are new, because a task of the previous copy may not have ended yet.
+        let known = std::mem::take(&mut self.positions);
+        let known = known.into_iter().filter_map(|(partition, it)| Some((partition, (*it.borrow())?)));
+        let mut positions = stored.positions;
+        for (partition, known) in known {
             // Either position can be ahead: saving lags behind copying, but another process may have copied further. If
             // both have the same producer id, take the later one. Otherwise take the stored one.
-            let later = positions.get(&partition).filter(|it| it.producer == stored.producer && it.next > stored.next);
-            positions.insert(partition, later.copied().unwrap_or(stored));
+            let is_current = |stored: &&Position| stored.producer != known.producer || stored.next >= known.next;
+            positions.insert(partition, positions.get(&partition).filter(is_current).copied().unwrap_or(known));
         }
-        self.positions =
-            positions.into_iter().map(|(partition, it)| (partition, watch::Sender::new(Some(it)))).collect();
-        self.is_active = true;
+        self.positions = positions.into_iter().map(|(number, it)| (number, watch::Sender::new(Some(it)))).collect();
         self.ready.send_modify(|is_ready| *is_ready |= stored.is_started);
-        attempts.handle_success();
-        Partitions::new(self, message_bytes_max, stored.is_started).copy().await
+        Ok(())
     }
 }

@@ -14,15 +14,13 @@ use broky_client::{Client, GroupError, GroupEvent, GroupMember, GroupMode};
 use tokio::time::Instant;
 
 use crate::shell::connect::{Reach, Refusal};
-use crate::shell::exit::{FAILED, USAGE, fail};
+use crate::shell::exit::{FAILED, fail};
 use crate::shell::say::say;
 use crate::tools::group_name;
 
 /// The subscription pattern of the consumer group that serves as a topic's lock. No program pushes to this key, so the
 /// group receives nothing. The key is under `!system/inbox/`, because every user may subscribe there.
 const NOTHING: &str = "!system/inbox/pubmsg";
-/// The longest name of a group.
-const GROUP_BYTES_MAX: usize = 128;
 /// The first and the longest pause between two attempts to take the lock. The pause doubles after each attempt.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(500));
 
@@ -38,9 +36,6 @@ impl<'a> Lock<'a> {
     /// Locks the topic with this key. While another publisher has the lock, retries for the time `wait`.
     pub(crate) async fn take(reach: Reach<'a>, client: &Client, key: &str, wait: Duration) -> anyhow::Result<Self> {
         let group = lock_name(key);
-        if group.len() > GROUP_BYTES_MAX {
-            return Err(fail(USAGE, format!("the name of the topic is too long for a lock: {key}")));
-        }
         let member = join(reach, client, &group, wait).await?;
         Ok(Self { reach, client: client.clone(), group, member })
     }

@@ -4,6 +4,7 @@ mod brokers;
 mod fanout;
 mod leaders;
 mod mock;
+mod positions;
 mod records;
 mod recreated;
 mod security;
@@ -15,9 +16,9 @@ use std::time::{Duration, Instant};
 use socket2::{Domain, Socket, Type};
 
 use self::mock::{Api, Batch, Kafka, Marker};
-use self::target::{Target, terminate, until_said};
+use self::target::{Target, until_said};
 use crate::back_pressure::{node_with_small_backlog, take, until_slowed};
-use crate::process::{Process, Signal, run, until};
+use crate::process::{Process, Signal, run};
 
 /// Each record is copied once, across holes in the offsets and a restart after `kill -9`.
 #[test]
@@ -41,18 +42,6 @@ fn offsets_without_records_are_no_obstacle() {
 }
 
 #[test]
-fn position_is_a_retained_value() {
-    let (kafka, target) = (Kafka::start(), Target::start());
-    let _source = target.source(&kafka);
-    target.expect_only_new_records(&kafka);
-    let producer = until("the position is stored", || {
-        let ended = target.node.run(&["sub", "!system/kafka/kafka/t/0", "--from", "latest", "--until-end"]).wait();
-        Some(String::from_utf8(ended.stdout).unwrap().strip_prefix("next=2 producer=")?.trim_end().to_owned())
-    });
-    assert!(producer.len() == 16 && u64::from_str_radix(&producer, 16).is_ok(), "{producer}");
-}
-
-#[test]
 fn source_waits_for_a_group_with_a_full_backlog() {
     let (kafka, target) = (Kafka::start(), Target::start_with(node_with_small_backlog("t"), "%p"));
     let records: Vec<_> = (0..600).map(|n| format!("{n:040}")).collect();
@@ -60,17 +49,6 @@ fn source_waits_for_a_group_with_a_full_backlog() {
     let source = target.source(&kafka);
     until_slowed(&source);
     assert!(take(&target.node, 600).lines().eq(&records));
-}
-
-#[test]
-fn second_source_takes_over() {
-    let (kafka, target) = (Kafka::start(), Target::start());
-    let first = target.source(&kafka);
-    target.expect_only_new_records(&kafka);
-    let second = target.source(&kafka);
-    until_said(&second, "another source copies this topic");
-    terminate(first);
-    target.expect_only_new_records(&kafka);
 }
 
 #[test]
@@ -92,4 +70,10 @@ fn kafka_needs_an_address() {
     assert!(run(&["kafka", "--topic", "t"]).with_code(2).stderr.contains("--kafka <ADDR,..>"));
     let wrong = run(&["kafka", "--topic", "t", "--kafka", "broker"]).with_code(2);
     assert!(wrong.stderr.contains("this is not host:port"), "{}", wrong.stderr);
+    for (address, help) in
+        [("me:hunter2@broker:9092", "--kafka-password-file"), ("SSL://broker:9093", "--kafka-tls-ca")]
+    {
+        let stderr = run(&["kafka", "--topic", "t", "--kafka", address]).with_code(2).stderr;
+        assert!(stderr.contains(help) && !stderr.contains("hunter2"), "{stderr}");
+    }
 }

@@ -204,3 +204,12 @@ fn password_is_not_in_the_list_of_processes() {
     }
     assert_no_password(terminate(fanout));
 }
+
+#[test]
+fn waiting_source_tries_its_login() {
+    let (kafka, target) = (with_account(Kafka::start(), account()), Target::start());
+    let _first = log_in(&target, &kafka, ["plain", USER, PASSWORD], &[]);
+    target.expect_only_new_records(&kafka);
+    let stderr = log_in(&target, &kafka, ["plain", USER, "wrong"], &[]).wait().with_code(77).stderr;
+    assert!(stderr.contains(REJECTED), "{stderr}");
+}
