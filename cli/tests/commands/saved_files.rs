@@ -63,7 +63,7 @@ fn doubtful_input_is_reported_with_its_cause_and_cure() {
     let unmarked = utf16("a\t1\r\nb\t2\r\n", u16::to_le_bytes);
     for (input, code, words) in [
         (&unmarked[..], 74, ["looks like UTF-16", "iconv"]),
-        (b"\xff\xfea\0\t", 74, ["cut off or damaged", "--exact"]),
+        (b"\xff\xfea\0\t", 74, ["cut off, damaged", "--exact"]),
         (b"PK\x03\x04\t\n", 74, ["workbook", "CSV"]),
         (b"\n\na;1\n", 1, ["message 3: the line has no key", "--keyed=';'"]),
         (b"caf\xe9\t1\n", 0, ["message 1: the key is not UTF-8", "iconv"]),
