@@ -314,6 +314,12 @@ def reflected(channel: grpc.Channel) -> None:
     subscriber.close()
 
 
+def packages(channel: grpc.Channel) -> None:
+    """The generators for Go and Java need the name of their package, also when they read the served descriptor."""
+    options = ProtoReflectionDescriptorDatabase(channel).FindFileByName("broky/v1/broky.proto").options
+    assert options.go_package and options.java_package, f"the served descriptor lacks go_package or java_package: {options}"
+
+
 def main(address: str) -> None:
     advertised()
     with grpc.insecure_channel(address) as channel:
@@ -324,8 +330,9 @@ def main(address: str) -> None:
         reflected(channel)
         raw(channel)
         compressed(channel)
-    print("python: generated and reflected clients pushed, subscribed, resumed and shared work; it reads all that is stored "
-          "of crafted messages; compression is refused; 6 passed")
+        packages(channel)
+    print("generated and reflected clients pushed, subscribed, resumed and shared work; it reads all that is stored "
+          "of crafted messages; compression is refused")
 
 
 main(sys.argv[1])

@@ -6,7 +6,6 @@ renew their certificates under load, and no push fails.
 
 from __future__ import annotations
 
-import re
 import subprocess
 import sys
 import tempfile
@@ -19,16 +18,15 @@ from broky.v1 import broky_pb2 as pb
 from broky.v1 import broky_pb2_grpc as stubs
 
 sys.path.append(str(Path(__file__).parents[2] / "scripts" / "check"))
-from nodes import Cluster, get, wait_for
+from nodes import Cluster, exit_on_sigterm, wait_for
 
 TIMEOUT = 20
-PORT = 17430
 NODES = ["n1", "n2", "n3"]
 
 
 def run(binary: str, *args: str, **options: Any) -> str:
     done = subprocess.run([binary, *args], stdout=subprocess.PIPE, check=True, timeout=60, **options)
-    return done.stdout.decode()
+    return str(done.stdout.decode())
 
 
 def refused(address: str, credentials: grpc.ChannelCredentials | None, token: str | None, reason: str) -> None:
@@ -45,11 +43,9 @@ def refused(address: str, credentials: grpc.ChannelCredentials | None, token: st
             raise AssertionError(f"a client was accepted; expected: {reason}")
 
 
-def expiry(admin: str) -> int:
-    """When the certificate of a node expires."""
-    found = re.search(r"^broky_certificate_expires_seconds (\d+)$", get(admin, "/metrics") or "", re.MULTILINE)
-    assert found, admin
-    return int(found[1])
+def expiries(cluster: Cluster) -> list[float]:
+    """When the certificate of each node expires."""
+    return [node.metric("broky_certificate_expires_seconds") for node in cluster.nodes]
 
 
 def renew(binary: str, folder: Path) -> None:
@@ -74,7 +70,7 @@ def main(binary: str) -> None:
 
         ca = grpc.ssl_channel_credentials((folder / "ca.pem").read_bytes())
         other_ca = grpc.ssl_channel_credentials((Path(str(folder) + "-other") / "ca.pem").read_bytes())
-        with Cluster(binary, PORT, "--tls", str(folder), "--access", str(access)) as cluster:
+        with Cluster(binary, "--tls", str(folder), "--access", str(access)) as cluster:
             address = cluster.clients[0]
             with grpc.secure_channel(address, ca) as channel:
                 broker = stubs.BrokerStub(channel)
@@ -96,17 +92,18 @@ def main(binary: str) -> None:
 
             pusher = cluster.run("push", "orders.eu", *client, "--rate", "1000", stdin=subprocess.PIPE, stderr=subprocess.PIPE)
             assert pusher.stdin and pusher.stderr
-            before = [expiry(admin) for admin in cluster.admins]
+            before = expiries(cluster)
             pusher.stdin.write(b"line\n" * 3_000)
             pusher.stdin.flush()
             renew(binary, folder)
-            wait_for("all certificates are new", lambda: all(map(int.__lt__, before, map(expiry, cluster.admins))))
+            wait_for("all certificates are new", lambda: all(map(float.__lt__, before, expiries(cluster))))
             pusher.stdin.write(b"line\n" * 1_000)
             pusher.stdin.close()
             summary = pusher.stderr.read().decode()
             assert pusher.wait(TIMEOUT) == 0 and "4000 committed, 0 rejected, 0 unknown" in summary, summary
-    print("secure cluster: a Python client and broky push reach it with TLS and a token; 4 other clients are refused; "
+    print("a Python client and broky push reach the cluster with TLS and a token; 4 other clients are refused; "
           "no push fails while all certificates are renewed")
 
 
+exit_on_sigterm()
 main(sys.argv[1])

@@ -1,7 +1,6 @@
 """Runs the files in python/examples as they are."""
 
 import collections
-import functools
 import os
 import re
 import subprocess
@@ -11,9 +10,7 @@ import broky
 from broky.testing import find_binary
 from conftest import EXAMPLES, ROOT, SECONDS, until
 from fastapi.testclient import TestClient
-from nodes import FOUR_WORKERS, Cluster, get
-
-PORT = 18740
+from nodes import FOUR_WORKERS, Cluster
 
 
 def test_shop_has_30_lines_and_is_in_the_docs():
@@ -42,24 +39,18 @@ def test_shop_survives_the_death_of_each_node(tmp_path):
         assert shop.poll() is None
         return wanted
 
-    def may_stop(n):
-        return cluster.is_ready() and get(cluster.admins[n], f"/nodes/n{n + 1}/can-stop") is not None
-
     flags = (*FOUR_WORKERS, "--tls", str(tmp_path), "--access", str(tmp_path / "access"))
-    with Cluster(binary, PORT, *flags) as cluster, output.open("w") as file:
+    with Cluster(binary, *flags) as cluster, output.open("w") as file:
         variables = {f"BROKY_{name.upper()}": value for name, value in {"server": cluster.clients[0], **files}.items()}
-        shop = subprocess.Popen(
-            [sys.executable, "-u", EXAMPLES / "shop.py"], env={**os.environ, **variables}, stdout=file
-        )
-        cluster.others.append(shop)
-        for n in range(3):
-            until(functools.partial(may_stop, n))
+        command = [sys.executable, "-u", EXAMPLES / "shop.py"]
+        shop = cluster.spawn(command, env={**os.environ, **variables}, stdout=file, stderr=None)
+        for node in cluster.nodes:
+            cluster.wait_until_may_stop(node)
             catch_up(20)
-            cluster.nodes[n].kill()
-            cluster.nodes[n].wait()
+            node.kill()
             catch_up(20)
-            cluster.nodes[n] = cluster.start(n)
-        until(cluster.is_ready)
+            node.start()
+        cluster.wait_until_ready()
         acked = catch_up(20)
         shop.kill()
         shop.wait()

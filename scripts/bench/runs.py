@@ -57,7 +57,7 @@ class Disturbance:
 
     def read(self) -> float:
         children = resource.getrusage(resource.RUSAGE_CHILDREN)
-        return machine_cpu_seconds() - children.ru_utime - children.ru_stime - (self.broker.cpu_seconds() or 0)
+        return machine_cpu_seconds() - children.ru_utime - children.ru_stime - self.broker.cpu_seconds()
 
     def cores(self) -> float:
         return round(max(self.read() - self.before, 0) / (time.monotonic() - self.begun), 2)
@@ -82,7 +82,7 @@ def measure(kind: str, flags: list[str], options: Namespace, observer: Observer 
         report["other_cores"] = disturbance.cores()
         report["server_cpu_seconds"] = cpu_after = broker.cpu_seconds()
         deliveries = report["sent"] * report["parameters"]["subscribers"] - report["lost"]
-        if cpu_before is not None and cpu_after is not None and deliveries > 0:
+        if deliveries > 0:
             report["cpu_us"] = 1e6 * (cpu_after - cpu_before) / deliveries
         report["server_peak_mib"] = broker.peak_mib()
     report["command"] = ["broky", *command[1:]]

@@ -30,7 +30,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from brokers import Broker, Node
+from brokers import Broker, Node, Server
 from runs import ROUGH_CORES, Report, fault, measure_undisturbed, say
 from tables import OUTCOMES, Result, show
 
@@ -90,7 +90,7 @@ def run(shape: Shape, earlier: list[Result], options: Namespace) -> list[Result]
             try:
                 report = measure_undisturbed(f"{broker}-{shape.size}", flags, options, observe)
                 wrong = fault(report)
-            except (RuntimeError, subprocess.TimeoutExpired) as error:
+            except (AssertionError, RuntimeError, subprocess.TimeoutExpired) as error:
                 report, wrong = {}, str(error)
             if wrong:
                 errors[broker].append(wrong)
@@ -106,24 +106,23 @@ def run(shape: Shape, earlier: list[Result], options: Namespace) -> list[Result]
 def observe(broker: Broker, options: Namespace) -> Iterator[Report]:
     """The CPU time and the counts of all nodes during one run."""
     observed: Report = {}
-    before = [Usage(node, broker.kind) for node in broker.nodes]
+    before = [Usage(node) for node in broker.servers]
     middle = threading.Timer(options.warmup + options.seconds / 2,
-                             lambda: observed.update(connections=[connections(node) for node in broker.nodes]))
+                             lambda: observed.update(connections=[connections(node) for node in broker.servers]))
     middle.start()
     try:
         yield observed
     finally:
         middle.cancel()
         middle.join()
-    observed["nodes"] = [Usage(node, broker.kind).since(early) for node, early in zip(broker.nodes, before)]
+    observed["nodes"] = [Usage(node).since(early) for node, early in zip(broker.servers, before)]
 
 
 class Usage:
     """The counters of a node at one moment."""
 
-    def __init__(self, node: Node, kind: str) -> None:
-        if node.process.poll() is not None:
-            raise RuntimeError(f"a node ended with exit code {node.process.returncode}:\n{node.said()}")
+    def __init__(self, node: Server) -> None:
+        node.check()
         process = Path(f"/proc/{node.process.pid}")
         self.user_ns = 1e9 * int((process / "stat").read_text().rsplit(")", 1)[1].split()[11]) / os.sysconf("SC_CLK_TCK")
         self.thread_ns: dict[str, int] = {}
@@ -133,7 +132,7 @@ class Usage:
                 thread = f"{(task / 'comm').read_text().strip()} {task.name}"
                 self.thread_ns[thread] = int((task / "schedstat").read_text().split()[0])
                 self.switches[thread] = sum(map(int, re.findall(r"ctxt_switches:\s*(\d+)", (task / "status").read_text())))
-        metrics = node.metrics() if kind.startswith("broky") else {}
+        metrics = node.metrics() if isinstance(node, Node) else {}
         self.blocks = metrics.get("broky_log_blocks_total", 0)
         self.stored = metrics.get("broky_push_messages_total", 0) + metrics.get("broky_replication_messages_total", 0)
 
@@ -145,7 +144,7 @@ class Usage:
         }
 
 
-def connections(node: Node) -> int:
+def connections(node: Server) -> int:
     """The number of established TCP connections of a node."""
     files = set()
     with suppress(OSError):  # the node has ended

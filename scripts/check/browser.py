@@ -5,11 +5,12 @@ from __future__ import annotations
 import base64
 import json
 import os
-import shutil
 import subprocess
 import time
 from pathlib import Path
 from typing import IO, Any
+
+from nodes import Processes, need_tool
 
 # A name of another site, which this browser resolves to 127.0.0.1.
 FOREIGN = "foreign.example"
@@ -18,15 +19,15 @@ FOREIGN = "foreign.example"
 class Browser:
     """Chromium, driven by its debugging protocol over two pipes: messages of JSON, each ended by a zero byte."""
 
-    def __init__(self, folder: str) -> None:
+    def __init__(self, owner: Processes) -> None:
+        folder = owner.folder / "browser"
         (its_input, ours), (our_input, its_output) = os.pipe(), os.pipe()
         flags = ["--headless=new", "--no-sandbox", "--disable-gpu", "--remote-debugging-pipe", f"--user-data-dir={folder}"]
         flags.append(f"--host-resolver-rules=MAP {FOREIGN} 127.0.0.1")
-        # The protocol's pipes are descriptors 3 and 4.
-        shell = f'exec 3<&{its_input} 4>&{its_output}; exec "$@"'
-        command = ["/bin/sh", "-c", shell, "sh", shutil.which("chromium") or "chromium", *flags, "about:blank"]
-        log = subprocess.DEVNULL
-        self.process = subprocess.Popen(command, pass_fds=(its_input, its_output), stdout=log, stderr=log)
+        # The protocol's pipes are descriptors 3 and 4. Unlike sh, bash can name descriptors above 9.
+        shell = f'exec "$@" 3<&{its_input} 4>&{its_output}'
+        command = ["bash", "-c", shell, "bash", need_tool("chromium"), *flags, "about:blank"]
+        owner.spawn(command, pass_fds=(its_input, its_output), stdout=subprocess.DEVNULL)
         os.close(its_input)
         os.close(its_output)
         self.output: IO[bytes] = os.fdopen(ours, "wb")

@@ -11,6 +11,9 @@ import re
 from pathlib import Path
 from typing import Any
 
+from nodes import need_package
+
+need_package("confluent-kafka", "confluent_kafka")
 import confluent_kafka
 
 BROKERS = 3

@@ -24,9 +24,9 @@ def subscribe(cluster: Cluster, out: Path, *args: str) -> None:
 class Copy:
     """A new topic, a subscriber of its key, and the values that the subscriber must get."""
 
-    def __init__(self, cluster: Cluster, kafka: Kafka, folder: Path, topic: str, partitions: int = 1) -> None:
+    def __init__(self, cluster: Cluster, kafka: Kafka, topic: str, partitions: int = 1) -> None:
         self.cluster, self.kafka, self.topic, self.partitions = cluster, kafka, topic, partitions
-        self.out, self.log = folder / f"{topic[:20]}.out", folder / f"{topic[:20]}.log"
+        self.out, self.log = cluster.folder / f"{topic[:20]}.out", cluster.folder / f"{topic[:20]}.log"
         self.values: list[str] = []
         self.sources: list[subprocess.Popen[bytes]] = []
         kafka.create(topic, partitions)
@@ -36,8 +36,7 @@ class Copy:
         command = [binary or self.cluster.binary, "kafka", "--topic", self.topic, "--kafka", at or self.kafka.addresses]
         command += ["--from", "earliest", "--server", ",".join(self.cluster.clients), *flags]
         with self.log.open("ab") as log:
-            source = subprocess.Popen(command, stderr=log)
-        self.cluster.others.append(source)
+            source = self.cluster.spawn(command, stderr=log)
         self.sources.append(source)
         return source
 
@@ -62,9 +61,9 @@ class Copy:
             source.kill()
 
 
-def check_new_topic(cluster: Cluster, kafka: Kafka, folder: Path) -> str:
+def check_new_topic(cluster: Cluster, kafka: Kafka) -> str:
     """A topic is created again and grows past the position, while the source is paused."""
-    copy = Copy(cluster, kafka, folder, "again", 2)
+    copy = Copy(cluster, kafka, "again", 2)
     source = copy.start()
     copy.add(20)
     copy.check()
@@ -77,19 +76,19 @@ def check_new_topic(cluster: Cluster, kafka: Kafka, folder: Path) -> str:
     return "all 100 records of the new topic"
 
 
-def check_new_versions(cluster: Cluster, kafka: Kafka, folder: Path) -> str:
+def check_new_versions(cluster: Cluster, kafka: Kafka) -> str:
     """The brokers accept only the versions of Fetch that can carry zstd."""
     kafka.control("set_apiversion", FETCH, 10, 11)
-    copy = Copy(cluster, kafka, folder, "versions")
+    copy = Copy(cluster, kafka, "versions")
     copy.add(10)
     copy.start()
     copy.finish()
     return "Fetch 10 to 11"
 
 
-def check_brokers(cluster: Cluster, kafka: Kafka, folder: Path) -> str:
+def check_brokers(cluster: Cluster, kafka: Kafka) -> str:
     """200 partitions share their connections, and follow their leaders when the broker of --kafka is gone."""
-    copy = Copy(cluster, kafka, folder, "wide", 200)
+    copy = Copy(cluster, kafka, "wide", 200)
     addresses = kafka.addresses.split(",")
     source = copy.start(at=addresses[0])
     copy.add(1000)
@@ -104,10 +103,10 @@ def check_brokers(cluster: Cluster, kafka: Kafka, folder: Path) -> str:
     return f"{len(ports)} connections for 200 partitions"
 
 
-def check_names(cluster: Cluster, kafka: Kafka, folder: Path) -> str:
+def check_names(cluster: Cluster, kafka: Kafka) -> str:
     """The longest name works, and so do two names that differ only in the place of a dot."""
     names = {"kafka": "t" * 249, "a.b": "c", "a": "b.c"}
-    copies = {source: Copy(cluster, kafka, folder, topic) for source, topic in names.items()}
+    copies = {source: Copy(cluster, kafka, topic) for source, topic in names.items()}
     for source, copy in copies.items():
         copy.add(3)
         copy.start("--source", source)
@@ -117,9 +116,9 @@ def check_names(cluster: Cluster, kafka: Kafka, folder: Path) -> str:
     return "three topics at the same time"
 
 
-def check_released_source(cluster: Cluster, kafka: Kafka, folder: Path, old: str) -> str:
-    """Sources of the last release and of this version share the lock, and continue at each other's position."""
-    copy = Copy(cluster, kafka, folder, "released", 4)
+def check_released_source(cluster: Cluster, kafka: Kafka, old: str) -> str:
+    """Sources of a release and of this version share the lock, and continue at each other's position."""
+    copy = Copy(cluster, kafka, "released", 4)
     source = copy.start(binary=old)
     for turn, binary in enumerate((cluster.binary, old, cluster.binary), 1):
         copy.add(400)

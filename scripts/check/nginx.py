@@ -4,18 +4,9 @@ from __future__ import annotations
 
 import re
 import shutil
-import subprocess
-from pathlib import Path
-from typing import TYPE_CHECKING
 
-from nodes import get, wait_for
+from nodes import ROOT, Cluster, get, need_tool
 
-if TYPE_CHECKING:
-    from typing import Self
-
-ROOT = Path(__file__).resolve().parents[2]
-# Debian keeps it outside a user's PATH.
-NGINX = shutil.which("nginx") or shutil.which("/usr/sbin/nginx")
 MAIN = """
 daemon off;
 master_process off;
@@ -42,13 +33,14 @@ def replace(text: str, pattern: str, new: str) -> str:
 class Nginx:
     """Serves /v1/, /prices.html and /blank.html at `address`. Two other origins serve only the pages."""
 
-    def __init__(self, folder: Path, port: int, nodes: list[str]) -> None:
-        self.folder = folder
-        self.address, self.allowed, self.foreign = (f"127.0.0.1:{port + n}" for n in range(3))
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster = cluster
+        self.folder = folder = cluster.folder / "nginx"
+        self.address, self.allowed, self.foreign = (cluster.free_address() for _ in range(3))
         shutil.copytree(ROOT / "examples", folder / "www")
         (folder / "www/blank.html").write_text('<!doctype html><link rel="icon" href="data:,"><body>')
         site = (ROOT / "packaging/nginx/broky.conf").read_text()
-        site = replace(site, r"(?: +server \S+( .*\n)){3}", "".join(rf"server {node}\1" for node in nodes))
+        site = replace(site, r"(?: +server \S+( .*\n)){3}", "".join(rf"server {node}\1" for node in cluster.clients))
         site = replace(site, r"listen \S+;", f"listen {self.address};")
         site = replace(site, r"/var/www/broky", f"{folder}/www")
         site = replace(site, r"/var/log/nginx/(.*;)", rf"{folder}/\1 access_log {folder}/resumed.log resumed;")
@@ -57,20 +49,9 @@ class Nginx:
         main = MAIN.format(folder=folder, temporary=temporary, site=site, allowed=self.allowed, foreign=self.foreign)
         (folder / "nginx.conf").write_text(main)
 
-    def __enter__(self) -> Self:
-        assert NGINX
-        self.process = subprocess.Popen([NGINX, "-e", "stderr", "-c", str(self.folder / "nginx.conf")])
-        try:
-            wait_for("nginx answers", lambda: self.process.poll() is not None or get(self.address, "/blank.html"))
-            assert self.process.poll() is None, f"nginx did not start: {self.logs()}"
-        except BaseException:
-            self.__exit__()
-            raise
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.process.kill()
-        self.process.wait()
+    def start(self) -> None:
+        command = [need_tool("nginx"), "-e", "stderr", "-c", str(self.folder / "nginx.conf")]
+        self.cluster.serve("nginx", command, lambda: get(self.address, "/blank.html"))
 
     def logs(self) -> str:
         return "".join(path.read_text(errors="replace") for path in self.folder.glob("*.log"))

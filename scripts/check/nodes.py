@@ -1,82 +1,445 @@
-"""Several nodes on this machine, for the checks that need a whole cluster."""
+"""Starts, watches and ends the nodes of all checks and benchmarks, and the programs beside them.
+
+Each `Processes` has a folder for logs and data. The folder stays after a failure, and the script names it. A script ends only
+the processes that it has started.
+
+Several scripts can run at the same time, because each one locks its ports in one shared file. The ports lie below those of the
+Rust tests, and below the kernel's ephemeral range. So no other socket gets the port of a killed node (see node/src/ports.rs).
+"""
 
 from __future__ import annotations
 
+import argparse
+import atexit
+import fcntl
+import importlib.util
 import json
+import os
+import re
+import shutil
+import signal
+import socket
 import subprocess
+import sys
 import tempfile
+import threading
 import time
+import traceback
 import urllib.request
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from http.client import HTTPException
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NoReturn
 
 if TYPE_CHECKING:
     from typing import Self
 
+ROOT = Path(__file__).resolve().parents[2]
+SCRIPT = Path(sys.argv[0]).name
 # Flags for a small node in the shape that users run.
 FOUR_WORKERS = ("--workers", "4", "--memory", "64MiB")
+EX_UNAVAILABLE = 69
+PORTS = range(8000, 10_000)
+# Byte N of this file is the lock of port N. The path ignores TMPDIR, because all scripts of a machine must share the file.
+PORT_LOCKS = "/tmp/broky-ports.lock"
+WITHOUT_PROXY = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
-def wait_for(what: str, condition: Callable[[], Any], seconds: float = 60) -> float:
+def unavailable(cause: str, cure: str) -> NoReturn:
+    """Ends a script that cannot run on this machine."""
+    print(f"{SCRIPT}: {cause}: {cure}", file=sys.stderr)
+    sys.exit(EX_UNAVAILABLE)
+
+
+def need_binary(path: str, command: str = "cargo build --release") -> str:
+    """The absolute path of a program that this command builds."""
+    if not (os.path.isfile(path) and os.access(path, os.X_OK)):
+        unavailable(f"the program {path} is missing", f"run {command}")
+    return os.path.abspath(path)
+
+
+def need_tool(name: str, package: str | None = None) -> str:
+    """The path of an installed program. Debian keeps some servers outside a user's PATH."""
+    path = shutil.which(name) or shutil.which(name, path="/usr/sbin")
+    return path or unavailable(f"the program {name} is missing", f"install Debian's package {package or name}")
+
+
+def need_package(package: str, module: str) -> None:
+    if not importlib.util.find_spec(module):
+        unavailable(f"the Python package {package} is missing", f"run .ci/run {SCRIPT}")
+
+
+def new_parser(description: str | None) -> argparse.ArgumentParser:
+    """The parser of a check, with `--binary`. From now on, SIGTERM also ends the processes of the check."""
+    exit_on_sigterm()
+    parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--binary", type=need_binary, default=str(ROOT / "target/release/broky"))
+    return parser
+
+
+def exit_on_sigterm() -> None:
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
+
+
+def side_by_side(parts: Mapping[str, Callable[[], str]]) -> bool:
+    """Runs the parts of a check at the same time, and prints the outcome of each. Returns whether all have passed."""
+    passed: list[str] = []
+
+    def run(name: str) -> None:
+        begun = time.monotonic()
+        try:
+            outcome = f"ok      {name}: {parts[name]()} ({time.monotonic() - begun:.0f} s)\n"
+            passed.append(name)
+        except Exception as error:  # noqa: BLE001 - the result reports it
+            outcome = f"FAILED  {name}: {error!s}\n{''.join(traceback.format_tb(error.__traceback__)[1:])}"
+        print(outcome, end="", flush=True)
+
+    # Daemon threads do not delay the end of an interrupted script.
+    threads = [threading.Thread(target=run, args=(name,), daemon=True) for name in parts]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    return len(passed) == len(parts)
+
+
+def wait_for(what: str, condition: Callable[[], object], seconds: float = 60, pause: float = 0.05) -> float:
     """Returns how long the condition took to become true; fails after the deadline."""
     begun = time.monotonic()
     while not condition():
         assert time.monotonic() - begun < seconds, f"{what}: not within {seconds} s"
-        time.sleep(0.05)
+        time.sleep(pause)
     return time.monotonic() - begun
 
 
-def get(address: str, path: str) -> str | None:
-    """The body of a page; None when nobody answers, or not with 200."""
+def get(address: str, path: str, seconds: float = 5) -> str | None:
+    """The body of a page. None when the server does not answer, or answers with an error."""
     try:
-        with urllib.request.urlopen(f"http://{address}{path}", timeout=5) as answer:
+        with WITHOUT_PROXY.open(f"http://{address}{path}", timeout=seconds) as answer:
             return str(answer.read().decode())
-    except OSError:
+    except (OSError, HTTPException):
         return None
 
 
-class Cluster:
-    """Nodes n1, n2 and so on, and other processes. Leaving its context ends them all."""
+def port_of(address: str) -> int:
+    return int(address.rpartition(":")[2])
 
-    def __init__(self, binary: str, port: int, *flags: str, size: int = 3) -> None:
-        self.binary = binary
-        self.flags = flags
-        self.clients = [f"127.0.0.1:{port + 10 * n}" for n in range(size)]
-        self.peers = [f"127.0.0.1:{port + 10 * n + 1}" for n in range(size)]
-        self.admins = [f"127.0.0.1:{port + 10 * n + 2}" for n in range(size)]
-        self.nodes: list[subprocess.Popen[bytes]] = []
-        self.others: list[subprocess.Popen[bytes]] = []
+
+class Ports:
+    """The ports that this process has claimed. The kernel releases their locks when the process ends."""
+
+    def __init__(self) -> None:
+        self.claimed: set[int] = set()
+        self.mutex = threading.Lock()  # the locks in the file do not exclude threads
+        self.last = os.getpid() * 97
+        try:
+            self.file = os.open(PORT_LOCKS, os.O_RDWR | os.O_CREAT | os.O_EXCL)
+            os.fchmod(self.file, 0o666)
+        except FileExistsError:
+            self.file = os.open(PORT_LOCKS, os.O_RDWR | os.O_NOFOLLOW)
+
+    def claim(self) -> int:
+        """A loopback port that is free for TCP and UDP."""
+        with self.mutex:
+            for _ in PORTS:
+                self.last += 1
+                port = PORTS[self.last % len(PORTS)]
+                if port not in self.claimed and self.try_lock(port):
+                    self.claimed.add(port)
+                    return port
+        raise AssertionError(f"no port from {PORTS[0]} to {PORTS[-1]} is free")
+
+    def try_lock(self, port: int) -> bool:
+        try:
+            fcntl.lockf(self.file, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, port)
+            for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM):
+                with socket.socket(type=kind) as probe:
+                    probe.bind(("127.0.0.1", port))
+        except OSError:
+            fcntl.lockf(self.file, fcntl.LOCK_UN, 1, port)
+            return False
+        return True
+
+    def release(self, ports: Iterable[int]) -> None:
+        with self.mutex:
+            for port in ports:
+                fcntl.lockf(self.file, fcntl.LOCK_UN, 1, port)
+                self.claimed.remove(port)
+
+
+class Children:
+    """The running children of this process. They end with it, also those of an interrupted thread."""
+
+    def __init__(self) -> None:
+        self.running: list[subprocess.Popen[bytes]] = []
+        self.mutex = threading.Lock()
+        atexit.register(self.end)
+
+    def start(self, command: Sequence[str | Path], **options: Any) -> subprocess.Popen[bytes]:
+        with self.mutex:
+            child = subprocess.Popen(command, **options)
+            self.running = [each for each in self.running if each.returncode is None] + [child]
+        return child
+
+    def end(self) -> None:
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)
+        self.mutex.acquire()  # for ever, so that no thread starts another child
+        for child in self.running:
+            child.kill()
+
+
+OWN_PORTS = Ports()
+CHILDREN = Children()
+
+
+class Server:
+    """A process with a log, which can be killed and started again. `probe` tells whether it is ready."""
+
+    def __init__(self, owner: Processes, name: str, command: Sequence[str], probe: Callable[[], object]) -> None:
+        self.name = name
+        self.log = owner.folder / f"{name}.log"
+        self.command = list(command)
+        self.probe = probe
+        self.files_max: int | None = None  # the soft limit of open files
+        self.is_wanted = False  # whether the process should run
+        self.process: subprocess.Popen[bytes]
+        owner.servers.append(self)
+
+    def start(self, **options: Any) -> None:
+        limit = ["/bin/sh", "-c", f'ulimit -Sn {self.files_max} && exec "$@"', "sh"] if self.files_max else []
+        with self.log.open("ab") as log:
+            options = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log, **options}
+            self.process = CHILDREN.start([*limit, *self.command], **options)
+        self.is_wanted = True
+
+    def check(self) -> None:
+        """Fails when the process has ended by itself."""
+        assert not self.is_wanted or self.process.poll() is None, self.describe_end()
+
+    def is_ready(self) -> bool:
+        self.check()
+        return bool(self.probe())
+
+    def wait_until_ready(self, seconds: float = 60) -> None:
+        wait_for(f"{self.name} is ready", self.is_ready, seconds)
+
+    def send_signal(self, number: int) -> None:
+        self.process.send_signal(number)
+
+    def kill(self) -> None:
+        if self.is_wanted:
+            self.is_wanted = False
+            self.process.kill()
+            self.process.wait()
+
+    def stop(self, seconds: float = 60) -> None:
+        """Sends SIGTERM. The process must end in time, and with exit code 0."""
+        self.process.terminate()
+        self.wait_for_end(seconds)
+
+    def wait_for_end(self, seconds: float = 60) -> None:
+        wait_for(f"{self.name} ends after SIGTERM", lambda: self.process.poll() is not None, seconds, 0.01)
+        self.is_wanted = False
+        assert self.process.returncode == 0, self.describe_end()
+
+    def log_text(self) -> str:
+        return self.log.read_text(errors="replace")
+
+    def describe_end(self) -> str:
+        last_lines = "\n".join(self.log_text().splitlines()[-15:])
+        return f"{self.name} ended with exit code {self.process.returncode}. Its log ends with:\n{last_lines}"
+
+    def memory_bytes(self, field: str = "VmRSS") -> int:
+        """The resident memory. With `VmHWM`, its peak."""
+        self.check()
+        return int(Path(f"/proc/{self.process.pid}/status").read_text().split(f"{field}:")[1].split()[0]) * 1024
+
+    def cpu_seconds(self) -> float:
+        """User and system time so far, in ticks of the kernel. It includes threads that have ended."""
+        self.check()
+        fields = Path(f"/proc/{self.process.pid}/stat").read_text().rsplit(")", 1)[1].split()
+        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+    def run_seconds(self) -> float:
+        """The time of the running threads on a core, to the nanosecond. Ticks are too coarse for an idle node."""
+        self.check()
+        total = 0
+        for task in Path(f"/proc/{self.process.pid}/task").iterdir():
+            with suppress(OSError):  # the thread has ended
+                total += int((task / "schedstat").read_text().split()[0])
+        return total / 1e9
+
+
+class Processes:
+    """Servers and commands, with their ports and their folder. Leaving the context ends them all."""
+
+    def __init__(self) -> None:
+        self.folder = Path(tempfile.mkdtemp(prefix=f"broky-{SCRIPT}-"))
+        self.ports: list[int] = []
+        self.servers: list[Server] = []
+        self.commands: list[subprocess.Popen[bytes]] = []
 
     def __enter__(self) -> Self:
         try:
-            self.nodes.extend(self.start(n) for n in range(len(self.peers)))
-            wait_for("the cluster is ready", self.is_ready)
-        except BaseException:
-            self.__exit__()
+            self.start()
+        except BaseException as error:
+            self.__exit__(type(error))
             raise
         return self
 
-    def __exit__(self, *_: object) -> None:
-        for process in [*self.others, *self.nodes]:
-            process.kill()
-            process.wait()
+    def __exit__(self, failure: type[BaseException] | None, *_: object) -> None:
+        crashed = [server for server in self.servers if server.is_wanted and server.process.poll() is not None]
+        for command in self.commands:
+            command.kill()
+            command.wait()
+        for server in self.servers:
+            server.kill()
+        OWN_PORTS.release(self.ports)
+        if crashed or (failure and issubclass(failure, Exception)):
+            ended = "".join(f"{server.name} has ended by itself; " for server in crashed)
+            print(f"{SCRIPT}: {ended}the output of servers and clients is in {self.folder}", file=sys.stderr)
+        else:
+            shutil.rmtree(self.folder, ignore_errors=True)
+        assert failure or not crashed, crashed[0].describe_end()
 
-    def start(self, n: int, **options: Any) -> subprocess.Popen[bytes]:
-        """Starts a node again, or for the first time."""
-        return subprocess.Popen(self.command(n), **{"stderr": subprocess.DEVNULL, **options})
+    def start(self, seconds: float = 60) -> None:
+        """Starts the servers that do not run, and waits until all are ready."""
+        for server in self.servers:
+            if not server.is_wanted:
+                server.start()
+        self.wait_until_ready(seconds)
 
-    def command(self, n: int) -> list[str]:
-        """The command line of a node."""
-        listen = ["--listen", self.clients[n], "--peer-listen", self.peers[n], "--admin-listen", self.admins[n]]
-        cluster = ["--expect", str(len(self.peers)), "--join", ",".join(self.peers)]
-        return [self.binary, "serve", "--name", f"n{n + 1}", *cluster, *listen, *self.flags]
+    def wait_until_ready(self, seconds: float = 60) -> float:
+        try:
+            return self.wait_for("all servers are ready", self.is_ready, seconds)
+        except AssertionError as error:
+            raise AssertionError(f"{error}\nnot ready: {[server.name for server in self.servers if not server.probe()]}") from None
+
+    def is_ready(self) -> bool:
+        return all(server.is_ready() for server in self.servers)
+
+    def wait_for(self, what: str, condition: Callable[[], object], seconds: float = 60) -> float:
+        """Like the function `wait_for`, but fails at once when a server has ended by itself."""
+
+        def is_met() -> object:
+            for server in self.servers:
+                server.check()
+            return condition()
+
+        return wait_for(what, is_met, seconds)
+
+    def free_address(self) -> str:
+        self.ports.append(OWN_PORTS.claim())
+        return f"127.0.0.1:{self.ports[-1]}"
+
+    def serve(self, name: str, command: Sequence[str], probe: Callable[[], object]) -> Server:
+        """Starts another server, and waits until it is ready."""
+        server = Server(self, name, command, probe)
+        server.start()
+        server.wait_until_ready()
+        return server
+
+    def spawn(self, command: Sequence[str | Path], **options: Any) -> subprocess.Popen[bytes]:
+        """Starts a program that may end by itself. By default, its stderr goes to commands.log."""
+        with (self.folder / "commands.log").open("ab") as log:
+            process = CHILDREN.start(command, **{"stderr": log, **options})
+        self.commands.append(process)
+        return process
+
+
+class Node(Server):
+    """A `broky serve`. It keeps its addresses when it starts again, also with another `binary` or other `flags`."""
+
+    def __init__(self, owner: Processes, name: str, binary: str, *flags: str) -> None:
+        super().__init__(owner, name, [], lambda: get(self.admin, "/readyz") is not None)
+        self.binary = binary
+        self.flags = list(flags)
+        self.address = owner.free_address()
+        self.peer = owner.free_address()
+        self.admin = owner.free_address()
+        self.admin_listen = self.admin
+
+    def start(self, **options: Any) -> None:
+        listen = ["--listen", self.address, "--peer-listen", self.peer, "--admin-listen", self.admin_listen]
+        self.command = [self.binary, "serve", "--name", self.name, *listen, *self.flags]
+        super().start(**options)
+
+    def may_stop(self) -> bool:
+        return get(self.admin, f"/nodes/{self.name}/can-stop") is not None
+
+    def page(self, path: str) -> str:
+        """A page of the admin port, which must answer."""
+        page = get(self.admin, path, 10)
+        self.check()
+        assert page is not None, f"{self.name} does not answer {path}"
+        return page
+
+    def report(self, path: str) -> Any:
+        return json.loads(self.page(path))
+
+    def metrics(self) -> dict[str, float]:
+        """The value of each series, by its name with its labels."""
+        series = re.findall(r"^(\w.*) (\S+)$", self.page("/metrics"), re.MULTILINE)
+        return {name: float(value) for name, value in series}
+
+    def metric(self, name: str) -> float:
+        """The value of one series. For a name without labels, the sum of all its series."""
+        values = [value for series, value in self.metrics().items() if name in (series, series.partition("{")[0])]
+        assert values, f"{self.name} has no metric {name}"
+        return sum(values)
+
+
+class Cluster(Processes):
+    """The nodes n1, n2 and so on. Entering the context starts them, and waits until they are ready."""
+
+    def __init__(self, binary: str, *flags: str, size: int = 3, has_data: bool = False) -> None:
+        super().__init__()
+        self.binary = binary
+        self.nodes = [Node(self, f"n{n + 1}", binary, *flags) for n in range(size)]
+        self.clients = [node.address for node in self.nodes]
+        self.admins = [node.admin for node in self.nodes]
+        self.join = ("--join", ",".join(node.peer for node in self.nodes))
+        if size > 1:
+            self.add_flags("--expect", str(size), *self.join)
+        if has_data:
+            for node in self.nodes:
+                node.flags += ["--data-dir", str(self.folder / node.name)]
+
+    def add_flags(self, *flags: str) -> None:
+        for node in self.nodes:
+            node.flags += flags
+
+    def add_node(self, *flags: str) -> Node:
+        """Starts a node that joins the running cluster, and does not wait."""
+        node = Node(self, f"n{len(self.nodes) + 1}", self.binary, *self.join, *flags)
+        self.nodes.append(node)
+        self.clients.append(node.address)
+        self.admins.append(node.admin)
+        node.start()
+        return node
+
+    def use_access(self, text: str) -> None:
+        """Gives the nodes an access file. A later call replaces its text."""
+        file = self.folder / "access.toml"
+        if not file.exists():
+            self.add_flags("--access", str(file))
+        file.write_text(text)
+
+    def use_tls(self, *flags: str) -> Path:
+        """Gives the nodes certificates, and returns their folder. The flags are those of `broky cert`."""
+        folder = self.folder / "tls"
+        names = [node.name for node in self.nodes]
+        subprocess.run([self.binary, "cert", "--dir", folder, *names, *flags], check=True, stdout=subprocess.DEVNULL)
+        self.add_flags("--tls", str(folder))
+        return folder
+
+    def wait_until_may_stop(self, node: Node, seconds: float = 60) -> None:
+        self.wait_for(f"{node.name} may stop", lambda: self.is_ready() and node.may_stop(), seconds)
 
     def run(self, *command: str, **options: Any) -> subprocess.Popen[bytes]:
         """Starts a `broky` command that uses this cluster."""
-        options = {"stderr": subprocess.DEVNULL, **options}
-        process = subprocess.Popen([self.binary, *command, "--server", ",".join(self.clients)], **options)
-        self.others.append(process)
-        return process
+        return self.spawn([self.binary, *command, "--server", ",".join(self.clients)], **options)
 
     def push(self, data: bytes, *arguments: str) -> None:
         """Pushes this input, and waits until all of it is committed."""
@@ -95,7 +458,22 @@ class Cluster:
         """Creates a group without members."""
         body = json.dumps({"patterns": [pattern], "options": options}).encode()
         url, headers = f"http://{self.admins[0]}/groups/{name}/create", {"content-type": "application/json"}
-        urllib.request.urlopen(urllib.request.Request(url, body, headers), timeout=15).close()
+        WITHOUT_PROXY.open(urllib.request.Request(url, body, headers), timeout=15).close()
 
-    def is_ready(self) -> bool:
-        return all(get(admin, "/readyz") is not None for admin in self.admins)
+    def group(self, name: str) -> dict[str, Any]:
+        """The report of a group. Empty while the group does not run."""
+        page = next(filter(None, (get(admin, "/groups") for admin in self.admins)), '{"groups": []}')
+        return next((dict(each) for each in json.loads(page)["groups"] if each["name"] == name and each["is_running"]), {})
+
+    def wait_for_group(self, name: str, what: str, **expected: object) -> float:
+        """Waits until the report of a group has these values."""
+        try:
+            return self.wait_for(what, lambda: expected.items() <= self.group(name).items(), 120)
+        except AssertionError as error:
+            raise AssertionError(f"{error}; the group is {self.group(name)}") from None
+
+    def wait_until_defined(self, name: str) -> None:
+        """Waits until the three replicas of a group have its definition in their data directories."""
+        files = [self.folder / node.name / "groups.json" for node in self.nodes]
+        self.wait_for(f"the replicas save the definition of {name}",
+                      lambda: sum(file.exists() and name in file.read_text() for file in files) == 3)

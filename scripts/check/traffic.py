@@ -13,7 +13,7 @@ from collections import Counter
 from contextlib import suppress
 from pathlib import Path
 
-from nodes import wait_for
+from nodes import CHILDREN, Cluster, wait_for
 
 KEYS = 200  # of each producer
 TICK_SECONDS = 0.05
@@ -31,7 +31,7 @@ class Client:
         self.out, self.err = folder / f"{name}.out", folder / f"{name}.err"
         self.taken_bytes = 0
         with self.out.open("wb") as out, self.err.open("wb") as err:
-            self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=out, stderr=err, bufsize=0)
+            self.process = CHILDREN.start(command, stdin=subprocess.PIPE, stdout=out, stderr=err, bufsize=0)
 
     def write(self, lines: list[str]) -> None:
         assert self.process.stdin
@@ -62,6 +62,14 @@ class Client:
         wait_for(f"{self.name} ends", lambda: self.process.poll() is not None)
         self.check()
         return self
+
+
+def start_client(cluster: Cluster, name: str, *arguments: str, binary: str = "", server: str = "") -> Client:
+    """Starts a command that ends with the cluster. By default, it knows all nodes."""
+    command = [binary or cluster.binary, *arguments, "--server", server or ",".join(cluster.clients)]
+    client = Client(f"{len(cluster.commands):02}-{name}", command, cluster.folder)
+    cluster.commands.append(client.process)
+    return client
 
 
 class Producer:
