@@ -1,17 +1,32 @@
 //! Tests of the simulator: each seed always gives the same run, and every kind of event happens.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::{panic, thread};
 
 use broky_cluster_tests::sim::{self, Coverage, GroupCoverage, How, Options};
 
+/// Runs `work` for each seed, with one thread per core. Returns the results in any order.
+fn on_all_cores<T: Send>(seeds: Range<u64>, work: impl Fn(u64) -> T + Sync) -> Vec<T> {
+    let next = AtomicU64::new(seeds.start);
+    let take = || Some(next.fetch_add(1, Ordering::Relaxed)).filter(|seed| seeds.contains(seed));
+    let work_off = || std::iter::from_fn(take).map(&work).collect::<Vec<_>>();
+    thread::scope(|scope| {
+        let cores = thread::available_parallelism().map_or(1, usize::from);
+        let threads: Vec<_> = (0..cores).map(|_| scope.spawn(work_off)).collect();
+        threads.into_iter().flat_map(|thread| thread.join().unwrap_or_else(|why| panic::resume_unwind(why))).collect()
+    })
+}
+
 #[test]
 fn one_seed_is_one_run() {
-    let mut hashes = BTreeSet::new();
-    for seed in 0..10 {
+    let hashes = on_all_cores(0..10, |seed| {
         let [one, other] = [(); 2].map(|()| sim::run_once(&Options::of(seed), How::default()));
         assert_eq!((one.hash, one.events, one.coverage), (other.hash, other.events, other.coverage), "seed {seed}");
-        assert!(hashes.insert(one.hash), "seed {seed} is another one");
-    }
+        one.hash
+    });
+    assert_eq!(BTreeSet::from_iter(&hashes).len(), hashes.len(), "two seeds give one run: {hashes:?}");
 }
 
 #[test]
@@ -32,8 +47,7 @@ fn words_and_records_change_nothing() {
 
 #[test]
 fn everything_that_can_happen_does_and_breaks_no_rule() {
-    let mut all = Coverage::default();
-    for seed in 122..182 {
+    let coverages = on_all_cores(122..182, |seed| {
         // The simulator records no events of consumer groups, so the checker judges runs without groups.
         let is_recorded = seed % 2 == 0;
         let options = Options::of(seed);
@@ -43,8 +57,10 @@ fn everything_that_can_happen_does_and_breaks_no_rule() {
         if is_recorded {
             assert_eq!(sim::judge(&report.history), None, "{}", report.options);
         }
-        all.add(&report.coverage);
-    }
+        report.coverage
+    });
+    let mut all = Coverage::default();
+    coverages.iter().for_each(|coverage| all.add(coverage));
     let Coverage { pushed, acked, rejected, unknown, shown, elections, lineages, .. } = all;
     let Coverage { deaths, faults, stalls, posts, relayed, histories, gaps, missed, .. } = all;
     let counts = [pushed, acked, rejected, unknown, shown, elections, lineages];

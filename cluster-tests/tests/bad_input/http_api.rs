@@ -1,12 +1,9 @@
 //! Wrong requests to the HTTP API, and foreign web pages.
 
-use std::time::Duration;
-
 use broky_cluster_tests::http::{EventStream, call, send};
 use broky_cluster_tests::node::TestNode;
 use broky_cluster_tests::wait::in_time;
 use broky_cluster_tests::with_one_and_three_workers;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use crate::victim::Victim;
@@ -22,7 +19,7 @@ with_one_and_three_workers!(
 const SUBSCRIBE: &str = "/v1/subscribe?pattern=k";
 
 /// Asserts that no message with the key `k` is stored.
-async fn assert_nothing_stored(victim: &Victim) {
+pub(crate) async fn assert_nothing_stored(victim: &Victim) {
     assert_eq!(call(victim.address(), "POST /v1/push/k", "", "").await.json()["offset"], "0");
 }
 
@@ -88,25 +85,6 @@ async fn refusal_over_http2_lets_the_upload_continue() {
     victim.assert_unharmed().await;
 }
 
-#[tokio::test]
-async fn unfinished_body_times_out_and_is_not_stored() {
-    let victim = Victim::start(1).await;
-    let begin = async |body: &str| {
-        let mut stream = TcpStream::connect(victim.address()).await.unwrap();
-        let request = format!("POST /v1/push/k HTTP/1.0\r\ncontent-length: 10\r\n\r\n{body}");
-        stream.write_all(request.as_bytes()).await.unwrap();
-        stream
-    };
-    drop(begin("cut").await);
-    for mut stream in [begin("").await, begin("half").await] {
-        let mut answer = String::new();
-        tokio::time::timeout(Duration::from_secs(90), stream.read_to_string(&mut answer)).await.unwrap().unwrap();
-        assert!(answer.starts_with("HTTP/1.0 408") && answer.contains("TIMED_OUT"), "{answer}");
-    }
-    assert_nothing_stored(&victim).await;
-    victim.assert_unharmed().await;
-}
-
 async fn wrong_and_foreign_event_ids_are_refused(workers: u16) {
     let (victim, other) = (Victim::start(workers).await, TestNode::start(1));
     let id_of = async |address, target| {
@@ -166,6 +144,17 @@ async fn only_allowed_web_pages_reach_the_node(workers: u16) {
     victim.assert_unharmed().await;
 }
 
+#[cfg(target_os = "linux")]
+fn assert_kernel_holds_little(victim: &Victim) {
+    // Each line has the local address in its second column, and the length of the send queue in its fifth.
+    let (sockets, port) =
+        (std::fs::read_to_string("/proc/net/tcp").unwrap(), format!(":{:04X}", victim.address().port()));
+    let sockets = sockets.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
+    let unsent =
+        sockets.filter(|it| it[1].ends_with(&port)).map(|it| u64::from_str_radix(&it[4][..8], 16).unwrap()).max();
+    assert!(unsent.is_some_and(|bytes| 0 < bytes && bytes < 512 << 10), "the kernel holds {unsent:?} bytes");
+}
+
 async fn reader_that_never_reads_harms_nobody(workers: u16) {
     let memory_bytes = (16 << 20) * usize::from(workers);
     let victim = Victim::of(TestNode::start_with(workers, |config| config.memory_bytes = memory_bytes)).await;
@@ -174,13 +163,8 @@ async fn reader_that_never_reads_harms_nobody(workers: u16) {
     for _ in 0..pushed {
         assert_eq!(call(victim.address(), "POST /v1/push/k", "", vec![b'x'; 1 << 19]).await.status, 200);
     }
-    // Each line has the local address in its second column, and the length of the send queue in its fifth.
-    let (sockets, port) =
-        (std::fs::read_to_string("/proc/net/tcp").unwrap(), format!(":{:04X}", victim.address().port()));
-    let sockets = sockets.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
-    let unsent =
-        sockets.filter(|it| it[1].ends_with(&port)).map(|it| u64::from_str_radix(&it[4][..8], 16).unwrap()).max();
-    assert!(unsent.is_some_and(|bytes| 0 < bytes && bytes < 512 << 10), "the kernel holds {unsent:?} bytes");
+    #[cfg(target_os = "linux")]
+    assert_kernel_holds_little(&victim);
     let (mut delivered, mut missed) = (0, 0);
     while delivered + missed < pushed as u64 {
         let event = stalled.next_news().await;

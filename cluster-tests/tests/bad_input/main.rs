@@ -4,6 +4,7 @@
 #![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test may fail")]
 #![expect(clippy::print_stdout, reason = "the test runner shows it when a test fails")]
 
+mod abandoned;
 mod admin;
 mod batches;
 mod calls;
