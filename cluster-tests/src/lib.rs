@@ -1,6 +1,7 @@
 //! Tests of whole nodes over real sockets. The tests are in `tests/`, and their shared code is here:
 //!
 //! - [`node`] starts a node inside the process of the test, on free ports.
+//! - [`launch`] builds the command line of a node that runs as a process.
 //! - [`metrics`] and [`http`] read the node's metrics, and call its HTTP API.
 //! - [`grpc`] and [`wire`] imitate faulty clients, with low-level HTTP/2 and hand-made protobuf bytes. Tests with
 //!   correct clients use `broky_client`.
@@ -16,6 +17,7 @@
 //! - [`proxy`] forwards all connections to the nodes, and can break the links between nodes.
 //! - [`observer`] reads the cluster map and other state from the nodes.
 //! - [`journal`] writes the history of the run.
+//! - [`linux`] has the system calls that tie `chaos` to Linux.
 //!
 //! The `sim` binary simulates whole clusters in virtual time, one run per seed ([`sim`]).
 //!
@@ -32,7 +34,9 @@ pub mod grpc;
 pub mod history;
 pub mod http;
 pub mod journal;
+pub mod launch;
 pub mod ledger;
+pub mod linux;
 pub mod member;
 pub mod metrics;
 pub mod node;

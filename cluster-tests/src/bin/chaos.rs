@@ -1,8 +1,12 @@
 //! The `chaos` program. It injects faults into clusters of real processes, records each run, and checks the records.
 //! Example: `chaos --scenario bounce --minutes 2`.
 //!
-//! The exit code is 0 only if every invariant held and every planned fault happened. With `--containers`, the program
-//! needs a Docker engine. Without an engine, the program prints the reason, runs nothing, and exits with 0.
+//! | exit code | meaning |
+//! |---|---|
+//! | 0 | every invariant held, and every planned fault happened |
+//! | 1 | a scenario failed; the program prints the command that repeats it |
+//! | 2 | the run cannot start, for example because of a wrong option |
+//! | 69 | this machine lacks Linux, or the Docker engine for `--containers` |
 
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "a test tool writes to its terminal")]
 
@@ -11,6 +15,7 @@ use std::process::{Command, ExitCode, Stdio};
 use std::time::Duration;
 
 use broky_cluster_tests::chaos::{self, Conditions, FOR_CONTAINERS, SCENARIOS, Scenario};
+use broky_cluster_tests::linux;
 use broky_cluster_tests::secure::use_tls;
 use broky_cluster_tests::supervisor::{Engine, Host, leash};
 use clap::Parser;
@@ -18,6 +23,9 @@ use clap::Parser;
 /// Time limit for the shutdown of a run's tokio runtime. The shutdown stops leftover tasks, such as clients that still
 /// retry messages, before the next run starts.
 const LEFTOVERS_LIMIT: Duration = Duration::from_secs(10);
+
+/// The exit code when this machine cannot run the scenarios: `EX_UNAVAILABLE` of `sysexits.h`.
+const UNAVAILABLE: u8 = 69;
 
 /// Runs fault scenarios on clusters of real processes or containers, and checks the recorded history of each run.
 #[derive(Debug, Parser)]
@@ -78,7 +86,19 @@ fn main() -> ExitCode {
         eprintln!("chaos: {error}");
         return ExitCode::FAILURE;
     }
-    match run(&Args::parse()) {
+    let args = Args::parse();
+    if args.list {
+        known(&args).iter().for_each(|scenario| println!("{:<12} {}", scenario.name, scenario.about));
+        return ExitCode::SUCCESS;
+    }
+    let engine = match check_machine(&args) {
+        Ok(engine) => engine,
+        Err(lack) => {
+            eprintln!("chaos: {lack}");
+            return ExitCode::from(UNAVAILABLE);
+        }
+    };
+    match run(&args, engine) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(words) => {
@@ -88,36 +108,32 @@ fn main() -> ExitCode {
     }
 }
 
-fn run(args: &Args) -> Result<bool, String> {
-    if args.list {
-        known(args).iter().for_each(|scenario| println!("{:<12} {}", scenario.name, scenario.about));
-        return Ok(true);
-    }
+/// Checks that this machine can run the scenarios. Returns its Docker engine if they need one.
+fn check_machine(args: &Args) -> Result<Option<Engine>, String> {
+    linux::require().map_err(|lack| lack.to_string())?;
+    args.containers.then(Engine::find).transpose().map_err(|lack| format!("--containers cannot run: {lack}"))
+}
+
+fn run(args: &Args, engine: Option<Engine>) -> Result<bool, String> {
     let scenarios = chosen(args)?;
-    let host = if args.containers {
-        match Engine::find() {
-            Ok(engine) => Host::Containers { engine, binary: static_binary(args)? },
-            Err(lack) => {
-                println!("skipped: {lack}");
-                return Ok(true);
-            }
-        }
-    } else {
-        Host::Processes { binary: binary(args)? }
+    let host = match engine {
+        Some(engine) => Host::Containers { engine, binary: static_binary(args)? },
+        None => Host::Processes { binary: binary(args)? },
     };
     let conditions = conditions(args, host)?;
     if args.tls {
         use_tls(&conditions.directory.join("tls")).map_err(|error| error.to_string())?;
     }
     let mut outcomes = Vec::new();
-    let mut is_passed = true;
+    let mut failed = Vec::new();
     for scenario in scenarios {
         eprintln!("{}: {}", scenario.name, scenario.about);
         match alone(chaos::run(scenario, &conditions))? {
             Ok(outcome) => {
                 println!("{}", outcome.text());
-                is_passed &= outcome.verdict.is_passed();
-                if outcome.verdict.is_passed() && !args.keep {
+                if !outcome.verdict.is_passed() {
+                    failed.push(scenario);
+                } else if !args.keep {
                     // Free the space: a minute of history takes half a gigabyte.
                     let _ = std::fs::remove_dir_all(conditions.directory.join(scenario.name));
                 }
@@ -125,16 +141,35 @@ fn run(args: &Args) -> Result<bool, String> {
             }
             Err(error) => {
                 println!("{}: {error}", scenario.name);
-                is_passed = false;
+                failed.push(scenario);
                 outcomes
                     .push(serde_json::json!({"scenario": scenario.name, "passed": false, "error": error.to_string()}));
             }
         }
     }
+    for scenario in &failed {
+        println!("{} failed; repeat it with: {}", scenario.name, command_for(scenario, args));
+    }
     if let Some(file) = &args.json {
         std::fs::write(file, serde_json::Value::from(outcomes).to_string()).map_err(|error| error.to_string())?;
     }
-    Ok(is_passed)
+    Ok(failed.is_empty())
+}
+
+/// The shell command that runs one scenario with the conditions of this run, including those from defaults and variables.
+fn command_for(scenario: &Scenario, args: &Args) -> String {
+    let quoted = |path: &Path| format!("'{}'", path.display().to_string().replace('\'', r"'\''"));
+    let workers: Vec<_> = args.workers.iter().map(ToString::to_string).collect();
+    let mut words = vec![
+        quoted(&std::env::args_os().next().map_or("chaos".into(), PathBuf::from)),
+        format!("--scenario {} --seed {}", scenario.name, args.seed),
+        format!("--minutes {} --workers {}", args.minutes, workers.join(",")),
+    ];
+    let switches = [("--containers", args.containers), ("--untimed", args.untimed), ("--tls", args.tls)];
+    words.extend(switches.iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| (*flag).to_owned()));
+    words.extend(args.rate_max.map(|rate| format!("--rate-max {rate}")));
+    words.extend(args.binary.as_deref().map(|binary| format!("--binary {}", quoted(binary))));
+    words.join(" ")
 }
 
 /// The scenarios that the command-line options select.

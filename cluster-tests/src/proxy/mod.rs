@@ -34,6 +34,7 @@ mod shared;
 mod sockets;
 mod source;
 #[cfg(test)]
+#[cfg(target_os = "linux")]
 mod tests;
 
 use std::net::{IpAddr, SocketAddr};

@@ -6,7 +6,9 @@
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 
-use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink};
+use rustix::net::{RecvFlags, SendFlags};
+
+use crate::linux;
 
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const NLM_F_REQUEST: u16 = 1;
@@ -40,8 +42,7 @@ fn find(local: SocketAddr, remote: SocketAddr) -> Option<Socket> {
 }
 
 fn ask(local: SocketAddrV4, remote: SocketAddrV4) -> io::Result<Option<Socket>> {
-    let (family, protocol) = (AddressFamily::NETLINK, Some(netlink::SOCK_DIAG));
-    let kernel = rustix::net::socket_with(family, SocketType::DGRAM, SocketFlags::CLOEXEC, protocol)?;
+    let kernel = linux::socket_diagnostics()?;
     rustix::net::send(&kernel, &request(local, remote), SendFlags::empty())?;
     let mut answer = [0; 512];
     rustix::io::retry_on_intr(|| rustix::net::recv(&kernel, &mut answer, RecvFlags::empty()))?;
@@ -72,6 +73,7 @@ fn request(local: SocketAddrV4, remote: SocketAddrV4) -> Vec<u8> {
 }
 
 #[cfg(test)]
+#[cfg(target_os = "linux")]
 mod tests {
     use std::net::TcpListener;
 

@@ -110,6 +110,7 @@ fn sockets_of(pid: u32) -> impl Iterator<Item = u64> {
 }
 
 #[cfg(test)]
+#[cfg(target_os = "linux")]
 mod tests {
     use std::net::{TcpListener, TcpStream};
 

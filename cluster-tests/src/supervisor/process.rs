@@ -12,10 +12,11 @@ use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
 
-use rustix::process::{Pid, Signal, getppid, kill_process, set_parent_process_death_signal};
+use rustix::process::{Pid, Signal, getppid, kill_process};
 
 use super::runner::{Life, Order};
 use crate::error::HarnessError;
+use crate::linux;
 
 /// With this first argument, a copy of the harness replaces itself with a node (see [`leash`]).
 const LEASH: &str = "--leash";
@@ -92,7 +93,7 @@ pub fn leash() -> io::Result<()> {
     }
     let parent = arguments.next().and_then(|parent| parent.to_str()?.parse().ok()).and_then(Pid::from_raw);
     let binary = arguments.next().unwrap_or_default();
-    set_parent_process_death_signal(Some(Signal::KILL))?;
+    linux::die_with_parent()?;
     if getppid() != parent {
         return Err(io::Error::new(io::ErrorKind::BrokenPipe, "the harness is gone already"));
     }

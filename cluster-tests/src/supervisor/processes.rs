@@ -4,16 +4,14 @@
 //! a process starts or ends.
 
 use std::fs::File;
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-
-use broky_node::Ports;
 
 use super::node::{Place, SupervisedNode};
 use super::options::ClusterOptions;
 use super::process::Process;
 use super::runner::{Files, Life, Runner};
 use crate::error::HarnessError;
+use crate::launch::NodeSpec;
 use crate::proxy::{self, Proxy};
 use crate::secure::node_flags;
 
@@ -22,7 +20,6 @@ use crate::secure::node_flags;
 pub(super) struct Processes {
     binary: PathBuf,
     options: ClusterOptions,
-    ports: Ports,
     proxy: Option<Proxy>,
 }
 
@@ -33,43 +30,37 @@ impl Processes {
     /// When it starts the proxy outside of a tokio runtime.
     pub(super) fn new(binary: PathBuf, options: ClusterOptions) -> Self {
         let proxy = options.proxy_seed.map(Proxy::start);
-        Self { binary, options, ports: Ports::of_this_process(), proxy }
+        Self { binary, options, proxy }
     }
 
-    fn arguments(&self, at: usize, node: &SupervisedNode, audit: &Path) -> Vec<String> {
-        let join: Vec<_> = node.join.iter().map(SocketAddr::to_string).collect();
+    fn spec(&self, at: usize, node: &SupervisedNode, audit: &Path) -> NodeSpec {
         // By default, nodes push messages about cluster events. Turn that off: the history checker knows only the
         // messages of the test's producers, and would report the extra offsets as a violation.
-        let mut arguments = vec!["serve".to_owned(), "--events=false".to_owned()];
-        let mut flag = |name: &str, value: String| arguments.extend([name.to_owned(), value]);
-        flag("--name", node.name.clone());
-        flag("--listen", node.client.to_string());
-        flag("--peer-listen", node.peer.to_string());
-        flag("--admin-listen", node.admin.to_string());
-        flag("--join", join.join(","));
-        flag("--vbuckets", self.options.vbuckets.to_string());
-        flag("--memory", self.options.memory.clone());
-        flag("--workers", self.options.workers_of(at).to_string());
-        flag("--shards", self.options.shards.to_string());
-        flag("--audit", audit.display().to_string());
-        if let Some(advertised) = node.advertised {
-            flag("--advertise", advertised.to_string());
+        let mut flags = vec!["--events=false".to_owned()];
+        flags.push(format!("--shards={}", self.options.shards));
+        flags.push(format!("--audit={}", audit.display()));
+        flags.extend(node.advertised.map(|address| format!("--advertise={address}")));
+        flags.extend(node_flags());
+        NodeSpec {
+            name: Some(node.name.clone()),
+            client: node.client,
+            peer: node.peer,
+            admin: node.admin,
+            join: node.join.clone(),
+            expect: node.expect,
+            data_dir: self.options.is_durable.then(|| data_of(&self.options.directory, node)),
+            workers: Some(self.options.workers_of(at)),
+            memory: Some(self.options.memory.clone()),
+            vbuckets: Some(self.options.vbuckets),
+            flags,
         }
-        if let Some(expect) = node.expect {
-            flag("--expect", expect.to_string());
-        }
-        if self.options.is_durable {
-            flag("--data-dir", data_of(&self.options.directory, node).display().to_string());
-        }
-        arguments.extend(node_flags());
-        arguments
     }
 }
 
 impl Runner for Processes {
     fn place(&mut self, at: usize) -> Result<Place, HarnessError> {
-        let mut free = || self.ports.free().map_err(HarnessError::io("find a free port"));
-        let (client, peer, admin) = (free()?, free()?, free()?);
+        let NodeSpec { client, peer, admin, .. } =
+            NodeSpec::on_free_ports().map_err(HarnessError::io("find a free port"))?;
         let advertised = self.proxy.is_some().then(|| Proxy::address_of(at));
         if let (Some(proxy), Some(advertised)) = (&self.proxy, advertised) {
             proxy.add_node(proxy::Place { advertised, client, peer });
@@ -78,7 +69,7 @@ impl Runner for Processes {
     }
 
     fn start(&mut self, at: usize, node: &SupervisedNode, files: &Files) -> Result<Box<dyn Life>, HarnessError> {
-        let arguments = self.arguments(at, node, &files.audit);
+        let arguments = self.spec(at, node, &files.audit).arguments();
         let started = File::create(&files.log).and_then(|log| Process::start(&self.binary, &arguments, log));
         let process = started.map_err(HarnessError::io(format!("start {}", node.name)))?;
         self.proxy.iter().try_for_each(|proxy| proxy.set_up(at, process.pid()))?;

@@ -12,11 +12,12 @@ use std::process::{Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::process::{Pid, PidfdFlags, pidfd_open};
+use rustix::process::Pid;
 
 use super::super::runner::{Life, Order};
 use super::engine::Engine;
 use crate::error::HarnessError;
+use crate::linux;
 
 /// Time limit for a process to end after SIGKILL. The limit is long, because the machine and the Docker engine may be
 /// busy.
@@ -52,7 +53,7 @@ impl Container {
         let what = format!("find the process of {name} on this machine");
         let raw = i32::try_from(state.pid).ok().and_then(Pid::from_raw);
         let pid = raw.ok_or_else(|| HarnessError::answer(&*what, format!("it ended with {}", state.exit_code)))?;
-        let handle = pidfd_open(pid, PidfdFlags::empty()).map_err(|error| HarnessError::io(what)(error.into()))?;
+        let handle = linux::process_handle(pid).map_err(HarnessError::io(what))?;
         follow(id, &state.started_at, log).map_err(HarnessError::io(format!("read the log of {name}")))?;
         Ok(Self { engine: engine.clone(), id: id.to_owned(), name: name.to_owned(), pid: state.pid, handle })
     }

@@ -23,10 +23,10 @@ pub struct Engine {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub enum NoEngine {
     /// `docker info` fails.
-    #[error("no Docker engine here")]
+    #[error("`docker info` fails; install and start Docker, and give this user access to it")]
     Docker,
     /// Neither `docker-compose` nor `docker compose` works.
-    #[error("no docker-compose here")]
+    #[error("neither `docker-compose` nor `docker compose` works; install one of them")]
     Compose,
 }
 

@@ -21,8 +21,6 @@ use std::fs::{File, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-use broky_node::Ports;
-
 use self::container::Container;
 pub use self::engine::{Engine, NoEngine};
 use self::inspect::Attachment;
@@ -31,6 +29,7 @@ use super::node::{Place, SupervisedNode};
 use super::options::ClusterOptions;
 use super::runner::{Files, Life, Runner};
 use crate::error::HarnessError;
+use crate::launch::free_address;
 use crate::proxy::Proxy;
 
 /// The containers of a cluster.
@@ -53,8 +52,7 @@ struct Node {
 impl Containers {
     /// Builds the image and creates the containers, without starting them.
     pub(super) fn new(engine: Engine, binary: &Path, options: &ClusterOptions) -> Result<Self, HarnessError> {
-        let mut ports = Ports::of_this_process();
-        let mut free = || ports.free().map_err(HarnessError::io("find a free port"));
+        let free = || free_address().map_err(HarnessError::io("find a free port"));
         let mut places = Vec::new();
         for _ in NAMES {
             places.push(NodePorts { client: free()?, peer: free()?, admin: free()? });
