@@ -8,10 +8,11 @@ use broky_net::tls::ClientTls;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use serde_json::Value;
 
-use crate::cluster::{Cluster, http};
+use crate::admin::{http, report, until_ready};
+use crate::cluster::Cluster;
 use crate::node::ServedNode;
 use crate::process::{run, until};
-use crate::ready::{reissue, until_ready};
+use crate::ready::reissue;
 use crate::scaling::service;
 use crate::secure::Folder;
 
@@ -19,6 +20,7 @@ fn code(answer: &str) -> &str {
     answer.split(' ').nth(1).unwrap_or(answer)
 }
 
+#[cfg(target_os = "linux")]
 #[test]
 fn one_reachable_address_is_enough_for_every_command() {
     let mut cluster = Cluster::start(&["a"]);
@@ -27,7 +29,7 @@ fn one_reachable_address_is_enough_for_every_command() {
     let peer = cluster.status(0)["cluster"]["nodes"][0]["peer"].as_str().unwrap().to_owned();
     let b = ServedNode::start_with(&[&flags[..], &[&peer]].concat());
     until_ready(&b.admin);
-    let admin = service(cluster.admins.clone());
+    let admin = service(vec![cluster.admin(0).to_owned()]);
     let ask = |args: &[&str]| run(&[args, &["--admin", &admin]].concat()).with_code(0);
     until("both nodes answer", || {
         let status: Value = serde_json::from_slice(&ask(&["status", "--json"]).stdout).unwrap();
@@ -88,10 +90,7 @@ async fn post_over_http2_may_name_a_service() {
 #[test]
 fn plus_in_a_query_is_a_space() {
     let node = ServedNode::start();
-    let token = |key: &str| {
-        let answer = http(&node.admin, &format!("GET /explain?key={key} HTTP/1.0\r\n\r\n"));
-        serde_json::from_str::<Value>(answer.split_once("\r\n\r\n").unwrap().1).unwrap()["token"].take()
-    };
+    let token = |key: &str| report(&node.admin, &format!("/explain?key={key}")).unwrap()["token"].take();
     assert_eq!(token("a+b"), token("a%20b"));
     assert_ne!(token("a+b"), token("a%2Bb"));
 }

@@ -4,8 +4,7 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
-use crate::cluster::free;
-use crate::node::ServedNode;
+use crate::node::{ServedNode, free};
 use crate::position::{folder, lines};
 use crate::process::{Process, Signal, until};
 
@@ -128,7 +127,7 @@ fn killed_reader_goes_on_near_where_it_stopped() {
 
 #[test]
 fn blocked_holder_stops_its_command_when_the_lock_is_lost() {
-    let listen = ["--listen", &free(1).remove(0)];
+    let listen = ["--listen", &free()];
     let node = ServedNode::start_with(&listen);
     let lock = ["sub", "k", "--group", "l", "--exclusive", "--then", "echo started; cat"];
     let mut holder = node.run(&lock);

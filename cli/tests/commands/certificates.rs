@@ -3,8 +3,8 @@
 use std::os::unix::fs::symlink;
 use std::process::Command;
 
-use crate::node::{ServedNode, serve_on_free_ports};
-use crate::process::{Ended, Process, command, run, until};
+use crate::node::{ServedNode, lone_node, refused_node, serve};
+use crate::process::{Ended, Process, command, until};
 use crate::secure::{Folder, assert_says};
 
 const P256: &str = "ecparam -genkey -name prime256v1";
@@ -55,10 +55,6 @@ fn mount_own(folder: &Folder, name: &str) -> String {
     mount(folder, name, &[("ca.crt", &["ca.pem"]), ("tls.crt", &[&certificate]), ("tls.key", &[&key])])
 }
 
-fn serve(flags: &[&str]) -> Process {
-    Process::start(&mut command(&serve_on_free_ports(flags)))
-}
-
 fn finish(command: &mut Command) -> Ended {
     Process::start(command).finish(b"1\n")
 }
@@ -87,7 +83,8 @@ fn client_with_the_uses_of_a_node_cannot_join_nodes_with_a_secret() {
     sign(&folder, "ca", "pod", P256, &format!("{POD}\n{BOTH_USES}"));
     sign(&folder, "ca", "shop", P256, &format!("subjectAltName=DNS:app.shop.svc\n{BOTH_USES}"));
     let node = ServedNode::start_with(&["--name", "pod-0", "--tls", &mount_own(&folder, "pod")]);
-    let _client = serve(&["--name", "shop", "--tls", folder.path(), "--join", &node.peers]);
+    let _client =
+        Process::start(&mut serve(&lone_node(&["--name", "shop", "--tls", folder.path(), "--join", &node.peers])));
     until("the node names the cause", || node.stderr().contains("none of the cluster's names").then_some(()));
 }
 
@@ -143,9 +140,9 @@ fn unusable_certificates_and_keys_name_cause_and_cure() {
     for (ca, certificate, key, words) in cases {
         let file = |name, end| folder.file(&format!("{name}.{end}"));
         let (ca, certificate, key) = (file(ca, "pem"), file(certificate, "pem"), file(key, "key"));
-        let flags = serve_on_free_ports(&["--tls-ca", &ca, "--tls-cert", &certificate, "--tls-key", &key]);
-        assert_says(&run(&flags).with_code(78), words);
+        let flags = ["--tls-ca", &ca, "--tls-cert", &certificate, "--tls-key", &key];
+        assert_says(&refused_node(&flags).with_code(78), words);
     }
     let acme = mount(&folder, "acme", &[("tls.crt", &["n1.pem"]), ("tls.key", &["n1.key"])]);
-    assert_says(&run(&serve_on_free_ports(&["--tls", &acme])).with_code(78), "Nodes need a private CA");
+    assert_says(&refused_node(&["--tls", &acme]).with_code(78), "Nodes need a private CA");
 }

@@ -6,30 +6,24 @@ use broky_cluster_tests::member::{Member, Received, join};
 use broky_proto::error::Refusal;
 use broky_proto::id::Token;
 use broky_proto::v1::{HeldMessage, Join, SettleKind};
-use serde_json::Value;
 
-use crate::cluster::{Cluster, http};
+use crate::admin::report;
+use crate::cluster::Cluster;
 use crate::process::{Process, command, until};
 
 const KEY: &str = "job.x";
-
-/// Requests a report of a node in JSON.
-fn report(admin: &str, path: &str) -> Option<Value> {
-    let answer = http(admin, &format!("GET {path} HTTP/1.0\r\n\r\n"));
-    serde_json::from_str(answer.split_once("\r\n\r\n")?.1).ok()
-}
 
 /// The index of the node that coordinates the group `workers`.
 fn coordinator(cluster: &Cluster) -> usize {
     let path = "/explain?key=x&partition=!system/group/workers";
     let leader = until("the group's vbucket has a leader", || {
-        Some(report(&cluster.admins[0], path)?["leader"].as_str()?.to_owned())
+        Some(report(cluster.admin(0), path)?["leader"].as_str()?.to_owned())
     });
     ["a", "b", "c"].iter().position(|name| *name == leader).unwrap()
 }
 
 fn address(cluster: &Cluster, at: usize) -> SocketAddr {
-    cluster.status(at)["address"].as_str().unwrap().parse().unwrap()
+    cluster.nodes[at].address.parse().unwrap()
 }
 
 fn push(server: SocketAddr, numbers: std::ops::Range<u32>) {
@@ -77,11 +71,11 @@ fn payloads(received: &[Received]) -> Vec<u32> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn group_survives_the_death_of_its_coordinator() {
     let mut cluster = Cluster::start(&["a", "b", "c"]);
-    until("every vbucket has its replicas", || (cluster.status(0)["cluster"]["under_replicated"] == 0).then_some(()));
+    cluster.until_replicated();
     let leader = coordinator(&cluster);
     // Both members are at another node than the coordinator.
     let other = (leader + 1) % 3;
-    let (near, admin) = (address(&cluster, other), cluster.admins[other].clone());
+    let (near, admin) = (address(&cluster, other), cluster.admin(other).to_owned());
     let mut a = Member::join(near, join("workers", "job.*", 1)).await;
     let mut b = Member::join(near, join("workers", "job.*", 2)).await;
     push(near, 0..20);
@@ -90,7 +84,7 @@ async fn group_survives_the_death_of_its_coordinator() {
     a.settle(&of_a[..6], SettleKind::Ack);
     until_stored(&admin, 14);
 
-    drop(cluster.processes.remove(leader));
+    cluster.kill(leader);
     let end = a.end().await;
     assert!(end.code.is_retryable(), "{end:?}");
     drop(b);
@@ -114,15 +108,16 @@ fn member_reports_a_lost_position_and_joins_again() {
     let leader = coordinator(&cluster);
     let other = (leader + 1) % 3;
     let near = address(&cluster, other);
+    let admin = cluster.admin(other).to_owned();
     let args = ["sub", KEY, "--group", "workers", "--count", "1", "--server", &near.to_string()];
     let member = Process::start(&mut command(&args));
     until("the member joins", || member.stderr().contains("subscribed to").then_some(()));
-    until_stored(&cluster.admins[other], 0);
+    until_stored(&admin, 0);
 
-    drop(cluster.processes.remove(leader));
+    cluster.kill(leader);
     cluster.join_with(names[leader], &flags);
     until("the loss is reported", || member.stderr().contains("the position of the group is lost").then_some(()));
-    until_stored(&cluster.admins[other], 0);
+    until_stored(&admin, 0);
     push(near, 7..8);
     assert_eq!(member.wait().with_code(0).stdout, b"7\n");
 }

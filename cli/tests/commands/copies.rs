@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::cluster::{Cluster, http, until_nodes};
+use crate::admin::{http, until_nodes};
+use crate::cluster::Cluster;
 use crate::node::ServedNode;
 use crate::position::folder;
 use crate::process::{Ended, Process, command, command_after, run, until};
@@ -77,7 +78,7 @@ impl Reader {
 fn replicas_go_from_one_to_three_and_back_to_two_under_load() {
     let mut cluster = Cluster::start_with(&["a", "b", "c", "d", "e"], &["--replicas", "1"]);
     until_replicas(&cluster, 1);
-    let server = |at| cluster.status(at)["address"].as_str().unwrap().to_owned();
+    let server = |at: usize| cluster.nodes[at].address.clone();
     let [first, second, last] = [0, 1, 4].map(server);
     let reader = Reader::start(&second, "during-set");
     let (load, running) = mpsc::channel();
@@ -86,7 +87,7 @@ fn replicas_go_from_one_to_three_and_back_to_two_under_load() {
     for replicas in [3, 2] {
         let before = pushed();
         until("messages flow", || (pushed() > before + 500).then_some(()));
-        set(&cluster.admins[3], &["--replicas", &replicas.to_string()]).with_code(0);
+        set(cluster.admin(3), &["--replicas", &replicas.to_string()]).with_code(0);
         let status = cluster.status(3);
         assert_eq!((settings(&status), in_sync(&status)), ([replicas, 2], replicas * VBUCKETS));
     }
@@ -94,7 +95,7 @@ fn replicas_go_from_one_to_three_and_back_to_two_under_load() {
     let rounds = push.join().unwrap();
     reader.assert_complete(rounds);
     // Before the change, this death would have lost messages.
-    drop(cluster.processes.remove(0));
+    cluster.kill(0);
     Reader::start(&last, "after-set").assert_complete(rounds);
 }
 
@@ -103,9 +104,8 @@ fn settings_outlast_the_loss_of_the_majority_and_overrule_the_flags_of_restarted
     let flags = ["--replicas", "1"];
     let mut cluster = Cluster::start_with(&["a", "b", "c"], &flags);
     until_replicas(&cluster, 1);
-    set(&cluster.admins[0], &["--replicas", "3", "--min-isr", "1"]).with_code(0);
-    cluster.processes.truncate(1);
-    cluster.admins.truncate(1);
+    set(cluster.admin(0), &["--replicas", "3", "--min-isr", "1"]).with_code(0);
+    cluster.nodes.truncate(1);
     for at in ["b", "c"].map(|name| cluster.join_with(name, &flags)) {
         until("the node has its copies", || {
             let status = cluster.status(at);
@@ -145,9 +145,9 @@ fn more_copies_are_refused_when_the_retained_values_would_not_fit() {
     until_replicas(&cluster, 1);
     // Each node may hold 16 MiB of values.
     let values: Vec<u8> = (0..300).flat_map(|key| format!("k{key}:{}\n", "v".repeat(64 << 10)).into_bytes()).collect();
-    let server = cluster.status(0)["address"].as_str().unwrap().to_owned();
+    let server = cluster.nodes[0].address.clone();
     Process::start(&mut command(&["push", "--keyed=:", "--retain", "--server", &server])).finish(&values).with_code(0);
-    let refused = set(&cluster.admins[0], &["--replicas", "2"]).with_code(1);
+    let refused = set(cluster.admin(0), &["--replicas", "2"]).with_code(1);
     assert!(refused.stderr.contains("the retained values would need 1"), "{}", refused.stderr);
     assert_eq!(settings(&cluster.status(0)), [1, 1]);
 }
@@ -156,9 +156,9 @@ fn more_copies_are_refused_when_the_retained_values_would_not_fit() {
 fn dead_node_prevents_a_min_isr_of_all_copies_until_a_new_node_restores_them() {
     let mut cluster = Cluster::start(&["a", "b", "c"]);
     until_replicas(&cluster, 3);
-    drop(cluster.processes.remove(2));
-    until_nodes(&cluster.admins[0], &[("a", "alive"), ("b", "alive"), ("c", "fenced")]);
-    let admin = cluster.admins[0].clone();
+    cluster.kill(2);
+    until_nodes(cluster.admin(0), &[("a", "alive"), ("b", "alive"), ("c", "fenced")]);
+    let admin = cluster.admin(0).to_owned();
     let refused = set(&admin, &["--min-isr", "3"]);
     cluster.join("d");
     until_replicas(&cluster, 3);
@@ -172,8 +172,8 @@ fn copies_of_a_forgotten_node_are_missing_in_every_report() {
     until_replicas(&cluster, 4);
     let voters = |cluster: &Cluster| cluster.status(0)["cluster"]["raft"]["voters"].as_array().unwrap().len();
     until("all nodes vote", || (voters(&cluster) == 5).then_some(()));
-    let admin = cluster.admins[0].clone();
-    cluster.processes.truncate(3);
+    let admin = cluster.admin(0).to_owned();
+    cluster.nodes.truncate(3);
     until("it is forgotten", || (run(&["forget", "e", "--admin", &admin]).code == Some(0)).then_some(()));
     // Only the dead node `d` could take the fourth copies. It has been a replica of only some vbuckets.
     until_nodes(&admin, &[("a", "alive"), ("b", "alive"), ("c", "alive"), ("d", "fenced")]);

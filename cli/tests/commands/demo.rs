@@ -1,9 +1,16 @@
 //! Tests of `broky demo`: it reports a result, and leaves no process or file behind.
 
 use std::fs;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use crate::node::serve_on_free_ports;
+use crate::node::{lone_node, serve};
 use crate::process::{Ended, Process, Signal, command, until};
+
+/// Waits until no other test runs a demo. A demo keeps two cores busy, so several at once miss their time limits.
+fn take_turn() -> MutexGuard<'static, ()> {
+    static TURN: Mutex<()> = Mutex::new(());
+    TURN.lock().unwrap_or_else(PoisonError::into_inner)
+}
 
 fn demo(args: &[&str]) -> Process {
     // A demo that is killed cannot remove its nodes' logs, so put them into the tests' own folder.
@@ -34,6 +41,7 @@ fn is_gone(pid: &str) -> bool {
 
 #[test]
 fn demo_kills_the_busiest_node_and_nothing_is_lost() {
+    let _turn = take_turn();
     let ended = demo(&["--lines", "20000", "--workers", "4"]).wait().with_code(0);
     let text = stdout(&ended);
     assert!(text.contains("pushed 20000, acked 20000"), "{text}");
@@ -49,6 +57,7 @@ fn demo_kills_the_busiest_node_and_nothing_is_lost() {
 
 #[test]
 fn demo_pushes_the_file_it_is_given() {
+    let _turn = take_turn();
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/Cargo.toml");
     let ended = demo(&[path, "--lines", "1000"]).wait().with_code(0);
     assert!(ended.stderr.contains("1000 lines from") && ended.stderr.contains("cli/Cargo.toml"), "{}", ended.stderr);
@@ -57,6 +66,7 @@ fn demo_pushes_the_file_it_is_given() {
 
 #[test]
 fn demo_leaves_no_logs_when_stdout_is_closed() {
+    let _turn = take_turn();
     let logs = crate::position::folder("demo-closed");
     Process::start_with_closed_socket(command(&["demo", "--lines", "1000"]).env("TMPDIR", &logs)).wait().with_code(141);
     assert_eq!(logs.read_dir().unwrap().count(), 0);
@@ -68,8 +78,10 @@ fn demo_of_no_lines_or_of_no_file_is_refused() {
     demo(&["/no/such/file"]).wait().with_code(66);
 }
 
+#[cfg(target_os = "linux")]
 #[test]
 fn demo_takes_its_nodes_along_however_it_ends() {
+    let _turn = take_turn();
     for (signal, code) in [(Signal::INT, Some(130)), (Signal::TERM, Some(130)), (Signal::KILL, None)] {
         let demo = demo(&["--lines", "100000000"]);
         until("it pushes", || demo.stderr().contains("subscribers listen").then_some(()));
@@ -84,7 +96,7 @@ fn demo_takes_its_nodes_along_however_it_ends() {
 
 #[test]
 fn node_stops_with_its_stdin_when_it_is_to() {
-    let mut node = Process::start(&mut command(&serve_on_free_ports(&["--stop-with-stdin"])));
+    let mut node = Process::start(&mut serve(&lone_node(&["--stop-with-stdin"])));
     until("the node starts", || node.stderr().contains("node started").then_some(()));
     node.close_stdin();
     let ended = node.wait().with_code(0);

@@ -1,29 +1,18 @@
 //! Tests of subscriptions at nodes that have no copy of the requested vbuckets (partitions).
 
-use std::thread;
-
-use crate::cluster::{free, http, status};
+use crate::admin::get;
+use crate::cluster::{Cluster, founders};
 use crate::node::ServedNode;
 
-const NODES: usize = 4;
 const KEYS: usize = 16;
-const WORKERS: [&str; NODES] = ["2", "3", "4", "5"];
 
 /// Starts four nodes with two copies of each vbucket. Each has another number of workers.
 fn start() -> Vec<ServedNode> {
-    let peers = free(NODES);
-    let join = peers.join(",");
-    let start = |at: usize| {
-        let name = format!("n{at}");
-        let workers = WORKERS[at];
-        let flags = ["--name", &name, "--peer-listen", &peers[at], "--join", &join, "--expect", "4", "--replicas", "2"];
-        ServedNode::start_with(&[&flags[..], &["--workers", workers, "--vbuckets", "64", "--memory", "80MiB"]].concat())
-    };
-    // Start them at the same time, because each one waits until all have connected to each other.
-    thread::scope(|scope| {
-        let nodes: Vec<_> = (0..NODES).map(|at| scope.spawn(move || start(at))).collect();
-        nodes.into_iter().map(|node| node.join().unwrap()).collect()
-    })
+    let mut specs = founders(&["n0", "n1", "n2", "n3"], &["--replicas", "2", "--vbuckets", "64", "--memory", "80MiB"]);
+    specs.iter_mut().zip(2..).for_each(|(spec, workers)| spec.workers = Some(workers));
+    let cluster = Cluster::start_from(&specs, ServedNode::spawn);
+    cluster.until_ready();
+    cluster.nodes
 }
 
 fn lines_of(key: usize, numbers: std::ops::Range<usize>) -> Vec<u8> {
@@ -44,7 +33,7 @@ fn by_key(output: &[u8]) -> Vec<Vec<u8>> {
 #[test]
 fn every_node_gives_everything_once_and_in_order() {
     let nodes = start();
-    let workers = |node: &ServedNode| status(&node.admin).unwrap()["workers"].as_u64().unwrap();
+    let workers = |node: &ServedNode| node.status()["workers"].as_u64().unwrap();
     let all_workers: Vec<_> = nodes.iter().map(workers).collect();
     assert_eq!(all_workers, [2, 3, 4, 5]);
     push(&nodes[0], &(0..40));
@@ -62,9 +51,8 @@ fn every_node_gives_everything_once_and_in_order() {
         assert_eq!(sub.wait().with_code(0).stdout, lines_of(3, 0..80));
     }
     for node in nodes {
-        let metrics = http(&node.admin, "GET /metrics HTTP/1.0\r\n\r\n");
+        let metrics = get(&node.admin, "/metrics");
         let relayed = metrics.lines().find_map(|line| line.strip_prefix("broky_relay_received_messages_total "));
         assert!(relayed.is_some_and(|count| count != "0"), "a node holds all of it: {relayed:?}");
-        drop(node.into_process());
     }
 }

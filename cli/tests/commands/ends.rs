@@ -81,7 +81,7 @@ fn node_ends_with_0_under_load_and_its_clients_are_told() {
     let mut push = node.run(&["push", "k", "--quiet"]);
     push.write(b"one\n");
     assert_eq!(reader.read_line(), "one\n");
-    let mut serve = node.into_process();
+    let mut serve = node.process;
     serve.signal(Signal::TERM);
     until("the node ends", || (!serve.is_running()).then_some(()));
     serve.wait().with_code(0);

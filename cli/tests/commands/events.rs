@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use crate::cluster::Cluster;
-use crate::process::{Process, Signal, command, until};
+use crate::process::{Process, command, until};
 use crate::subscribers::json;
 
 /// The dead node is the leader of the vbucket that events belong to. So no node can publish its death at once.
@@ -11,16 +11,14 @@ use crate::subscribers::json;
 fn death_of_the_node_that_publishes_events_is_a_message() {
     let names = ["a", "b", "c"];
     let mut cluster = Cluster::start(&names);
-    until("every vbucket has its replicas", || (cluster.status(0)["cluster"]["under_replicated"] == 0).then_some(()));
-    let explained = json(&["explain", "!system/events/node-died", "--partition", "!system/events"], &cluster.admins[0]);
+    cluster.until_replicated();
+    let explained = json(&["explain", "!system/events/node-died", "--partition", "!system/events"], cluster.admin(0));
     let leader = names.iter().position(|name| explained["leader"] == *name).unwrap();
-    let server = cluster.status((leader + 1) % names.len())["address"].as_str().unwrap().to_owned();
+    let server = cluster.nodes[(leader + 1) % names.len()].address.clone();
     let sub = ["sub", "!system/events/node-died", "--count", "1", "--server", &server];
     let reader = Process::start(&mut command(&sub));
     until("it is active", || reader.stderr().contains("subscribed to").then_some(()));
-    let dead = cluster.processes.remove(leader);
-    dead.signal(Signal::KILL);
-    dead.wait();
+    cluster.kill(leader);
     let event: Value = serde_json::from_slice(&reader.wait().with_code(0).stdout).unwrap();
     assert_eq!((&event["event"], &event["node"]), (&"node-died".into(), &names[leader].into()), "{event}");
 }

@@ -3,14 +3,13 @@
 use std::net::TcpListener;
 use std::time::{Duration, Instant};
 
-use crate::cluster::free;
 use crate::ends::nobody;
-use crate::node::ServedNode;
+use crate::node::{ServedNode, free};
 use crate::process::{Process, command, run, until};
 
 #[test]
 fn push_and_sub_wait_for_a_node_that_starts_later() {
-    let address = free(1).remove(0);
+    let address = free();
     let start = |args: &[&str]| Process::start(&mut command(&[args, &["--server", &address]].concat()));
     // The subscription may start after the push, so read from the earliest message on.
     let sub = start(&["sub", "--from", "earliest", "--count", "1"]);
@@ -34,11 +33,16 @@ fn address_without_a_node_ends_with_69_after_the_timeout() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let silent = listener.local_addr().unwrap().to_string();
     let timeout = Duration::from_secs(3);
-    for (command, address) in [("push", &refusing), ("sub", &refusing), ("push", &silent), ("sub", &silent)] {
+    let check = |command: &str, address: &String| {
         let started = Instant::now();
         let ended = run(&[command, "k", "--timeout", "3", "--server", address]).with_code(69);
         let elapsed = started.elapsed();
         assert!((timeout..2 * timeout).contains(&elapsed), "{command} at {address}: {elapsed:?}");
         assert!(ended.stderr.contains(address.as_str()), "{}", ended.stderr);
-    }
+    };
+    std::thread::scope(|scope| {
+        for (command, address) in [("push", &refusing), ("sub", &refusing), ("push", &silent), ("sub", &silent)] {
+            scope.spawn(move || check(command, address));
+        }
+    });
 }

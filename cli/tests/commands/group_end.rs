@@ -81,10 +81,10 @@ fn group_ends_after_its_time_without_members() {
 #[test]
 fn any_node_deletes_the_groups_of_all() {
     let cluster = Cluster::start(&["a", "b", "c"]);
-    let server = cluster.status(0)["address"].as_str().unwrap().to_owned();
+    let server = cluster.nodes[0].address.clone();
     let groups = ["g0", "g1", "g2", "g3", "g4", "g5"];
     let members = groups.map(|group| join(&server, group, &[]));
-    let coordinators: std::collections::BTreeSet<_> = list(&cluster.admins[0])["groups"]
+    let coordinators: std::collections::BTreeSet<_> = list(cluster.admin(0))["groups"]
         .as_array()
         .unwrap()
         .iter()
@@ -94,10 +94,10 @@ fn any_node_deletes_the_groups_of_all() {
     drop(members);
     for group in groups {
         until("the group is deleted", || {
-            let deleted = run(&["groups", "delete", group, "--admin", &cluster.admins[0]]);
+            let deleted = run(&["groups", "delete", group, "--admin", cluster.admin(0)]);
             assert!(deleted.code == Some(0) || deleted.stderr.contains("has members"), "{}", deleted.stderr);
             (deleted.code == Some(0)).then_some(())
         });
     }
-    assert_eq!(list(&cluster.admins[1])["groups"], serde_json::json!([]));
+    assert_eq!(list(cluster.admin(1))["groups"], serde_json::json!([]));
 }

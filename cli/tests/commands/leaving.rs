@@ -3,7 +3,8 @@
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpListener;
 
-use crate::cluster::{Cluster, until_nodes};
+use crate::admin::until_nodes;
+use crate::cluster::Cluster;
 use crate::process::{Process, Signal, command, run, until};
 
 /// Starts a fake admin port. It accepts every request, but always reports that node `b` still has copies.
@@ -36,7 +37,7 @@ fn admin_of_a_node_that_never_gets_empty() -> String {
 #[test]
 fn drained_node_is_empty_and_can_be_forgotten() {
     let mut cluster = Cluster::start(&["a", "b", "c"]);
-    let admin = cluster.admins[0].clone();
+    let admin = cluster.admin(0).to_owned();
     let living = run(&["forget", "c", "--admin", &admin]).with_code(1);
     assert!(living.stderr.contains("c is not forgotten: the node is alive and holds"), "{}", living.stderr);
     let drained = run(&["drain", "c", "--admin", &admin]).with_code(0);
@@ -47,13 +48,13 @@ fn drained_node_is_empty_and_can_be_forgotten() {
     let forgotten = run(&["forget", "c", "--admin", &admin]).with_code(0);
     assert!(forgotten.stderr.contains("c is forgotten"), "{}", forgotten.stderr);
     until_nodes(&admin, &[("a", "alive"), ("b", "alive")]);
-    cluster.processes.remove(2).wait().with_code(77);
+    cluster.nodes.remove(2).process.wait().with_code(77);
 }
 
 #[test]
 fn drain_that_leaves_fewer_than_min_isr_needs_force() {
     let cluster = Cluster::start(&["a", "b"]);
-    let admin = &cluster.admins[0];
+    let admin = cluster.admin(0);
     let refused = run(&["drain", "b", "--admin", admin]).with_code(1);
     let expected = "b is not drained: 1 nodes would remain for a min_isr of 2; --force drains it all the same";
     assert!(refused.stderr.contains(expected), "{}", refused.stderr);
@@ -64,7 +65,7 @@ fn drain_that_leaves_fewer_than_min_isr_needs_force() {
 fn node_that_nobody_knows_is_neither_drained_nor_forgotten() {
     let cluster = Cluster::start(&["a"]);
     for verb in ["drain", "forget"] {
-        let ended = run(&[verb, "z", "--admin", &cluster.admins[0]]).with_code(68);
+        let ended = run(&[verb, "z", "--admin", cluster.admin(0)]).with_code(68);
         assert!(ended.stderr.contains("no node is called \"z\""), "{}", ended.stderr);
     }
 }

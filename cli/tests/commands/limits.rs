@@ -2,21 +2,24 @@
 
 use std::process::{Command, Stdio};
 
-use crate::cluster::{free, http, status};
-use crate::node::{ServedNode, serve_on_free_ports};
-use crate::process::{Process, Signal, command, command_after, run, until};
+use broky_cluster_tests::launch::NodeSpec;
+
+use crate::admin::is_ok;
+use crate::node::{ServedNode, lone_node, refused_node, serve_after};
+use crate::process::{Process, command, command_after, until};
 
 const MIB: usize = 1 << 20;
 
+#[cfg(target_os = "linux")]
 #[test]
 fn memory_that_cannot_fit_is_refused_with_both_numbers() {
     // No test machine has 16 TiB of memory.
-    let ended = run(&serve_on_free_ports(&["--memory", "16384GiB"])).with_code(78);
+    let ended = refused_node(&["--memory", "16384GiB"]).with_code(78);
     for words in ["--memory 16.0 TiB is too much", "this machine has"] {
         assert!(ended.stderr.contains(words), "{words:?} is not in: {}", ended.stderr);
     }
     // `ulimit -d` takes KiB, so the limit is 391 MiB.
-    let limited = |flags: &[&str]| command_after("ulimit -d 400000", &serve_on_free_ports(flags));
+    let limited = |flags: &[&str]| serve_after("ulimit -d 400000", &lone_node(flags));
     let ended = Process::start(&mut limited(&["--memory", "400MiB"])).wait().with_code(78);
     for words in ["--memory 400 MiB", "ulimit", "391 MiB"] {
         assert!(ended.stderr.contains(words), "{words:?} is not in: {}", ended.stderr);
@@ -34,16 +37,17 @@ struct Container {
 }
 
 impl Container {
-    /// Creates the image. `None` on a machine without Docker.
-    fn new() -> Option<Self> {
+    /// Creates the image.
+    fn new() -> Self {
         let name = format!("broky-limits-{}", std::process::id());
         let image = "tar --create --files-from /dev/null | docker import - \"$0\"";
         let mut shell = Command::new("/bin/sh");
         let made = shell.args(["-c", image, &name]).stdout(Stdio::null()).stderr(Stdio::null()).status();
-        made.is_ok_and(|made| made.success()).then(|| Self { image: name.clone(), name })
+        assert!(made.is_ok_and(|made| made.success()), "this test needs a Docker engine");
+        Self { image: name.clone(), name }
     }
 
-    fn run(&self, memory: &str, args: &[&str]) -> Process {
+    fn run(&self, memory: &str, spec: &NodeSpec) -> ServedNode {
         let mut docker = Command::new("docker");
         docker.args(["run", "--rm", "--name", &self.name, "--network", "host", "--stop-timeout", "20"]);
         docker.args(["--memory", memory, "--memory-swap", memory]);
@@ -51,7 +55,7 @@ impl Container {
             docker.args(["--volume", &format!("{folder}:{folder}:ro")]);
         }
         docker.args(["--volume", concat!(env!("CARGO_BIN_EXE_broky"), ":/broky:ro"), &self.image, "/broky"]);
-        Process::start(docker.args(args))
+        ServedNode::of(spec, Process::start(docker.args(spec.arguments())))
     }
 }
 
@@ -65,24 +69,24 @@ impl Drop for Container {
     }
 }
 
+#[cfg(target_os = "linux")]
 #[test]
 #[ignore = "needs a Docker engine"]
 fn container_of_300_mib_with_default_settings_survives_a_gibibyte() {
     const PUBLISHERS: usize = 4;
     const MESSAGE_BYTES: usize = 64 << 10;
-    let container = Container::new().expect("no Docker engine here");
-    let [client, admin] = &free(2)[..] else { unreachable!() };
-    let addresses = ["serve", "--listen", client, "--peer-listen", "127.0.0.1:0", "--admin-listen", admin];
-    let mut node = container.run("300m", &addresses);
+    let container = Container::new();
+    let mut node = container.run("300m", &NodeSpec::on_free_ports().unwrap());
     until("the node is ready", || {
-        assert!(node.is_running(), "{}", node.stderr());
-        http(admin, "GET /readyz HTTP/1.0\r\n\r\n").contains(" 200 ").then_some(())
+        assert!(node.process.is_running(), "{}", node.stderr());
+        is_ok(&node.admin, "/readyz").then_some(())
     });
+    let client = &node.address;
     // One subscriber reads everything. Nothing reads the stdout of the other one, so the node must keep old messages
     // for it.
     let sub = ["sub", "--server", client];
     let _readers = [Process::start(&mut command_after("exec >/dev/null", &sub)), Process::start(&mut command(&sub))];
-    until("both subscribe", || (status(admin)?["subscriptions"] == 2).then_some(()));
+    until("both subscribe", || (node.status()["subscriptions"] == 2).then_some(()));
     std::thread::scope(|scope| {
         for number in 0..PUBLISHERS {
             scope.spawn(move || {
@@ -95,10 +99,9 @@ fn container_of_300_mib_with_default_settings_survives_a_gibibyte() {
             });
         }
     });
-    let status = status(admin).unwrap();
+    let status = node.status();
     let memory = status["memory_max_bytes"].as_u64().unwrap();
     assert!((100 * MIB as u64..300 * MIB as u64).contains(&memory), "{memory}");
     assert!(status["memory_used_bytes"].as_u64().unwrap() > memory / 2, "{status}");
-    node.signal(Signal::TERM);
-    node.wait().with_code(0);
+    node.stop();
 }

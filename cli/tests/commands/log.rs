@@ -1,17 +1,18 @@
 //! Tests of nodes and commands whose stderr accepts no bytes, because its disk is full or nothing reads its pipe.
 
 use std::fs;
-use std::io::{Read as _, Write as _};
-use std::net::{SocketAddr, TcpStream};
+use std::io::Write as _;
 use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use broky_cluster_tests::launch::NodeSpec;
 use rustix::process::getuid;
 
-use crate::cluster::{free, until_nodes};
-use crate::node::ServedNode;
-use crate::process::{Process, Signal, command, command_after, run, until};
+use crate::admin::{get, until_nodes};
+use crate::cluster::{Cluster, founders};
+use crate::node::{ServedNode, serve, serve_after, small_node};
+use crate::process::{Process, Signal, command_after, until};
 
 /// Time limit for an answer. Even a slow machine meets it, unless the node blocks on a write to its log.
 const SOON: Duration = Duration::from_secs(10);
@@ -54,120 +55,89 @@ impl Drop for FullDisk {
 }
 
 /// Sends a GET request to the admin port. Fails the test when the answer takes longer than [`SOON`].
-fn get(admin: &str, path: &str) -> Option<String> {
+fn get_soon(node: &ServedNode, path: &str) -> String {
     let started = Instant::now();
-    let address: SocketAddr = admin.parse().unwrap();
-    let mut stream = TcpStream::connect_timeout(&address, SOON).ok()?;
-    stream.set_read_timeout(Some(SOON)).unwrap();
-    stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).ok()?;
-    let mut answer = String::new();
-    let read = stream.read_to_string(&mut answer);
-    assert!(started.elapsed() < SOON, "{path} took {:?}: {read:?}", started.elapsed());
-    read.is_ok().then_some(answer)
+    let answer = get(&node.admin, path);
+    assert!(started.elapsed() < SOON, "{path} took {:?}", started.elapsed());
+    answer
 }
 
-fn dropped_lines(admin: &str) -> Option<u64> {
-    let metrics = get(admin, "/metrics")?;
-    metrics.lines().find_map(|line| line.strip_prefix(DROPPED))?.parse().ok()
+fn dropped_lines(node: &ServedNode) -> Option<u64> {
+    get_soon(node, "/metrics").lines().find_map(|line| line.strip_prefix(DROPPED))?.parse().ok()
 }
 
-/// The arguments of a node with these addresses. The tests must choose the addresses, because they cannot read them
-/// from the log.
-fn serve_at<'a>(client: &'a str, admin: &'a str, flags: &[&'a str]) -> Vec<&'a str> {
-    let addresses = ["serve", "--vbuckets", "16", "--listen", client, "--admin-listen", admin];
-    [&addresses, flags].concat()
+/// Starts a node that a shell prepares with `setup`. Its ports must be known, because a test cannot read its log.
+fn spawn_after(setup: &str, spec: &NodeSpec) -> ServedNode {
+    ServedNode::of(spec, Process::start(&mut serve_after(setup, spec)))
 }
 
-fn push(server: &str, key: &str, lines: &str) {
-    let mut push = Process::start(&mut command(&["push", key, "--quiet", "--server", server]));
-    push.write(lines.as_bytes());
-    push.close_stdin();
-    push.wait().with_code(0);
-}
-
+#[cfg(target_os = "linux")]
 #[test]
 fn node_whose_log_disk_is_full_serves_and_counts_the_lines() {
-    let [client, admin] = &free(2)[..] else { unreachable!() };
-    let args = serve_at(client, admin, &["--peer-listen", "127.0.0.1:0"]);
-    let mut serve = Process::start(&mut command_after("exec 2>/dev/full", &args));
+    let mut node = spawn_after("exec 2>/dev/full", &small_node("a"));
     until("the node is ready", || {
-        assert!(serve.is_running(), "the node has ended");
-        get(admin, "/readyz")?.contains(" 200 ").then_some(())
+        assert!(node.process.is_running(), "the node has ended");
+        get_soon(&node, "/readyz").contains(" 200 ").then_some(())
     });
-    until("lines are counted", || dropped_lines(admin).filter(|lines| *lines > 0));
-    push(client, "k", "one\n");
-    serve.signal(Signal::TERM);
-    serve.wait().with_code(0);
+    until("lines are counted", || dropped_lines(&node).filter(|lines| *lines > 0));
+    node.push_lines("k", b"one\n");
+    node.stop();
 }
 
+#[cfg(target_os = "linux")]
 #[test]
 fn nodes_with_one_full_log_disk_survive_a_death_and_lose_nothing() {
     let disk = FullDisk::new();
-    let (clients, peers, admins) = (free(3), free(3), free(3));
-    let join = peers.join(",");
-    let start = |at: usize| {
-        let name = ["a", "b", "c"][at];
-        let flags = ["--name", name, "--peer-listen", &peers[at], "--join", &join, "--expect", "3"];
-        let args = serve_at(&clients[at], &admins[at], &flags);
-        Process::start(&mut command_after(&format!("exec 2>>{}", disk.log()), &args))
-    };
-    let mut nodes: Vec<_> = (0..3).map(start).collect();
-    admins.iter().for_each(|admin| until_nodes(admin, &[("a", "alive"), ("b", "alive"), ("c", "alive")]));
+    let setup = format!("exec 2>>{}", disk.log());
+    let mut cluster = Cluster::start_from(&founders(&["a", "b", "c"], &[]), |spec| spawn_after(&setup, spec));
     let lines = |numbers: std::ops::Range<u32>| numbers.map(|number| format!("{number}\n")).collect::<String>();
-    push(&clients[0], "k", &lines(0..500));
-    let dead = nodes.remove(2);
-    dead.signal(Signal::KILL);
-    for admin in &admins[..2] {
-        until_nodes(admin, &[("a", "alive"), ("b", "alive"), ("c", "fenced")]);
-        until("its lines are counted", || dropped_lines(admin).filter(|lines| *lines > 0));
+    cluster.nodes[0].push_lines("k", lines(0..500).as_bytes());
+    cluster.kill(2);
+    for node in &cluster.nodes {
+        until_nodes(&node.admin, &[("a", "alive"), ("b", "alive"), ("c", "fenced")]);
+        until("its lines are counted", || dropped_lines(node).filter(|lines| *lines > 0));
     }
-    push(&clients[1], "k", &lines(500..1000));
-    for client in &clients[..2] {
-        let read = run(&["sub", "--from", "earliest", "--count", "1000", "--server", client]).with_code(0);
-        assert!(read.stdout == lines(0..1000).as_bytes(), "messages are missing at {client}");
+    cluster.nodes[1].push_lines("k", lines(500..1000).as_bytes());
+    for node in &cluster.nodes {
+        let read = node.run(&["sub", "--from", "earliest", "--count", "1000"]).wait().with_code(0);
+        assert!(read.stdout == lines(0..1000).as_bytes(), "messages are missing at {}", node.address);
     }
-    for node in nodes {
-        node.signal(Signal::TERM);
-        node.wait().with_code(0);
-    }
+    cluster.nodes.into_iter().for_each(ServedNode::stop);
 }
 
 #[test]
 fn node_whose_log_nobody_reads_answers_serves_and_stops() {
-    let [client, admin] = &free(2)[..] else { unreachable!() };
-    let args = serve_at(client, admin, &["--peer-listen", "127.0.0.1:0"]);
-    let serve = Process::start_unread(command(&args).env("BROKY_LOG", "trace"));
-    until("the node is ready", || get(admin, "/readyz")?.contains(" 200 ").then_some(()));
+    let spec = small_node("a");
+    let node = ServedNode::of(&spec, Process::start_unread(serve(&spec).env("BROKY_LOG", "trace")));
+    until("the node is ready", || get_soon(&node, "/readyz").contains(" 200 ").then_some(()));
     // Each push causes log lines. Once the pipe and the node's queue of lines are full, the node drops lines.
     until("the log is stuck", || {
-        push(client, "k", &"line\n".repeat(1000));
-        dropped_lines(admin).filter(|lines| *lines > 0)
+        node.push_lines("k", &b"line\n".repeat(1000));
+        dropped_lines(&node).filter(|lines| *lines > 0)
     });
-    assert!(get(admin, "/healthz").is_some_and(|answer| answer.contains(" 200 ")));
+    assert!(get_soon(&node, "/healthz").contains(" 200 "));
     let started = Instant::now();
-    push(client, "k", "last\n");
+    node.push_lines("k", b"last\n");
     assert!(started.elapsed() < SOON, "a push took {:?}", started.elapsed());
     let started = Instant::now();
-    serve.signal(Signal::TERM);
-    serve.wait().with_code(0);
+    node.stop();
     assert!(started.elapsed() < SOON, "the end took {:?}", started.elapsed());
 }
 
 #[test]
 fn log_file_at_its_size_limit_does_not_end_a_node() {
-    let [client, admin] = &free(2)[..] else { unreachable!() };
+    let spec = small_node("a");
     let log = std::env::temp_dir().join(format!("broky-limited-{}.log", std::process::id()));
-    let args = serve_at(client, admin, &["--peer-listen", "127.0.0.1:0"]);
     // `ulimit -f` counts blocks of 512 bytes, so the log file can have only one block.
     let setup = format!("ulimit -f 1 && exec 2>{}", log.display());
-    let serve = Process::start(command_after(&setup, &args).env("BROKY_LOG", "debug"));
-    until("lines are dropped", || dropped_lines(admin).filter(|lines| *lines > 0));
-    serve.signal(Signal::TERM);
-    serve.wait().with_code(0);
+    let node = ServedNode::of(&spec, Process::start(serve_after(&setup, &spec).env("BROKY_LOG", "debug")));
+    until("lines are dropped", || dropped_lines(&node).filter(|lines| *lines > 0));
+    node.stop();
     assert!((1..=1024).contains(&fs::metadata(&log).unwrap().len()));
     fs::remove_file(log).unwrap();
 }
 
+#[cfg(target_os = "linux")]
 #[test]
 fn push_and_sub_whose_stderr_is_full_do_their_work() {
     let node = ServedNode::start_with(&["--message-max", "1KiB"]);
@@ -186,7 +156,7 @@ fn push_and_sub_whose_stderr_is_full_do_their_work() {
 
 #[test]
 fn last_lines_of_a_node_arrive_in_order() {
-    let node = ServedNode::start().into_process();
+    let node = ServedNode::start().process;
     node.signal(Signal::TERM);
     let said = node.wait().with_code(0).stderr;
     let position = |words| said.find(words).unwrap_or_else(|| panic!("{words:?} is not in: {said}"));

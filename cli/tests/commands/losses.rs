@@ -11,9 +11,9 @@ use crate::process::{Process, Signal, command, until};
 #[test]
 fn push_without_enough_replicas_names_the_cause_and_keeps_every_line() {
     let mut cluster = Cluster::start(&["a", "b", "c"]);
-    let server = cluster.status(0)["address"].as_str().unwrap().to_owned();
-    until("every vbucket has its replicas", || (cluster.status(0)["cluster"]["under_replicated"] == 0).then_some(()));
-    for dead in [cluster.processes.remove(2), cluster.processes.remove(1)] {
+    let server = cluster.nodes[0].address.clone();
+    cluster.until_replicated();
+    for dead in [cluster.nodes.remove(2).process, cluster.nodes.remove(1).process] {
         dead.signal(Signal::KILL);
         dead.wait();
     }

@@ -2,7 +2,9 @@
 
 #![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test may fail")]
 #![expect(clippy::print_stderr, reason = "the test runner shows it when a test fails")]
+#![cfg_attr(not(target_os = "linux"), allow(dead_code, unused_imports, reason = "helpers of the tests for Linux"))]
 
+mod admin;
 mod admin_port;
 mod back_pressure;
 mod blocked;
@@ -26,7 +28,10 @@ mod leaving;
 mod limits;
 mod log;
 mod losses;
+mod membership;
 mod messages;
+// Only Linux has loopback addresses other than 127.0.0.1.
+#[cfg(target_os = "linux")]
 mod names;
 mod node;
 mod notices;

@@ -2,7 +2,8 @@
 
 use serde_json::Value;
 
-use crate::cluster::{Cluster, http};
+use crate::admin::http;
+use crate::cluster::Cluster;
 use crate::node::ServedNode;
 use crate::process::{Process, command, run, until};
 use crate::secure::Folder;
@@ -32,13 +33,15 @@ fn payloads(admin: &str, query: &str) -> Vec<String> {
 #[test]
 fn any_node_finds_the_newest_messages_of_all_nodes_once() {
     let cluster = Cluster::start_with(&["a", "b", "c"], &["--replicas", "2"]);
-    let server = cluster.status(0)["address"].as_str().unwrap().to_owned();
+    let server = cluster.nodes[0].address.clone();
     let push = |key: &str, lines: &str| {
         Process::start(&mut command(&["push", key, "--server", &server])).finish(lines.as_bytes()).with_code(0);
     };
     (0..12).for_each(|number| push(&format!("job.{number}"), &format!("{number}a\n{number}b\n")));
-    push("other", &"newer\n".repeat(100_000));
-    for admin in &cluster.admins {
+    // A search must pass these 4 MB in many steps. The lines are long, because a node searches for only one second, and
+    // a debug build on a busy machine needs longer for many short lines.
+    push("other", &(format!("{}\n", "x".repeat(999)).repeat(4_000) + "newer\nnewer\n"));
+    for ServedNode { admin, .. } in &cluster.nodes {
         assert_eq!(payloads(admin, "pattern=job.*&limit=5"), ["11b", "11a", "10b", "10a", "9b"]);
         assert_eq!(payloads(admin, "pattern=job.*&limit=100").len(), 24);
         assert_eq!(payloads(admin, "pattern=*&limit=2"), ["newer", "newer"]);

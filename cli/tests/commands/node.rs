@@ -1,44 +1,79 @@
-//! Starts and stops a single `broky serve` on free ports.
+//! Starts and stops a `broky serve`. Every node of these tests starts from a [`NodeSpec`].
 
-use std::io::{Read as _, Write as _};
-use std::net::TcpStream;
 use std::process::Command;
 
+use broky_cluster_tests::launch::{NodeSpec, free_address};
 use serde_json::Value;
 
-use crate::process::{Ended, Process, Signal, command, run, until};
+use crate::admin::report;
+use crate::process::{Ended, Process, Signal, command, command_after, run, until};
 
-/// The arguments of a `broky serve` with these flags. It listens on free ports, unless the flags name others.
-pub(crate) fn serve_on_free_ports<'a>(flags: &[&'a str]) -> Vec<&'a str> {
-    let mut args = vec!["serve"];
-    for flag in ["--listen", "--peer-listen", "--admin-listen"] {
-        if !flags.contains(&flag) {
-            args.extend([flag, "127.0.0.1:0"]);
-        }
-    }
-    args.extend(flags);
-    args
+/// Returns an address with a free port. The system never assigns this port to another process by itself.
+pub(crate) fn free() -> String {
+    free_address().unwrap().to_string()
 }
 
-/// A running node, and its addresses.
+/// Describes a node with default settings and these flags. Only its log names its ports.
+pub(crate) fn lone_node(flags: &[&str]) -> NodeSpec {
+    NodeSpec::default().with(flags)
+}
+
+/// Describes a node with little memory and few vbuckets. Its ports are known before its start.
+pub(crate) fn small_node(name: &str) -> NodeSpec {
+    NodeSpec {
+        name: Some(name.to_owned()),
+        workers: Some(4),
+        memory: Some("64MiB".to_owned()),
+        vbuckets: Some(16),
+        ..NodeSpec::on_free_ports().unwrap()
+    }
+}
+
+/// The command of a node.
+///
+/// A node gets four workers, whatever the cores of this machine. A test that sets `--memory` chooses the number itself.
+pub(crate) fn serve(spec: &NodeSpec) -> Command {
+    let arguments = spec.arguments();
+    let mut serve = command(&[]);
+    if !arguments.iter().any(|argument| argument == "--memory") {
+        serve.env("BROKY_WORKERS", "4");
+    }
+    serve.args(arguments);
+    serve
+}
+
+/// The command of a node that a shell starts after `setup`. See [`command_after`].
+pub(crate) fn serve_after(setup: &str, spec: &NodeSpec) -> Command {
+    let mut shell = command_after(setup, &[]);
+    shell.args(spec.arguments());
+    shell
+}
+
+/// Starts a lone node that cannot run with these flags, and waits for its end.
+pub(crate) fn refused_node(flags: &[&str]) -> Ended {
+    Process::start(&mut serve(&lone_node(flags))).wait()
+}
+
+/// A running node, and its addresses. Dropping this value kills the node.
 pub(crate) struct ServedNode {
-    process: Process,
+    pub(crate) process: Process,
     pub(crate) address: String,
     pub(crate) admin: String,
     pub(crate) peers: String,
 }
 
 impl ServedNode {
+    /// Starts a lone node, and waits until it serves.
     pub(crate) fn start() -> Self {
         Self::start_with(&[])
     }
 
-    /// Starts a node with these additional flags.
+    /// Does the same as [`ServedNode::start`], with additional flags.
     pub(crate) fn start_with(flags: &[&str]) -> Self {
-        Self::start_as(&mut command(&serve_on_free_ports(flags)))
+        Self::start_as(&mut serve(&lone_node(flags)))
     }
 
-    /// Starts a node with this command.
+    /// Starts a node with this command, waits until it serves, and reads its addresses from its log.
     pub(crate) fn start_as(command: &mut Command) -> Self {
         let mut process = Process::start(command);
         let started = until("the node starts", || {
@@ -50,6 +85,16 @@ impl ServedNode {
             value.to_owned()
         };
         Self { address: field("clients="), admin: field("admin="), peers: field("peers="), process }
+    }
+
+    /// Starts a node whose ports are known, and does not wait for it.
+    pub(crate) fn spawn(spec: &NodeSpec) -> Self {
+        Self::of(spec, Process::start(&mut serve(spec)))
+    }
+
+    /// Wraps the process of a node whose ports are known.
+    pub(crate) fn of(spec: &NodeSpec, process: Process) -> Self {
+        Self { process, address: spec.client.to_string(), admin: spec.admin.to_string(), peers: spec.peer.to_string() }
     }
 
     /// Starts a `broky` subcommand that connects to this node.
@@ -91,18 +136,13 @@ impl ServedNode {
 
     /// Requests the node's status.
     pub(crate) fn status(&self) -> Value {
-        let mut stream = TcpStream::connect(&self.admin).unwrap();
-        stream.write_all(b"GET /status HTTP/1.0\r\n\r\n").unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).unwrap();
-        serde_json::from_str(answer.split_once("\r\n\r\n").unwrap().1).unwrap()
+        until("the node answers", || report(&self.admin, "/status"))
     }
 
     /// Waits until the only group of the node has this many members.
     pub(crate) fn until_members(&self, count: usize) {
         until(&format!("the group has {count} members"), || {
-            let report = crate::cluster::http(&self.admin, "GET /groups HTTP/1.0\r\n\r\n");
-            let report: Value = serde_json::from_str(report.split_once("\r\n\r\n")?.1).ok()?;
+            let report = report(&self.admin, "/groups")?;
             (report["groups"][0]["members"].as_array()?.len() == count).then_some(())
         });
     }
@@ -116,8 +156,7 @@ impl ServedNode {
     pub(crate) fn until_group(&self, field: &str, value: impl Into<Value>) -> Value {
         let value = value.into();
         until(&format!("the group has {field} = {value}"), || {
-            let answer = crate::cluster::http(&self.admin, "GET /groups HTTP/1.0\r\n\r\n");
-            let mut answer: Value = serde_json::from_str(answer.split_once("\r\n\r\n")?.1).ok()?;
+            let mut answer = report(&self.admin, "/groups")?;
             Some(answer["groups"].get_mut(0)?.take()).filter(|report| report[field] == value)
         })
     }
@@ -126,9 +165,5 @@ impl ServedNode {
     pub(crate) fn stop(self) {
         self.process.signal(Signal::TERM);
         self.process.wait().with_code(0);
-    }
-
-    pub(crate) fn into_process(self) -> Process {
-        self.process
     }
 }

@@ -1,7 +1,6 @@
 //! Tests of the lines that `sub` writes to stderr about its connection.
 
-use crate::cluster::free;
-use crate::node::ServedNode;
+use crate::node::{ServedNode, free};
 use crate::process::{Signal, until};
 
 #[test]
@@ -19,7 +18,7 @@ fn subscriber_reports_that_it_is_active_and_at_which_node() {
 
 #[test]
 fn subscriber_reports_an_outage_and_its_end() {
-    let address = free(1).remove(0);
+    let address = free();
     let start = || ServedNode::start_with(&["--name", "nancy", "--listen", &address]);
     let node = start();
     let (reader, quiet) = (node.subscribe(&[]), node.subscribe(&["--quiet"]));

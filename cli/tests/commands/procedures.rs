@@ -2,6 +2,7 @@
 //! leader, which is the hardest case.
 
 use crate::cluster::Cluster;
+use crate::node::ServedNode;
 use crate::process::{Ended, run, until};
 
 const NAMES: [&str; 5] = ["a", "b", "c", "d", "e"];
@@ -11,7 +12,7 @@ fn raft_leader(cluster: &Cluster) -> (usize, String) {
     until("a raft leader", || {
         let status = cluster.status(0);
         let leader = status["cluster"]["raft"]["leader"].as_str()?.to_owned();
-        let place = (0..cluster.admins.len()).find(|at| cluster.status(*at)["name"] == leader.as_str())?;
+        let place = (0..cluster.nodes.len()).find(|at| cluster.status(*at)["name"] == leader.as_str())?;
         Some((place, leader))
     })
 }
@@ -22,30 +23,42 @@ fn can_stop(admin: &str, name: &str) -> Ended {
 
 /// Waits until every node is ready and every copy is in sync.
 fn until_whole(cluster: &Cluster) {
-    for (at, admin) in cluster.admins.iter().enumerate() {
+    for (at, ServedNode { admin, .. }) in cluster.nodes.iter().enumerate() {
         until("the node is ready", || (run(&["status", "--ready", "--admin", admin]).code == Some(0)).then_some(()));
         until("no copy is behind", || (cluster.status(at)["cluster"]["under_replicated"] == 0).then_some(()));
     }
 }
 
 #[test]
-fn drained_raft_leader_can_be_stopped_and_forgotten() {
-    for count in [2, 3, 5] {
-        let mut cluster = Cluster::start(&NAMES[..count]);
-        until_whole(&cluster);
-        let (place, leader) = raft_leader(&cluster);
-        let other = cluster.admins[(place + 1) % count].clone();
-        run(&["drain", &leader, "--force", "--admin", &other]).with_code(0);
-        can_stop(&other, &leader).with_code(0);
-        cluster.stop(place);
-        until("it is forgotten", || (run(&["forget", &leader, "--admin", &other]).code == Some(0)).then_some(()));
-        until_whole(&cluster);
-        // The cluster must still have a majority that can make decisions. So check that a node can join.
-        let late = cluster.join("late");
-        until("the newcomer is ready", || {
-            (run(&["status", "--ready", "--admin", &cluster.admins[late]]).code == Some(0)).then_some(())
-        });
-    }
+fn drained_raft_leader_of_two_can_be_stopped_and_forgotten() {
+    remove_raft_leader(2);
+}
+
+#[test]
+fn drained_raft_leader_of_three_can_be_stopped_and_forgotten() {
+    remove_raft_leader(3);
+}
+
+#[test]
+fn drained_raft_leader_of_five_can_be_stopped_and_forgotten() {
+    remove_raft_leader(5);
+}
+
+fn remove_raft_leader(count: usize) {
+    let mut cluster = Cluster::start(&NAMES[..count]);
+    until_whole(&cluster);
+    let (place, leader) = raft_leader(&cluster);
+    let other = cluster.admin((place + 1) % count).to_owned();
+    run(&["drain", &leader, "--force", "--admin", &other]).with_code(0);
+    can_stop(&other, &leader).with_code(0);
+    cluster.stop(place);
+    until("it is forgotten", || (run(&["forget", &leader, "--admin", &other]).code == Some(0)).then_some(()));
+    until_whole(&cluster);
+    // The cluster must still have a majority that can make decisions. So check that a node can join.
+    let late = cluster.join("late");
+    until("the newcomer is ready", || {
+        (run(&["status", "--ready", "--admin", cluster.admin(late)]).code == Some(0)).then_some(())
+    });
 }
 
 #[test]
@@ -53,7 +66,7 @@ fn raft_leader_of_three_can_be_restarted_and_no_other_node_meanwhile() {
     let mut cluster = Cluster::start(&NAMES[..3]);
     until_whole(&cluster);
     let (place, leader) = raft_leader(&cluster);
-    let other = cluster.admins[(place + 1) % 3].clone();
+    let other = cluster.admin((place + 1) % 3).to_owned();
     let second = cluster.status((place + 1) % 3)["name"].as_str().unwrap().to_owned();
     let answer = can_stop(&other, &leader).with_code(0);
     assert_eq!(String::from_utf8(answer.stdout).unwrap(), format!("{leader} may stop\n"));
@@ -72,11 +85,11 @@ fn raft_leader_of_three_can_be_restarted_and_no_other_node_meanwhile() {
 #[test]
 fn lone_node_can_be_replaced_under_a_new_name() {
     let mut cluster = Cluster::start(&["a"]);
-    let refused = can_stop(&cluster.admins[0], "a").with_code(1);
+    let refused = can_stop(cluster.admin(0), "a").with_code(1);
     assert!(refused.stderr.contains("16 vbuckets have their only copy there"), "{}", refused.stderr);
-    can_stop(&cluster.admins[0], "z").with_code(68);
+    can_stop(cluster.admin(0), "z").with_code(68);
     let new = cluster.join("b");
-    let admin = cluster.admins[new].clone();
+    let admin = cluster.admin(new).to_owned();
     until("the newcomer is ready", || (run(&["status", "--ready", "--admin", &admin]).code == Some(0)).then_some(()));
     run(&["drain", "a", "--force", "--admin", &admin]).with_code(0);
     can_stop(&admin, "a").with_code(0);

@@ -14,30 +14,29 @@ use rustix::process::{Pid, WaitId, WaitIdOptions, kill_process, waitid};
 
 /// Time limit for each single wait in these tests.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(40);
-/// How often to check a condition.
-const PERIOD: Duration = Duration::from_millis(5);
+/// The shortest pause between two checks of a condition.
+const PAUSE_MIN: Duration = Duration::from_millis(5);
+/// The longest pause between two checks of a condition.
+const PAUSE_MAX: Duration = Duration::from_millis(100);
 
 /// Waits until `condition` returns a value, and returns that value. Fails the test after [`DEADLINE`].
 pub(crate) fn until<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + DEADLINE;
     loop {
+        let began = Instant::now();
         if let Some(value) = condition() {
             return value;
         }
         assert!(Instant::now() < deadline, "not within {DEADLINE:?}: {what}");
-        std::thread::sleep(PERIOD);
+        // A check that starts a process or asks a node competes with the nodes for the cores. So it gets a longer pause.
+        std::thread::sleep((began.elapsed() * 8).clamp(PAUSE_MIN, PAUSE_MAX));
     }
 }
 
 /// A `broky` command with these arguments, and without the environment variables of the test.
-///
-/// A node gets four workers, whatever the cores of this machine. A test that sets `--memory` chooses the number itself.
 pub(crate) fn command(args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_broky"));
     command.args(args).env_clear();
-    if args.first() == Some(&"serve") && !args.contains(&"--memory") {
-        command.env("BROKY_WORKERS", "4");
-    }
     command
 }
 
@@ -46,6 +45,17 @@ pub(crate) fn command_after(setup: &str, args: &[&str]) -> Command {
     let mut shell = Command::new("/bin/sh");
     shell.args(["-c", &format!("{setup} && exec \"$0\" \"$@\""), env!("CARGO_BIN_EXE_broky")]).args(args).env_clear();
     shell
+}
+
+/// The same program and arguments, with the default action for every signal.
+///
+/// A child ignores the signals that its parent ignores. Tests under `nohup` ignore SIGHUP, and tests in a shell's
+/// background job ignore SIGINT.
+#[cfg(target_os = "linux")]
+pub(crate) fn with_default_signals(command: &Command) -> Command {
+    let mut env = Command::new("/usr/bin/env");
+    env.arg("--default-signal").arg(command.get_program()).args(command.get_args()).env_clear();
+    env
 }
 
 /// Runs a `broky` command with an empty stdin, and waits for its end.

@@ -6,21 +6,14 @@ use broky_cluster_tests::grpc::{Call, Connection};
 use broky_cluster_tests::wire::{Wire, framed};
 use broky_proto::v1::ErrorCode;
 
-use crate::cluster::{Cluster, free, http};
-use crate::node::serve_on_free_ports;
+use crate::admin::{get, http, is_ok, until_ready};
+use crate::cluster::{Cluster, founders};
+use crate::node::ServedNode;
 use crate::process::{Process, command, run, until};
 use crate::secure::Folder;
 
 const SERVING: [u8; 2] = [8, 1];
 const NOT_SERVING: [u8; 2] = [8, 2];
-
-fn is_ready(admin: &str) -> bool {
-    http(admin, "GET /readyz HTTP/1.0\r\n\r\n").contains(" 200 ")
-}
-
-pub(crate) fn until_ready(admin: &str) {
-    until("the node is ready", || is_ready(admin).then_some(()));
-}
 
 async fn health(connection: &mut Connection, method: &str) -> Call {
     let mut call = connection.call_path(&format!("/grpc.health.v1.Health/{method}")).await;
@@ -36,14 +29,10 @@ async fn check(address: &str) -> Vec<u8> {
 
 #[tokio::test]
 async fn client_port_answers_before_the_founding() {
-    let [clients, admin, first, second] = free(4).try_into().unwrap();
-    let join = format!("{first},{second}");
-    let serve = |flags: &[&str]| {
-        let common = ["--join", &join, "--expect", "2", "--vbuckets", "16"];
-        Process::start(&mut command(&serve_on_free_ports(&[flags, &common].concat())))
-    };
-    let _a = serve(&["--name", "a", "--listen", &clients, "--admin-listen", &admin, "--peer-listen", &first]);
-    until("it runs", || http(&admin, "GET /healthz HTTP/1.0\r\n\r\n").contains(" 200 ").then_some(()));
+    let specs = founders(&["a", "b"], &[]);
+    let a = ServedNode::spawn(&specs[0]);
+    let clients = a.address.clone();
+    until("it runs", || is_ok(&a.admin, "/healthz").then_some(()));
     assert_eq!(check(&clients).await, NOT_SERVING);
     let answer = http(&clients, "POST /v1/push/k HTTP/1.0\r\ncontent-length: 0\r\n\r\n");
     assert!(answer.contains(" 503 ") && answer.contains("NOT_READY"), "{answer}");
@@ -53,7 +42,7 @@ async fn client_port_answers_before_the_founding() {
     assert_eq!(watch.next_bytes().await.unwrap(), NOT_SERVING[..]);
     let push = Process::start(&mut command(&["push", "k", "--server", &clients, "--timeout", "30"]));
 
-    let _b = serve(&["--name", "b", "--peer-listen", &second]);
+    let _b = ServedNode::spawn(&specs[1]);
     assert_eq!(watch.next_bytes().await.unwrap(), SERVING[..]);
     assert_eq!(check(&clients).await, SERVING);
     push.finish(b"early\n").with_code(0);
@@ -62,14 +51,14 @@ async fn client_port_answers_before_the_founding() {
 #[tokio::test]
 async fn node_stays_ready_for_an_election_and_not_without_a_majority() {
     let mut cluster = Cluster::start(&["a", "b", "c"]);
-    cluster.admins.iter().for_each(|admin| until_ready(admin));
-    let (admin, clients) = (cluster.admins[0].clone(), cluster.status(0)["address"].as_str().unwrap().to_owned());
+    cluster.until_ready();
+    let (admin, clients) = (cluster.admin(0).to_owned(), cluster.nodes[0].address.clone());
     let mut connection = Connection::open(clients.parse().unwrap()).await;
     let mut watch = health(&mut connection, "Watch").await;
     assert_eq!(watch.next_bytes().await.unwrap(), SERVING[..]);
-    cluster.processes.truncate(1);
+    cluster.nodes.truncate(1);
     let killed = Instant::now();
-    until("the node is not ready", || (!is_ready(&admin)).then_some(()));
+    until("the node is not ready", || (!is_ok(&admin, "/readyz")).then_some(()));
     assert!(killed.elapsed() > Duration::from_secs(4), "{:?}", killed.elapsed());
     assert_eq!(check(&clients).await, NOT_SERVING);
     assert_eq!(watch.next_bytes().await.unwrap(), NOT_SERVING[..]);
@@ -79,14 +68,14 @@ async fn node_stays_ready_for_an_election_and_not_without_a_majority() {
 #[test]
 fn next_node_may_stop_as_soon_as_a_restarted_one_is_ready() {
     let mut cluster = Cluster::start(&["a", "b", "c"]);
-    cluster.admins.iter().for_each(|admin| until_ready(admin));
+    cluster.until_ready();
     for (name, next) in [("a", "b"), ("b", "c"), ("c", "a")] {
         cluster.stop(0);
         let at = cluster.join(name);
-        until_ready(&cluster.admins[at]);
+        until_ready(cluster.admin(at));
         let status = cluster.status(at);
         assert!(status["cluster"]["raft"]["voters"].as_array().unwrap().contains(&name.into()), "{status}");
-        run(&["status", "--can-stop", next, "--admin", &cluster.admins[at]]).with_code(0);
+        run(&["status", "--can-stop", next, "--admin", cluster.admin(at)]).with_code(0);
     }
 }
 
@@ -108,10 +97,10 @@ fn node_is_not_ready_while_its_certificate_is_expired() {
     let folder = Folder::new();
     reissue(&folder, SystemTime::now() + Duration::from_secs(5));
     let node = folder.serve(&["--vbuckets", "16"]);
-    until("the node is not ready", || (!is_ready(&node.admin)).then_some(()));
+    until("the node is not ready", || (!is_ok(&node.admin, "/readyz")).then_some(()));
     let ended = run(&["status", "--ready", "--admin", &node.admin]).with_code(1);
     assert!(ended.stderr.contains("certificate of this node has expired"), "{}", ended.stderr);
-    assert!(http(&node.admin, "GET /metrics HTTP/1.0\r\n\r\n").contains("\nbroky_ready 0"));
+    assert!(get(&node.admin, "/metrics").contains("\nbroky_ready 0"));
     // The expired certificate stays in the file, as an intermediate that the chain does not need.
     let expired = std::fs::read_to_string(folder.file("n1.pem")).unwrap();
     reissue(&folder, SystemTime::now() + Duration::from_secs(600));

@@ -1,52 +1,103 @@
-//! Tests with files that the first released version wrote. Later versions must open its data directories and accept its
-//! resume tokens.
+//! Tests with files that released versions wrote. Later versions must open their data directories, and accept their
+//! positions, event ids and tokens.
 //!
 //! `tests/fixtures/released/README.md` says how the files were made.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 
+use broky_cluster_tests::http::EventStream;
 use serde_json::Value;
 
-use crate::cluster::{free, status, until_nodes};
+use crate::cluster::{Cluster, founders};
 use crate::node::ServedNode;
 use crate::position::folder;
-use crate::process::{Process, Signal, command, until};
+use crate::process::until;
 
-const ARCHIVE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/released/files.tar.gz");
+/// The fields in the report of a group that describe its definition.
+const DEFINITION: [&str; 4] = ["name", "options", "patterns", "key_partitions"];
 
-/// Unpacks the files into a new folder. Each test needs its own copy, because a node writes to its data directory.
-fn released_files(test: &str) -> PathBuf {
-    let folder = folder(test);
-    assert!(Command::new("tar").args(["-xzf", ARCHIVE, "-C"]).arg(&folder).status().unwrap().success());
-    folder
+/// The unpacked files of a release. Each test needs its own copy, because a node writes to its data directory.
+struct Files(PathBuf);
+
+impl Files {
+    fn unpack(release: &str, test: &str) -> Self {
+        let archive = format!("{}/tests/fixtures/released/{release}.tar.gz", env!("CARGO_MANIFEST_DIR"));
+        let folder = folder(&format!("released-{release}-{test}"));
+        assert!(Command::new("tar").args(["-xzf", &archive, "-C"]).arg(&folder).status().unwrap().success());
+        Self(folder)
+    }
+
+    fn path(&self, name: &str) -> String {
+        self.0.join(name).to_str().unwrap().to_owned()
+    }
+
+    /// Reads an answer of a released node.
+    fn answer(&self, name: &str) -> Value {
+        serde_json::from_slice(&fs::read(self.path(&format!("{name}.json"))).unwrap()).unwrap()
+    }
+
+    /// Starts the lone node from its data directory. The number of vbuckets must come from there too.
+    fn start_lone(&self) -> ServedNode {
+        let node = ServedNode::start_with(&["--name", "lone", "--data-dir", &self.path("lone"), "--memory", "32MiB"]);
+        assert_same_cluster(&node.status(), &self.answer("lone"));
+        node
+    }
+
+    /// Starts the cluster of three from its data directories.
+    fn start_three(&self) -> Cluster {
+        let names = ["a", "b", "c"];
+        let mut specs = founders(&names, &[]);
+        for (spec, name) in specs.iter_mut().zip(names) {
+            spec.data_dir = Some(self.path(name).into());
+            spec.vbuckets = None;
+        }
+        let cluster = Cluster::start_from(&specs, ServedNode::spawn);
+        for (node, name) in cluster.nodes.iter().zip(names) {
+            assert_same_cluster(&node.status(), &self.answer(name));
+        }
+        cluster
+    }
 }
 
-/// Returns the answer to `GET /status` from a node of the first released version. It was stored together with the
-/// files.
-fn written_status(files: &Path, node: &str) -> Value {
-    serde_json::from_slice(&fs::read(files.join(format!("{node}.json"))).unwrap()).unwrap()
-}
-
-/// Returns the names and ids of the nodes in a status.
-fn ids(status: &Value) -> Vec<(Value, Value)> {
-    let nodes = status["cluster"]["nodes"].as_array().unwrap();
-    nodes.iter().map(|node| (node["name"].clone(), node["id"].clone())).collect()
-}
-
-#[test]
-fn released_data_directory_and_resume_token_are_accepted() {
-    let files = released_files("released-lone");
-    let (data, position) = (files.join("lone"), files.join("lone.position"));
-    let written = written_status(&files, "lone");
-    let node = ServedNode::start_with(&["--name", "lone", "--data-dir", data.to_str().unwrap(), "--memory", "32MiB"]);
-    let status = node.status();
+#[track_caller]
+fn assert_same_cluster(status: &Value, written: &Value) {
+    let ids = |status: &Value| -> Vec<_> {
+        let nodes = status["cluster"]["nodes"].as_array().unwrap();
+        nodes.iter().map(|node| (node["name"].clone(), node["id"].clone())).collect()
+    };
     assert_eq!(status["cluster_id"], written["cluster_id"]);
     assert_eq!(status["cluster"]["vbuckets"], written["cluster"]["vbuckets"]);
-    assert_eq!(ids(&status), ids(&written));
+    assert_eq!(ids(status), ids(written));
+}
+
+/// Checks that the cluster has exactly the groups in the report `written`. Later versions may add options.
+fn assert_same_groups(node: &ServedNode, written: &Value) {
+    let written = written["groups"].as_array().unwrap();
+    let groups = || {
+        let listed: Value = serde_json::from_slice(&node.groups(&["--json"]).stdout).ok()?;
+        let groups = listed["groups"].as_array()?;
+        (groups.len() == written.len() && groups.iter().all(|group| group["is_running"] == true))
+            .then(|| groups.clone())
+    };
+    for (mut group, old) in until("every group is back", groups).into_iter().zip(written) {
+        group["options"].as_object_mut().unwrap().retain(|option, _| old["options"].get(option).is_some());
+        assert_eq!(DEFINITION.map(|field| &group[field]), DEFINITION.map(|field| &old[field]));
+    }
+    // A report only counts the key_partitions of a group. So check that `orders` reads both of its own.
+    for partition in ["eu", "us"] {
+        node.run(&["push", "order.1", "--partition", partition]).finish(b"new\n").with_code(0);
+    }
+    let has_both = |group: &Value| group["name"] == "orders" && group["backlog_messages"] == 2;
+    until("the group has both messages", || groups()?.iter().any(has_both).then_some(()));
+}
+
+fn position_is_accepted(release: &str) {
+    let files = Files::unpack(release, "position");
+    let node = files.start_lone();
     // The messages were in the memory of the old process only, so the reader gets a gap and then new messages.
-    let mut reader = node.subscribe(&["--from", position.to_str().unwrap(), "--count", "1"]);
+    let mut reader = node.subscribe(&["--from", &files.path("lone.position"), "--count", "1"]);
     until("the gap is reported", || reader.stderr().contains("lost)").then_some(()));
     node.push_lines("k", b"new\n");
     assert_eq!(reader.read_line(), "new\n");
@@ -55,26 +106,59 @@ fn released_data_directory_and_resume_token_are_accepted() {
 }
 
 #[test]
-fn released_cluster_of_three_forms_again_from_its_data_directories() {
-    let names = ["a", "b", "c"];
-    let files = released_files("released-three");
-    let (peers, admins) = (free(3), free(3));
-    let join = peers.join(",");
-    let start = |at: usize| {
-        let data = files.join(names[at]);
-        let own = ["--name", names[at], "--peer-listen", &peers[at], "--admin-listen", &admins[at]];
-        let shared = ["--listen", "127.0.0.1:0", "--join", &join, "--expect", "3", "--memory", "32MiB"];
-        Process::start(&mut command(&[&["serve"], &own[..], &shared, &["--data-dir", data.to_str().unwrap()]].concat()))
-    };
-    let nodes = [start(0), start(1), start(2)];
-    for (name, admin) in names.iter().zip(&admins) {
-        until_nodes(admin, &names.map(|name| (name, "alive")));
-        let (status, written) = (status(admin).unwrap(), written_status(&files, name));
-        assert_eq!(status["cluster_id"], written["cluster_id"]);
-        assert_eq!(ids(&status), ids(&written));
+fn lone_node_of_0_1_0_opens_and_accepts_its_position() {
+    position_is_accepted("0.1.0");
+}
+
+#[test]
+fn lone_node_of_0_3_0_opens_and_accepts_its_position() {
+    position_is_accepted("0.3.0");
+}
+
+#[test]
+fn lone_node_of_0_3_0_has_its_groups() {
+    let files = Files::unpack("0.3.0", "groups");
+    let node = files.start_lone();
+    assert_same_groups(&node, &files.answer("lone.groups"));
+    node.stop();
+}
+
+#[tokio::test]
+async fn event_id_of_0_3_0_continues_with_a_gap() {
+    let files = Files::unpack("0.3.0", "event-id");
+    let node = files.start_lone();
+    let header = format!("last-event-id: {}\r\n", fs::read_to_string(files.path("lone.event-id")).unwrap().trim());
+    let mut events =
+        EventStream::open(node.address.parse().unwrap(), "/v1/subscribe?pattern=k", &header).await.unwrap();
+    let gap = events.next_news().await;
+    assert!(gap["type"] == "gap" && gap["reason"] == "LOST", "{gap}");
+    assert_eq!(events.next_news().await["type"], "ready");
+    node.push_lines("k", b"new\n");
+    assert_eq!(events.next_news().await["payload"], "new");
+}
+
+#[test]
+fn token_of_0_3_0_has_the_permissions_in_its_access_file() {
+    let files = Files::unpack("0.3.0", "token");
+    let node = ServedNode::start_with(&["--access", &files.path("access.toml")]);
+    let token = ["--token-file", &files.path("token")];
+    let push = |key, flags: &[&str]| node.run(&[&["push", key], flags].concat()).finish(b"new\n");
+    push("order.1", &token).with_code(0);
+    for refused in [push("other", &token), push("order.1", &[])] {
+        assert!(refused.code != Some(0) && refused.stderr.contains("may not push"), "{}", refused.stderr);
     }
-    for node in nodes {
-        node.signal(Signal::TERM);
-        node.wait().with_code(0);
-    }
+    node.stop();
+}
+
+#[test]
+fn cluster_of_0_1_0_forms_again() {
+    Files::unpack("0.1.0", "three").start_three().nodes.into_iter().for_each(ServedNode::stop);
+}
+
+#[test]
+fn cluster_of_0_3_0_forms_again_with_its_groups() {
+    let files = Files::unpack("0.3.0", "three");
+    let cluster = files.start_three();
+    assert_same_groups(&cluster.nodes[0], &files.answer("a.groups"));
+    cluster.nodes.into_iter().for_each(ServedNode::stop);
 }

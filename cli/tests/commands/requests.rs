@@ -3,8 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use crate::cluster::free;
-use crate::node::ServedNode;
+use crate::node::{ServedNode, free};
 use crate::position::folder;
 use crate::process::{Process, Signal, command, until};
 
@@ -130,7 +129,7 @@ fn responder_skips_a_request_that_expired_while_it_was_busy() {
 #[test]
 fn busy_responder_subscribes_again_at_once_after_a_restart() {
     for flags in [&[][..], &["--group", "g"]] {
-        let listen = ["--listen", &free(1).remove(0)];
+        let listen = ["--listen", &free()];
         let node = ServedNode::start_with(&listen);
         let gate = folder(&format!("busy-responder-{}", flags.len())).join("gate");
         let shell =

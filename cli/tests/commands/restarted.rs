@@ -1,7 +1,9 @@
 //! Tests of readers when all nodes restart. A node that stores nothing on disk founds a new cluster.
 
-use crate::cluster::free;
-use crate::node::ServedNode;
+use broky_cluster_tests::launch::NodeSpec;
+
+use crate::cluster::founders;
+use crate::node::{ServedNode, free};
 use crate::position::folder;
 use crate::process::{Process, Signal, command, until};
 
@@ -11,7 +13,7 @@ fn start_at(address: &str) -> ServedNode {
 
 #[test]
 fn subscriber_without_a_position_continues_when_its_broker_is_started_anew() {
-    let address = free(1).remove(0);
+    let address = free();
     let mut node = start_at(&address);
     let mut readers = [node.subscribe(&[]), node.subscribe(&["--from", "earliest"])];
     for round in ["killed\n", "stopped\n", "last\n"] {
@@ -38,7 +40,7 @@ fn subscriber_without_a_position_continues_when_its_broker_is_started_anew() {
 
 #[test]
 fn subscriber_with_a_position_ends_when_its_broker_is_started_anew() {
-    let address = free(1).remove(0);
+    let address = free();
     let file = folder("started-anew").join("position");
     let node = start_at(&address);
     let reader = node.subscribe(&["--from", file.to_str().unwrap()]);
@@ -51,21 +53,19 @@ fn subscriber_with_a_position_ends_when_its_broker_is_started_anew() {
 
 #[test]
 fn restart_of_five_nodes_is_reported_as_one_loss() {
-    let (clients, peers, data) = (free(5), free(5), folder("whole-restart"));
-    let start = |at: usize| {
-        let (name, join) = (format!("n{at}"), peers.join(","));
-        let mut serve = command(&["serve", "--name", &name, "--listen", &clients[at], "--peer-listen", &peers[at]]);
-        serve.args(["--admin-listen", "127.0.0.1:0", "--join", &join, "--expect", "5", "--vbuckets", "64"]);
-        Process::start(serve.args(["--workers", "4", "--memory", "64MiB", "--data-dir"]).arg(data.join(name)))
-    };
+    let data = folder("whole-restart");
+    let specs = founders(&["n0", "n1", "n2", "n3", "n4"], &["--vbuckets", "64"]);
+    let start =
+        |at: usize| ServedNode::spawn(&NodeSpec { data_dir: Some(data.join(format!("n{at}"))), ..specs[at].clone() });
+    let server = specs[0].client.to_string();
     let client = |name, args: &[&str]| {
-        Process::start(&mut command(&[&[name, "k", "--server", &clients[0], "--timeout", "60"], args].concat()))
+        Process::start(&mut command(&[&[name, "k", "--server", &server, "--timeout", "60"], args].concat()))
     };
     let nodes = [0, 1, 2, 3, 4].map(start);
     let readers = [client("sub", &[]), client("reply", &["--", "cat"])];
     let until_all_say = |words| until(words, || readers.iter().all(|it| it.stderr().contains(words)).then_some(()));
     until_all_say("subscribed to");
-    nodes.iter().for_each(Process::stop);
+    nodes.iter().for_each(|node| node.process.stop());
     drop(nodes);
     let _nodes = [0, 1, 2, 3, 4].map(start);
     until_all_say("gap:");

@@ -87,13 +87,8 @@ fn values_over_their_share_of_the_memory_are_rejected_with_the_bytes_in_use() {
 #[test]
 fn values_are_copied_to_a_node_that_joins_after_their_eviction() {
     let mut cluster = Cluster::start(&["a", "b", "c"]);
-    let settled = |cluster: &Cluster| {
-        until("every vbucket has its replicas", || {
-            (cluster.status(0)["cluster"]["under_replicated"] == 0).then_some(())
-        });
-    };
-    settled(&cluster);
-    let server = |cluster: &Cluster| cluster.status(0)["address"].as_str().unwrap().to_owned();
+    cluster.until_replicated();
+    let server = |cluster: &Cluster| cluster.nodes[0].address.clone();
     let lines: String = (0..100).map(|key| format!("{key}={key}\n")).collect();
     push(&server(&cluster), &["--keyed==", "--retain"], &lines).wait().with_code(0);
     evict(&server(&cluster));
@@ -101,9 +96,9 @@ fn values_are_copied_to_a_node_that_joins_after_their_eviction() {
     for name in ["d", "e", "f"] {
         cluster.join(name);
         let old = cluster.status(0)["name"].as_str().unwrap().to_owned();
-        run(&["drain", &old, "--admin", &cluster.admins[0]]).with_code(0);
+        run(&["drain", &old, "--admin", cluster.admin(0)]).with_code(0);
         cluster.stop(0);
-        settled(&cluster);
+        cluster.until_replicated();
     }
     let mut expected: Vec<String> = (0..100).map(|key| format!("{key}={key}")).collect();
     expected.sort();

@@ -2,9 +2,10 @@
 
 use std::net::{Shutdown, TcpListener, TcpStream};
 
-use crate::cluster::{Cluster, free, until_nodes};
+use crate::admin::{until_nodes, until_ready};
+use crate::cluster::Cluster;
+use crate::node::free;
 use crate::process::{Ended, Process, Signal, command, run, until};
-use crate::ready::until_ready;
 
 /// Starts a load balancer, which passes each connection to the next of `targets`. Returns its address.
 pub(crate) fn service(targets: Vec<String>) -> String {
@@ -42,9 +43,9 @@ fn assert_ends(ended: Ended, code: i32, words: &str) {
 #[test]
 fn five_nodes_shrink_to_three_through_a_load_balancer() {
     let mut cluster = Cluster::start(&["a", "b", "c", "d", "e"]);
-    cluster.admins.iter().for_each(|admin| until_ready(admin));
+    cluster.until_ready();
     // One address has no node, as during a restart.
-    let admin = service([cluster.admins.clone(), free(1)].concat());
+    let admin = service(cluster.nodes.iter().map(|node| node.admin.clone()).chain([free()]).collect());
     let ask = |args: &[&str]| run(&[args, &["--admin", &admin]].concat());
     assert_ends(ask(&["drain", "--except", "a,b,c,d,e,f,g"]), 0, "no living node has to be drained");
     assert_ends(ask(&["drain", "--except", "a,b,c,dd", "--force"]), 68, "no node is called \"dd\"");
@@ -54,14 +55,14 @@ fn five_nodes_shrink_to_three_through_a_load_balancer() {
 
     assert_ends(ask(&["drain", "--except", "a, b,c"]), 0, "e is empty");
     assert_eq!(draining(&cluster), ["d", "e"]);
-    until_ready(&cluster.admins[4]);
-    let early = run(&["forget", "--except", "a,b,c", "--timeout", "0.2", "--admin", &cluster.admins[0]]);
+    until_ready(cluster.admin(4));
+    let early = run(&["forget", "--except", "a,b,c", "--timeout", "0.2", "--admin", cluster.admin(0)]);
     assert_ends(early, 75, "d is not forgotten: it still runs");
     let forget = Process::start(&mut command(&["forget", "--except", "a,b,c", "--admin", &admin]));
     cluster.stop(4);
     cluster.stop(3);
     forget.wait().with_code(0);
-    until_nodes(&cluster.admins[0], &[("a", "alive"), ("b", "alive"), ("c", "alive")]);
+    until_nodes(cluster.admin(0), &[("a", "alive"), ("b", "alive"), ("c", "alive")]);
     until("every vbucket has three copies", || (cluster.status(0)["cluster"]["under_replicated"] == 0).then_some(()));
     ask(&["forget", "--except", "a,b,c,d"]).with_code(0);
 }
@@ -69,10 +70,10 @@ fn five_nodes_shrink_to_three_through_a_load_balancer() {
 #[test]
 fn dead_node_that_is_not_listed_is_forgotten_only_without_copies() {
     let mut cluster = Cluster::start(&["a", "b", "c", "d"]);
-    cluster.admins.iter().for_each(|admin| until_ready(admin));
+    cluster.until_ready();
     cluster.stop(3);
-    until_nodes(&cluster.admins[0], &[("a", "alive"), ("b", "alive"), ("c", "alive"), ("d", "fenced")]);
-    let ask = |args: &[&str]| run(&[args, &["--admin", &cluster.admins[0]]].concat());
+    until_nodes(cluster.admin(0), &[("a", "alive"), ("b", "alive"), ("c", "alive"), ("d", "fenced")]);
+    let ask = |args: &[&str]| run(&[args, &["--admin", cluster.admin(0)]].concat());
     assert_ends(ask(&["forget", "--except", "a,b,c", "--timeout", "0.5"]), 75, "it is dead, but holds");
     ask(&["drain", "--except", "a,b,c,x"]).with_code(0);
     assert_eq!(draining(&cluster), [""; 0]);
@@ -88,20 +89,20 @@ fn dead_node_that_is_not_listed_is_forgotten_only_without_copies() {
 #[test]
 fn drain_waits_for_a_paused_node_with_the_last_copies() {
     let cluster = Cluster::start_with(&["a", "b", "c"], &["--replicas", "1"]);
-    cluster.admins.iter().for_each(|admin| until_ready(admin));
-    cluster.processes[2].signal(Signal::STOP);
-    until_nodes(&cluster.admins[0], &[("a", "alive"), ("b", "alive"), ("c", "fenced")]);
-    let drain = |timeout| run(&["drain", "--except", "a,b", "--timeout", timeout, "--admin", &cluster.admins[0]]);
+    cluster.until_ready();
+    cluster.nodes[2].process.signal(Signal::STOP);
+    until_nodes(cluster.admin(0), &[("a", "alive"), ("b", "alive"), ("c", "fenced")]);
+    let drain = |timeout| run(&["drain", "--except", "a,b", "--timeout", timeout, "--admin", cluster.admin(0)]);
     assert_ends(drain("1"), 75, "c is not empty in time");
-    cluster.processes[2].signal(Signal::CONT);
+    cluster.nodes[2].process.signal(Signal::CONT);
     assert_ends(drain("30"), 0, "c is empty");
 }
 
 #[test]
 fn commands_without_a_name_mean_the_node_that_they_reach() {
     let cluster = Cluster::start(&["a", "b", "c"]);
-    cluster.admins.iter().for_each(|admin| until_ready(admin));
-    let admin = &cluster.admins[1];
+    cluster.until_ready();
+    let admin = cluster.admin(1);
     let answer =
         until("b may stop", || Some(run(&["status", "--can-stop", "--admin", admin])).filter(|it| it.code != Some(1)));
     assert_eq!(answer.with_code(0).stdout, b"b may stop\n");

@@ -4,9 +4,9 @@
 use std::fs;
 use std::process::Command;
 
-use crate::cluster::{free, http};
-use crate::node::ServedNode;
-use crate::process::{Ended, Process, Signal, command, run, until};
+use crate::admin::http;
+use crate::node::{ServedNode, free, lone_node, serve};
+use crate::process::{Ended, Process, Signal, run, until};
 use crate::secure::Folder;
 
 /// The test searches for each private key in pieces of this length. Any leak of twice this length has a whole piece.
@@ -124,7 +124,7 @@ impl Shown {
 
 /// Starts the nodes n1 and n2 of one cluster. They log everything.
 fn start_nodes(folder: &Folder, access: &str) -> [ServedNode; 2] {
-    let peer = free(1).remove(0);
+    let peer = free();
     let common = ["--tls", folder.path(), "--access", access, "--log", "trace", "--vbuckets", "16"];
     let first = ServedNode::start_with(&[&["--name", "n1", "--peer-listen", &peer], &common[..]].concat());
     let second = ServedNode::start_with(&[&["--name", "n2", "--join", &peer], &common[..]].concat());
@@ -181,7 +181,7 @@ fn change_files(shown: &mut Shown, folder: &Folder, nodes: &[ServedNode; 2], new
     // A user forgets the quotation marks. The parser's own error quotes the line.
     fs::write(&access, new.permissions().replace('"', "")).unwrap();
     logged("the new permissions cannot be used");
-    let refused = shown.run(&mut command(&["serve", "--listen", "127.0.0.1:0", "--access", &access]), "");
+    let refused = shown.run(&mut serve(&lone_node(&["--access", &access])), "");
     assert!(refused.with_code(78).stderr.contains("access.toml"));
 
     // The private key is in the wrong file, and has lost its line breaks.
@@ -192,6 +192,7 @@ fn change_files(shown: &mut Shown, folder: &Folder, nodes: &[ServedNode; 2], new
     logged("the new certificate cannot be used");
 }
 
+#[cfg(target_os = "linux")]
 #[test]
 fn no_secret_is_shown() {
     let folder = Folder::new();
@@ -211,7 +212,7 @@ fn no_secret_is_shown() {
     use_credentials(&mut shown, &folder, &nodes, good, wrong);
     change_files(&mut shown, &folder, &nodes, new);
     nodes.iter().for_each(|node| shown.keep_pages(node, &new.token));
-    let nodes = nodes.map(ServedNode::into_process);
+    let nodes = nodes.map(|node| node.process);
     for process in &nodes {
         shown.keep_arguments(process.id());
         process.signal(Signal::TERM);

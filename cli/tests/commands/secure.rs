@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::cluster::{free, http};
-use crate::node::{ServedNode, serve_on_free_ports};
+use crate::admin::get;
+use crate::node::{ServedNode, free, lone_node, refused_node, serve};
 use crate::process::{Ended, Process, command, run, until};
 
 /// A folder with the certificates of the node `n1` and of the clients `app` and `ops`. It is removed with its files.
@@ -94,8 +94,8 @@ fn client_with_tls_names_a_node_without() {
 #[test]
 fn node_without_tls_names_a_peer_with_tls() {
     let (folder, plain) = (Folder::new(), ServedNode::start());
-    let flags = serve_on_free_ports(&["--name", "n1", "--tls", folder.path(), "--join", &plain.peers]);
-    let secure = Process::start(&mut command(&flags));
+    let spec = lone_node(&["--name", "n1", "--tls", folder.path(), "--join", &plain.peers]);
+    let secure = Process::start(&mut serve(&spec));
     until("the plain node names the cause", || plain.stderr().contains("has no --tls").then_some(()));
     until("the other node names the cause", || secure.stderr().contains("does not use TLS").then_some(()));
     plain.stop();
@@ -199,7 +199,7 @@ fn node_takes_a_renewed_certificate_while_clients_push() {
 #[test]
 fn wrong_certificates_are_refused_at_the_start() {
     let folder = Folder::new();
-    let serve = |flags: &[&str]| run(&[&["serve", "--listen", "127.0.0.1:0"], flags].concat()).with_code(78);
+    let serve = |flags: &[&str]| refused_node(flags).with_code(78);
     assert_says(&serve(&["--name", "n2", "--tls", folder.path()]), "n2.pem");
     assert_says(&serve(&["--tls-ca", &folder.file("ca.pem")]), "--tls-cert");
     std::fs::write(folder.file("access.toml"), "[users.a]\npush = [\"x\"]\n").unwrap();
@@ -273,7 +273,7 @@ fn admin_port_for_other_hosts_needs_tls_and_an_admin() {
 fn tls_flags_override_the_folder_and_variables_do_not() {
     let folder = Folder::new();
     let (certificate, key) = (folder.file("app.pem"), folder.file("app.key"));
-    let serve = || command(&serve_on_free_ports(&["--name", "n1", "--tls", folder.path()]));
+    let serve = || serve(&lone_node(&["--name", "n1", "--tls", folder.path()]));
     let refused = finish(serve().args(["--tls-cert", &certificate, "--tls-key", &key]), "");
     assert_says(&refused.with_code(78), "app.pem: this is the certificate of a client");
     ServedNode::start_as(serve().env("BROKY_TLS_CERT", &certificate).env("BROKY_TLS_KEY", &key)).stop();
@@ -322,7 +322,7 @@ fn failed_handshakes_are_counted_for_their_port() {
     let node = ours.serve(&[]);
     theirs.run_as(Some("app"), &node, &["push", "k"], "").with_code(69);
     until("only the client port counts", || {
-        let metrics = http(&node.admin, "GET /metrics HTTP/1.0\r\n\r\n");
+        let metrics = get(&node.admin, "/metrics");
         let is_zero = |port| metrics.contains(&format!("broky_port_handshakes_failed_total{{port=\"{port}\"}} 0"));
         (["clients", "peers", "admin"].map(is_zero) == [false, true, true]).then_some(())
     });
@@ -337,7 +337,7 @@ fn subscriber_names_a_rejected_certificate_and_reloads_a_good_one() {
             std::fs::copy(from.file(&format!("ops.{end}")), ours.file(&format!("app.{end}"))).unwrap();
         }
     };
-    let address = free(1).remove(0);
+    let address = free();
     let node = ours.serve(&["--listen", &address]);
     let mut command = node.command(&["sub", "k", "--tls-ca", &ours.file("ca.pem")]);
     command.args(["--tls-cert", &ours.file("app.pem"), "--tls-key", &ours.file("app.key")]);

@@ -2,12 +2,12 @@
 
 use std::net::TcpListener;
 
-use crate::node::{ServedNode, serve_on_free_ports};
-use crate::process::{Process, Signal, command_after, run, until};
+use crate::node::{ServedNode, lone_node, refused_node, serve_after};
+use crate::process::{Process, Signal, until};
 
 #[track_caller]
 fn assert_refused(flags: &[&str], words: &[&str]) {
-    let ended = run(&serve_on_free_ports(flags)).with_code(78);
+    let ended = refused_node(flags).with_code(78);
     for word in words {
         assert!(ended.stderr.contains(word), "{word:?} is not in: {}", ended.stderr);
     }
@@ -39,7 +39,7 @@ fn address_that_others_can_reach_is_refused_without_insecure() {
 #[test]
 fn insecure_address_is_served_with_a_warning_if_that_is_wanted() {
     let node = ServedNode::start_with(&["--insecure", "--listen", "0.0.0.0:0"]);
-    let serve = node.into_process();
+    let serve = node.process;
     until("the warning", || {
         let said = serve.stderr();
         said.lines().any(|line| line.contains("WARN") && line.contains("--listen")).then_some(())
@@ -95,7 +95,7 @@ fn warned(serve: &Process, words: &[&str]) {
 
 #[test]
 fn too_few_files_for_its_clients_are_warned_about() {
-    let serve = Process::start(&mut command_after("ulimit -n 150", &serve_on_free_ports(&[])));
+    let serve = Process::start(&mut serve_after("ulimit -n 150", &lone_node(&[])));
     warned(&serve, &["ulimit -n", "150", "22"]);
     serve.signal(Signal::TERM);
     serve.wait().with_code(0);
@@ -103,7 +103,7 @@ fn too_few_files_for_its_clients_are_warned_about() {
 
 #[test]
 fn ordinary_node_warns_of_nothing() {
-    let ended = ServedNode::start().into_process();
+    let ended = ServedNode::start().process;
     ended.signal(Signal::TERM);
     let said = ended.wait().with_code(0).stderr;
     assert!(!said.contains("WARN"), "{said}");
@@ -119,7 +119,7 @@ fn every_fault_is_told_at_once() {
 
 #[test]
 fn interrupted_node_ends_with_0() {
-    let serve = ServedNode::start().into_process();
+    let serve = ServedNode::start().process;
     serve.signal(Signal::INT);
     let ended = serve.wait().with_code(0);
     assert!(ended.stderr.contains("node stopping") && ended.stdout.is_empty(), "{}", ended.stderr);

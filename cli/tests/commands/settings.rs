@@ -3,8 +3,10 @@
 
 use std::net::TcpListener;
 
-use crate::cluster::{free, until_nodes};
-use crate::node::{ServedNode, serve_on_free_ports};
+use broky_cluster_tests::launch::NodeSpec;
+
+use crate::admin::until_nodes;
+use crate::node::{ServedNode, free, lone_node, refused_node, serve};
 use crate::process::{Process, command, until};
 
 /// The variables that the help of a command names, and the hidden `BROKY_AUDIT`. Listen addresses are left out: if these
@@ -20,7 +22,7 @@ fn variables(subcommand: &str) -> Vec<(String, &'static str)> {
 
 #[test]
 fn empty_variables_count_as_unset() {
-    let mut serve = command(&serve_on_free_ports(&[]));
+    let mut serve = serve(&lone_node(&[]));
     serve.envs(variables("serve"));
     // `start_as` reads the node's log lines, so it also shows that an empty `BROKY_LOG` keeps the default filter.
     ServedNode::start_as(&mut serve).stop();
@@ -31,7 +33,7 @@ fn empty_variables_count_as_unset() {
 
 #[test]
 fn blanks_and_empty_elements_in_variables_are_ignored() {
-    let (peers, admins) = (free(2), free(2));
+    let (peers, admins) = ([free(), free()], [free(), free()]);
     let join = format!(" {} , {} ,", peers[0], peers[1]);
     let start = |at: usize| {
         let (peer, admin) = (format!(" {}", peers[at]), format!("{} ", admins[at]));
@@ -62,17 +64,16 @@ fn unknown_boolean_is_refused_by_name() {
 #[test]
 fn empty_list_of_nodes_to_join_is_refused() {
     // If a node ignored an empty list, it would found a new cluster.
-    let ended = Process::start(&mut command(&serve_on_free_ports(&["--join", " , "]))).wait().with_code(78);
+    let ended = refused_node(&["--join", " , "]).with_code(78);
     assert!(ended.stderr.contains("--join"), "{}", ended.stderr);
 }
 
 #[test]
 fn log_filters_that_cannot_work_are_reported_and_the_node_runs() {
     for (filter, words) in [("info,broky=loud", "is no log filter"), ("warning", "hides all messages of broky")] {
-        let [admin] = &free(1)[..] else { unreachable!() };
-        let args = serve_on_free_ports(&["--admin-listen", admin]);
-        let serve = Process::start(command(&args).env("BROKY_LOG", filter));
-        until_nodes(admin, &[(&broky_node::host_name(), "alive")]);
+        let spec = NodeSpec::on_free_ports().unwrap();
+        let serve = Process::start(serve(&spec).env("BROKY_LOG", filter));
+        until_nodes(spec.admin, &[(&broky_node::host_name(), "alive")]);
         until("the filter is reported", || {
             let said = serve.stderr();
             (said.contains(filter) && said.contains(words)).then_some(())
@@ -81,11 +82,9 @@ fn log_filters_that_cannot_work_are_reported_and_the_node_runs() {
 }
 
 #[test]
+#[ignore = "needs IPv6"]
 fn ipv6_addresses_work_with_and_without_brackets() {
-    if TcpListener::bind("[::1]:0").is_err() {
-        // Skip the test on a machine without IPv6.
-        return;
-    }
+    assert!(TcpListener::bind("[::1]:0").is_ok(), "this test needs the IPv6 address ::1");
     for [listen, advertise] in [["::1:0", "::1"], ["[::1]:0", "[::1]"]] {
         let flags = ["--listen", listen, "--admin-listen", listen, "--peer-listen", listen, "--advertise", advertise];
         let node = ServedNode::start_with(&flags);
@@ -119,8 +118,8 @@ fn address_that_does_not_resolve_is_named() {
 #[test]
 fn boolean_variables_take_the_usual_spellings() {
     for value in ["1", "yes", "True", "ON"] {
-        let mut serve = command(&serve_on_free_ports(&[]));
-        let node = ServedNode::start_as(serve.env("BROKY_INSECURE", value)).into_process();
+        let mut serve = serve(&lone_node(&[]));
+        let node = ServedNode::start_as(serve.env("BROKY_INSECURE", value)).process;
         until("it has started", || node.stderr().contains("node started").then_some(()));
     }
 }

@@ -1,14 +1,17 @@
 //! Tests of other signals than SIGINT and SIGTERM: from a closed terminal, from logrotate, or from a mistyped `kill`.
 
-use crate::node::ServedNode;
+use crate::node::{ServedNode, lone_node, serve};
 use crate::position::folder;
+#[cfg(target_os = "linux")]
+use crate::process::with_default_signals;
 use crate::process::{Process, Signal, command_after, until};
 
+#[cfg(target_os = "linux")]
 #[test]
 fn node_logs_signals_that_are_not_meant_to_stop_it_and_continues() {
-    let node = ServedNode::start();
+    let node = ServedNode::start_as(&mut with_default_signals(&serve(&lone_node(&["--workers", "4"]))));
     let address = node.address.clone();
-    let process = node.into_process();
+    let process = node.process;
     for (signal, words) in [(Signal::HUP, "SIGHUP"), (Signal::USR1, "SIGUSR1"), (Signal::USR2, "SIGUSR2")] {
         process.signal(signal);
         until(words, || process.stderr().contains(words).then_some(()));
@@ -17,52 +20,45 @@ fn node_logs_signals_that_are_not_meant_to_stop_it_and_continues() {
     push.write(b"one\n");
     push.close_stdin();
     push.wait().with_code(0);
-    process.signal(unless_ignored(Signal::QUIT));
+    process.signal(Signal::QUIT);
     let ended = process.wait().with_code(0);
     assert!(ended.stderr.contains("node stopping"), "{}", ended.stderr);
 }
 
 #[test]
 fn node_answers_sighup_with_the_files_that_it_reloads() {
-    let process = ServedNode::start().into_process();
+    let process = ServedNode::start().process;
     process.signal(Signal::HUP);
     until("the node logs the signal", || process.stderr().contains("SIGHUP").then_some(()));
     assert!(process.stderr().contains("reloads its access file and certificates"));
 }
 
-/// Returns this signal, or SIGTERM if the test process ignores the signal. A child process also ignores the signals
-/// that its parent ignores, so the signal would have no effect on the tested command. Tests under `nohup` ignore
-/// SIGHUP, and tests in a shell's background job ignore SIGQUIT.
-fn unless_ignored(signal: Signal) -> Signal {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap();
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:")).unwrap();
-    let is_ignored = (u64::from_str_radix(mask.trim(), 16).unwrap() >> (signal.as_raw() - 1)) & 1 == 1;
-    if is_ignored { Signal::TERM } else { signal }
-}
-
+#[cfg(target_os = "linux")]
 #[test]
 fn publisher_whose_terminal_closes_prints_its_summary() {
     let node = ServedNode::start();
     let reader = node.subscribe(&["--count", "1"]);
-    let mut push = node.run(&["push", "k"]);
+    let mut push = Process::start(&mut with_default_signals(&node.command(&["push", "k"])));
     push.write(b"one\n");
     assert_eq!(reader.wait().with_code(0).stdout, b"one\n");
-    push.signal(unless_ignored(Signal::HUP));
+    push.signal(Signal::HUP);
     let ended = push.wait().with_code(130);
     assert!(ended.stderr.contains("1 committed, 0 rejected, 0 unknown"), "{}", ended.stderr);
     node.stop();
 }
 
+#[cfg(target_os = "linux")]
 #[test]
 fn subscriber_whose_terminal_closes_keeps_its_position() {
     let node = ServedNode::start();
     let file = folder("hang-up").join("position");
     let from = ["--from", file.to_str().unwrap()];
-    let mut first = node.subscribe(&from);
+    let mut first = Process::start(&mut with_default_signals(node.command(&["sub"]).args(from)));
+    until("it has subscribed", || first.stderr().contains("subscribed to").then_some(()));
     // `sub` also stores its position once a second. Send the signal sooner, so that only the signal can store it.
     node.push_lines("k", b"one\ntwo\n");
     assert_eq!((first.read_line(), first.read_line()), ("one\n".to_owned(), "two\n".to_owned()));
-    first.signal(unless_ignored(Signal::HUP));
+    first.signal(Signal::HUP);
     first.wait().with_code(0);
     node.push_lines("k", b"three\n");
     let second = node.run(&[&["sub", "--count", "1"], &from[..]].concat());

@@ -48,7 +48,7 @@ fn status_as_json_is_one_object() {
 fn status_of_any_node_shows_all_of_them() {
     let cluster = Cluster::start(&["a", "b", "c"]);
     let status = |flags: &[&str]| {
-        let out = run(&[&["status", "--admin", &cluster.admins[1]], flags].concat()).with_code(0).stdout;
+        let out = run(&[&["status", "--admin", cluster.admin(1)], flags].concat()).with_code(0).stdout;
         String::from_utf8(out).unwrap()
     };
     let nodes = |text: &str| -> Vec<Value> {
@@ -72,11 +72,9 @@ fn status_of_any_node_shows_all_of_them() {
 #[test]
 fn status_shows_who_is_dead_and_what_lacks_copies() {
     let mut cluster = Cluster::start(&["a", "b", "c"]);
-    let dead = cluster.processes.remove(2);
-    dead.signal(Signal::KILL);
-    dead.wait();
+    cluster.kill(2);
     until("it counts as dead", || {
-        let text = run(&["status", "--admin", &cluster.admins[0]]).with_code(0).stdout;
+        let text = run(&["status", "--admin", cluster.admin(0)]).with_code(0).stdout;
         let text = String::from_utf8(text).unwrap();
         let node = text.lines().find(|line| line.starts_with("  c "))?;
         (node.contains("dead") && text.contains("16 vbuckets under-replicated")).then_some(())
@@ -90,11 +88,11 @@ fn status_names_the_node_with_another_access_file() {
     let mut cluster = Cluster::start(&["a", "b"]);
     cluster.join_with("c", &["--access", file.to_str().unwrap()]);
     let text = until("it is named", || {
-        let text = String::from_utf8(run(&["status", "--admin", &cluster.admins[0]]).with_code(0).stdout).unwrap();
+        let text = String::from_utf8(run(&["status", "--admin", cluster.admin(0)]).with_code(0).stdout).unwrap();
         text.contains("c has another access file than other nodes").then_some(text)
     });
     assert_eq!(text.matches("access file").count(), 1, "{text}");
-    let json = run(&["status", "--json", "--admin", &cluster.admins[0]]).with_code(0).stdout;
+    let json = run(&["status", "--json", "--admin", cluster.admin(0)]).with_code(0).stdout;
     let status: Value = serde_json::from_slice(&json).unwrap();
     let nodes = status["cluster"]["nodes"].as_array().unwrap();
     let marked: Vec<_> = nodes.iter().filter(|node| node["access_differs"] == true).map(|node| &node["name"]).collect();
@@ -133,6 +131,7 @@ fn ready_node_says_so_by_its_exit_code() {
     assert!(ended.stderr.contains(&admin), "{}", ended.stderr);
 }
 
+#[cfg(target_os = "linux")]
 #[test]
 fn status_that_cannot_be_written_ends_with_74() {
     let node = ServedNode::start();
@@ -148,12 +147,12 @@ fn status_that_cannot_be_written_ends_with_74() {
 #[test]
 fn status_without_a_majority_claims_nothing_about_other_nodes() {
     let mut cluster = Cluster::start(&["a", "b", "c"]);
-    for dead in [cluster.processes.remove(2), cluster.processes.remove(1)] {
+    for dead in [cluster.nodes.remove(2).process, cluster.nodes.remove(1).process] {
         dead.signal(Signal::KILL);
         dead.wait();
     }
     let text = until("no raft leader is heard", || {
-        let text = run(&["status", "--admin", &cluster.admins[0]]).with_code(0).stdout;
+        let text = run(&["status", "--admin", cluster.admin(0)]).with_code(0).stdout;
         let text = String::from_utf8(text).unwrap();
         text.contains("health         unknown").then_some(text)
     });
@@ -164,12 +163,12 @@ fn status_without_a_majority_claims_nothing_about_other_nodes() {
 #[test]
 fn log_names_a_dead_node() {
     let mut cluster = Cluster::start(&["n1", "n2", "n3"]);
-    let dead = cluster.processes.remove(1);
-    dead.signal(Signal::KILL);
-    dead.wait();
+    cluster.kill(1);
     let is_named = |process: &Process| {
         let log = process.stderr();
         log.lines().any(|line| line.contains("the node is dead: it refuses connections node=\"n2\""))
     };
-    until("the raft leader logs the name", || cluster.processes.iter().any(is_named).then_some(()));
+    until("the raft leader logs the name", || {
+        cluster.nodes.iter().map(|node| &node.process).any(is_named).then_some(())
+    });
 }

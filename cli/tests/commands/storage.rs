@@ -6,9 +6,12 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use crate::cluster::{free, http, status, until_nodes};
-use crate::node::{ServedNode, serve_on_free_ports};
-use crate::process::{Process, Signal, command, run, until};
+use broky_cluster_tests::launch::NodeSpec;
+
+use crate::admin::{http, report, until_nodes, until_ready};
+use crate::cluster::{Cluster, founders};
+use crate::node::{ServedNode, refused_node, small_node};
+use crate::process::until;
 
 /// A small file system in memory. Dropping this value unmounts it.
 struct Disk(PathBuf);
@@ -75,14 +78,12 @@ impl Drop for Folder {
     }
 }
 
-/// Starts a node of a cluster, with these additional flags.
-fn serve(name: &str, peer: &str, admin: &str, join: &str, flags: &[&str]) -> Process {
-    let mut args = vec!["serve", "--name", name, "--workers", "4", "--memory", "64MiB", "--vbuckets", "16"];
-    args.extend(["--listen", "127.0.0.1:0", "--peer-listen", peer, "--admin-listen", admin, "--join", join]);
-    args.extend(flags);
-    Process::start(&mut command(&args))
+/// Describes a node that joins the cluster of `first`.
+fn joining(first: &NodeSpec, name: &str) -> NodeSpec {
+    NodeSpec { join: vec![first.peer], ..small_node(name) }
 }
 
+#[cfg(target_os = "linux")]
 #[test]
 #[ignore = "needs root, to mount a small file system"]
 fn first_start_without_room_ends_with_74_and_leaves_no_database() {
@@ -90,7 +91,7 @@ fn first_start_without_room_ends_with_74_and_leaves_no_database() {
     let data = disk.data();
     let flags = ["--name", "a", "--data-dir", &data];
     disk.fill();
-    let ended = run(&serve_on_free_ports(&flags)).with_code(74);
+    let ended = refused_node(&flags).with_code(74);
     assert!(ended.stderr.contains(&data) && ended.stderr.contains("No space left"), "{}", ended.stderr);
     assert_eq!(files(&data), ["control.lock"]);
     disk.make_room();
@@ -100,82 +101,75 @@ fn first_start_without_room_ends_with_74_and_leaves_no_database() {
     }
 }
 
+#[cfg(target_os = "linux")]
 #[test]
 #[ignore = "needs root, to mount a small file system"]
 fn node_whose_disk_is_full_for_a_moment_ends_with_74_and_rejoins() {
     let disk = Disk::mount();
-    let (peers, admins, data) = (free(3), free(3), disk.data());
-    let start = |at: usize, flags: &[&str]| {
-        let all = [&["--expect", "3"], flags].concat();
-        serve(["a", "b", "c"][at], &peers[at], &admins[at], &peers.join(","), &all)
-    };
-    let others = [start(0, &[]), start(1, &[])];
-    let on_disk = || start(2, &["--data-dir", &data]);
-    let mut node = on_disk();
-    let all = [("a", "alive"), ("b", "alive"), ("c", "alive")];
-    admins.iter().for_each(|admin| until_nodes(admin, &all));
+    let mut specs = founders(&["a", "b", "c"], &[]);
+    specs[2].data_dir = Some(disk.data().into());
+    let mut cluster = Cluster::start_from(&specs, ServedNode::spawn);
+    let mut node = cluster.nodes.remove(2).process;
+    let admin = cluster.admin(0);
     disk.fill();
     until("the control log has outgrown the disk", || {
         // Each of these requests adds an entry to the control log, even when it changes nothing.
-        http(&admins[0], "POST /nodes/c/drain?force=true HTTP/1.0\r\nhost: localhost\r\ncontent-length: 0\r\n\r\n");
+        for _ in 0..50 {
+            http(admin, "POST /nodes/c/drain?force=true HTTP/1.0\r\nhost: localhost\r\ncontent-length: 0\r\n\r\n");
+        }
         (!node.is_running()).then_some(())
     });
     let ended = node.wait().with_code(74);
     assert!(ended.stderr.contains("No space left"), "{}", ended.stderr);
     // A supervisor restarts the node at once. As long as the disk is full, the node must end before it registers, so
     // its incarnation must not change.
-    let incarnation = || status(&admins[0])?["cluster"]["nodes"][2]["incarnation"].as_u64();
+    let incarnation = || report(admin, "/status")?["cluster"]["nodes"][2]["incarnation"].as_u64();
     let before = until("the others answer", incarnation);
-    on_disk().wait().with_code(74);
+    ServedNode::spawn(&specs[2]).process.wait().with_code(74);
     assert_eq!(until("the others answer", incarnation), before);
     disk.make_room();
-    let node = on_disk();
-    admins.iter().for_each(|admin| until_nodes(admin, &all));
-    for process in others.into_iter().chain([node]) {
-        process.signal(Signal::TERM);
-        process.wait().with_code(0);
-    }
+    cluster.nodes.push(ServedNode::spawn(&specs[2]));
+    specs.iter().for_each(|spec| until_nodes(spec.admin, &[("a", "alive"), ("b", "alive"), ("c", "alive")]));
+    cluster.nodes.into_iter().for_each(ServedNode::stop);
 }
 
 #[test]
 fn replaced_node_that_is_started_again_ends_with_77_and_its_replacement_lives() {
     let folder = Folder::new("replaced");
     let data = folder.path();
-    let (peers, admins) = (free(4), free(4));
-    let start = |name: &str, at: usize, flags: &[&str]| serve(name, &peers[at], &admins[at], &peers[0], flags);
-    let a = start("a", 0, &["--expect", "1"]);
-    let old = || start("b", 1, &["--data-dir", data]);
-    let replaced = old();
-    until("it is ready", || http(&admins[1], "GET /readyz HTTP/1.0\r\n\r\n").contains(" 200 ").then_some(()));
-    let mut replacement = start("b", 2, &[]);
-    replaced.wait().with_code(77);
+    let first = founders(&["a"], &[]).remove(0);
+    let a = ServedNode::spawn(&first);
+    let old = joining(&first, "b").with(&["--data-dir", data]);
+    let replaced = ServedNode::spawn(&old);
+    until_ready(old.admin);
+    let mut replacement = ServedNode::spawn(&joining(&first, "b"));
+    replaced.process.wait().with_code(77);
     // Restart the replaced node twice, because Docker restarts a container whatever its exit code.
     for _ in 0..2 {
-        let ended = old().wait().with_code(77);
+        let ended = ServedNode::spawn(&old).process.wait().with_code(77);
         assert!(ended.stderr.contains(&format!("remove {data} or choose another --name")), "{}", ended.stderr);
     }
-    assert!(replacement.is_running());
-    let renamed = start("c", 3, &["--data-dir", data]);
-    until_nodes(&admins[0], &[("a", "alive"), ("b", "alive"), ("c", "alive")]);
+    assert!(replacement.process.is_running());
+    let renamed = ServedNode::spawn(&joining(&first, "c").with(&["--data-dir", data]));
+    until_nodes(first.admin, &[("a", "alive"), ("b", "alive"), ("c", "alive")]);
     drop((a, renamed));
 }
 
 #[test]
 fn node_that_was_replaced_while_it_was_away_leaves_its_replacement_alone() {
     let folder = Folder::new("away");
-    let (peers, admins) = (free(3), free(3));
-    let start = |name: &str, at: usize, flags: &[&str]| serve(name, &peers[at], &admins[at], &peers[0], flags);
-    let _a = start("a", 0, &["--expect", "1"]);
-    let old = || start("b", 1, &["--data-dir", folder.path()]);
-    let away = old();
-    until_nodes(&admins[0], &[("a", "alive"), ("b", "alive")]);
+    let first = founders(&["a"], &[]).remove(0);
+    let _a = ServedNode::spawn(&first);
+    let old = joining(&first, "b").with(&["--data-dir", folder.path()]);
+    let away = ServedNode::spawn(&old);
+    until_nodes(first.admin, &[("a", "alive"), ("b", "alive")]);
     drop(away);
     // As long as no other process has the node's name, the node may return.
-    let away = old();
-    until("it is back", || http(&admins[1], "GET /readyz HTTP/1.0\r\n\r\n").contains(" 200 ").then_some(()));
+    let away = ServedNode::spawn(&old);
+    until_ready(old.admin);
     drop(away);
-    let mut replacement = start("b", 2, &[]);
-    until("it is replaced", || http(&admins[2], "GET /readyz HTTP/1.0\r\n\r\n").contains(" 200 ").then_some(()));
-    old().wait().with_code(77);
-    assert!(replacement.is_running());
+    let mut replacement = ServedNode::spawn(&joining(&first, "b"));
+    until_ready(&replacement.admin);
+    ServedNode::spawn(&old).process.wait().with_code(77);
+    assert!(replacement.process.is_running());
 }

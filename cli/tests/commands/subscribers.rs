@@ -4,7 +4,8 @@ use std::fmt::Write as _;
 
 use serde_json::Value;
 
-use crate::cluster::{Cluster, http};
+use crate::admin::get;
+use crate::cluster::Cluster;
 use crate::node::ServedNode;
 use crate::process::{Process, Signal, command, run, until};
 
@@ -15,7 +16,7 @@ pub(crate) fn json(args: &[&str], admin: &str) -> Value {
 }
 
 pub(crate) fn metric(admin: &str, name: &str) -> f64 {
-    let page = http(admin, "GET /metrics HTTP/1.0\r\n\r\n");
+    let page = get(admin, "/metrics");
     let line = page.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_else(|| panic!("no {name} in {page}"));
     line.trim().parse().unwrap()
 }
@@ -40,7 +41,7 @@ fn reader_that_stands_still_is_listed_with_its_lag() {
     assert!(listed["lag_seconds"].as_f64().unwrap() > 0.0 && listed["address"].is_string(), "{listed}");
     assert!(near(metric(&node.admin, "broky_delivery_lag_messages ")));
     assert!(metric(&node.admin, "broky_delivery_lag_seconds ") > 0.0);
-    let overview = http(&node.admin, "GET /overview HTTP/1.0\r\n\r\n");
+    let overview = get(&node.admin, "/overview");
     let overview: Value = serde_json::from_str(overview.split_once("\r\n\r\n").unwrap().1).unwrap();
     assert!(near(overview["slowest"][0]["lag_messages"].as_f64().unwrap()), "{overview}");
     let top = run(&["top", "--once", "--admin", &node.admin]).with_code(0).stdout;
@@ -58,14 +59,14 @@ fn reader_that_stands_still_is_listed_with_its_lag() {
 #[test]
 fn any_node_lists_the_subscribers_of_all() {
     let cluster = Cluster::start(&["a", "b", "c"]);
-    let server = cluster.status(1)["address"].as_str().unwrap().to_owned();
+    let server = cluster.nodes[1].address.clone();
     let _reader = Process::start(&mut command(&["sub", "k", "--name", "reader", "--server", &server]));
     until("another node lists it", || {
-        let list = json(&["subscribers"], &cluster.admins[0]);
+        let list = json(&["subscribers"], cluster.admin(0));
         let subscriber = &list["subscribers"][0];
         (subscriber["name"] == "reader" && subscriber["node"] == "b").then_some(())
     });
-    let text = run(&["subscribers", "--admin", &cluster.admins[2]]).with_code(0).stdout;
+    let text = run(&["subscribers", "--admin", cluster.admin(2)]).with_code(0).stdout;
     assert!(String::from_utf8(text).unwrap().contains("reader"));
 }
 
@@ -89,16 +90,14 @@ fn explain_shows_who_gets_a_message() {
 #[test]
 fn metrics_tell_of_the_cluster() {
     let mut cluster = Cluster::start(&["a", "b", "c"]);
-    let admin = cluster.admins[0].clone();
+    let admin = cluster.admin(0).to_owned();
     until("all is well", || {
         (metric(&admin, "broky_cluster_vbuckets{fault=\"under_replicated\"}") == 0.0).then_some(())
     });
     assert_eq!(metric(&admin, "broky_cluster_nodes{state=\"alive\"}"), 3.0);
     until("all replicas are in sync", || (metric(&admin, "broky_cluster_replicas_in_sync ") == 48.0).then_some(()));
     until("it is ready", || (metric(&admin, "broky_ready ") == 1.0).then_some(()));
-    let dead = cluster.processes.remove(2);
-    dead.signal(Signal::KILL);
-    dead.wait();
+    cluster.kill(2);
     until("the dead node shows", || (metric(&admin, "broky_cluster_nodes{state=\"dead\"}") == 1.0).then_some(()));
     assert_eq!(metric(&admin, "broky_cluster_vbuckets{fault=\"under_replicated\"}"), 16.0);
     assert_eq!(metric(&admin, "broky_raft_has_leader "), 1.0);

@@ -37,7 +37,7 @@ fn unread_bytes(address: &str) -> u64 {
 fn node_that_died_ends_a_push_with_69() {
     let node = ServedNode::start();
     let mut push = push_that_works(&node, &["--timeout", "1"]);
-    let mut serve = node.into_process();
+    let mut serve = node.process;
     serve.signal(Signal::KILL);
     until("the node is gone", || (!serve.is_running()).then_some(()));
     push.write(b"two\nthree\n");
@@ -51,7 +51,7 @@ fn node_that_died_ends_a_push_with_69() {
 fn node_that_is_silent_ends_a_push_with_69_and_what_was_sent_is_unknown() {
     let node = ServedNode::start();
     let mut push = push_that_works(&node, &["--timeout", "1.5"]);
-    let serve = node.into_process();
+    let serve = node.process;
     serve.stop();
     push.write(b"two\nthree\n");
     let ended = push.wait().with_code(69);
@@ -73,7 +73,7 @@ fn late_line_does_not_prolong_a_push_to_a_silent_node() {
     let node = ServedNode::start();
     let timeout = Duration::from_secs(4);
     let mut push = push_that_works(&node, &["--timeout", "4"]);
-    let serve = node.into_process();
+    let serve = node.process;
     serve.stop();
     push.write(b"two\n");
     let started = Instant::now();
@@ -120,12 +120,13 @@ fn failure_is_told_while_no_input_comes() {
     node.stop();
 }
 
+#[cfg(target_os = "linux")]
 #[test]
 fn second_signal_ends_a_push_at_once_and_the_rest_is_unknown() {
     let node = ServedNode::start();
     let mut push = push_that_works(&node, &[]);
     let address = node.address.clone();
-    let serve = node.into_process();
+    let serve = node.process;
     serve.stop();
     let large = ["x".repeat(2048).as_bytes(), b"\n"].concat();
     push.write(&large.repeat(2));

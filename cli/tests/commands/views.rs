@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::cluster::http;
+use crate::admin::get;
 use crate::node::ServedNode;
 use crate::process::{run, until};
 use crate::subscribers::{json, metric};
@@ -20,7 +20,7 @@ fn all_views_show_the_lag_of_a_group_and_hide_its_subscription() {
     until("the group has read all", || {
         (json(&["groups"], &node.admin)["groups"][0]["lag_messages"] == 500).then_some(())
     });
-    let overview = http(&node.admin, "GET /overview HTTP/1.0\r\n\r\n");
+    let overview = get(&node.admin, "/overview");
     let overview: Value = serde_json::from_str(overview.split_once("\r\n\r\n").unwrap().1).unwrap();
     assert_eq!(overview["groups"][0]["lag_messages"], 500);
     assert_eq!(metric(&node.admin, "broky_group_lag_messages{group=\"mail\"}"), 500.0);

@@ -251,6 +251,7 @@ fn client_that_never_reads_misses_counted_messages_and_slows_nobody() {
     until("every message is received or counted", || (missed() + received == MESSAGES).then_some(()));
 }
 
+#[cfg(target_os = "linux")]
 #[test]
 fn disconnected_clients_leave_neither_messages_nor_load() {
     let gateway = Gateway::start(&["--metrics-interval", "0.1"]);
@@ -321,14 +322,9 @@ fn gateways_of_one_cluster_share_all_messages_in_one_order() {
 fn failure_of_the_leader_repeats_and_loses_no_message() {
     const MESSAGES: u32 = 20_000;
     let mut cluster = Cluster::start(&["a", "b", "c"]);
-    until("every vbucket has its replicas", || (cluster.status(0)["cluster"]["under_replicated"] == 0).then_some(()));
-    let address = |process: &Process| {
-        until("the node accepts clients", || {
-            let stderr = process.stderr();
-            stderr.split_whitespace().find_map(|word| word.strip_prefix("clients=")).map(str::to_owned)
-        })
-    };
-    let addresses: Vec<_> = cluster.processes.iter().map(address).collect();
+    cluster.until_replicated();
+    cluster.until_ready();
+    let addresses: Vec<_> = cluster.nodes.iter().map(|node| node.address.as_str()).collect();
     let gateway = Gateway::start(&["--server", &addresses.join(",")]);
     let mut client = gateway.subscribe(&["a"]);
     let leader = |admin: &str| {
@@ -336,9 +332,9 @@ fn failure_of_the_leader_repeats_and_loses_no_message() {
         let explained: Value = serde_json::from_slice(&run(&args).with_code(0).stdout).unwrap();
         explained["leader"].as_str().map(str::to_owned)
     };
-    let leader = until("a node leads the messages", || leader(&cluster.admins[0]));
+    let leader = until("a node leads the messages", || leader(cluster.admin(0)));
     let failed = ["a", "b", "c"].iter().position(|name| *name == leader).unwrap();
-    let mut failed = Some(cluster.processes.remove(failed));
+    let mut failed = Some(cluster.nodes.remove(failed).process);
     for batch in (0..MESSAGES).step_by(500) {
         let batch = batch..batch + 500;
         let frames: Vec<_> = batch.clone().flat_map(|at| publish("a", &number(at))).collect();
@@ -352,6 +348,7 @@ fn failure_of_the_leader_repeats_and_loses_no_message() {
     }
 }
 
+#[cfg(target_os = "linux")]
 #[test]
 fn server_and_its_node_end_together() {
     let gateway = Gateway::start(&[]);

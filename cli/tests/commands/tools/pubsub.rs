@@ -6,8 +6,8 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Instant;
 
-use crate::cluster::{Cluster, free};
-use crate::node::ServedNode;
+use crate::cluster::Cluster;
+use crate::node::{ServedNode, free};
 use crate::position::{folder, lines};
 use crate::process::{Ended, Process, Signal, command, run, until};
 
@@ -106,20 +106,20 @@ fn topic_has_one_publisher_until_it_is_killed() {
 fn lock_holds_on_every_node_and_ends_with_its_holder_and_node() {
     let names = ["a", "b", "c"];
     let mut cluster = Cluster::start(&names);
-    until("every vbucket has its replicas", || (cluster.status(0)["cluster"]["under_replicated"] == 0).then_some(()));
+    cluster.until_replicated();
     // The worst case: the node that grants the lock dies together with the publisher.
     let record = "!system/group/pubmsg.baf.news";
-    let explained = run(&["explain", record, "--partition", record, "--json", "--admin", &cluster.admins[0]]);
+    let explained = run(&["explain", record, "--partition", record, "--json", "--admin", cluster.admin(0)]);
     let explained: serde_json::Value = serde_json::from_slice(&explained.with_code(0).stdout).unwrap();
     let granting = names.iter().position(|name| explained["leader"] == *name).unwrap();
-    let servers = [granting, (granting + 1) % 3].map(|at| cluster.status(at)["address"].as_str().unwrap().to_owned());
+    let servers = [granting, (granting + 1) % 3].map(|at| cluster.nodes[at].address.clone());
     let start = |server: &String, args: &[&str]| {
         Process::start(&mut command(&[&["pubmsg", "news", "--server", server], args].concat()))
     };
     let holder = locked(start(&servers[0], &[]));
     let refused = start(&servers[1], &[]).wait().with_code(1);
     assert!(refused.stderr.contains("Topic already being used"), "{}", refused.stderr);
-    let node = cluster.processes.remove(granting);
+    let node = cluster.nodes.remove(granting).process;
     node.signal(Signal::KILL);
     holder.signal(Signal::KILL);
     let died = Instant::now();
@@ -227,7 +227,7 @@ fn frozen_reader_affects_no_other_and_continues_after_a_notice() {
         (read, last) = (read + 1, Some(number));
     }
     // The reported loss can be a little too high, because it includes evicted messages with other keys.
-    until("the loss is reported", || {
+    until(&format!("the loss of {} lines is reported", 60_000 - read), || {
         let lost = lost_lines(&frozen.stderr());
         (60_000..60_100).contains(&(read + lost)).then_some(())
     });
@@ -332,7 +332,7 @@ fn named_pipe_takes_lines_from_plain_shells() {
 
 #[test]
 fn publisher_and_reader_continue_when_their_broker_is_started_anew() {
-    let address = free(1).remove(0);
+    let address = free();
     let node = ServedNode::start_with(&["--listen", &address]);
     let mut reader = reader(&node, &["news"]);
     let mut publisher = publisher(&node, &["news"]);
@@ -398,7 +398,7 @@ fn line_that_is_too_long_is_reported_and_the_others_arrive() {
 
 #[test]
 fn commands_without_a_broker_end_with_69() {
-    let address = free(1).remove(0);
+    let address = free();
     for tool in ["pubmsg", "submsg"] {
         let ended = run(&[tool, "news", "--timeout", "0.3", "--server", &address]).with_code(69);
         assert!(ended.stderr.contains(&address), "{}", ended.stderr);

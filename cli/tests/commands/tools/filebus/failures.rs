@@ -7,6 +7,8 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
 use super::{Bus, RESIDUE, noise, read, read_line, records};
+#[cfg(target_os = "linux")]
+use crate::process::with_default_signals;
 use crate::process::{Process, Signal, command, until};
 
 /// Size of a chunk that does not fit in a pipe. So its consumer blocks before the acknowledgement.
@@ -90,21 +92,15 @@ fn chunk_of_a_killed_producer_stays() {
     assert_eq!(bus.names(), RESIDUE);
 }
 
-/// Whether this process ignores a signal, and so its children do too. A shell starts the background jobs of a script
-/// with SIGINT ignored.
-fn is_ignored(signal: Signal) -> bool {
-    let status = fs::read_to_string("/proc/self/status").unwrap();
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:")).unwrap();
-    u64::from_str_radix(mask.trim(), 16).unwrap() >> (signal.as_raw() - 1) & 1 == 1
-}
-
+#[cfg(target_os = "linux")]
 #[test]
 fn signals_end_every_process_and_the_stream_remains() {
     let bus = Bus::new("signals");
-    for signal in [Signal::INT, Signal::TERM].into_iter().filter(|signal| !is_ignored(*signal)) {
-        let idle = bus.join(&["--lossless", "consumer"]);
-        let lossy = bus.join(&["consumer"]);
-        let reading = bus.join(&["--lossless", "producer"]);
+    let join = |args: &[&str]| bus.joined(Process::start(&mut with_default_signals(bus.command(&["-v"]).args(args))));
+    for signal in [Signal::INT, Signal::TERM] {
+        let idle = join(&["--lossless", "consumer"]);
+        let lossy = join(&["consumer"]);
+        let reading = join(&["--lossless", "producer"]);
         for process in [idle, lossy, reading] {
             process.signal(signal);
             assert_eq!(process.wait().code, None, "the signal kills the process");
@@ -162,6 +158,7 @@ fn removed_folder_ends_waiting_consumers() {
     }
 }
 
+#[cfg(target_os = "linux")]
 #[test]
 fn full_stdout_leaves_the_chunk_in_place() {
     let bus = Bus::new("full");

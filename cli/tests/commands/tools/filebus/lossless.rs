@@ -109,6 +109,7 @@ fn processes_notice_changes_without_polling() {
     assert_eq!(outputs.iter().map(|ended| ended.stdout.len()).sum::<usize>(), input.len());
 }
 
+#[cfg(target_os = "linux")]
 #[test]
 fn polling_works_without_events() {
     let bus = Bus::new("polling");
@@ -138,6 +139,7 @@ fn chunks_of_the_bash_mode_are_whole_lines() {
 }
 
 /// Other tests read stdin from files and pipes.
+#[cfg(target_os = "linux")]
 #[test]
 fn stdin_can_be_a_socket_or_a_terminal() {
     let bus = Bus::new("stdin");

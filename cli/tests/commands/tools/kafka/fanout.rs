@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::mock::Kafka;
 use super::target::{Target, until_said};
-use crate::cluster::free;
+use crate::node::free;
 use crate::process::{DEADLINE, Process, until};
 
 fn fanout(target: &Target, listen: &str) -> Command {
@@ -32,7 +32,7 @@ fn ping(address: &str) -> std::io::Result<String> {
 
 #[test]
 fn record_right_after_the_pong_arrives() {
-    let (kafka, target, address) = (slow_kafka(), Target::start(), free(1).remove(0));
+    let (kafka, target, address) = (slow_kafka(), Target::start(), free());
     let _fanout = Process::start(fanout(&target, &address).args(["--kafka", &kafka.address(0)]));
     until("fanout answers", || ping(&address).ok().filter(|answer| answer == "+PONG\n"));
     kafka.append(&["a"]);

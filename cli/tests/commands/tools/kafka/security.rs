@@ -189,6 +189,7 @@ fn password_is_not_in_the_help_or_in_the_error_about_its_file() {
     assert_no_password(ended.stderr);
 }
 
+#[cfg(target_os = "linux")]
 #[test]
 fn password_is_not_in_the_list_of_processes() {
     let kafka = with_account(Kafka::start(), account());

@@ -1,0 +1,49 @@
+//! Plain HTTP requests to a node, and waits for the answers of its admin port.
+
+use std::io::{Read as _, Write as _};
+use std::net::{TcpStream, ToSocketAddrs};
+
+use serde_json::Value;
+
+use crate::process::{DEADLINE, until};
+
+/// Sends a whole request, and returns the answer with its head. Empty when nothing listens at the address.
+pub(crate) fn http(address: impl ToSocketAddrs, request: &str) -> String {
+    let Ok(mut stream) = TcpStream::connect(address) else { return String::new() };
+    let _ = stream.set_read_timeout(Some(DEADLINE));
+    let _ = stream.write_all(request.as_bytes());
+    let mut answer = String::new();
+    let _ = stream.read_to_string(&mut answer);
+    answer
+}
+
+/// Sends a GET request without headers. See [`http`].
+pub(crate) fn get(address: impl ToSocketAddrs, path: &str) -> String {
+    http(address, &format!("GET {path} HTTP/1.0\r\n\r\n"))
+}
+
+/// Whether a GET request has the status 200.
+pub(crate) fn is_ok(admin: impl ToSocketAddrs, path: &str) -> bool {
+    get(admin, path).split(' ').nth(1) == Some("200")
+}
+
+/// Requests a page in JSON. `None` when the node does not answer with JSON.
+pub(crate) fn report(admin: impl ToSocketAddrs, path: &str) -> Option<Value> {
+    serde_json::from_str(get(admin, path).split_once("\r\n\r\n")?.1).ok()
+}
+
+pub(crate) fn until_ready(admin: impl ToSocketAddrs) {
+    until("the node is ready", || is_ok(&admin, "/readyz").then_some(()));
+}
+
+/// Waits until a node reports exactly these nodes, each with its liveness. The names must be in alphabetical order.
+pub(crate) fn until_nodes(admin: impl ToSocketAddrs, expected: &[(&str, &str)]) {
+    until(&format!("the cluster has the nodes {expected:?}"), || {
+        let status = report(&admin, "/status")?;
+        let nodes = status["cluster"]["nodes"].as_array()?.iter();
+        let mut states: Vec<_> =
+            nodes.map(|it| it["name"].as_str().zip(it["liveness"].as_str())).collect::<Option<_>>()?;
+        states.sort_unstable();
+        (states == expected).then_some(())
+    });
+}

@@ -1,0 +1,70 @@
+//! Tests of the members of a cluster: start, status, drain, forget, a replaced node, and data directories.
+
+use broky_cluster_tests::launch::{NodeSpec, free_address};
+
+use crate::admin::{get, http, is_ok, until_nodes};
+use crate::cluster::founders;
+use crate::node::{ServedNode, refused_node, small_node};
+use crate::process::{run, until};
+
+#[test]
+fn two_nodes_form_a_cluster_and_one_is_replaced_drained_and_forgotten() {
+    let specs = founders(&["a", "b"], &[]);
+    let a = ServedNode::spawn(&specs[0]);
+    until("it waits, and says so", || get(&a.admin, "/readyz").contains("1 of 2 nodes have met").then_some(()));
+    let ended = run(&["status", "--ready", "--admin", &a.admin]).with_code(1);
+    assert!(ended.stderr.contains("not ready: 1 of 2 nodes have met"), "{}", ended.stderr);
+    let b = ServedNode::spawn(&specs[1]);
+    for admin in [&a.admin, &b.admin] {
+        until_nodes(admin, &[("a", "alive"), ("b", "alive")]);
+    }
+    let text = run(&["status", "--admin", &b.admin]).with_code(0).stdout;
+    let text = String::from_utf8(text).unwrap();
+    assert!(text.contains("raft           led by") && text.contains("* b"), "{text}");
+    // Start a second process with the same name. The first one must end and report the reason.
+    let usurper = ServedNode::spawn(&NodeSpec { join: vec![specs[0].peer], ..small_node("b") });
+    let ended = b.process.wait().with_code(77);
+    assert!(ended.stderr.contains("another process has registered as node \"b\""), "{}", ended.stderr);
+    until_nodes(&usurper.admin, &[("a", "alive"), ("b", "alive")]);
+    // The first process may have been the raft leader. Then the cluster needs a moment to elect another one.
+    until("the living node is not forgotten", || {
+        let ended = run(&["forget", "b", "--admin", &a.admin]);
+        (ended.code == Some(1) && ended.stderr.contains("drain it first")).then_some(())
+    });
+    let foreign = http(&a.admin, "POST /nodes/b/drain HTTP/1.0\r\nhost: evil.example\r\ncontent-length: 0\r\n\r\n");
+    assert!(foreign.contains(" 403 "), "{foreign}");
+    let form = "POST /nodes/b/drain HTTP/1.0\r\nhost: localhost\r\norigin: http://evil.example\r\n\r\n";
+    let form = http(&a.admin, form);
+    assert!(form.contains(" 403 "), "{form}");
+    let read = http(&a.admin, "GET /nodes/b/drain HTTP/1.0\r\nhost: localhost\r\n\r\n");
+    assert!(read.contains(" 405 "), "{read}");
+    for (request, status) in [("POST /groups//delete", " 404 "), ("GET /nodes/%ff/can-stop", " 400 ")] {
+        let answer = http(&a.admin, &format!("{request} HTTP/1.0\r\nhost: localhost\r\n\r\n"));
+        assert!(answer.contains(status), "{request}: {answer}");
+    }
+    until("it is drained", || (run(&["drain", "b", "--force", "--admin", &a.admin]).code == Some(0)).then_some(()));
+    a.stop();
+    usurper.stop();
+}
+
+#[test]
+fn node_that_waits_for_others_can_be_stopped() {
+    let node = ServedNode::spawn(&NodeSpec { join: vec![free_address().unwrap()], expect: Some(2), ..small_node("a") });
+    until("it answers", || is_ok(&node.admin, "/healthz").then_some(()));
+    node.stop();
+}
+
+#[test]
+fn data_directory_keeps_the_cluster_and_is_nobody_elses() {
+    let directory = std::env::temp_dir().join(format!("broky-commands-{}", std::process::id()));
+    let path = directory.to_str().unwrap().to_owned();
+    let node = ServedNode::start_with(&["--name", "a", "--data-dir", &path]);
+    let cluster = node.status()["cluster_id"].clone();
+    let taken = refused_node(&["--name", "a", "--data-dir", &path]).with_code(78);
+    assert!(taken.stderr.contains("--data-dir") && taken.stderr.contains("in use"), "{}", taken.stderr);
+    node.stop();
+    let node = ServedNode::start_with(&["--name", "a", "--data-dir", &path]);
+    assert_eq!(node.status()["cluster_id"], cluster);
+    node.stop();
+    let _ = std::fs::remove_dir_all(directory);
+}
