@@ -5,7 +5,7 @@ use std::path::Path;
 use anyhow::Context as _;
 use broky_net::tls::{ClientTls, NodeFiles};
 use broky_net::token::{TokenFile, TokenFileError, token_in};
-use broky_node::host_name;
+use broky_node::platform::host_name;
 
 use crate::args::{Args, Command, TlsArgs};
 use crate::shell::connect::{Token, use_tls, use_token};

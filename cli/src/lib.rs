@@ -17,6 +17,7 @@ mod tools;
 
 use crate::args::{Args, Command};
 use crate::operate::{explain, groups, nodes, set, status, subscribers, top};
+use crate::shell::platform::platform;
 use crate::shell::{exit, say};
 pub use crate::tools::lbroker;
 
@@ -32,9 +33,11 @@ pub fn main() -> std::process::ExitCode {
 
 fn run(args: Args) -> anyhow::Result<()> {
     identity::prepare(&args)?;
-    // `broky reply` does not disable huge pages, because the programs that it starts would inherit that setting.
+    // With huge pages of 2 MiB, an idle node takes twice the memory, and a busy node needs more CPU time per delivery.
+    // For allocations before this call, mimalloc's Cargo feature `no_thp` avoids them. `broky reply` keeps them, because
+    // the programs that it starts would inherit the setting.
     if !matches!(args.command, Command::Reply(_)) {
-        disable_huge_pages();
+        platform().disable_huge_pages();
     }
     match args.command {
         Command::Demo(args) => crate::demo::run(&args),
@@ -57,12 +60,4 @@ fn run(args: Args) -> anyhow::Result<()> {
         Command::Manual(args) => manual::run(&args),
         Command::Tool(tool) => crate::tools::run(&tool),
     }
-}
-
-/// Turns off transparent huge pages for this process. With these pages of 2 MiB, an idle node takes twice the memory,
-/// and a busy node needs more CPU time per delivery. For allocations before this call, mimalloc's Cargo feature
-/// `no_thp` avoids huge pages.
-fn disable_huge_pages() {
-    // Ignore an error: a kernel that has no huge pages refuses this call, and then there is nothing to turn off.
-    let _ = rustix::thread::disable_transparent_huge_pages(true);
 }

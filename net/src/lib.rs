@@ -9,7 +9,8 @@
 pub mod handshakes;
 #[cfg(feature = "node")]
 pub mod log_limit;
-#[cfg(feature = "node")]
+mod platform;
+#[cfg(all(feature = "node", unix))]
 pub mod port;
 pub mod tls;
 pub mod token;

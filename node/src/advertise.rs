@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::net::{Ipv6Addr, SocketAddr};
 
-use crate::process::host_name;
+use crate::platform::host_name;
 
 /// Returns the `host:port` that this node publishes for the listener with the address `bound`. `advertise` is the value
 /// of `--advertise`.

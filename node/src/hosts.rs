@@ -10,7 +10,7 @@ use http::{HeaderMap, Uri, header};
 use crate::advertise::split;
 use crate::config::NodeConfig;
 use crate::gateway::Origin;
-use crate::process::host_name;
+use crate::platform::host_name;
 
 /// Domains that public DNS never has. Kubernetes uses the last two for its Services.
 const PRIVATE_DOMAINS: [&str; 4] = [".localhost", ".internal", ".svc", ".cluster.local"];

@@ -8,8 +8,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
+use rustix::process::{Resource, getrlimit};
+
 use crate::config::NodeConfig;
-use crate::process::proc_number;
+use crate::platform;
 
 /// The memory that this process may use.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -38,11 +40,11 @@ impl MemoryLimit {
         let read = |path: &Path| fs::read_to_string(path).ok();
         let proc = |name: &str| read(&Path::new("/proc").join(name)).unwrap_or_default();
         let group = control_group_bytes(&proc("self/cgroup"), &proc("self/mountinfo"), read);
-        let soft_limit = |name| proc_number("self/limits", name);
-        let mapped = soft_limit("Max address space").map(|bytes| bytes.saturating_sub(UNUSED_ADDRESS_BYTES));
-        let process = mapped.into_iter().chain(soft_limit("Max data size")).min();
+        let soft_limit = |resource| getrlimit(resource).current;
+        let mapped = soft_limit(Resource::As).map(|bytes| bytes.saturating_sub(UNUSED_ADDRESS_BYTES));
+        let process = mapped.into_iter().chain(soft_limit(Resource::Data)).min();
         let limits = [
-            (proc_number("meminfo", "MemTotal:").and_then(|kib| kib.checked_mul(1024)), LimitSource::Machine),
+            (platform::memory_bytes(), LimitSource::Machine),
             (group, LimitSource::ControlGroup),
             (process, LimitSource::Process),
         ];

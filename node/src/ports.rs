@@ -48,8 +48,7 @@ impl Ports {
 }
 
 fn ephemeral_first() -> u16 {
-    let range = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap_or_default();
-    range.split_whitespace().next().and_then(|first| first.parse().ok()).unwrap_or(EPHEMERAL_FIRST)
+    crate::platform::ephemeral_port_first().unwrap_or(EPHEMERAL_FIRST)
 }
 
 #[cfg(test)]

@@ -33,8 +33,11 @@ mod _native {
     use crate::group::Member;
     #[pymodule_export]
     use crate::job::Job;
+    #[cfg(unix)]
     #[pymodule_export]
     use crate::logs::log_descriptor;
+    #[pymodule_export]
+    use crate::logs::log_to_port;
     #[pymodule_export]
     use crate::message::{Message, Outgoing};
     #[pymodule_export]

@@ -6,7 +6,6 @@
 
 use std::future::poll_fn;
 use std::io::{PipeReader, PipeWriter, Read as _, Write as _};
-use std::os::fd::AsRawFd as _;
 use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Wake, Waker};
@@ -151,14 +150,25 @@ impl Wakeups {
     }
 
     /// The descriptor that becomes readable after a wake-up.
+    #[cfg(unix)]
     fn fileno(&self) -> i32 {
-        self.0.reader.as_raw_fd()
+        std::os::fd::AsRawFd::as_raw_fd(&self.0.reader)
     }
 
     /// Takes the ids of the woken tasks. Call it only when the descriptor is readable.
     fn take(&self) -> PyResult<Vec<u64>> {
         (&self.0.reader).read_exact(&mut [0])?;
         Ok(std::mem::take(&mut *lock(&self.0.ids)))
+    }
+
+    /// Waits without the GIL for woken tasks, and takes their ids. After [`Wakeups::interrupt`], it can return none.
+    fn wait(&self, py: Python<'_>) -> PyResult<Vec<u64>> {
+        py.detach(|| self.take())
+    }
+
+    /// Lets one call of [`Wakeups::wait`] return without ids.
+    fn interrupt(&self) -> PyResult<()> {
+        Ok((&self.0.writer).write_all(&[0])?)
     }
 }
 

@@ -206,6 +206,54 @@ def test_events_of_the_rust_client_reach_logging(broky_node, caplog):
     assert 'group="work"' in caplog.text
 
 
+def test_logs_reach_logging_through_udp_as_on_windows(broky_node, script):
+    program = script("""
+        import logging, socket
+        from broky import _platform, _process
+        _platform.LogChannel.__init__.__defaults__ = (False,)
+        logging.basicConfig(level=logging.DEBUG, stream=sys.stdout, format="%(message).22s")
+        member = broky.connect().group("work", "jobs")
+        reader = _process._forwarder.channel._reader
+        socket.socket(type=socket.SOCK_DGRAM).sendto(b"\\x28from another program", reader.getsockname())
+        print(reader.family.name)
+        input()
+    """)
+    program.expect("AF_INET")
+    broky_node.process.kill()
+    program.expect("member lost its stream")
+    program.proceed()
+    assert program.finish()[::2] == (0, "")
+
+
+def test_event_loop_without_add_reader_is_woken_as_on_windows(broky_node, script):
+    program = script("""
+        import gc, threading, broky.aio
+
+        class Loop(asyncio.SelectorEventLoop):
+            def add_reader(self, *_):
+                raise NotImplementedError
+
+        def relays():
+            return sum(thread.name == "broky-wakeups" for thread in threading.enumerate())
+
+        async def main():
+            async with await broky.aio.connect() as client:
+                orders = await client.subscribe("orders")
+                waiting = asyncio.ensure_future(orders.receive())
+                await asyncio.gather(*(client.push("orders", "chair") for _ in range(100)))
+                print((await waiting).text, relays())
+
+        loop = Loop()
+        loop.run_until_complete(main())
+        loop.close()
+        del loop
+        while relays():
+            gc.collect()
+            time.sleep(0.01)
+    """)
+    assert program.finish() == (0, "chair 1\n", "")
+
+
 def test_generated_grpc_code_stays_importable(tmp_path, script, monkeypatch):
     (tmp_path / "broky" / "v1").mkdir(parents=True)
     (tmp_path / "broky" / "v1" / "broky_pb2.py").write_text("NAME = 'generated'")

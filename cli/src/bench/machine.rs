@@ -1,7 +1,6 @@
 //! The machine that the benchmark runs on. Values that cannot be determined stay empty.
 
-use std::fs::read_to_string;
-
+use broky_node::platform;
 use serde::Serialize;
 
 /// The machine and its state before the run.
@@ -18,19 +17,12 @@ pub(crate) struct Machine {
 
 impl Machine {
     pub(crate) fn probe() -> Self {
-        let read = |path| read_to_string(path).unwrap_or_default();
-        let field = |text: &str, name: &str| {
-            let line = text.lines().find(|line| line.starts_with(name)).unwrap_or_default();
-            line.split_once(':').map(|(_, value)| value.trim().to_owned()).unwrap_or_default()
-        };
-        let memory = field(&read("/proc/meminfo"), "MemTotal");
-        let memory_kib: u64 = memory.split(' ').next().and_then(|kib| kib.parse().ok()).unwrap_or_default();
         Self {
-            cpu: field(&read("/proc/cpuinfo"), "model name"),
+            cpu: platform::processor().unwrap_or_default(),
             cores: std::thread::available_parallelism().map_or(0, usize::from),
-            memory_mib: memory_kib >> 10,
-            kernel: read("/proc/sys/kernel/osrelease").trim().to_owned(),
-            load_before: read("/proc/loadavg").split(' ').next().and_then(|load| load.parse().ok()).unwrap_or_default(),
+            memory_mib: platform::memory_bytes().unwrap_or_default() >> 20,
+            kernel: rustix::system::uname().release().to_string_lossy().into_owned(),
+            load_before: platform::load_average().unwrap_or_default(),
         }
     }
 }

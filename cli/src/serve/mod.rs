@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use broky_net::tls::{NodeFiles, NodeTls};
-use broky_node::{Access, End, LimitSource, MemoryLimit, Node, NodeConfig, StartError, host_name};
+use broky_node::platform::host_name;
+use broky_node::{Access, End, LimitSource, MemoryLimit, Node, NodeConfig, StartError};
 use broky_proto::id::VBucketCount;
 use broky_proto::limits::MESSAGE_BYTES_HARD_MAX;
 use broky_ring::member::{Copies, REPLICAS_MAX};

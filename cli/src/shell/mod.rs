@@ -1,13 +1,13 @@
 //! The code that all commands of broky share: stdin, stdout, stderr, exit codes, signals, units, the runtime, and the
 //! first connection.
 //!
-//! The crates `args`, `ops`, `tools` and `cli` use it. It knows the protocol through the client library, and nothing of
-//! nodes.
+//! It knows the protocol through the client library, and nothing of nodes.
 
 pub(crate) mod back_pressure;
 pub(crate) mod connect;
 pub(crate) mod exit;
 pub(crate) mod group_flags;
+pub(crate) mod platform;
 pub(crate) mod runtime;
 pub(crate) mod say;
 pub(crate) mod settings;

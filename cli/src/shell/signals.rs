@@ -23,6 +23,7 @@ use rustix::process::Signal as Number;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::exit::{INTERRUPTED, fail};
+use super::platform::platform;
 
 /// The meaning of a signal for a command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -72,7 +73,7 @@ impl Signals<Ending> {
     pub(crate) fn of_command() -> io::Result<Self> {
         // Handle SIGHUP only if it is not ignored. `nohup` sets it to ignored, so that the command outlives its
         // terminal. A handler would undo that.
-        let hang_up = (!is_ignored(Number::HUP)).then_some((Ending::Terminate, Number::HUP));
+        let hang_up = (!platform().is_ignored(Number::HUP)).then_some((Ending::Terminate, Number::HUP));
         let others = [(Ending::Interrupt, Number::INT), (Ending::Terminate, Number::TERM)];
         Self::new(others.into_iter().chain(hang_up))
     }
@@ -89,7 +90,7 @@ impl Signals<NodeSignal> {
     pub(crate) fn of_node() -> io::Result<Self> {
         // Handle SIGQUIT only if it is not ignored. A shell sets it to ignored for a script's background jobs, so that
         // Ctrl-\ does not end them. A handler would undo that.
-        let quit = (!is_ignored(Number::QUIT)).then_some((NodeSignal::Stop, Number::QUIT));
+        let quit = (!platform().is_ignored(Number::QUIT)).then_some((NodeSignal::Stop, Number::QUIT));
         let others = [
             (NodeSignal::Stop, Number::INT),
             (NodeSignal::Stop, Number::TERM),
@@ -122,12 +123,4 @@ impl<T: Copy> Signals<T> {
         })
         .await
     }
-}
-
-/// Whether this process ignores the signal. A process inherits this setting from its parent.
-fn is_ignored(number: Number) -> bool {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or_default();
-    (mask >> (number.as_raw() - 1)) & 1 == 1
 }

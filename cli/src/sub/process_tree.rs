@@ -1,28 +1,47 @@
 //! Finds all processes of a shell command that `broky sub` runs, in order to signal each of them.
 //!
 //! A shell does not forward signals to its children. Signalling a separate process group would reach them, but such a
-//! group cannot read from the terminal. So this module finds the descendants in `/proc`.
+//! group cannot read from the terminal. So this module finds the descendants in the list of all processes.
+//!
+//! On Linux, this process adopts the command's orphans, so they stay descendants. Elsewhere, an orphan cannot be found
+//! or signalled. But it inherits the end of a pipe, which shows that it still runs.
 
-use std::{fs, io};
+use std::io::{self, PipeReader};
 
-use rustix::process::{Pid, Signal, getpid, kill_process, set_child_subreaper};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::{FdFlags, fcntl_setfd};
+use rustix::process::{Pid, Signal, getpid, kill_process};
 
-/// The descendants of this process, except those that already ran before [`ProcessTree::new`].
+use crate::shell::platform::platform;
+
+/// The descendants of this process, except those that already ran before [`ProcessTree::track`].
 pub(super) struct ProcessTree {
     /// The known processes, parents first.
     known: Vec<Pid>,
     /// Descendants that already ran before the shell command started, for example `tee` in `broky sub > >(tee log)`.
     inherited: Vec<Pid>,
+    /// Without adoption: a pipe whose other end all processes of the command hold.
+    orphans: Option<PipeReader>,
 }
 
 impl ProcessTree {
-    /// Call this before the shell command starts. This process then adopts the command's orphaned processes, so they
-    /// stay in the tree.
-    pub(super) fn new() -> io::Result<Self> {
-        set_child_subreaper(Some(getpid()))?;
-        let mut before = Self { known: Vec::new(), inherited: Vec::new() };
-        before.refresh();
-        Ok(Self { known: Vec::new(), inherited: before.known })
+    /// Tracks the processes that `start` starts, and returns its result.
+    pub(super) fn track<T>(start: impl FnOnce() -> T) -> io::Result<(Self, T)> {
+        let adopts = platform().adopt_orphans()?;
+        let mut before = Self { known: Vec::new(), inherited: Vec::new(), orphans: None };
+        before.refresh()?;
+        let pipe = (!adopts).then(io::pipe).transpose()?;
+        if let Some((_, writer)) = &pipe {
+            fcntl_setfd(writer, FdFlags::empty())?;
+        }
+        let started = start();
+        let orphans = pipe.map(|(reader, _)| reader);
+        Ok((Self { known: Vec::new(), inherited: before.known, orphans }, started))
+    }
+
+    /// Stops waiting for orphans that no signal can reach.
+    pub(super) fn forget_orphans(&mut self) {
+        self.orphans = None;
     }
 
     pub(super) fn signal(&self, signal: Signal) {
@@ -34,8 +53,8 @@ impl ProcessTree {
     }
 
     /// Removes the processes that have ended, and adds new descendants.
-    pub(super) fn refresh(&mut self) {
-        let living = living();
+    pub(super) fn refresh(&mut self) -> io::Result<()> {
+        let living = platform().living_processes()?;
         for list in [&mut self.known, &mut self.inherited] {
             list.retain(|listed| living.iter().any(|(process, _)| process == listed));
         }
@@ -46,25 +65,11 @@ impl ProcessTree {
         }) {
             self.known.push(*child);
         }
+        Ok(())
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.known.is_empty()
+        let is_open = |pipe| poll(&mut [PollFd::new(pipe, PollFlags::IN)], Some(&Timespec::default())) != Ok(1);
+        self.known.is_empty() && !self.orphans.as_ref().is_some_and(is_open)
     }
-}
-
-/// Each process that has not ended, with its parent.
-fn living() -> Vec<(Pid, Pid)> {
-    let parse = |text: &str| Pid::from_raw(text.parse().ok()?);
-    let read = |entry: fs::DirEntry| {
-        let process = parse(entry.file_name().to_str()?)?;
-        // The file begins with `PID (NAME) STATE PARENT`. The name can contain any bytes, even spaces and `)`, so split
-        // at the last `)`.
-        let stat = fs::read(entry.path().join("stat")).ok()?;
-        let stat = String::from_utf8_lossy(&stat);
-        let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
-        let (state, parent) = (fields.next()?, parse(fields.next()?)?);
-        (state != "Z").then_some((process, parent))
-    };
-    fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(read).collect()
 }

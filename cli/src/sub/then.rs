@@ -57,8 +57,9 @@ impl Then {
 
     /// Does the same as [`Then::start`], and tracks the command's processes for [`Then::stop`].
     pub(super) fn start_locked(command: &str, servers: &[String], stdin: Stdio) -> anyhow::Result<Self> {
-        let processes = ProcessTree::new().context("cannot track the processes of --then").or_exit(FAILED)?;
-        Ok(Self { processes: Some(processes), ..Self::start(command, servers, stdin)? })
+        let tracked = ProcessTree::track(|| Self::start(command, servers, stdin));
+        let (processes, then) = tracked.context("cannot track the processes of --then").or_exit(FAILED)?;
+        Ok(Self { processes: Some(processes), ..then? })
     }
 
     pub(super) fn is_running(&self) -> bool {
@@ -87,6 +88,7 @@ impl Then {
                 }
             }
         }
+        processes.forget_orphans();
         // Repeat SIGKILL until no process is left. One round can miss a child that was started after `processes` was
         // last refreshed.
         while !self.is_gone(&mut processes) {
@@ -97,7 +99,8 @@ impl Then {
 
     /// Refreshes `processes`, and returns whether the shell and all tracked processes have ended.
     fn is_gone(&self, processes: &mut ProcessTree) -> bool {
-        processes.refresh();
+        // After a failure, the known processes stay, and the next call tries again.
+        let _ = processes.refresh();
         processes.is_empty() && !self.ended.as_ref().is_some_and(oneshot::Receiver::is_empty)
     }
 

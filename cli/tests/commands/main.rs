@@ -50,6 +50,7 @@ mod secrets;
 mod secure;
 mod serve;
 mod settings;
+#[cfg(target_os = "linux")]
 mod signals;
 mod starts;
 mod status;

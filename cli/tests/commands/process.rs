@@ -40,6 +40,24 @@ pub(crate) fn command(args: &[&str]) -> Command {
     command
 }
 
+/// Generates two tests for a function that takes environment variables for its commands. The second test selects the
+/// code that macOS has in place of Linux's own calls.
+macro_rules! on_each_platform {
+    ($($claim:ident),* $(,)?) => {
+        mod native {
+            $(#[test] fn $claim() { super::$claim(&[]); })*
+        }
+        #[cfg(debug_assertions)]
+        mod posix {
+            $(#[test] fn $claim() { super::$claim(&[("BROKY_TEST_POSIX", "1")]); })*
+        }
+    };
+}
+pub(crate) use on_each_platform;
+
+/// The environment variables that [`on_each_platform`] passes.
+pub(crate) type Platform = &'static [(&'static str, &'static str)];
+
 /// A `broky` command that a shell starts after `setup`, for example `ulimit -n 150` or `exec 2>/dev/full`.
 pub(crate) fn command_after(setup: &str, args: &[&str]) -> Command {
     let mut shell = Command::new("/bin/sh");

@@ -73,7 +73,7 @@ fn log_filters_that_cannot_work_are_reported_and_the_node_runs() {
     for (filter, words) in [("info,broky=loud", "is no log filter"), ("warning", "hides all messages of broky")] {
         let spec = NodeSpec::on_free_ports().unwrap();
         let serve = Process::start(serve(&spec).env("BROKY_LOG", filter));
-        until_nodes(spec.admin, &[(&broky_node::host_name(), "alive")]);
+        until_nodes(spec.admin, &[(&broky_node::platform::host_name(), "alive")]);
         until("the filter is reported", || {
             let said = serve.stderr();
             (said.contains(filter) && said.contains(words)).then_some(())

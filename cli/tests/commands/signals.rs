@@ -2,11 +2,10 @@
 
 use crate::node::{ServedNode, lone_node, serve};
 use crate::position::folder;
-#[cfg(target_os = "linux")]
-use crate::process::with_default_signals;
-use crate::process::{Process, Signal, command_after, until};
+use crate::process::{Platform, Process, Signal, command_after, on_each_platform, until, with_default_signals};
 
-#[cfg(target_os = "linux")]
+on_each_platform!(publisher_whose_terminal_closes_prints_its_summary, nohup_protects_a_publisher);
+
 #[test]
 fn node_logs_signals_that_are_not_meant_to_stop_it_and_continues() {
     let node = ServedNode::start_as(&mut with_default_signals(&serve(&lone_node(&["--workers", "4"]))));
@@ -33,12 +32,10 @@ fn node_answers_sighup_with_the_files_that_it_reloads() {
     assert!(process.stderr().contains("reloads its access file and certificates"));
 }
 
-#[cfg(target_os = "linux")]
-#[test]
-fn publisher_whose_terminal_closes_prints_its_summary() {
+fn publisher_whose_terminal_closes_prints_its_summary(platform: Platform) {
     let node = ServedNode::start();
     let reader = node.subscribe(&["--count", "1"]);
-    let mut push = Process::start(&mut with_default_signals(&node.command(&["push", "k"])));
+    let mut push = Process::start(with_default_signals(&node.command(&["push", "k"])).envs(platform.to_vec()));
     push.write(b"one\n");
     assert_eq!(reader.wait().with_code(0).stdout, b"one\n");
     push.signal(Signal::HUP);
@@ -47,7 +44,6 @@ fn publisher_whose_terminal_closes_prints_its_summary() {
     node.stop();
 }
 
-#[cfg(target_os = "linux")]
 #[test]
 fn subscriber_whose_terminal_closes_keeps_its_position() {
     let node = ServedNode::start();
@@ -66,11 +62,11 @@ fn subscriber_whose_terminal_closes_keeps_its_position() {
     node.stop();
 }
 
-#[test]
-fn nohup_protects_a_publisher() {
+fn nohup_protects_a_publisher(platform: Platform) {
     let node = ServedNode::start();
     // Start `push` with SIGHUP ignored, as `nohup` does.
-    let mut push = Process::start(&mut command_after("trap '' HUP", &["push", "k", "--server", &node.address]));
+    let mut push =
+        Process::start(command_after("trap '' HUP", &["push", "k", "--server", &node.address]).envs(platform.to_vec()));
     let reader = node.subscribe(&["--count", "2"]);
     push.write(b"one\n");
     until("the message is stored", || (node.status()["pushed_messages"] == 1).then_some(()));

@@ -6,11 +6,18 @@ use rustix::process::{Pid, kill_process_group};
 
 use crate::node::ServedNode;
 use crate::position::lines;
-use crate::process::{Process, Signal, command_after, until};
+use crate::process::{Platform, Process, Signal, command_after, on_each_platform, until};
 
 const BROKY: &str = env!("CARGO_BIN_EXE_broky");
 /// The arguments that run a command under a lock. The command follows them.
 const LOCK: [&str; 8] = ["sub", "none", "--group", "l", "--exclusive", "--count", "0", "--then"];
+
+on_each_platform!(
+    terminated_holder_keeps_the_lock_until_its_command_has_ended,
+    holder_keeps_the_lock_for_the_orphans_of_its_command,
+    holder_escalates_on_further_signals,
+    holder_does_not_stop_children_that_it_inherited,
+);
 
 #[test]
 fn command_of_then_misses_none_of_its_own_messages() {
@@ -46,10 +53,9 @@ fn signal_does_not_wait_for_the_command_of_then() {
     node.stop();
 }
 
-#[test]
-fn terminated_holder_keeps_the_lock_until_its_command_has_ended() {
+fn terminated_holder_keeps_the_lock_until_its_command_has_ended(platform: Platform) {
     let node = ServedNode::start();
-    let lock = |command| node.run(&["sub", "none", "--group", "l", "--exclusive", "--count", "0", "--then", command]);
+    let lock = |command| Process::start(node.command(&[&LOCK[..], &[command]].concat()).envs(platform.to_vec()));
     // The signal ends the outer shell at once. The inner shell continues until the test closes stdin.
     let mut holder =
         lock(r#"sh -c 'trap "echo stopping; cat; exit" TERM; echo started; while :; do sleep .1; done'; true"#);
@@ -75,11 +81,11 @@ fn prefetched_messages_of_a_leaving_member_become_no_dead_letters() {
     node.stop();
 }
 
-#[test]
-fn holder_keeps_the_lock_for_the_orphans_of_its_command() {
+fn holder_keeps_the_lock_for_the_orphans_of_its_command(platform: Platform) {
     let node = ServedNode::start();
     let shell = r#"sh -c 'trap "" TERM; echo started; cat'; true"#;
-    let mut holder = Process::start(node.command(&[&LOCK[..], &[shell]].concat()).process_group(0));
+    let mut holder =
+        Process::start(node.command(&[&LOCK[..], &[shell]].concat()).envs(platform.to_vec()).process_group(0));
     until("the command runs", || holder.stderr().contains("started\n").then_some(()));
     // Suspend the holder, so that the outer shell ends first.
     holder.stop();
@@ -95,10 +101,11 @@ fn holder_keeps_the_lock_for_the_orphans_of_its_command() {
     node.stop();
 }
 
-#[test]
-fn holder_escalates_on_further_signals() {
+fn holder_escalates_on_further_signals(platform: Platform) {
     let node = ServedNode::start();
-    let holder = node.run(&[&LOCK[..], &["trap '' INT TERM; echo started; cat"]].concat());
+    let holder = Process::start(
+        node.command(&[&LOCK[..], &["trap '' INT TERM; echo started; cat"]].concat()).envs(platform.to_vec()),
+    );
     for line in ["started\n", "sends SIGTERM", "sends SIGKILL"] {
         until(line, || holder.stderr().contains(line).then_some(()));
         holder.signal(Signal::INT);
@@ -107,11 +114,10 @@ fn holder_escalates_on_further_signals() {
     node.stop();
 }
 
-#[test]
-fn holder_does_not_stop_children_that_it_inherited() {
+fn holder_does_not_stop_children_that_it_inherited(platform: Platform) {
     let node = ServedNode::start();
     let args = [&LOCK[..], &["exit 3", "--server", &node.address]].concat();
-    let mut holder = Process::start(&mut command_after("exec 3<&0; { cat <&3 & }", &args));
+    let mut holder = Process::start(command_after("exec 3<&0; { cat <&3 & }", &args).envs(platform.to_vec()));
     until("the holder ends", || (!holder.is_running()).then_some(()));
     assert_eq!(holder.finish(b"alive").with_code(1).stdout, b"alive");
     node.stop();

@@ -108,5 +108,5 @@ impl IntoFuture for Opener {
 pub(crate) fn default_name() -> String {
     let program = std::env::args_os().next().unwrap_or_default();
     let program = Path::new(&program).file_name().unwrap_or_default().to_string_lossy().into_owned();
-    format!("{program}@{}", rustix::system::uname().nodename().to_string_lossy())
+    format!("{program}@{}", gethostname::gethostname().to_string_lossy())
 }

@@ -1,7 +1,6 @@
 //! Reads certificates and keys from PEM files.
 
 use std::io;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -12,6 +11,7 @@ use rustls::sign::CertifiedKey;
 
 use super::error::TlsError;
 use super::provider;
+use crate::platform::{FileVersion, file_version};
 
 /// In place of the path of a CA file, this word means the CAs that the operating system trusts.
 const SYSTEM: &str = "system";
@@ -53,17 +53,13 @@ fn read_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|_| TlsError::content(path, reason))
 }
 
-/// The inode, size, mtime and ctime of each file. `None` for a missing file, and for a pipe.
-pub(crate) type Versions = Vec<Option<[i128; 4]>>;
+/// The version of each file. `None` for a missing file, and for a pipe.
+pub(crate) type Versions = Vec<Option<FileVersion>>;
 
-/// Reads the metadata that shows whether a file has changed. The mtime alone is not enough, because some programs
-/// preserve it when they replace a file. Links are followed, because Kubernetes updates a Secret by changing a link.
+/// Reads the metadata that shows whether a file has changed. Links are followed, because Kubernetes updates a Secret by
+/// changing a link.
 pub(crate) fn versions(files: &[PathBuf]) -> Versions {
-    let version = |file| {
-        let it = std::fs::metadata(file).ok().filter(std::fs::Metadata::is_file)?;
-        let change = i128::from(it.ctime()) * 1_000_000_000 + i128::from(it.ctime_nsec());
-        Some([it.ino().into(), it.len().into(), it.mtime().into(), change])
-    };
+    let version = |file| std::fs::metadata(file).ok().filter(std::fs::Metadata::is_file).map(|it| file_version(&it));
     files.iter().map(version).collect()
 }
 

@@ -19,7 +19,7 @@ mod files;
 #[cfg(feature = "node")]
 mod folder;
 mod forwarded;
-#[cfg(feature = "node")]
+#[cfg(all(feature = "node", unix))]
 mod issue;
 #[cfg(feature = "node")]
 mod node;
@@ -38,7 +38,7 @@ pub use files::read_text;
 pub(crate) use files::{Versions, versions};
 #[cfg(feature = "node")]
 pub use folder::NodeFiles;
-#[cfg(feature = "node")]
+#[cfg(all(feature = "node", unix))]
 pub use issue::{Issued, Subject, issue};
 #[cfg(feature = "node")]
 pub use node::NodeTls;

@@ -50,10 +50,7 @@ impl Stream {
     #[cfg(feature = "node")]
     pub fn limit_unsent(&self, bytes: u32) -> io::Result<()> {
         match self {
-            #[cfg(target_os = "linux")]
-            Self::Plain(socket) => socket2::SockRef::from(socket).set_tcp_notsent_lowat(bytes),
-            #[cfg(not(target_os = "linux"))]
-            Self::Plain(_) => Ok(()),
+            Self::Plain(socket) => crate::platform::limit_unsent(socket, bytes),
             Self::Tls(stream) => stream.get_ref().0.0.as_ref().map_or(Ok(()), |inner| inner.limit_unsent(bytes)),
         }
     }

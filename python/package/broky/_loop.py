@@ -11,7 +11,7 @@ import itertools
 import weakref
 from typing import TypeVar
 
-from . import _native
+from . import _native, _platform
 
 T = TypeVar("T")
 
@@ -22,11 +22,11 @@ class _Waiters:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.wakeups = _native.Wakeups()
         self.ids = itertools.count()
-        loop.add_reader(self.wakeups.fileno(), self._wake)
         self.futures: dict[int, asyncio.Future[None]] = {}
+        _platform.watch(loop, self.wakeups, self._wake)
 
-    def _wake(self) -> None:
-        for waiter in self.wakeups.take():
+    def _wake(self, woken: list[int]) -> None:
+        for waiter in woken:
             future = self.futures.get(waiter)
             if future is not None and not future.done():
                 future.set_result(None)

@@ -5,16 +5,13 @@ from __future__ import annotations
 import atexit
 import contextlib
 import logging
-import os
-import socket
 import threading
 
-from . import _native
+from . import _native, _platform
 from ._errors import InternalError
 
 EXIT_SECONDS = 2.0
 """How long the interpreter's exit waits for unsettled pushes and unsent acks."""
-LOG_LINE_BYTES_MAX = 8192
 
 log = logging.getLogger("broky")
 
@@ -23,23 +20,18 @@ class _LogForwarder:
     """A thread that logs the events of the Rust client. Each datagram is a byte with the level, and then the text."""
 
     def __init__(self) -> None:
-        self.reader, self.writer = socket.socketpair(type=socket.SOCK_DGRAM)
-        self.writer.setblocking(False)
-        os.dup2(self.writer.fileno(), _native.log_descriptor(), inheritable=False)
-        self.reader.setblocking(True)
+        self.channel = _platform.LogChannel()
         self.thread = threading.Thread(target=self._forward, name="broky-logs", daemon=True)
         self.thread.start()
 
     def stop(self) -> None:
         """Logs the remaining events. A daemon thread that writes during the interpreter's shutdown can abort it."""
-        with contextlib.suppress(BlockingIOError):
-            self.writer.send(b"")
+        self.channel.end()
         self.thread.join(EXIT_SECONDS)
-        self.writer.close()
 
     def _forward(self) -> None:
-        with self.reader:
-            while event := self.reader.recv(LOG_LINE_BYTES_MAX):
+        with contextlib.closing(self.channel):
+            while event := self.channel.receive():
                 log.log(event[0], "%s", event[1:].decode(errors="replace"))
 
 
@@ -56,7 +48,7 @@ def forward_logs() -> None:
 
 def install_hooks() -> None:
     """Registers the hooks. Exit handlers that a program registers after its import can still use their clients."""
-    os.register_at_fork(after_in_child=_handle_fork)
+    _platform.after_fork(_handle_fork)
     atexit.register(_finish)
 
 
@@ -64,8 +56,7 @@ def _handle_fork() -> None:
     global _forwarder, _starting
     _native.handle_fork()
     if _forwarder is not None:
-        _forwarder.reader.close()
-        _forwarder.writer.close()
+        _forwarder.channel.close()
     _forwarder, _starting = None, threading.Lock()
 
 

@@ -9,9 +9,10 @@ use super::args::FilebusArgs;
 use super::files::{Files, OrFail as _, is_at};
 use super::lock::Lock;
 use super::stream::Stream;
-use super::watch::{Change, Watch};
+use super::watch::Watch;
 use super::{report, report_chunk};
 use crate::shell::exit::{IO_ERROR, OrExit as _};
+use crate::shell::platform::Change;
 use crate::shell::stdio::Stdout;
 
 /// Size of the buffer for a chunk. A larger chunk is copied in parts.

@@ -11,8 +11,9 @@ use super::files::{Files, OrFail as _, is_at};
 use super::input::Input;
 use super::lock::{Guard, Lock};
 use super::stream::Stream;
-use super::watch::{Change, Watch};
+use super::watch::Watch;
 use super::{report, report_chunk};
+use crate::shell::platform::Change;
 
 /// Publishes chunks until the input ends. In lossless mode, the last producer to finish signals the end to the
 /// consumers. With `ends_for_all`, this producer signals the end even if other producers still write.

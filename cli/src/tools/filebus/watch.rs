@@ -1,4 +1,4 @@
-//! Waits until inotify reports a change of FILE, or until `--sleep-interval` has passed.
+//! Waits until the system reports a change of FILE, or until `--sleep-interval` has passed.
 //!
 //! The watch covers the folder of FILE, because it must also notice a FILE that does not exist yet.
 //!
@@ -7,39 +7,23 @@
 
 use std::ffi::OsString;
 use std::io;
-use std::mem::MaybeUninit;
-use std::os::fd::OwnedFd;
-use std::os::unix::ffi::OsStrExt as _;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::fs::inotify::{self, CreateFlags, Reader, WatchFlags};
 use rustix::io::Errno;
 
 use super::args::FilebusArgs;
 use super::files::Files;
 use super::report;
 use crate::shell::exit::{IO_ERROR, OrExit as _};
+use crate::shell::platform::{Change, FolderEvents, platform};
 use crate::shell::stdio::ReaderGone;
 use crate::shell::stdout::CLOSED_EVENTS;
 
-/// Size of the buffer for events. One event takes at most 272 bytes.
-const EVENT_BYTES: usize = 4096;
-
-/// The changes of FILE that a process waits for.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Change {
-    /// A consumer has removed FILE.
-    Removed,
-    /// A producer has made or replaced FILE.
-    Published,
-}
-
 pub(crate) struct Watch {
-    /// The inotify descriptor. `None` when inotify is off or unavailable. The process then checks FILE every
-    /// `--sleep-interval`.
-    events: Option<OwnedFd>,
+    /// `None` when file events are off or unavailable. The process then checks FILE every `--sleep-interval`.
+    events: Option<Box<dyn FolderEvents>>,
     /// Whether a wait fails when stdout has no reader.
     needs_reader: bool,
     /// The name of FILE in its folder.
@@ -48,21 +32,13 @@ pub(crate) struct Watch {
 }
 
 impl Watch {
-    /// Watches FILE. When inotify is unavailable, reports the error and polls every `--sleep-interval`.
+    /// Watches FILE. When the system refuses that, reports the error and polls every `--sleep-interval`.
     pub(crate) fn new(files: &Files, args: &FilebusArgs, change: Change) -> Self {
-        let flags = match change {
-            Change::Removed => WatchFlags::DELETE | WatchFlags::MOVED_FROM,
-            Change::Published => WatchFlags::MOVED_TO,
-        };
-        let start = || {
-            let events = inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC)?;
-            inotify::add_watch(&events, &files.folder, flags)?;
-            Ok(events)
-        };
-        let failed = |error: &Errno| {
+        let start = || platform().watch(&files.folder, change);
+        let failed = |error: &io::Error| {
             report(args, format_args!("no file events for {}: {error}", files.folder.display()));
         };
-        let events = if args.no_file_monitoring { None } else { start().inspect_err(failed).ok() };
+        let events = if args.no_file_monitoring { None } else { start().inspect_err(failed).ok().flatten() };
         let name = files.data.file_name().unwrap_or_default().to_owned();
         let needs_reader = change == Change::Published && !args.back_pressure;
         Self { events, needs_reader, name, interval: args.sleep_interval }
@@ -93,23 +69,9 @@ impl Watch {
             if watched.iter().any(|fd| fd.revents().intersects(CLOSED_EVENTS)) {
                 return Err(io::Error::from(ReaderGone)).context("cannot write to stdout").or_exit(IO_ERROR);
             }
-            if self.has_changed() {
+            if self.events.as_ref().is_some_and(|events| events.has_changed(&self.name)) {
                 return Ok(());
             }
         }
-    }
-
-    /// Reads all waiting events. Returns whether one of them concerns FILE.
-    fn has_changed(&self) -> bool {
-        let Some(events) = &self.events else { return false };
-        let mut buffer = [MaybeUninit::uninit(); EVENT_BYTES];
-        let mut reader = Reader::new(events, &mut buffer);
-        let mut has_changed = false;
-        while let Ok(event) = reader.next() {
-            // An event without a name concerns the folder itself, or reports dropped events. In both cases, FILE may
-            // have changed.
-            has_changed |= event.file_name().is_none_or(|name| name.to_bytes() == self.name.as_bytes());
-        }
-        has_changed
     }
 }

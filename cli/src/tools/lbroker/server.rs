@@ -110,7 +110,9 @@ async fn node_end(node: &mut Option<LocalNode>) -> anyhow::Error {
 
 /// Allows as many open files as the system permits this user. Each client needs one, and the usual limit is 1,024.
 fn raise_file_limit() {
+    /// macOS reports no maximum, but its older versions refuse more than this.
+    const FILES_MAX_MACOS: u64 = 10_240;
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
     // If this call fails, the old limit stays. `accept` then reports an error when the server reaches that limit.
-    let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum.or(Some(FILES_MAX_MACOS)), maximum });
 }

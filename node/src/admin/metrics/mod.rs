@@ -16,7 +16,7 @@ use self::record::{Kind, counter, gauge, labelled, seconds};
 use super::Admin;
 use super::json::Storage;
 use crate::log::dropped_log_lines;
-use crate::process;
+use crate::platform;
 use crate::worker::{GroupReport, Lag, Latencies, WorkerStats};
 
 /// All metrics of this node, in Prometheus' text format. `groups` are the consumer groups that it coordinates.
@@ -263,9 +263,11 @@ fn record_process(admin: &Admin) {
     labelled(Kind::Gauge, "broky_build_info", ("version", env!("CARGO_PKG_VERSION")), 1)
         .help("Always 1; the labels name the version.");
     gauge("broky_memory_max_bytes", admin.config.memory_bytes as u64).help("The memory budget.");
-    gauge("broky_process_resident_bytes", process::resident_bytes()).help("Resident memory of the process.");
-    gauge("broky_process_open_files", process::open_files()).help("Open file descriptors.");
-    gauge("broky_process_threads", process::threads()).help("Threads. It does not change while the node runs.");
+    gauge("broky_process_resident_bytes", platform::resident_bytes()).help("Resident memory of the process.");
+    gauge("broky_process_open_files", platform::open_files()).help("Open file descriptors.");
+    if let Some(threads) = platform::threads() {
+        gauge("broky_process_threads", threads).help("Threads. It does not change while the node runs.");
+    }
     gauge("broky_certificate_expires_seconds", admin.certificate_expires().unwrap_or_default())
         .help("When the certificate of this node expires, as a Unix time. 0 without TLS. Near: run broky cert again.");
     seconds("broky_process_uptime_seconds", admin.started.elapsed().as_secs_f64())

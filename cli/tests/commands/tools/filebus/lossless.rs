@@ -7,7 +7,9 @@ use std::thread;
 use std::time::Duration;
 
 use super::{Bus, RESIDUE, noise, read_line, records, sorted_lines, wait_for_all};
-use crate::process::{Process, until};
+use crate::process::{Platform, Process, on_each_platform, until};
+
+on_each_platform!(twelve_bytes_arrive_with_both_kinds_of_reading);
 
 #[test]
 fn every_byte_arrives_and_only_the_lock_file_remains() {
@@ -23,12 +25,12 @@ fn every_byte_arrives_and_only_the_lock_file_remains() {
 }
 
 /// The scenario from the tests of the original filebus.
-#[test]
-fn twelve_bytes_arrive_with_both_kinds_of_reading() {
-    let bus = Bus::new("twelve");
+fn twelve_bytes_arrive_with_both_kinds_of_reading(platform: Platform) {
+    let bus = Bus::new(&format!("twelve-{}", platform.len()));
     for reading in [&[][..], &["--blocking-read"]] {
-        let consumer = bus.start(&["--back-pressure", "consumer"]);
-        bus.start(&[&["--back-pressure", "producer"], reading].concat()).finish(b"twelve bytes").with_code(0);
+        let start = |args: &[&str]| Process::start(bus.command(args).envs(platform.to_vec()));
+        let consumer = start(&["--back-pressure", "consumer"]);
+        start(&[&["--back-pressure", "producer"], reading].concat()).finish(b"twelve bytes").with_code(0);
         assert_eq!(consumer.wait().with_code(0).stdout, b"twelve bytes");
     }
 }

@@ -1,0 +1,104 @@
+//! Facts about this process and its machine, which each system reports in its own way.
+//!
+//! Linux has them in `/proc`. Where that folder is missing, as on macOS, the functions ask `/dev/fd` and the program
+//! `sysctl`. Both exist on Linux too, so the tests compare them with `/proc`.
+
+use std::fs;
+use std::process::{Command, Stdio};
+
+/// The resident memory of this process, in bytes.
+pub(crate) fn resident_bytes() -> u64 {
+    memory_stats::memory_stats().map_or(0, |stats| stats.physical_mem as u64)
+}
+
+/// The number of threads of this process. Only Linux reports it.
+pub(crate) fn threads() -> Option<u64> {
+    proc_field("self/status", "Threads")?.parse().ok()
+}
+
+/// The number of file descriptors that this process has open.
+pub(crate) fn open_files() -> u64 {
+    let folder = fs::read_dir("/proc/self/fd").or_else(|_| fs::read_dir("/dev/fd"));
+    folder.map_or(0, |entries| entries.count() as u64)
+}
+
+/// The first port of the range from which the system picks the ports of outgoing connections.
+pub(crate) fn ephemeral_port_first() -> Option<u16> {
+    let range = fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").ok();
+    first_number(&range.or_else(|| sysctl("net.inet.ip.portrange.first"))?)
+}
+
+/// This machine's host name. It is `broky` when the system reports none.
+#[must_use]
+pub fn host_name() -> String {
+    match rustix::system::uname().nodename().to_string_lossy().trim() {
+        "" => "broky".to_owned(),
+        name => name.to_owned(),
+    }
+}
+
+/// The memory of this machine, in bytes.
+#[must_use]
+pub fn memory_bytes() -> Option<u64> {
+    match proc_field("meminfo", "MemTotal") {
+        Some(kib) => first_number::<u64>(&kib)?.checked_mul(1024),
+        None => first_number(&sysctl("hw.memsize")?),
+    }
+}
+
+/// The model name of this machine's processor.
+#[must_use]
+pub fn processor() -> Option<String> {
+    proc_field("cpuinfo", "model name").or_else(|| sysctl("machdep.cpu.brand_string"))
+}
+
+/// The load average of the last minute.
+#[must_use]
+pub fn load_average() -> Option<f64> {
+    first_number(&fs::read_to_string("/proc/loadavg").ok().or_else(|| sysctl("vm.loadavg"))?)
+}
+
+/// The value of the line `field: value` in `/proc/{file}`.
+fn proc_field(file: &str, field: &str) -> Option<String> {
+    let text = fs::read_to_string(format!("/proc/{file}")).ok()?;
+    let (_, value) = text.lines().filter_map(|line| line.split_once(':')).find(|(name, _)| name.trim() == field)?;
+    Some(value.trim().to_owned())
+}
+
+/// The value of a kernel variable. This starts a process, so do not call it periodically.
+fn sysctl(name: &str) -> Option<String> {
+    let output = Command::new("/usr/sbin/sysctl").args(["-n", name]).stdin(Stdio::null()).output().ok()?;
+    output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
+}
+
+fn first_number<T: std::str::FromStr>(text: &str) -> Option<T> {
+    text.split_whitespace().find_map(|word| word.parse().ok())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn this_process_and_machine_are_described() {
+        assert!(resident_bytes() > 1 << 20);
+        assert!(open_files() >= 3);
+        assert!(memory_bytes().unwrap() > resident_bytes());
+        assert!(ephemeral_port_first().unwrap() >= 1024);
+        assert!(load_average().unwrap() >= 0.0);
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn sysctl_agrees_with_proc() {
+        let range = sysctl("net.ipv4.ip_local_port_range").expect("sysctl is installed (Debian: procps)");
+        assert_eq!(first_number(&range), ephemeral_port_first());
+        assert_eq!(sysctl("no.such.variable"), None);
+    }
+
+    #[test]
+    fn load_average_is_read_in_the_forms_of_linux_and_macos() {
+        assert_eq!(first_number("1.50 0.60 0.70 2/345 6789"), Some(1.5));
+        assert_eq!(first_number("{ 1.50 0.60 0.70 }"), Some(1.5));
+    }
+}
