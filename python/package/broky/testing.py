@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import http.client
+import importlib.metadata
 import os
+import platform
 import shutil
 import socket
 import subprocess
@@ -25,15 +27,27 @@ HOST = "127.0.0.1"
 
 
 def find_binary() -> str:
-    """Returns the path of the program `broky`: from the variable `BROKY_BINARY`, or else from `PATH`."""
+    """Returns the path of the program `broky`: from the variable `BROKY_BINARY`, from this package, or from `PATH`."""
     wanted = os.environ.get("BROKY_BINARY", "").strip()
-    if found := shutil.which(wanted or "broky"):
+    if found := shutil.which(wanted or _installed_binary() or "broky"):
         return found
-    cause = f"BROKY_BINARY is {wanted!r}, which is no program" if wanted else "the program broky is not on PATH"
+    if wanted:
+        raise ConfigError(f"BROKY_BINARY is {wanted!r}, which is no program: set it to the path of broky, or unset it")
+    if platform.system() == "Windows":
+        raise ConfigError("a node needs Linux or macOS: run the tests in WSL, or connect to a node in Docker")
     raise ConfigError(
-        f"{cause}. The Python package has only the client. To get the program, run `cargo install --locked --path cli` "
-        "in a checkout of broky, or install its Debian package. Then add it to PATH, or set BROKY_BINARY to its path."
+        "the program broky is not on PATH, and this package was built without it. Install a wheel of a release, or run "
+        "`cargo install --locked --path cli` in a checkout of broky. Or set BROKY_BINARY to the program's path."
     )
+
+
+def _installed_binary() -> str | None:
+    """The program from this package's wheel. It is not on `PATH` unless the virtual environment is activated."""
+    with contextlib.suppress(importlib.metadata.PackageNotFoundError):
+        for file in importlib.metadata.files("broky") or ():
+            if file.parts[-2:] == ("bin", "broky") and os.path.isfile(path := str(file.locate())):
+                return os.path.normpath(path)
+    return None
 
 
 class Node:
