@@ -1,0 +1,193 @@
+"""The stages of `.ci/run`. Each is a bash command that runs in the root of the checkout, with the seed in `$SEED`.
+
+A stage stands below the stages that it needs. Otherwise, earlier stages start first. So builds that others wait for come early.
+"""
+
+from __future__ import annotations
+
+import enum
+import re
+from dataclasses import dataclass, field
+
+from tools import ROOT
+
+LEVELS = {
+    "quick": "for each commit: format, lint, and the tests of what changed",
+    "gate": "before a change lands",
+    "long": "for a release: the gate, many seeds, all chaos scenarios, Kubernetes, other platforms, benchmarks",
+}
+ALL, GATE, LONG = ("quick", "gate", "long"), ("gate", "long"), ("long",)
+
+
+class Load(enum.Enum):
+    """How a stage uses the machine, and so which other stages may run beside it."""
+
+    COMPUTES = enum.auto()  # has no deadline, and runs at the lowest priority
+    WAITS = enum.auto()  # has deadlines, but leaves room for another such stage
+    STRAINS = enum.auto()  # has deadlines, and needs the cores; only stages that compute run beside it
+    MEASURES = enum.auto()  # judges times, and runs alone
+
+
+@dataclass(frozen=True)
+class Stage:
+    name: str
+    levels: tuple[str, ...]  # none for a build, which runs when another stage needs it
+    load: Load
+    about: str
+    command: str
+    needs: tuple[str, ...] = ()
+    tools: tuple[str, ...] = ()  # of `tools.TOOLS`
+    # The folder of cargo that the stage locks. A stage with deadlines must not wait for a build of the lowest priority.
+    locks: str | None = None
+    variables: dict[str, str] = field(default_factory=dict)
+    minutes_max: int = 45
+
+
+def from_readme(start: str) -> str:
+    """A command as the README has it. When the README lacks it, the command fails."""
+    found = re.search(rf"^{re.escape(start)}.*", (ROOT / "README.md").read_text(), re.MULTILINE)
+    return found[0] if found else f"echo 'README.md lacks the command {start}' >&2; exit 1"
+
+
+# Copies, because cargo replaces the files in target/release while other stages use them.
+BROKY = "target/ci/broky"
+STATIC = "target/static/relinked/broky"
+WHEEL = "target/ci/wheel"
+# In the profile `dev`, the harness would need two cores for the usual rate of 5,000 messages a second.
+CHAOS = "target/debug/chaos --untimed --rate-max 1000"
+SHORT_CHAOS = f"{CHAOS} --binary {BROKY} --minutes 0.25"
+# Clippy checks each crate while it is compiled. A separate `cargo clippy` would check all crates a second time.
+CLIPPY = {"RUSTC_WORKSPACE_WRAPPER": str(ROOT / ".ci/clippy-rustc"), "CARGO_INCREMENTAL": "0"}
+# Without debug information, the tests compile and link faster. A failed test still names its file and line.
+DEBUG = {**CLIPPY, "CARGO_PROFILE_DEV_DEBUG": "0"}
+HOURS = 12 * 60
+
+COMPUTES, WAITS, STRAINS, MEASURES = Load
+TABLE = [
+    Stage("format", ALL, WAITS, "rustfmt",
+          "for folder in . python fuzz proto/generate; do cargo fmt --all --check --manifest-path $folder/Cargo.toml; done"),
+    Stage("lint-python", ALL, WAITS, "ruff and mypy, for all Python code", ".ci/lint-python", tools=("lint",)),
+    Stage("runner", GATE, WAITS, "the tests of .ci/run itself", "python3 -B -m unittest discover --start-directory .ci"),
+    Stage("changed", ("quick",), STRAINS, "clippy, and the tests of the changed crates", ".ci/changed", locks="debug"),
+    Stage("workflows", GATE, WAITS, "actionlint, for the hosted CI", "actionlint", tools=("audit",)),
+    Stage("dependencies", GATE, WAITS, "cargo-deny: licences, sources and duplicates",
+          "cargo deny --locked check licenses sources bans; cargo deny --locked --manifest-path python/Cargo.toml check"
+          " --config deny.toml --allow unmatched-skip --allow unnecessary-skip licenses sources bans",
+          tools=("audit",)),
+    Stage("chart", GATE, WAITS, "lints and renders the Helm chart", "scripts/check/chart", tools=("helm", "prometheus")),
+
+    Stage("build-release", (), COMPUTES, "the optimized program",
+          f"cargo build --release --locked; install target/release/broky {BROKY}", locks="release"),
+    Stage("clippy", GATE, COMPUTES, "clippy on all Rust code, while it compiles the tests",
+          "cargo build --workspace --all-targets --locked", locks="debug", variables=DEBUG),
+    Stage("build-static", (), WAITS, "links that program statically", "scripts/build-static --relink",
+          needs=("build-release",), tools=("linux",), locks="release"),
+    Stage("demo", GATE, STRAINS, "the README's demo, and one with four workers",
+          f"{from_readme('cargo run --release -- demo')}; {BROKY} demo README.md --workers 4 --lines 500000",
+          needs=("build-release",), locks="release"),
+    Stage("build-wheel", (), COMPUTES, "the Python client for manylinux, with clippy", f"scripts/build-wheel --out {WHEEL}",
+          tools=("wheels",), locks="python", variables=CLIPPY),
+    Stage("build-released", (), COMPUTES, "the last release", "scripts/build-released last",
+          tools=("linux", "history"), locks="release"),
+
+    Stage("tests", GATE, STRAINS, "the README's test command", from_readme("cargo test --workspace"),
+          needs=("clippy",), tools=("linux",), locks="debug", variables=DEBUG),
+    Stage("root-tests", GATE, WAITS, "the tests that need root, Docker or IPv6", "cargo test --workspace --test commands -- --ignored",
+          needs=("clippy",), tools=("linux", "root", "docker"), locks="debug", variables=DEBUG),
+    Stage("chaos", GATE, STRAINS, "nine chaos scenarios of 15 seconds", f"""
+          {SHORT_CHAOS} --tls --scenario bounce
+          {SHORT_CHAOS} --scenario pause --scenario overlap --scenario total --scenario replace
+          {SHORT_CHAOS} --scenario backlog --scenario changes
+          {SHORT_CHAOS} --workers 1,4,16 --scenario churn
+          {SHORT_CHAOS} --workers 1 --scenario partition""", needs=("clippy", "build-release"), tools=("linux",)),
+    Stage("accept", GATE, STRAINS, "the promises of one node, with 1 GiB", f"scripts/check/accept --quick --binary {BROKY}",
+          needs=("build-release",), tools=("linux",)),
+    Stage("alerts", GATE, WAITS, "each alert fires for its cause, and none in a rolling restart",
+          f"scripts/check/alerts --binary {BROKY}", needs=("build-release",), tools=("linux", "prometheus")),
+    Stage("starved", GATE, WAITS, "a founding and a rolling restart on a starved host",
+          f"scripts/check/starved --binary {BROKY}", needs=("build-release",), tools=("linux",)),
+    Stage("queues", GATE, STRAINS, "groups as work queues, on five nodes", f"scripts/check/queues --binary {BROKY}",
+          needs=("build-release",), tools=("linux",)),
+    Stage("interop", GATE, WAITS, "generated gRPC clients, reflection and promtool", f"scripts/check/interop --binary {BROKY}",
+          needs=("build-release",), tools=("linux", "clients", "prometheus")),
+    Stage("page", GATE, STRAINS, "the status page in a browser", f"scripts/check/page --binary {BROKY}",
+          needs=("build-release",), tools=("linux", "browser")),
+    Stage("http", GATE, STRAINS, "HTTP in a browser behind nginx, while nodes are killed",
+          f"scripts/check/http --binary {BROKY}", needs=("build-release",), tools=("linux", "browser")),
+    Stage("compose", GATE, WAITS, "three containers, one of them killed; then with TLS",
+          f"scripts/check/compose --binary {STATIC}", needs=("build-static",), tools=("docker",)),
+    Stage("chaos-containers", GATE, STRAINS, "chaos with containers that are cut off",
+          f"{CHAOS} --containers --binary {STATIC} --minutes 0.3 --scenario partition",
+          needs=("clippy", "build-static"), tools=("docker",)),
+    Stage("python", GATE, WAITS, "the Python package: mypy, its stubs and its tests",
+          f"scripts/check/python --binary {BROKY} --wheel {WHEEL}/*.whl", needs=("build-release", "build-wheel")),
+    Stage("readme", GATE, STRAINS, "pastes the README's blocks into a shell",
+          f"scripts/check/readme --binary {BROKY} --wheel {WHEEL}/*.whl",
+          needs=("build-release", "build-wheel"), tools=("linux", "curl")),
+    Stage("upgrade", GATE, STRAINS, "an upgrade from the last release, one node at a time and under load",
+          f"scripts/check/upgrade --binary {BROKY}", needs=("build-release", "build-released")),
+    Stage("kafka", GATE, WAITS, "fanout and the Kafka source, with librdkafka's mock cluster",
+          f"scripts/check/kafka --binary {BROKY}", needs=("build-release", "build-released"), tools=("clients",)),
+    # Nothing keeps this Debian package, so it needs no good compression.
+    Stage("build-files", (), COMPUTES, "all files of a release, around the static program",
+          f"scripts/release --binary {STATIC} --out target/ci/files", needs=("build-static", "build-wheel"),
+          tools=("wheels",), locks="python", variables={**CLIPPY, "DPKG_DEB_COMPRESSOR_LEVEL": "1"}),
+    Stage("packages", GATE, WAITS, "installs the wheel, the Debian package and the archive",
+          "scripts/check/package target/ci/files", needs=("build-files",), tools=("wheels",)),
+
+    # Its own settings optimize all its libraries, which takes minutes and saves seconds.
+    Stage("build-semver", (), COMPUTES, "cargo-semver-checks",
+          "cargo install cargo-semver-checks@0.51.0 --locked --debug --root target/tools/semver"
+          """ --config 'profile.dev.package."*".opt-level=0'""",
+          variables={"CARGO_PROFILE_DEV_DEBUG": "0", "CARGO_INCREMENTAL": "0"}),
+    Stage("platforms", GATE, COMPUTES, "clippy for macOS and Windows, with the oldest supported Rust",
+          "scripts/check/platforms", tools=("cross",), locks="cross", variables={"CARGO_INCREMENTAL": "0"}),
+    Stage("interface", GATE, COMPUTES, "compares the Rust and Python interfaces with the last release",
+          "PATH=$PWD/target/tools/semver/bin:$PATH scripts/check/interface",
+          needs=("build-semver",), tools=("linux", "history", "griffe"), variables={"CARGO_INCREMENTAL": "0"}),
+    Stage("fuzz", GATE, COMPUTES, "20,000 inputs for each fuzz target", "scripts/check/fuzz --dev --inputs 20000",
+          tools=("linux",), locks="fuzz", variables={"CARGO_PROFILE_DEV_DEBUG": "0", "CARGO_INCREMENTAL": "0"}),
+    Stage("sim", GATE, COMPUTES, "300 seeds of the simulator", "target/debug/sim --seeds 300", needs=("clippy",)),
+    Stage("planted-bugs", GATE, COMPUTES, "the simulator and the checker find each planted bug",
+          "scripts/check/planted-bugs --binary target/debug/sim", needs=("clippy",)),
+
+    Stage("build-harness", (), COMPUTES, "the optimized simulator and chaos harness",
+          "cargo build --release --locked --package cluster-tests --bin sim --bin chaos",
+          tools=("linux",), locks="release"),
+    Stage("build-dist", (), COMPUTES, "the static program with link-time optimization", "scripts/build-static",
+          tools=("linux",), minutes_max=HOURS),
+    Stage("build-0.2.0", (), COMPUTES, "release 0.2.0", "scripts/build-released 0.2.0",
+          tools=("linux", "history"), locks="release"),
+    Stage("upgrade-0.2.0", LONG, STRAINS, "the upgrade and the Kafka source's handover, from 0.2.0", f"""
+          scripts/check/upgrade --binary {BROKY} --release 0.2.0
+          scripts/check/kafka --binary {BROKY} --old target/released/0.2.0/broky check_released""",
+          needs=("build-release", "build-0.2.0"), tools=("clients",)),
+    Stage("release", LONG, STRAINS, "builds and installs the files of a release",
+          "scripts/release; scripts/check/package target/files", needs=("build-dist", "build-wheel"),
+          tools=("wheels",), locks="python", variables=CLIPPY),
+    Stage("from-git", LONG, STRAINS, "installs both clients from the git URL of HEAD", f"scripts/check/from-git --binary {BROKY}",
+          needs=("build-release",), tools=("history",)),
+    Stage("macos", LONG, COMPUTES, "links the program for macOS", "scripts/check/platforms --macos",
+          tools=("cross", "wheels"), locks="cross", variables={"CARGO_INCREMENTAL": "0"}),
+    Stage("build-arm64", (), COMPUTES, "the static program for arm64",
+          "CARGO_TARGET_DIR=target/cross scripts/build-static --relink --target aarch64-unknown-linux-gnu",
+          tools=("linux", "cross", "arm64"), locks="cross"),
+    Stage("arm64", LONG, STRAINS, "the demo of the arm64 program, under qemu-user", "scripts/check/platforms --arm64",
+          needs=("build-arm64",), tools=("arm64",)),
+    Stage("accept-long", LONG, STRAINS, "the promises of one node with 10 GiB, and backlogs of a million jobs",
+          f"scripts/check/accept --binary {BROKY}; scripts/check/queues --binary {BROKY} scale",
+          needs=("build-release",), tools=("linux",)),
+    Stage("kubernetes", LONG, STRAINS, "the Helm chart on a real Kubernetes, under load",
+          f"scripts/check/kubernetes --binary {BROKY}", needs=("build-release",), tools=("linux", "root", "kubernetes")),
+    Stage("sim-long", LONG, COMPUTES, "new seeds of the simulator: $SEEDS, or 20,000",
+          'target/release/sim --from "$SEED" --seeds "${SEEDS:-20000}"', needs=("build-harness",), minutes_max=HOURS),
+    Stage("fuzz-long", LONG, COMPUTES, "each fuzz target with the address sanitizer: for $MINUTES, or 10",
+          'scripts/check/fuzz --minutes "${MINUTES:-10}"', tools=("linux",), locks="fuzz", minutes_max=HOURS),
+    Stage("chaos-long", LONG, MEASURES, "all chaos scenarios with their time limits: for $MINUTES each, or 2",
+          f'target/release/chaos --binary {BROKY} --all --seed "$SEED" --minutes "${{MINUTES:-2}}"',
+          needs=("build-release", "build-harness"), minutes_max=HOURS),
+    Stage("benchmarks", LONG, MEASURES, "broky against nats-server: $RUNS runs, or 5",
+          'scripts/compare --broky target/static/release/broky --runs "${RUNS:-5}"',
+          needs=("build-dist",), tools=("nats",), minutes_max=HOURS),
+]
+STAGES = {stage.name: stage for stage in TABLE}

@@ -1,0 +1,161 @@
+"""The tools that stages need, and how this machine gets them.
+
+Python packages, conda-forge's programs and their pinned versions go to target/tools. Debian's packages need root.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+from collections.abc import Callable
+from functools import cache, partial
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[1]
+FOLDER = ROOT / "target/tools"
+RUST_MIN = re.findall(r'^rust-version = "(.*)"', (ROOT / "Cargo.toml").read_text(), re.MULTILINE)[0]
+
+
+class ToolError(Exception):
+    """A tool cannot be provided. The text is one line with the cause and the cure."""
+
+
+class Unavailable(ToolError):
+    """This machine lacks something that no installation from here can give it."""
+
+
+def check_rust() -> None:
+    """Fails unless the compiler on PATH can build broky."""
+    said = subprocess.run(["rustc", "--version"], capture_output=True, text=True, check=False) if shutil.which("rustc") else None
+    found = said and re.match(r"rustc (\d+)\.(\d+)", said.stdout)
+    if not found:
+        raise ToolError(f"there is no Rust compiler on PATH: install Rust {RUST_MIN} or later, with rustup")
+    if [int(found[1]), int(found[2])] < [int(part) for part in RUST_MIN.split(".")[:2]]:
+        raise ToolError(f"Rust {found[1]}.{found[2]} is too old, broky needs {RUST_MIN}: run rustup update")
+
+
+@cache
+def provide(name: str) -> list[Path]:
+    """Installs a tool of `TOOLS` if it is missing. Returns the folders that a stage needs on its PATH."""
+    return TOOLS[name]() or []
+
+
+def install(what: str, *command: str | Path) -> None:
+    FOLDER.mkdir(parents=True, exist_ok=True)
+    log = FOLDER / "install.log"
+    with log.open("ab") as output:
+        variables = {**os.environ, "DEBIAN_FRONTEND": "noninteractive"}
+        if subprocess.run(command, env=variables, stdin=subprocess.DEVNULL, stdout=output, stderr=output, check=False).returncode:
+            raise ToolError(f"the installation of {what} failed: {log.relative_to(ROOT)} has the reason")
+
+
+def once(folder: Path, packages: tuple[str, ...], create: Callable[[], None]) -> list[Path]:
+    """Fills a folder, unless it has these packages."""
+    stamp = folder / "packages"
+    if not stamp.exists() or stamp.read_text().splitlines() != list(packages):
+        shutil.rmtree(folder, ignore_errors=True)
+        create()
+        stamp.write_text("\n".join(packages))
+    return [folder / "bin"]
+
+
+def pip(name: str, *packages: str) -> list[Path]:
+    folder = FOLDER / name
+
+    def create() -> None:
+        if not succeeds(sys.executable, "-c", "import ensurepip"):
+            apt("python3-venv")
+        install("a virtual environment", sys.executable, "-m", "venv", folder)
+        install(", ".join(packages), folder / "bin/pip", "install", "--disable-pip-version-check", *packages)
+
+    return once(folder, packages, create)
+
+
+def conda(name: str, *packages: str) -> list[Path]:
+    folder = FOLDER / name
+
+    def create() -> None:
+        if not shutil.which("micromamba"):
+            raise Unavailable(f"{packages[0]} comes from conda-forge: install micromamba")
+        install(", ".join(packages), "micromamba", "create", "--yes", "--prefix", folder, "--channel", "conda-forge", *packages)
+
+    return once(folder, packages, create)
+
+
+def debian(**programs: str) -> None:
+    """Installs the package of each missing program. In a keyword, `_` stands for `-`."""
+    path = os.environ["PATH"] + ":/usr/sbin"
+    missing = [packages for program, packages in programs.items() if not shutil.which(program.replace("_", "-"), path=path)]
+    if missing:
+        apt(*" ".join(missing).split())
+
+
+def apt(*packages: str) -> None:
+    if os.geteuid() != 0 or not shutil.which("apt-get"):
+        raise Unavailable(f"programs are missing: install what Debian has in {', '.join(packages)}")
+    update_apt()
+    install(", ".join(packages), "apt-get", "install", "--yes", "--no-install-recommends", *packages)
+
+
+@cache
+def update_apt() -> None:
+    install("Debian's package lists", "apt-get", "update")
+
+
+def succeeds(*command: str) -> bool:
+    return bool(shutil.which(command[0])) and subprocess.run(command, capture_output=True, check=False).returncode == 0
+
+
+def require(has: bool, reason: str) -> None:
+    if not has:
+        raise Unavailable(reason)
+
+
+def linux() -> None:
+    require(sys.platform == "linux", "this stage needs Linux: run it in a virtual machine or in hosted CI")
+    debian(sysctl="procps")
+
+
+def docker() -> None:
+    require(succeeds("docker", "info"), "no Docker engine answers: install and start Docker")
+    has_compose = succeeds("docker-compose", "version") or succeeds("docker", "compose", "version")
+    require(has_compose, "docker-compose is missing: install it, or Docker's compose plugin")
+
+
+def history() -> None:
+    is_shallow = subprocess.run(["git", "rev-parse", "--is-shallow-repository"], capture_output=True, check=False).stdout
+    require(is_shallow.strip() == b"false", "the released commits are missing: use a git clone, and run git fetch --unshallow")
+
+
+def kubernetes() -> None:
+    require((ROOT.parent / "shared/kubernetes/up").exists(),
+            "../shared/kubernetes is missing: give scripts/check/kubernetes another folder with --kubernetes")
+    require(Path("/sys/fs/cgroup/memory").is_dir(), "this Kubernetes needs cgroups of version 1: use another machine")
+
+
+WHEEL_TOOLS = (ROOT / "python/requirements-build.txt").read_text().splitlines()
+TARGETS = ("aarch64-apple-darwin", "aarch64-unknown-linux-gnu", "x86_64-pc-windows-msvc")
+TOOLS: dict[str, Callable[[], list[Path] | None]] = {
+    "linux": linux,
+    "root": lambda: require(os.geteuid() == 0, "this stage mounts file systems: run it as root"),
+    "docker": docker,
+    "history": history,
+    "kubernetes": kubernetes,
+    "lint": partial(pip, "lint", "ruff==0.17.7", "mypy==2.4.1"),
+    "clients": partial(pip, "clients", "grpcio-tools", "grpcio-reflection", "grpcio-health-checking", "msgpack",
+                       "confluent-kafka>=2.16"),
+    "wheels": partial(pip, "wheels", *WHEEL_TOOLS, "auditwheel==6.8.2", "cargo-zigbuild==0.24.1"),
+    "griffe": partial(pip, "griffe", "griffe==2.5.0"),
+    "audit": partial(conda, "audit", "cargo-deny=0.19.0", "actionlint=1.7.12", "shellcheck=0.11.0"),
+    "helm": partial(conda, "helm", "kubernetes-helm"),
+    # The oldest Rust that broky supports.
+    "cross": partial(conda, "cross", *(f"{name}={RUST_MIN}.0" for name in ("rust", *(f"rust-std-{it}" for it in TARGETS)))),
+    "arm64": partial(debian, qemu_aarch64="qemu-user", aarch64_linux_gnu_gcc="gcc-aarch64-linux-gnu libc6-dev-arm64-cross"),
+    "browser": partial(debian, chromium="chromium", nginx="nginx"),
+    "prometheus": partial(debian, promtool="prometheus"),
+    "nats": partial(debian, nats_server="nats-server"),
+    "curl": partial(debian, curl="curl"),
+}
