@@ -125,6 +125,8 @@ fn process_to_which_there_is_no_way_is_silent() {
     let nowhere = nowhere.start();
     let member = nowhere.me();
     until("the others know it", || instances[1].map().is_current(member).then_some(()));
+    // While the process runs, the others may reach it at the socket that it reports.
+    drop(nowhere);
     let shared = &instances[0].control().0;
     let others = vec![(instances[1].me(), specs[1].address.to_string())];
     let opinions = crate::liveness::detector::second_opinions(shared, member, "nowhere", others);
