@@ -13,14 +13,14 @@ import os
 import queue
 import signal
 import subprocess
-import sys
 import threading
 import time
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from functools import cache
 
 from stages import STAGES, Load, Stage
-from tools import ROOT, ToolError, Unavailable, provide
+from tools import ROOT, ToolError, Unavailable, provide, succeeds
 
 LOGS = ROOT / "target/ci"
 # One build leaves cores idle while it compiles its last crate. More than two would only delay the first one.
@@ -65,7 +65,7 @@ class Schedule:
         self.runs = {name: Run(stage) for name, stage in STAGES.items() if name in names}
         self.variables = variables
         self.is_strict = is_strict
-        # The output of a single stage goes to the terminal.
+        # The output of a single stage goes to the terminal, so the log of the run that it repeats stays.
         self.shown = wanted[0].name if len(wanted) == 1 else None
         self.signal = 0
         self.origin = time.monotonic()
@@ -134,8 +134,7 @@ class Schedule:
         print(f"[{run.begun:5.0f} s] {stage.name}: {stage.about}", flush=True)
         variables = {**os.environ, **self.variables, **stage.variables, "PATH": os.pathsep.join([*path, os.environ["PATH"]])}
         command = [*(lowest_priority() if stage.load is Load.COMPUTES else []), "bash", "-euo", "pipefail", "-c", stage.command]
-        with (LOGS / f"{stage.name}.log").open("wb") as log:
-            output = None if stage.name == self.shown else log
+        with contextlib.nullcontext() if stage.name == self.shown else (LOGS / f"{stage.name}.log").open("wb") as output:
             # A process group lets `stop` reach all processes. A session would get its own share of the CPU, whatever its priority.
             run.process = subprocess.Popen(command, env=variables, stdin=subprocess.DEVNULL, stdout=output, stderr=output,
                                            preexec_fn=os.setpgrp)  # noqa: PLW1509 - one system call, which takes no lock
@@ -177,9 +176,11 @@ def with_needs(stage: Stage) -> set[str]:
     return {stage.name}.union(*(with_needs(STAGES[name]) for name in stage.needs))
 
 
+@cache
 def lowest_priority() -> list[str]:
     """The prefix of a command that runs only on cores which nothing else wants."""
-    return ["chrt", "--idle", "0"] if sys.platform == "linux" else ["nice", "-n", "19"]
+    idle = ["chrt", "--idle", "0"]
+    return idle if succeeds(*idle, "true") else ["nice", "-n", "19"]
 
 
 def stop(run: Run, reason: str) -> None:

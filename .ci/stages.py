@@ -68,7 +68,8 @@ TABLE = [
           "for folder in . python fuzz proto/generate; do cargo fmt --all --check --manifest-path $folder/Cargo.toml; done"),
     Stage("lint-python", ALL, WAITS, "ruff and mypy, for all Python code", ".ci/lint-python", tools=("lint",)),
     Stage("runner", GATE, WAITS, "the tests of .ci/run itself", "python3 -B -m unittest discover --start-directory .ci"),
-    Stage("changed", ("quick",), STRAINS, "clippy, and the tests of the changed crates", ".ci/changed", locks="debug"),
+    Stage("changed", ("quick",), STRAINS, "clippy, and the tests of the changed crates", ".ci/changed",
+          tools=("linux", "openssl"), locks="debug"),
     Stage("workflows", GATE, WAITS, "actionlint, for the hosted CI", "actionlint", tools=("audit",)),
     Stage("dependencies", GATE, WAITS, "cargo-deny: licences, sources and duplicates",
           "cargo deny --locked check licenses sources bans; cargo deny --locked --manifest-path python/Cargo.toml check"
@@ -91,9 +92,12 @@ TABLE = [
           tools=("linux", "history"), locks="release"),
 
     Stage("tests", GATE, STRAINS, "the README's test command", from_readme("cargo test --workspace"),
-          needs=("clippy",), tools=("linux",), locks="debug", variables=DEBUG),
-    Stage("root-tests", GATE, WAITS, "the tests that need root, Docker or IPv6", "cargo test --workspace --test commands -- --ignored",
+          needs=("clippy",), tools=("linux", "openssl"), locks="debug", variables=DEBUG),
+    Stage("root-tests", GATE, WAITS, "the tests that need root or Docker",
+          "cargo test --workspace --test commands -- --ignored --skip ipv6",
           needs=("clippy",), tools=("linux", "root", "docker"), locks="debug", variables=DEBUG),
+    Stage("ipv6", GATE, WAITS, "the test that needs IPv6", "cargo test --workspace --test commands -- --ignored ipv6",
+          needs=("clippy",), tools=("linux", "ipv6"), locks="debug", variables=DEBUG),
     Stage("chaos", GATE, STRAINS, "nine chaos scenarios of 15 seconds", f"""
           {SHORT_CHAOS} --tls --scenario bounce
           {SHORT_CHAOS} --scenario pause --scenario overlap --scenario total --scenario replace
@@ -187,7 +191,7 @@ TABLE = [
           f'target/release/chaos --binary {BROKY} --all --seed "$SEED" --minutes "${{MINUTES:-2}}"',
           needs=("build-release", "build-harness"), minutes_max=HOURS),
     Stage("benchmarks", LONG, MEASURES, "broky against nats-server: $RUNS runs, or 5",
-          'scripts/compare --broky target/static/release/broky --runs "${RUNS:-5}"',
+          'scripts/compare --broky target/static/release/broky --runs "${RUNS:-5}" --report-only',
           needs=("build-dist",), tools=("nats",), minutes_max=HOURS),
 ]
 STAGES = {stage.name: stage for stage in TABLE}

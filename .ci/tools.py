@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import re
 import shutil
+import socket
 import subprocess
 import sys
 from collections.abc import Callable
@@ -27,8 +28,12 @@ class Unavailable(ToolError):
     """This machine lacks something that no installation from here can give it."""
 
 
-def check_rust() -> None:
-    """Fails unless the compiler on PATH can build broky."""
+def check_machine() -> None:
+    """Fails unless this system, its Python and the compiler on PATH can run stages."""
+    if os.name != "posix":
+        raise ToolError("the stages need Linux: on Windows, run them in WSL")
+    if sys.version_info < (3, 11):
+        raise ToolError(f"Python {sys.version.split()[0]} is too old for the tools of the stages: use 3.11 or later")
     said = subprocess.run(["rustc", "--version"], capture_output=True, text=True, check=False) if shutil.which("rustc") else None
     found = said and re.match(r"rustc (\d+)\.(\d+)", said.stdout)
     if not found:
@@ -125,6 +130,13 @@ def docker() -> None:
     require(has_compose, "docker-compose is missing: install it, or Docker's compose plugin")
 
 
+def ipv6() -> None:
+    try:
+        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
+    except OSError:
+        raise Unavailable("this machine has no address ::1: turn IPv6 on for the loopback interface") from None
+
+
 def history() -> None:
     is_shallow = subprocess.run(["git", "rev-parse", "--is-shallow-repository"], capture_output=True, check=False).stdout
     require(is_shallow.strip() == b"false", "the released commits are missing: use a git clone, and run git fetch --unshallow")
@@ -142,6 +154,7 @@ TOOLS: dict[str, Callable[[], list[Path] | None]] = {
     "linux": linux,
     "root": lambda: require(os.geteuid() == 0, "this stage mounts file systems: run it as root"),
     "docker": docker,
+    "ipv6": ipv6,
     "history": history,
     "kubernetes": kubernetes,
     "lint": partial(pip, "lint", "ruff==0.17.7", "mypy==2.4.1"),
@@ -157,5 +170,6 @@ TOOLS: dict[str, Callable[[], list[Path] | None]] = {
     "browser": partial(debian, chromium="chromium", nginx="nginx"),
     "prometheus": partial(debian, promtool="prometheus"),
     "nats": partial(debian, nats_server="nats-server"),
+    "openssl": partial(debian, openssl="openssl"),
     "curl": partial(debian, curl="curl"),
 }

@@ -27,7 +27,7 @@ jobs:
         # The stages of one line share their builds. The stage `runner` checks that no stage is missing here.
         include:
           - stages: format lint-python runner workflows dependencies chart platforms fuzz
-          - stages: clippy tests root-tests sim planted-bugs
+          - stages: clippy tests root-tests ipv6 sim planted-bugs
           - stages: chaos chaos-containers compose starved queues
           - stages: demo accept alerts interop page http upgrade kafka
           - stages: python readme packages interface
@@ -50,6 +50,9 @@ jobs:
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.12"
       - run: rustup toolchain install "$RUST" --profile default && rustup default "$RUST"
       - run: .ci/run demo
 

@@ -212,6 +212,7 @@ def test_logs_reach_logging_through_udp_as_on_windows(broky_node, script):
         from broky import _platform, _process
         _platform.LogChannel.__init__.__defaults__ = (False,)
         logging.basicConfig(level=logging.DEBUG, stream=sys.stdout, format="%(message).22s")
+        logging.getLogger("broky").addFilter(lambda record: record.getMessage().startswith(("member lost", "from another")))
         member = broky.connect().group("work", "jobs")
         reader = _process._forwarder.channel._reader
         socket.socket(type=socket.SOCK_DGRAM).sendto(b"\\x28from another program", reader.getsockname())

@@ -188,7 +188,7 @@ def judge(shape: Shape, broker: str, reports: list[Report], errors: list[str], e
     limits = {"multiple": shape.multiple_max, "share": shape.share_max} if broker == "broky" else {}
     aims = {figure: most for figure, most in limits.items() if most is not None}
     if errors and broker == "broky":
-        verdict = "MISS"
+        verdict = "FAIL"
     elif not medians or aims.keys() - medians.keys():
         verdict = "-"
     elif not aims:

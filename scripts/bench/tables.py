@@ -7,7 +7,7 @@ from typing import Any
 
 Result = dict[str, Any]  # a line of a table
 
-OUTCOMES = {"pass": "met", "MISS": "missed", "shown": "", "-": "not measured"}  # by verdict
+OUTCOMES = {"pass": "met", "MISS": "missed", "FAIL": "broky failed", "shown": "", "-": "not measured"}  # by verdict
 
 
 def show(metric: str, value: float | None) -> str:

@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from typing import Self
 
 ROOT = Path(__file__).resolve().parents[2]
+RELEASES = [line.split()[0] for line in (ROOT / "scripts/releases.txt").read_text().splitlines()]  # the oldest first
 SCRIPT = Path(sys.argv[0]).name
 # Flags for a small node in the shape that users run.
 FOUR_WORKERS = ("--workers", "4", "--memory", "64MiB")
