@@ -2,9 +2,9 @@
 
 use std::fs::File;
 use std::io::{self, PipeReader, PipeWriter, Read as _};
-use std::os::fd::{AsFd as _, AsRawFd as _};
+use std::os::fd::AsFd as _;
 
-use filedescriptor::{POLLIN, poll, pollfd};
+use rustix::event::{PollFd, PollFlags, poll};
 use tokio::sync::mpsc;
 
 /// Calls `read` on a new thread until it returns `None` or an error. The returned channel gets the items and the error,
@@ -83,19 +83,12 @@ impl Stdin {
     /// Waits for bytes, and returns their number. Returns 0 at the end of the input.
     pub(crate) fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         loop {
-            // On macOS, this library calls `select`, because `poll` misses the end of a named pipe and fails on `/dev/tty`.
-            let files = [self.stopped.as_raw_fd(), self.file.as_raw_fd()];
-            let mut files = files.map(|fd| pollfd { fd, events: POLLIN, revents: 0 });
+            let mut files = [PollFd::new(&self.stopped, PollFlags::IN), PollFd::new(&self.file, PollFlags::IN)];
             match poll(&mut files, None) {
-                Ok(_) => {}
-                Err(filedescriptor::Error::Poll(error) | filedescriptor::Error::Io(error)) => {
-                    if error.kind() != io::ErrorKind::Interrupted {
-                        return Err(error);
-                    }
-                }
-                Err(error) => return Err(io::Error::other(error)),
+                Ok(_) | Err(rustix::io::Errno::INTR) => {}
+                Err(error) => return Err(error.into()),
             }
-            let [stopped, file] = files.map(|file| file.revents != 0);
+            let [stopped, file] = files.map(|file| !file.revents().is_empty());
             if stopped && !(self.is_draining && file) {
                 self.is_stopped = true;
                 return Ok(0);
