@@ -14,7 +14,7 @@ from tools import ROOT
 LEVELS = {
     "quick": "for each commit: format, lint, and the tests of what changed",
     "gate": "before a change lands",
-    "long": "for a release: the gate, many seeds, all chaos scenarios, Kubernetes, other platforms, benchmarks",
+    "long": "for a release: the gate, many seeds, all chaos scenarios, Kubernetes, other platforms, interfaces, benchmarks",
 }
 ALL, GATE, LONG = ("quick", "gate", "long"), ("gate", "long"), ("long",)
 
@@ -144,9 +144,9 @@ TABLE = [
           "cargo install cargo-semver-checks@0.51.0 --locked --debug --root target/tools/semver"
           """ --config 'profile.dev.package."*".opt-level=0'""",
           variables={"CARGO_PROFILE_DEV_DEBUG": "0", "CARGO_INCREMENTAL": "0"}),
-    Stage("platforms", GATE, COMPUTES, "clippy for macOS and Windows, with the oldest supported Rust",
+    Stage("platforms", LONG, COMPUTES, "clippy for macOS and Windows, with the oldest supported Rust",
           "scripts/check/platforms", tools=("cross",), locks="cross", variables={"CARGO_INCREMENTAL": "0"}),
-    Stage("interface", GATE, COMPUTES, "compares the Rust and Python interfaces with the last release",
+    Stage("interface", LONG, COMPUTES, "compares the Rust and Python interfaces with the last release",
           "PATH=$PWD/target/tools/semver/bin:$PATH scripts/check/interface",
           needs=("build-semver",), tools=("linux", "history", "griffe"), variables={"CARGO_INCREMENTAL": "0"}),
     Stage("fuzz", GATE, COMPUTES, "20,000 inputs for each fuzz target", "scripts/check/fuzz --dev --inputs 20000",

@@ -4,6 +4,7 @@ import contextlib
 import io
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -105,25 +106,32 @@ class Table(unittest.TestCase):
             if script.is_file() and os.access(script, os.X_OK):
                 self.assertRegex(commands, rf"scripts/check/{script.name}\b")
 
-    def test_hosted_ci_runs_every_stage_of_the_gate(self):
+    def test_hosted_ci_runs_the_gate_and_the_checks_that_only_compile(self):
         named = re.findall(r"^ +- stages: (.*)", (ROOT / ".github/workflows/ci.yml").read_text(), re.MULTILINE)
         gate = [name for name, each in STAGES.items() if "gate" in each.levels]
-        self.assertCountEqual(" ".join(named).split(), gate)
+        self.assertCountEqual(" ".join(named).split(), [*gate, "platforms", "interface"])
 
 
 class Command(unittest.TestCase):
     def refusal(self, *arguments, path=os.environ["PATH"]):
         """The exit code and the only line of a call that is refused."""
-        done = subprocess.run([sys.executable, ROOT / ".ci/run", *arguments], env={"PATH": path, "HOME": Path.home()},
+        done = subprocess.run([ROOT / ".ci/run", *arguments], env={"PATH": path, "HOME": Path.home()},
                               capture_output=True, text=True, check=False)
         line, = done.stderr.splitlines()
         return done.returncode, line
 
+    def test_it_starts_by_itself_and_through_a_shell(self):
+        for shell in [], ["bash"], ["sh"]:
+            self.assertIn("planted-bugs", subprocess.check_output([*shell, ".ci/run", "--list"], cwd=ROOT, text=True))
+
     def test_unknown_stage_is_refused_with_a_similar_one(self):
         self.assertEqual(self.refusal("test"), (2, ".ci/run: there is no stage 'test'; --list names them. Did you mean tests?"))
 
-    def test_missing_and_old_rust_are_refused_with_the_cure(self):
+    def test_missing_python_and_missing_or_old_rust_are_refused_with_the_cure(self):
         with tempfile.TemporaryDirectory() as folder:
+            self.assertRegex(str(self.refusal("format", path=folder)), "69.*no python3.*install Python 3")
+            (Path(folder) / "python3").symlink_to(sys.executable)
+            (Path(folder) / "dirname").symlink_to(shutil.which("dirname"))
             self.assertRegex(str(self.refusal("format", path=folder)), "69.*no Rust compiler.*install Rust 1")
             (Path(folder) / "rustc").write_text("#!/bin/sh\necho rustc 1.9.0\n")
             (Path(folder) / "rustc").chmod(0o755)
