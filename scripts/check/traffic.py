@@ -132,17 +132,16 @@ class Group:
         self.deliveries: Counter[tuple[str, str]] = Counter()
         self.stored: set[tuple[str, str]] = set()
 
-    def collect(self) -> None:
+    def collect(self, stored_of: Client | None = None) -> None:
+        """Counts the new deliveries. The group's stored position includes those to the member `stored_of`."""
         for member in self.members:
             member.check()
-            for message in member.take():
+            messages = member.take()
+            for message in messages:
                 assert message not in self.stored, f"{member.name} got {message} again: the group lost its position"
-                self.deliveries[message] += 1
-
-    def note_stored(self) -> None:
-        """Notes that the group's stored position includes all deliveries so far."""
-        self.collect()
-        self.stored = set(self.deliveries)
+            self.deliveries.update(messages)
+            if member is stored_of:
+                self.stored.update(messages)
 
     def wait_for_all(self, pushed: Counts) -> None:
         expected = {(key, str(number)) for key, count in pushed.items() for number in range(count)}
