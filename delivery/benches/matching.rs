@@ -3,8 +3,13 @@
 //! Run it with `cargo bench -p broky-delivery`. A plain timed loop measures the mean over a million distinct keys in
 //! random order. So the caches are as cold as in the broker; a loop over one key would show only the best case. The
 //! keys are in memory in the order of the lookups, as in a block that was just received.
+//!
+//! The last case reads retained values. `cargo bench -p broky-delivery --bench matching -- values` runs only that case.
 
 #![expect(clippy::print_stdout, reason = "a benchmark writes to its terminal")]
+
+#[path = "matching/values.rs"]
+mod values;
 
 use std::hint::black_box;
 use std::time::Instant;
@@ -19,6 +24,13 @@ const REGIONS: [&str; 4] = ["us", "eu", "asia", "latam"];
 fn main() {
     // `cargo test --benches` runs this, too. It only checks that the benchmark works, so few keys are enough.
     let keys = if std::env::args().any(|arg| arg == "--bench") { 1_000_000 } else { 1_000 };
+    if !std::env::args().any(|arg| arg == "values") {
+        patterns(keys);
+    }
+    values::compare(keys);
+}
+
+fn patterns(keys: u64) {
     let mut random = Random(42);
     let index = subscribed();
     println!("{} patterns, {keys} distinct keys per line, mean of the best of {ROUNDS} rounds", index.len());

@@ -6,68 +6,91 @@
 //! continues after the last offset sent. A new message may replace a value that was not sent yet. The receiver still
 //! gets that key, because the new message reaches it through the log.
 //!
+//! Two more indexes find values without a scan: by key_partition and key in each vbucket, and by key in all vbuckets.
+//! The latter spans the shard, because a key with a key_partition can be in any vbucket.
+//!
 //! Expired values are freed when new values arrive, and when the caller asks for it ([`Retained::expire`]).
 
+mod value;
+
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 use std::sync::Arc;
 
 use broky_proto::id::{Epoch, Offset, VBucketCount, VBucketId};
 use broky_proto::vbucket_map::VBucketMap;
-use broky_proto::wire::{Fields, Stored, stored_len, stored_len_max};
+use broky_proto::wire::{Fields, Stored, stored_len, stored_len_max, stored_messages};
 use bytes::Bytes;
 
+pub(crate) use self::value::Location;
+use self::value::{Keyed, Value};
 use crate::delivery::expires_at;
 use crate::interest::effective_partition;
 use crate::matching::scan_stored;
 use crate::records::is_record;
 use crate::tally::{Quota, Tally};
 
-/// Memory of a retained value in addition to its message: two table entries, and the header of its allocation.
+/// Memory of a retained value in addition to its message: its [`Value`] (64 bytes), the header of its allocation
+/// (32), and three entries in B-trees whose nodes are about half full (120).
 const VALUE_OVERHEAD_BYTES: usize = 240;
 /// [`Retained::expire`] frees at most this many values per call, so that a push never waits long.
 const EXPIRED_MAX: usize = 4_096;
 
-/// The key and key_partition of a value. Both are slices of the value's message, so they need no memory of their own.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-struct Identity {
-    key_partition: Bytes,
-    key: Bytes,
-}
-
-/// The values of one vbucket. `by_offset` holds the messages, each with its protobuf tag and length.
+/// The values of one vbucket.
 #[derive(Default, Debug)]
 struct Values {
-    by_offset: BTreeMap<Offset, Bytes>,
-    by_identity: BTreeMap<Identity, Offset>,
+    by_offset: BTreeMap<Offset, Arc<Value>>,
+    by_identity: BTreeMap<Arc<Value>, Offset>,
+}
+
+/// A summary of the values of one vbucket.
+#[derive(Clone, Copy, Default, Debug)]
+pub(crate) struct Extent {
+    pub(crate) values: usize,
+    /// All values have offsets below this one. It does not decrease when a value is removed.
+    pub(crate) end: Offset,
+}
+
+/// A range of keys in an index.
+pub(crate) struct KeyRange {
+    pub(crate) first: Vec<u8>,
+    /// In the index by key, the range omits the values of the key `first` that are before this location.
+    pub(crate) location: Location,
+    /// The key after the range. `None` when the range has no end.
+    pub(crate) end: Option<Vec<u8>>,
 }
 
 /// The retained values of all vbuckets.
 #[derive(Debug)]
 pub struct Retained {
     vbuckets: VBucketMap<Option<Box<Values>>>,
+    /// Kept apart from `vbuckets`, so that a reader can check all vbuckets without a cache miss for each.
+    extents: VBucketMap<Extent>,
+    by_key: BTreeSet<Keyed>,
     /// The values with a time to live, ordered by their expiry in Unix nanoseconds.
     by_expiry: BTreeSet<(i64, VBucketId, Offset)>,
     tally: Tally,
 }
 
-impl Identity {
-    /// The key and key_partition of a message. `keep` slices or copies their bytes.
-    fn of(message: &[u8], fields: &Fields, keep: impl Fn(&[u8]) -> Bytes) -> Self {
-        Self { key_partition: keep(effective_partition(message, fields)), key: keep(fields.key.of(message)) }
-    }
-}
-
 impl Retained {
     pub(crate) fn new(vbuckets: VBucketCount) -> Self {
-        Self { vbuckets: VBucketMap::new(vbuckets, |_| None), by_expiry: BTreeSet::new(), tally: Tally::default() }
+        Self {
+            vbuckets: VBucketMap::new(vbuckets, |_| None),
+            extents: VBucketMap::new(vbuckets, |_| Extent::default()),
+            by_key: BTreeSet::new(),
+            by_expiry: BTreeSet::new(),
+            tally: Tally::default(),
+        }
     }
 
     /// Sets the retained value of a key. `stored` is a committed message that has the `retain` flag, including its
     /// protobuf tag and length. An empty payload removes the value. Ignores the message when a newer value is known.
     pub fn take(&mut self, vbucket: VBucketId, stored: &Bytes) {
-        let Some((message, fields)) = scan_stored(stored) else { return };
-        let (identity, offset) = (Identity::of(message, &fields, |part| stored.slice_ref(part)), Offset(fields.offset));
-        match self.values_mut(vbucket).by_identity.get(&identity).copied() {
+        let Some(Ok((span, message))) = stored_messages(stored).next() else { return };
+        let Ok(fields) = Fields::scan(message) else { return };
+        let value = Value::new(stored.clone(), span, &fields);
+        let offset = Offset(fields.offset);
+        match self.values_mut(vbucket).by_identity.get(&value).copied() {
             Some(known) if known >= offset => return,
             Some(known) => self.remove(vbucket, known),
             None => {}
@@ -76,10 +99,19 @@ impl Retained {
         if fields.payload.len > 0 {
             self.tally.add(message, &fields, stored.len() + VALUE_OVERHEAD_BYTES);
             self.by_expiry.extend(expires_at(&fields).map(|at| (at, vbucket, offset)));
-            let values = self.values_mut(vbucket);
-            values.by_identity.insert(identity, offset);
-            values.by_offset.insert(offset, stored.clone());
+            self.insert(Location { vbucket, offset }, Arc::new(value));
         }
+    }
+
+    fn insert(&mut self, location: Location, value: Arc<Value>) {
+        let Location { vbucket, offset } = location;
+        let values = self.values_mut(vbucket);
+        values.by_identity.insert(Arc::clone(&value), offset);
+        values.by_offset.insert(offset, Arc::clone(&value));
+        self.by_key.insert(Keyed { value, location });
+        let extent = self.extents.at_mut(vbucket);
+        extent.values += 1;
+        extent.end = extent.end.max(Offset(offset.0.saturating_add(1)));
     }
 
     /// Frees values that expired before `now_unix_ns`, at most `EXPIRED_MAX` per call.
@@ -103,8 +135,7 @@ impl Retained {
     /// replaces a value of at least the same size.
     #[must_use]
     pub fn growth(&self, vbucket: VBucketId, message: &[u8], fields: &Fields) -> usize {
-        let keep = |part| Bytes::copy_from_slice(part);
-        let Some(old) = self.get(vbucket, keep(effective_partition(message, fields)), keep(fields.key.of(message)))
+        let Some(old) = self.find(vbucket, &Value::probe(effective_partition(message, fields), fields.key.of(message)))
         else {
             return stored_len_max(message.len()) + VALUE_OVERHEAD_BYTES;
         };
@@ -119,28 +150,32 @@ impl Retained {
     /// Forgets the values of a vbucket.
     pub(crate) fn clear(&mut self, vbucket: VBucketId) {
         let values = self.vbuckets.at_mut(vbucket).take().unwrap_or_default();
-        values.by_offset.values().for_each(|stored| self.release(vbucket, stored));
+        values.by_offset.into_values().for_each(|value| self.release(vbucket, value));
+        *self.extents.at_mut(vbucket) = Extent::default();
     }
 
     fn remove(&mut self, vbucket: VBucketId, offset: Offset) {
-        if let Some(stored) = self.values_mut(vbucket).by_offset.remove(&offset) {
-            self.release(vbucket, &stored);
+        if let Some(value) = self.values_mut(vbucket).by_offset.remove(&offset) {
+            self.release(vbucket, value);
         }
     }
 
     /// Cleans up after a value was removed from `by_offset`: removes the value from the other indexes, and subtracts
     /// its size from the sums.
-    fn release(&mut self, vbucket: VBucketId, stored: &Bytes) {
+    fn release(&mut self, vbucket: VBucketId, value: Arc<Value>) {
+        let stored = &value.stored;
         let Some((message, fields)) = scan_stored(stored) else {
             unreachable!("`take` kept a value of vbucket {vbucket} that it could not scan")
         };
         self.tally.subtract(message, &fields, stored.len() + VALUE_OVERHEAD_BYTES);
         if let Some(values) = self.vbuckets.at_mut(vbucket) {
-            values.by_identity.remove(&Identity::of(message, &fields, |part| stored.slice_ref(part)));
+            values.by_identity.remove(&value);
         }
         if let Some(at) = expires_at(&fields) {
             self.by_expiry.remove(&(at, vbucket, Offset(fields.offset)));
         }
+        self.by_key.remove(&Keyed { value, location: Location { vbucket, offset: Offset(fields.offset) } });
+        self.extents.at_mut(vbucket).values -= 1;
     }
 
     fn values_mut(&mut self, vbucket: VBucketId) -> &mut Values {
@@ -153,7 +188,7 @@ impl Retained {
         values
             .into_iter()
             .flat_map(move |values| values.by_offset.range(from..))
-            .map(|(offset, stored)| (*offset, stored))
+            .map(|(offset, value)| (*offset, &value.stored))
     }
 
     /// The values of a vbucket whose key_partition begins with `prefix`. Each item has the key_partition, the key, and
@@ -164,17 +199,55 @@ impl Retained {
         prefix: &'a [u8],
     ) -> impl Iterator<Item = (&'a [u8], &'a [u8], &'a Bytes)> {
         self.vbuckets.at(vbucket).as_deref().into_iter().flat_map(move |values| {
-            let first = Identity { key_partition: Bytes::copy_from_slice(prefix), key: Bytes::new() };
-            let found = values.by_identity.range(first..).take_while(|(it, _)| it.key_partition.starts_with(prefix));
-            found.filter_map(|(it, offset)| Some((&*it.key_partition, &*it.key, values.by_offset.get(offset)?)))
+            let values = values.by_identity.range(Value::probe(prefix, &[])..).map(|(value, _)| value);
+            let found = values.take_while(|value| value.key_partition().starts_with(prefix));
+            found.map(|value| (value.key_partition(), value.key(), &value.stored))
         })
     }
 
     /// The value of a key, with its protobuf tag and length.
     #[must_use]
     pub fn get(&self, vbucket: VBucketId, key_partition: Bytes, key: Bytes) -> Option<&Bytes> {
-        let values = self.vbuckets.at(vbucket).as_deref()?;
-        values.by_offset.get(values.by_identity.get(&Identity { key_partition, key })?)
+        self.find(vbucket, &Value::probe(&key_partition, &key))
+    }
+
+    fn find(&self, vbucket: VBucketId, probe: &Value) -> Option<&Bytes> {
+        let (value, _) = self.vbuckets.at(vbucket).as_deref()?.by_identity.get_key_value(probe)?;
+        Some(&value.stored)
+    }
+
+    /// The value at a location, with its protobuf tag and length.
+    pub(crate) fn at(&self, location: Location) -> Option<&Bytes> {
+        let values = self.vbuckets.at(location.vbucket).as_deref()?;
+        values.by_offset.get(&location.offset).map(|value| &value.stored)
+    }
+
+    pub(crate) fn extents(&self) -> &VBucketMap<Extent> {
+        &self.extents
+    }
+
+    /// The keys and locations of the values in a range of keys, ascending. Each key comes as a function, because
+    /// loading a key costs a cache miss.
+    pub(crate) fn by_key<'a>(&'a self, keys: &KeyRange) -> impl Iterator<Item = (impl FnOnce() -> &'a [u8], Location)> {
+        let first = Bound::Included(Keyed::probe(&keys.first, keys.location));
+        let end = keys.end.as_ref().map_or(Bound::Unbounded, |end| Bound::Excluded(Keyed::probe(end, Location::FIRST)));
+        self.by_key.range((first, end)).map(|entry| (|| entry.value.key(), entry.location))
+    }
+
+    /// Like [`Retained::by_key`], for the values of one key_partition.
+    pub(crate) fn in_partition<'a>(
+        &'a self,
+        vbucket: VBucketId,
+        key_partition: &[u8],
+        keys: &KeyRange,
+    ) -> impl Iterator<Item = (impl FnOnce() -> &'a [u8], Location)> {
+        let first = Value::probe(key_partition, &keys.first);
+        let end = match &keys.end {
+            Some(end) => Value::probe(key_partition, end),
+            None => Value::probe(&[key_partition, &[0]].concat(), &[]),
+        };
+        let entries = self.vbuckets.at(vbucket).as_deref().map(|values| values.by_identity.range(first..end));
+        entries.unwrap_or_default().map(move |(value, offset)| (|| value.key(), Location { vbucket, offset: *offset }))
     }
 
     /// The memory that all retained values use, including the records of groups, in bytes.
@@ -210,7 +283,7 @@ impl Retained {
     /// Replaces the limits of users. Takes O(values) when a quota is added or removed.
     pub fn set_quotas(&mut self, quotas: Vec<Arc<Quota>>) {
         let stored = self.vbuckets.values().flatten().flat_map(|values| values.by_offset.values());
-        let values = stored.filter_map(|stored| {
+        let values = stored.map(|value| &value.stored).filter_map(|stored| {
             let (message, fields) = scan_stored(stored).filter(|(message, fields)| !is_record(message, fields))?;
             Some((fields.key.of(message), stored.len() + VALUE_OVERHEAD_BYTES))
         });
@@ -277,6 +350,40 @@ mod tests {
         assert_eq!(offsets(&retained), [2, 3, 4]);
         retained.clear(VBUCKET);
         assert_eq!((retained.by_expiry.len(), retained.bytes()), (0, 0));
+    }
+
+    #[test]
+    fn indexes_keep_no_replaced_or_removed_value() {
+        let mut retained = Retained::new(VBucketCount::DEFAULT);
+        for (offset, key, payload) in [(0, "a", "1"), (1, "b", "1"), (2, "a", "2"), (3, "b", "")] {
+            retained.take(VBUCKET, &stored(offset, "p", key, payload));
+        }
+        assert_eq!((retained.by_key.len(), retained.extents.at(VBUCKET).values), (1, 1));
+        retained.clear(VBUCKET);
+        assert_eq!((retained.by_key.len(), retained.extents.at(VBUCKET).end), (0, Offset::ZERO));
+    }
+
+    #[test]
+    fn values_are_found_by_key_partition_and_key() {
+        let mut retained = Retained::new(VBucketCount::DEFAULT);
+        let messages = [("g1", "b"), ("g", "1b"), ("", "g2"), ("h", "g"), ("f", "g")];
+        for (offset, (key_partition, key)) in (0..).zip(messages) {
+            retained.take(VBUCKET, &stored(offset, key_partition, key, "1"));
+        }
+        let found: Vec<_> = retained.with_prefix(VBUCKET, b"g").map(|(partition, key, _)| [partition, key]).collect();
+        assert_eq!(found, [["g", "1b"], ["g1", "b"], ["g2", "g2"]].map(|names| names.map(str::as_bytes)));
+        assert_eq!(retained.get(VBUCKET, "g".into(), "1b".into()), Some(&stored(1, "g", "1b", "1")));
+        assert_eq!(retained.get(VBUCKET, "g".into(), "b".into()), None);
+    }
+
+    #[test]
+    fn overhead_covers_a_value_and_its_three_entries() {
+        let shared = 2 * size_of::<usize>() + size_of::<Value>();
+        let entries = 2 * size_of::<(Offset, Arc<Value>)>() + size_of::<Keyed>();
+        // Ascending inserts leave 6 of the 11 entries of a node in use. A node has a header of 16 bytes, and
+        // every seventh node has 96 bytes of edges.
+        let trees = (11 * entries + 3 * 16 + 3 * 96 / 7) / 6;
+        assert!(shared + 32 + trees <= VALUE_OVERHEAD_BYTES, "{shared} and {trees} bytes");
     }
 
     #[test]

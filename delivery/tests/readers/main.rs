@@ -6,4 +6,5 @@ mod claims;
 mod feed;
 mod joined;
 mod latest;
+mod lookups;
 mod relays;

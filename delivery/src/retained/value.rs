@@ -1,0 +1,114 @@
+//! A retained value, and the orders in which the indexes keep it.
+//!
+//! All three indexes share one [`Value`], and their entries point to it. Slices of the key in each entry would make
+//! comparisons faster, but would need about 100 more bytes per value.
+
+use std::cmp::Ordering;
+use std::sync::Arc;
+
+use broky_proto::id::{Offset, VBucketId};
+use broky_proto::wire::{Fields, Span};
+use bytes::Bytes;
+
+/// The vbucket and the offset of a value. Readers get values in this order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct Location {
+    pub(crate) vbucket: VBucketId,
+    pub(crate) offset: Offset,
+}
+
+/// A retained message. Values are compared only by key_partition, then by key.
+#[derive(Debug)]
+pub(super) struct Value {
+    /// The message, with its protobuf tag and length.
+    pub(super) stored: Bytes,
+    /// A range of `stored`. It equals `key` when the message has no key_partition.
+    key_partition: Span,
+    key: Span,
+}
+
+/// An entry of the index by key. Entries are ordered by key, then by location.
+#[derive(Debug)]
+pub(super) struct Keyed {
+    pub(super) value: Arc<Value>,
+    /// A copy, so that a search can walk the index without loading each value.
+    pub(super) location: Location,
+}
+
+impl Location {
+    pub(crate) const FIRST: Self = Self { vbucket: VBucketId(0), offset: Offset::ZERO };
+}
+
+impl Value {
+    /// `message` is the range of `stored` after the tag and the length, and `fields` has its fields.
+    pub(super) fn new(stored: Bytes, message: Span, fields: &Fields) -> Self {
+        let in_stored = |field: Span| Span { start: message.start + field.start, len: field.len };
+        let key_partition = if fields.key_partition.len == 0 { fields.key } else { fields.key_partition };
+        Self { stored, key_partition: in_stored(key_partition), key: in_stored(fields.key) }
+    }
+
+    /// A value without a message, to search an index with.
+    #[expect(clippy::cast_possible_truncation, reason = "both come from a request of a few MiB")]
+    pub(super) fn probe(key_partition: &[u8], key: &[u8]) -> Self {
+        Self {
+            stored: [key_partition, key].concat().into(),
+            key_partition: Span { start: 0, len: key_partition.len() as u32 },
+            key: Span { start: key_partition.len() as u32, len: key.len() as u32 },
+        }
+    }
+
+    pub(super) fn key_partition(&self) -> &[u8] {
+        self.key_partition.of(&self.stored)
+    }
+
+    pub(super) fn key(&self) -> &[u8] {
+        self.key.of(&self.stored)
+    }
+}
+
+impl Ord for Value {
+    fn cmp(&self, other: &Self) -> Ordering {
+        self.key_partition().cmp(other.key_partition()).then_with(|| self.key().cmp(other.key()))
+    }
+}
+
+impl PartialOrd for Value {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for Value {
+    fn eq(&self, other: &Self) -> bool {
+        self.cmp(other).is_eq()
+    }
+}
+
+impl Eq for Value {}
+
+impl Keyed {
+    /// An entry without a message, to search the index with.
+    pub(super) fn probe(key: &[u8], location: Location) -> Self {
+        Self { value: Arc::new(Value::probe(&[], key)), location }
+    }
+}
+
+impl Ord for Keyed {
+    fn cmp(&self, other: &Self) -> Ordering {
+        self.value.key().cmp(other.value.key()).then_with(|| self.location.cmp(&other.location))
+    }
+}
+
+impl PartialOrd for Keyed {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for Keyed {
+    fn eq(&self, other: &Self) -> bool {
+        self.cmp(other).is_eq()
+    }
+}
+
+impl Eq for Keyed {}
