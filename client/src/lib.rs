@@ -65,6 +65,8 @@ pub use broky_proto::resume::TokenError;
 pub use broky_proto::v1::{Acks, ErrorCode, GapReason};
 pub use builder::ClientBuilder;
 pub use client::Client;
+#[doc(hidden)]
+pub use group::membership;
 pub use group::{
     GroupBuilder, GroupChangeBuilder, GroupChangeError, GroupChanged, GroupDefinition, GroupError, GroupEvent,
     GroupMember, GroupMessage, GroupMode, GroupSeek, GroupStart, WhenFull,

@@ -21,8 +21,6 @@ use broky_proto::id::{MapVersion, VBucketId};
 use broky_proto::v1::ErrorCode;
 use bytes::Bytes;
 
-pub(crate) use self::expiry::expires_at;
-pub use self::expiry::is_expired;
 pub use self::progress::ReaderProgress;
 use crate::blocks::{Block, BlockSeq, Entry};
 use crate::evict::{holders_of_evicted, overtake};

@@ -36,7 +36,7 @@ mod tally;
 mod view;
 
 pub use blocks::{ArenaId, Block, BlockSeq, Entry, Run};
-pub use delivery::{Delivery, ReaderProgress, is_expired};
+pub use delivery::{Delivery, ReaderProgress};
 pub use feed::Feed;
 pub use fill::{Filling, Range};
 pub use interest::{InterestKey, Want, WantId};

@@ -24,7 +24,6 @@ use bytes::Bytes;
 
 pub(crate) use self::value::Location;
 use self::value::{Keyed, Value};
-use crate::delivery::expires_at;
 use crate::interest::effective_partition;
 use crate::matching::scan_stored;
 use crate::records::is_record;
@@ -98,7 +97,7 @@ impl Retained {
         self.expire(fields.ts_broker);
         if fields.payload.len > 0 {
             self.tally.add(message, &fields, stored.len() + VALUE_OVERHEAD_BYTES);
-            self.by_expiry.extend(expires_at(&fields).map(|at| (at, vbucket, offset)));
+            self.by_expiry.extend(fields.expires_at().map(|at| (at, vbucket, offset)));
             self.insert(Location { vbucket, offset }, Arc::new(value));
         }
     }
@@ -171,7 +170,7 @@ impl Retained {
         if let Some(values) = self.vbuckets.at_mut(vbucket) {
             values.by_identity.remove(&value);
         }
-        if let Some(at) = expires_at(&fields) {
+        if let Some(at) = fields.expires_at() {
             self.by_expiry.remove(&(at, vbucket, Offset(fields.offset)));
         }
         self.by_key.remove(&Keyed { value, location: Location { vbucket, offset: Offset(fields.offset) } });

@@ -1,5 +1,5 @@
-//! One consumer group, as its coordinator runs it. The group hands each message to one member. When that member does
-//! not acknowledge the message, the group delivers it again.
+//! Consumer groups. A [`Group`] hands each message to one member. When that member does not acknowledge the message, the
+//! group delivers it again. A [`Coordinator`] runs the groups of one worker; the node and the simulator drive it.
 //!
 //! The coordinator feeds a [`Group`] with the messages of an ordinary subscription, and with the calls of the members.
 //! These inputs only change the state. After each batch of inputs, the coordinator calls [`Group::flush`]. This call
@@ -29,6 +29,7 @@ mod attempts;
 mod backlog;
 mod change;
 mod clock;
+mod coordinator;
 mod flush;
 mod gaps;
 mod group;
@@ -42,6 +43,7 @@ mod pool;
 mod postponed;
 mod read;
 mod record;
+mod rounds;
 mod settle;
 mod take_over;
 mod vbucket;
@@ -49,6 +51,11 @@ mod vbucket;
 pub use backlog::{BacklogRecord, CHUNK_PREFIX, Room, SAVE_PERIOD, STATES_PREFIX, SavedMessage, Stop, saved_messages};
 pub use change::{Seek, UpdateError};
 pub use clock::Clock;
+pub use coordinator::{
+    Action, CallId, Coordinator, Deletion, First, GroupReport, Host, Lead, MemberReport, NO_SUCH_GROUP, Note, Patterns,
+    Push, PushId, Settings, ShardView, SourceId, Starts, Step, UPGRADED_WAIT, Value, farewell, group_name,
+    not_upgraded, stored_definitions, vbucket_of,
+};
 pub use flush::STORE_INTERVAL;
 pub use group::{Group, MESSAGE_BYTES_HELD_MAX, MESSAGES_HELD_MAX, Stats};
 pub use join::{Held, Join, JoinError};
@@ -60,5 +67,6 @@ pub use options::{
 pub use outbox::{Assignment, DeadLetter, Gap, Outbox};
 pub use read::Incoming;
 pub use record::{Mark, Progress, RecordError, Roster, Timeline, UNSETTLED_MAX, UnsettledRun};
+pub use rounds::{Answer, Demands, Gate, Grant, LEASE, Leases, NodeRoom, Round};
 pub use settle::{Nack, NackError, Session};
 pub use take_over::REJOIN_MAX;

@@ -17,6 +17,7 @@ mod backlogs;
 mod certificate;
 mod config;
 mod gateway;
+pub mod group_host;
 mod hosts;
 mod limits;
 mod log;

@@ -24,23 +24,28 @@ use super::recent::{Recent, Settled};
 
 /// Identifies a message by its position in the log.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub(super) struct MessageId {
-    pub(super) vbucket: VBucketId,
-    pub(super) offset: Offset,
+pub struct MessageId {
+    /// The vbucket of the log.
+    pub vbucket: VBucketId,
+    /// The offset in the log.
+    pub offset: Offset,
 }
 
 /// One delivery of a message to the application.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Delivery {
-    pub(super) id: MessageId,
+pub struct Delivery {
+    /// The delivered message.
+    pub id: MessageId,
     /// The serial number of this delivery among all deliveries to this member.
     number: u64,
 }
 
 /// A decision of the application about a message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Decision {
+pub enum Decision {
+    /// The message is processed.
     Ack,
+    /// The message cannot be processed.
     DeadLetter,
     /// The group delivers the message again, after this time.
     Nack(Duration),

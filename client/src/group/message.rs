@@ -9,7 +9,8 @@ use bytes::Bytes;
 
 use super::definition::GroupDefinition;
 use super::ledger::Decision;
-use super::session::{Delivered, Session};
+use super::membership::Delivered;
+use super::session::Session;
 use crate::subscription::{MessageView, Received};
 
 /// A message that the group has given to this member.

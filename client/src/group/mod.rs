@@ -5,6 +5,7 @@
 //! the coordinator gives it to another member. On the client's side:
 //!
 //! - [`ledger`] tracks the messages that the member holds, and its settlements.
+//! - [`membership`] has the whole state of the member, with the queue of its messages.
 //! - [`session`] connects the application, the messages and the stream.
 //! - [`driver`] is the background task that receives messages, and joins again after a break.
 //!
@@ -16,6 +17,7 @@ mod definition;
 mod driver;
 mod error;
 mod ledger;
+pub mod membership;
 mod message;
 mod options;
 mod recent;

@@ -81,7 +81,8 @@ impl World {
         self.say(|| format!("node {at} is {member}"));
         let seed = self.rngs.nodes.below(u64::MAX);
         let spare = u16::try_from(self.rngs.workers.below(self.options.spare_workers + 1)).unwrap();
-        self.nodes[at].process = Some(Process::new(member, self.vbuckets, (self.shards(), spare), seed));
+        let settings = self.group_settings();
+        self.nodes[at].process = Some(Process::new(member, self.vbuckets, (self.shards(), spare), seed, settings));
         self.note_birth(at, member);
         // A random first delay, so that the timers of different threads do not fire at the same moment.
         for (timer, period) in [(NodeTimer::Beat, BEAT), (NodeTimer::Gossip, TICK)] {
@@ -122,7 +123,8 @@ impl World {
                 }
                 self.node_timer(at, TICK, timer);
             }
-            (NodeTimer::Register, Some(_)) | (NodeTimer::Beat | NodeTimer::Gossip, None) => {}
+            (NodeTimer::Round, Some(_)) => self.send_rounds(at),
+            (NodeTimer::Register, Some(_)) | (NodeTimer::Beat | NodeTimer::Gossip | NodeTimer::Round, None) => {}
         }
     }
 

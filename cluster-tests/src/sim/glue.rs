@@ -129,7 +129,7 @@ impl World {
     /// Carries out the actions that wake readers, send frames and close connections.
     fn use_connections(&mut self, at: WorkerId, out: &mut Outbox) {
         let worker = self.worker_mut(at);
-        let groups = worker.coordinators.reading(out.wake.iter().chain(&out.cut));
+        let wakes_group = worker.groups.reads(out.wake.iter().chain(&out.cut));
         let connections = &worker.connections;
         let stream_of = |id| connections.subscriptions.get(&id).copied();
         let woken = out.wake.drain(..).filter_map(stream_of).collect::<Vec<_>>();
@@ -152,7 +152,9 @@ impl World {
         for id in woken.into_iter().chain(relays) {
             self.schedule.after(Duration::ZERO, Event::Pump(id));
         }
-        groups.into_iter().for_each(|group| self.give_turn(at, group, Duration::ZERO));
+        if wakes_group {
+            self.give_turn(at, Duration::ZERO);
+        }
         for (side, (id, frame)) in down.into_iter().chain(up).chain(asks) {
             self.send(id, side, Item::Frame(joined(&frame)));
         }
@@ -295,7 +297,7 @@ impl World {
     /// its responses in the order of its requests.
     fn answer_client(&mut self, at: WorkerId, number: usize, outcome: PartOutcome) {
         let worker = self.worker_mut(at);
-        if worker.coordinators.has_pushed(number) {
+        if worker.groups.has_pushed(number) {
             return self.take_group_outcome(at, number, outcome);
         }
         let Some((stream, responses)) = worker.requests.handle_outcome(number, outcome) else { return };

@@ -1,5 +1,6 @@
 //! A simulated node: a process that dies, pauses and restarts. It has a control thread, and one or more workers.
 
+use broky_group::Settings;
 use broky_proto::id::{Member, VBucketCount, VBucketId};
 use broky_proto::time::Timestamp;
 use broky_replication::Log;
@@ -8,6 +9,7 @@ use broky_ring::map::ClusterMap;
 use broky_ring::member::BootId;
 use broky_shard::{Budget, Shard, ShardConfig, ShardId};
 
+use super::groups;
 use super::metadata::CLUSTER;
 use super::network::Clock;
 use super::worker::Worker;
@@ -19,6 +21,7 @@ pub(super) enum NodeTimer {
     Register,
     Beat,
     Gossip,
+    Round,
 }
 
 pub(super) struct Node {
@@ -53,12 +56,19 @@ pub(super) struct Process {
     pub(super) rounds: Rounds<usize>,
     /// When the node will next compare its cluster map with the map of another node, by the node's own clock.
     pub(super) compares_at: Timestamp,
+    pub(super) rounds_of_groups: groups::Rounds,
     pub(super) workers: Vec<Worker>,
 }
 
 impl Process {
     /// Creates a process with a worker for each shard, and `spare` further workers.
-    pub(super) fn new(member: Member, vbuckets: VBucketCount, (shards, spare): (u16, u16), seed: u64) -> Self {
+    pub(super) fn new(
+        member: Member,
+        vbuckets: VBucketCount,
+        (shards, spare): (u16, u16),
+        seed: u64,
+        settings: Settings,
+    ) -> Self {
         let memory = Budget::new(Budget::SHARD_BYTES_MIN * usize::from(shards), shards).unwrap();
         let config = |shard| ShardConfig {
             shard: ShardId(shard),
@@ -74,7 +84,8 @@ impl Process {
             map: ClusterMap::default(),
             rounds: Rounds::new(seed),
             compares_at: Timestamp::default(),
-            workers: (0..shards + spare).map(config).map(Worker::new).collect(),
+            rounds_of_groups: groups::Rounds::default(),
+            workers: (0..shards + spare).map(|shard| Worker::new(config(shard), settings)).collect(),
         }
     }
 

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broky_delivery::RelayId;
+use broky_group::Settings;
 use broky_proto::frame;
 use broky_proto::id::Member;
 use broky_proto::time::Timestamp;
@@ -19,7 +20,7 @@ use broky_shard::{
 };
 use bytes::Bytes;
 
-use super::groups::Coordinators;
+use super::groups::Driver;
 use super::inbox::Inbox;
 use super::streams::StreamId;
 use super::world::World;
@@ -97,7 +98,7 @@ pub(super) struct Worker {
     pub(super) connections: Connections,
     pub(super) forwarding: Forwarding,
     pub(super) requests: Requests,
-    pub(super) coordinators: Coordinators,
+    pub(super) groups: Driver,
     /// The counter for the ids of links and requests.
     next: u64,
 }
@@ -144,7 +145,7 @@ pub(super) struct Requests {
 }
 
 impl Worker {
-    pub(super) fn new(config: ShardConfig) -> Self {
+    pub(super) fn new(config: ShardConfig, settings: Settings) -> Self {
         Self {
             router: Router::new(config.me, config.vbuckets),
             shard: Shard::new(config),
@@ -156,7 +157,7 @@ impl Worker {
             connections: Connections::default(),
             forwarding: Forwarding::default(),
             requests: Requests::default(),
-            coordinators: Coordinators::default(),
+            groups: Driver::new(settings),
             // It skips 0, because a real node reserves 0 for streams without an id.
             next: 1,
         }

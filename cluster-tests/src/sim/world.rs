@@ -63,8 +63,10 @@ pub(super) enum Event {
     /// A producer connects, or sends its waiting messages.
     PushOn(usize),
     Reader(usize),
-    /// A worker runs one step of a consumer group that it coordinates.
-    Group(WorkerId, u64, usize),
+    /// A worker drives the coordinator of its consumer groups.
+    Group(WorkerId, u64),
+    /// An operator changes the consumer group with this number.
+    Operator(usize),
     /// A member of a consumer group runs its periodic step.
     Member(usize),
     Fault(Fault),
@@ -238,9 +240,7 @@ impl World {
             Event::Registered(at, life, member) if self.is_for(at, life, || Event::Registered(at, life, member)) => {
                 self.begin(at, member);
             }
-            Event::Group(at, life, group) if self.is_for_worker(at, life, &event) => {
-                self.coordinate(at, group);
-            }
+            Event::Group(at, life) if self.is_for_worker(at, life, &event) => self.coordinate(at),
             Event::Node(..) | Event::News(..) | Event::Registered(..) => {}
             Event::Worker(..) | Event::Inbox(..) | Event::Group(..) => {}
             Event::Told(at, life, message) => self.hear(at, life, message),
@@ -250,6 +250,7 @@ impl World {
             Event::PushOn(at) => self.push_on(at),
             Event::Reader(at) => self.read(at),
             Event::Member(at) => self.take_part(at),
+            Event::Operator(group) => self.change_group(group),
             Event::Fault(fault) => self.strike(fault),
             Event::Mend(fault) => self.mend(fault),
         }
@@ -346,7 +347,8 @@ fn facts(event: &Event) -> [u64; 4] {
         Event::Reader(at) => [12, number(*at), 0, 0],
         Event::Fault(fault) => [13, fault.code(), 0, 0],
         Event::Mend(fault) => [14, fault.code(), 0, 0],
-        Event::Group(at, life, group) => [16, at.code(), *life, number(*group)],
+        Event::Group(at, life) => [16, at.code(), *life, 0],
+        Event::Operator(group) => [21, number(*group), 0, 0],
         Event::Member(at) => [17, number(*at), 0, 0],
     }
 }

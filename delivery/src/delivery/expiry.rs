@@ -10,15 +10,13 @@ use std::collections::BTreeMap;
 use broky_proto::frame::{PREFIX_LEN, prefix};
 use broky_proto::id::{Offset, VBucketId};
 use broky_proto::v1;
-use broky_proto::wire::{Fields, Part, scan_delivery};
+use broky_proto::wire::{Part, scan_delivery};
 use bytes::Bytes;
 use prost::Message as _;
 
 use super::Delivery;
 use crate::poll::{Content, Framed};
 use crate::subscription::SubscriptionId;
-
-const NANOS_PER_MILLI: i64 = 1_000_000;
 
 impl Delivery {
     /// Removes the expired messages from a frame of a subscription. Sets the delivery's field `expired` to the count of
@@ -64,7 +62,7 @@ fn fresh_part(framed: &Bytes, now: i64) -> Option<Fresh> {
     let rest = scan_delivery(delivery, |span, _, fields, part| {
         let vbucket = u16::try_from(fields.vbucket).map(VBucketId).unwrap_or_default();
         let next = Offset(fields.offset).plus(1);
-        if is_expired(&fields, now) {
+        if fields.is_expired(now) {
             expired += 1;
             if part == Part::Messages {
                 passed.insert(vbucket, next);
@@ -83,18 +81,6 @@ fn fresh_part(framed: &Bytes, now: i64) -> Option<Fresh> {
     let rest = rest.ok().filter(|_| expired > 0)?;
     fresh.extend_from_slice(&rest);
     Some(Fresh { framed: fresh, expired, passed })
-}
-
-/// Whether the time to live of a message has passed. `now` is the time of the wall clock, in nanoseconds since the Unix
-/// epoch.
-#[must_use]
-pub fn is_expired(fields: &Fields, now: i64) -> bool {
-    expires_at(fields).is_some_and(|at| at < now)
-}
-
-/// When a message expires, in nanoseconds since the Unix epoch. `None` for a message without a time to live.
-pub(crate) fn expires_at(fields: &Fields) -> Option<i64> {
-    (fields.ttl_ms > 0).then(|| fields.ts_broker.saturating_add(i64::from(fields.ttl_ms) * NANOS_PER_MILLI))
 }
 
 #[cfg(test)]

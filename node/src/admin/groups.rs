@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use axum::body::Bytes;
 use axum::extract::{Path, State};
+use broky_group::{Deletion, NO_SUCH_GROUP, group_name};
 use broky_proto::error::{Refusal, Status};
 use broky_proto::v1::{self, ErrorCode, GroupAction, Rights};
 use http::StatusCode;
@@ -12,7 +13,6 @@ use super::Admin;
 use super::json::{GroupChange, GroupChanged, SeekTarget};
 use super::report::unix_seconds;
 use super::routes::Answer;
-use crate::worker::{Deletion, NO_SUCH_GROUP, group_name};
 
 type Node = State<Arc<Admin>>;
 

@@ -7,7 +7,8 @@ pub use broky_control::{ClusterStatus, NodeStatus, RaftStatus};
 use serde::{Deserialize, Serialize};
 
 pub use super::report::events::Event;
-pub use crate::worker::{Excerpt, FoundMessage, GroupReport, MemberReport, ReaderReport};
+pub use crate::worker::{Excerpt, FoundMessage, ReaderReport};
+pub use broky_group::{GroupReport, MemberReport};
 
 /// `GET /status`: the state of the node that answers.
 #[derive(Serialize, Deserialize, Debug)]

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use broky_group::{GroupName, Options, Roster};
+use broky_group::{GroupName, Options, Roster, vbucket_of};
 use broky_proto::id::{ClusterId, Lineage};
 use broky_ring::map::ClusterMap;
 use serde::{Deserialize, Serialize};
@@ -20,7 +20,7 @@ use tokio::sync::Notify;
 
 use super::lock;
 use crate::admin::Admin;
-use crate::worker::{ToWorker, vbucket_of_group};
+use crate::worker::ToWorker;
 
 const FILE: &str = "groups.json";
 const VERSION: u32 = 1;
@@ -95,7 +95,7 @@ impl Definitions {
 
 impl Definition {
     fn is_lost(&self, name: &GroupName, map: &ClusterMap) -> bool {
-        let vbucket = map.vbucket_count().and_then(|count| map.vbucket(vbucket_of_group(name, count)));
+        let vbucket = map.vbucket_count().and_then(|count| map.vbucket(vbucket_of(name, count)));
         self.cluster != map.cluster() || vbucket.is_some_and(|vbucket| vbucket.lineage != self.lineage)
     }
 }
@@ -141,7 +141,7 @@ fn is_needed(
     definition: &Definition,
     missed_since: &mut BTreeMap<GroupName, Instant>,
 ) -> bool {
-    let vbucket = map.vbucket_count().and_then(|count| map.vbucket(vbucket_of_group(name, count)));
+    let vbucket = map.vbucket_count().and_then(|count| map.vbucket(vbucket_of(name, count)));
     let Some((vbucket, me)) = vbucket.filter(|vbucket| vbucket.leader.is_some()).zip(admin.control.me()) else {
         return true;
     };

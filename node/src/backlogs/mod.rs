@@ -2,34 +2,27 @@
 //!
 //! A group's coordinator is a worker, and owns the backlog. But three things are beyond a worker:
 //!
-//! - Each leader must reject pushes for a full group, and each replica must have room for the group's records. The group
-//!   states its [`Demand`], and [`rounds`] exchanges it with the other nodes, which keep [`gates`].
+//! - Each leader must reject pushes for a full group, and each replica must have room for the group's records. [`rounds`]
+//!   carries the groups' [`Demands`] to the other nodes, which keep [`gates`].
 //! - A group may save messages only when all nodes can read them. An answer in a round proves that.
 //! - The [`definitions`] of groups survive in the data directory.
 //!
 //! Workers and the control thread share the [`Hub`]. No message of a client passes through it.
 
 mod definitions;
-mod demand;
 mod gates;
 mod rounds;
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::Instant;
 
-use broky_group::GroupName;
-use broky_proto::id::{Offset, VBucketId};
+use broky_group::{Demands, GroupName, Leases, Starts, UPGRADED_WAIT};
+use broky_proto::time::Timestamp;
 use tokio::sync::{mpsc, oneshot, watch};
 
 pub(crate) use self::definitions::Definitions;
-pub(crate) use self::demand::{Demand, NodeRoom, Rejects};
-use self::gates::Gates;
-pub(crate) use self::gates::Round;
 use crate::admin::Admin;
-
-/// How long a request waits for the proof that all nodes are upgraded.
-const UPGRADED_WAIT: Duration = Duration::from_secs(2);
+use crate::group_host::SharedGate;
 
 /// The state that the coordinators of a node share with its control thread.
 pub(crate) struct Hub {
@@ -37,8 +30,9 @@ pub(crate) struct Hub {
     is_upgraded: watch::Sender<bool>,
     /// Changes whenever a round is due. False until this node has to do with a group.
     is_wanted: watch::Sender<bool>,
-    demands: Mutex<demand::Demands>,
-    gates: Mutex<Gates>,
+    demands: Mutex<Demands>,
+    leases: Mutex<Leases<SharedGate>>,
+    started: Instant,
     pub(crate) definitions: Definitions,
     errands: mpsc::UnboundedSender<Errand>,
 }
@@ -52,21 +46,19 @@ pub(crate) enum Errand {
     Starts(oneshot::Sender<Option<Starts>>),
 }
 
-/// The oldest messages of the cluster.
-pub(crate) struct Starts {
-    /// The first offset of each vbucket at its leader.
-    pub(crate) offsets: BTreeMap<VBucketId, Offset>,
-    /// When the oldest message of any node was stored, in Unix nanoseconds.
-    pub(crate) oldest_stored_at: Option<i64>,
-}
-
 impl Hub {
     /// Creates the hub, and the queue for [`serve`].
     pub(crate) fn new(definitions: Definitions) -> (Arc<Self>, mpsc::UnboundedReceiver<Errand>) {
         let (errands, queue) = mpsc::unbounded_channel();
-        let (is_upgraded, is_wanted) = (watch::Sender::new(false), watch::Sender::new(false));
-        let hub =
-            Self { is_upgraded, is_wanted, demands: Mutex::default(), gates: Mutex::default(), definitions, errands };
+        let hub = Self {
+            is_upgraded: watch::Sender::new(false),
+            is_wanted: watch::Sender::new(false),
+            demands: Mutex::default(),
+            leases: Mutex::default(),
+            started: Instant::now(),
+            definitions,
+            errands,
+        };
         (Arc::new(hub), queue)
     }
 
@@ -85,13 +77,21 @@ impl Hub {
         self.is_upgraded() || tokio::time::timeout(UPGRADED_WAIT, known.wait_for(|is_so| *is_so)).await.is_ok()
     }
 
+    pub(crate) fn demands(&self) -> MutexGuard<'_, Demands> {
+        lock(&self.demands)
+    }
+
     /// Passes an errand to the control thread. It is dropped when the node stops.
     pub(crate) fn send(&self, errand: Errand) {
         let _ = self.errands.send(errand);
     }
 
-    fn request_round(&self) {
+    pub(crate) fn request_round(&self) {
         self.is_wanted.send_replace(true);
+    }
+
+    fn now(&self) -> Timestamp {
+        Timestamp::default().plus(self.started.elapsed())
     }
 }
 

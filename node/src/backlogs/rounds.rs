@@ -5,15 +5,14 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use broky_proto::id::Member;
 use tokio::sync::mpsc;
 
-use super::gates::Answer;
-use super::lock;
 use crate::admin::Admin;
 use crate::admin::report::Question;
+use crate::group_host::holds_copy;
 use crate::task::AbortOnDrop;
 
 /// The shortest pause between two rounds to one node.
@@ -54,20 +53,20 @@ async fn exchange(admin: Arc<Admin>, member: Member, answered: mpsc::UnboundedSe
     let (mut wanted, mut answered, mut pause) = (admin.hub.is_wanted.subscribe(), Some(answered), PAUSE);
     loop {
         wanted.mark_unchanged();
-        if answered.is_none() && lock(&admin.hub.demands).is_empty() {
+        if answered.is_none() && admin.hub.demands().is_empty() {
             let _ = wanted.changed().await;
             continue;
         }
         let map = admin.control.map().borrow().clone();
         let nodes = map.nodes().filter(|(node, _)| map.alive(*node).is_some()).count();
-        let (round, has_debt) = lock(&admin.hub.demands).round(Instant::now(), nodes);
+        let (round, has_debt) = admin.hub.demands().round(admin.hub.now(), nodes);
         let Some(node) = map.node(member.node) else { return };
-        let Some(Answer { admitted, room }) = admin.ask_node(node, &Question::Round(round)).await else {
+        let Some(answer) = admin.ask_node(node, &Question::Round(round)).await else {
             pause = (pause * 2).min(RETRY_MAX);
             tokio::time::sleep(pause).await;
             continue;
         };
-        lock(&admin.hub.demands).handle_answer(&map, member.node, &admitted, room);
+        admin.hub.demands().handle_answer(member.node, &answer, |vbucket, node| holds_copy(&map, vbucket, node));
         if let Some(answered) = answered.take() {
             // The send fails only when the node stops.
             let _ = answered.send(member);

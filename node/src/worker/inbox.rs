@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use broky_control::DataConnection;
 use broky_delivery::DeliveryStats;
-use broky_group::{GroupName, Options};
+use broky_group::{Deletion, GroupName, GroupReport, NodeRoom, Options};
 use broky_net::port::Permit;
 use broky_proto::error::Refusal;
 use broky_proto::id::{Lineage, Offset, VBucketId};
@@ -19,8 +19,7 @@ use tokio::task::spawn_local;
 
 use super::progress::{PartReports, Question};
 use super::search::{Search, Searched};
-use super::{Deletion, Gateway, GroupReport, Lag, Latencies, MemberCall, ReaderReport, Worker, now_unix_ns};
-use crate::backlogs::NodeRoom;
+use super::{Gateway, Groups, Lag, Latencies, MemberCall, ReaderReport, Worker, now_unix_ns};
 
 /// A worker's inbox. It is unbounded, but its senders limit their requests in flight: a worker stops reading push
 /// streams when too many bytes wait for outcomes.
@@ -145,7 +144,7 @@ impl Worker {
                 }
                 ToWorker::Map(map) => self.take_map(map),
                 ToWorker::Peer(connection) => self.serve_peer(connection),
-                ToWorker::Member(call) => self.serve_member(call),
+                ToWorker::Member(call) => Groups::of(self).serve(call),
                 // Sending an answer fails only when the asking task has timed out.
                 ToWorker::Parts(question, answer) => drop(answer.send(question.answer(&self.shard.read()))),
                 ToWorker::Stats(answer) => reply(answer, self.clone().stats()),
@@ -156,15 +155,11 @@ impl Worker {
                 ToWorker::Logs(answer) => drop(answer.send(self.logs())),
                 ToWorker::Search(search, answer) => reply(answer, self.clone().search(search)),
                 ToWorker::Readers(asked, answer) => reply(answer, self.clone().report_readers(asked)),
-                ToWorker::Groups { is_running: true, answer } => reply(answer, self.clone().report_groups()),
-                ToWorker::Groups { is_running: false, answer } => reply(answer, self.clone().report_all_groups()),
-                ToWorker::DeleteGroup { group, answer } => {
-                    let worker = self.clone();
-                    reply(answer, async move { worker.delete_group(&group).await });
-                }
-                ToWorker::ChangeGroup { change, answer } => reply(answer, self.clone().pass_change(*change)),
-                ToWorker::GroupRoom(answer) => drop(answer.send(self.group_room())),
-                ToWorker::Definitions(answer) => drop(answer.send(self.definitions())),
+                ToWorker::Groups { is_running, answer } => reply(answer, Groups::of(self).report(is_running)),
+                ToWorker::DeleteGroup { group, answer } => Groups::of(self).delete(&group, answer),
+                ToWorker::ChangeGroup { change, answer } => reply(answer, Groups::of(self).pass_change(*change)),
+                ToWorker::GroupRoom(answer) => drop(answer.send(Groups::of(self).room())),
+                ToWorker::Definitions(answer) => drop(answer.send(Groups::of(self).definitions())),
                 ToWorker::Gates(gates) => self.shard.write().set_gates(gates),
                 ToWorker::Publish(request) => drop(spawn_local(self.clone().publish(request))),
                 ToWorker::Stop => return,

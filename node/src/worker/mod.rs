@@ -41,8 +41,7 @@ use tokio::sync::Notify;
 pub(crate) use self::peer::replicate::FromWorker;
 pub(crate) use connection::{Connection, Gateway};
 pub use excerpt::{Excerpt, FoundMessage};
-pub(crate) use groups::{Deletion, MemberCall, NO_SUCH_GROUP, group_name, vbucket_of_group};
-pub use groups::{GroupReport, MemberReport};
+pub(crate) use groups::MemberCall;
 pub(crate) use inbox::{HeldLog, Inbox, ToWorker, WorkerStats};
 pub(crate) use latency::Latencies;
 pub(crate) use progress::Lag;
@@ -94,7 +93,7 @@ impl Worker {
             peers,
             forwards: Forwards::default(),
             relays: Relays::default(),
-            groups: Groups::new(config.hub.clone()),
+            groups: Groups::new(config),
             spin: Spin::new(config.has_own_core),
             has_expiring_values: Notify::new(),
         }

@@ -12,7 +12,7 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::Instant;
 
-use broky_delivery::{Block, BlockSeq, Pattern, is_expired};
+use broky_delivery::{Block, BlockSeq, Pattern};
 use broky_proto::id::{Offset, VBucketId};
 use broky_proto::wire::{Fields, stored_messages, stored_position};
 use broky_shard::Shard;
@@ -142,7 +142,7 @@ impl Searching {
             return false;
         }
         if self.search.pattern.matches(fields.key.of(message))
-            && !is_expired(fields, now_unix_ns())
+            && !fields.is_expired(now_unix_ns())
             && let Some(found) = FoundMessage::of(owner.slice_ref(message))
         {
             if is_full {

@@ -14,7 +14,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, LocalSet, spawn_local};
 
 use super::inbox::{Inbox, ToWorker};
-use super::{FromWorker, Gateway, InTransit, Worker};
+use super::{FromWorker, Gateway, Groups, InTransit, Worker};
 use crate::access::Access;
 use crate::backlogs::Hub;
 
@@ -87,12 +87,12 @@ async fn run(config: WorkerConfig, gateway: impl Gateway, mut inbox: mpsc::Unbou
         spawn_local(worker.clone().keep_rerouting()),
         spawn_local(worker.clone().keep_noticing()),
         spawn_local(worker.clone().keep_ticking()),
-        spawn_local(worker.clone().keep_groups(config.group_idle)),
+        spawn_local(Groups::of(&worker).run()),
         spawn_local(worker.clone().keep_checking_users()),
     ];
     worker.keep_receiving(&mut inbox, &Rc::new(gateway)).await;
     worker.clients.stop.stop();
-    worker.end_groups();
+    Groups::of(&worker).stop();
     worker.end_subscriptions();
     let ending = async {
         until(|| worker.clients.connections() == 0).await;

@@ -60,6 +60,18 @@ pub struct Fields {
 }
 
 impl Fields {
+    /// When the message expires, in Unix nanoseconds. `None` for a message without a time to live.
+    #[must_use]
+    pub fn expires_at(&self) -> Option<i64> {
+        (self.ttl_ms > 0).then(|| self.ts_broker.saturating_add(i64::from(self.ttl_ms) * 1_000_000))
+    }
+
+    /// Whether the message's time to live has passed.
+    #[must_use]
+    pub fn is_expired(&self, now_unix_ns: i64) -> bool {
+        self.expires_at().is_some_and(|at| at < now_unix_ns)
+    }
+
     /// Finds and validates every field of an encoded `Message`. As in protobuf, the last value of a field wins.
     ///
     /// # Errors

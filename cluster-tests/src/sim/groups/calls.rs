@@ -10,7 +10,7 @@ use crate::sim::world::World;
 
 /// A part of a member's call. A frame of `None` ends the call.
 pub(in crate::sim) enum Call {
-    Request { member: usize, stream: StreamId, frame: Option<Bytes> },
+    Request { stream: StreamId, frame: Option<Bytes> },
     Response { stream: StreamId, frame: Option<Bytes> },
 }
 
@@ -25,7 +25,7 @@ impl World {
     ) {
         let vbucket = self.groups.all[self.groups.members[member].group].vbucket;
         let owner = WorkerId { shard: vbucket.0 % self.shards(), ..at };
-        self.post(Sender::Worker(at.shard), owner, ToWorker::Call(Call::Request { member, stream, frame }));
+        self.post(Sender::Worker(at.shard), owner, ToWorker::Call(Call::Request { stream, frame }));
     }
 
     /// Passes a coordinator's response, or the end of the call, to the worker that has the member's connection.
@@ -37,14 +37,26 @@ impl World {
 
     pub(in crate::sim) fn take_call(&mut self, at: WorkerId, call: Call) {
         match call {
-            Call::Request { member, stream, frame: Some(frame) } => {
-                if !self.take_consume(at, stream, member, frame) {
-                    self.pass_to_member(at, stream, None);
-                }
-            }
-            Call::Request { member, stream, frame: None } => self.end_member(at, member, stream),
+            Call::Request { stream, frame } => self.take_request(at, stream, frame),
             Call::Response { stream, frame: Some(frame) } => self.send(stream, Side::Dialler, Item::Frame(frame)),
             Call::Response { stream, frame: None } => self.close(stream, Side::Listener, false),
+        }
+    }
+
+    fn take_request(&mut self, at: WorkerId, stream: StreamId, frame: Option<Bytes>) {
+        let call = self.worker(at).groups.calls.iter().find_map(|(call, known)| (*known == stream).then_some(*call));
+        match (call, frame) {
+            (Some(call), Some(frame)) => {
+                self.tell(at, |coordinator, host, out| coordinator.handle_request(host, call, frame, out))
+            }
+            (Some(call), None) => self.tell(at, |coordinator, host, out| coordinator.handle_call_end(host, call, out)),
+            (None, Some(first)) => {
+                match self.tell(at, |coordinator, host, out| coordinator.open_call(host, first, out)) {
+                    Ok(call) => drop(self.worker_mut(at).groups.calls.insert(call, stream)),
+                    Err(_) => self.pass_to_member(at, stream, None),
+                }
+            }
+            (None, None) => {}
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Metrics of groups, with or without members. Each has the label `group`.
 
 use super::record::{Kind, labelled, labelled_seconds};
-use crate::worker::GroupReport;
+use crate::admin::json::GroupReport;
 
 /// A node exports metrics for at most this many groups: the first ones by name.
 const GROUPS_MAX: usize = 1_024;

@@ -15,9 +15,10 @@ use self::groups::record_groups;
 use self::record::{Kind, counter, gauge, labelled, seconds};
 use super::Admin;
 use super::json::Storage;
+use crate::admin::json::GroupReport;
 use crate::log::dropped_log_lines;
 use crate::platform;
-use crate::worker::{GroupReport, Lag, Latencies, WorkerStats};
+use crate::worker::{Lag, Latencies, WorkerStats};
 
 /// All metrics of this node, in Prometheus' text format. `groups` are the consumer groups that it coordinates.
 pub(super) fn render(admin: &Admin, workers: &[WorkerStats], groups: Vec<GroupReport>) -> String {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use broky_group::GroupName;
+use broky_group::{Deletion, GroupName, GroupReport, Starts, vbucket_of};
 use broky_proto::error::Refusal;
 use broky_proto::id::Offset;
 use broky_proto::v1::{ConsumeResponse, GroupChange};
@@ -15,8 +15,7 @@ use tokio::sync::oneshot;
 use super::{Question, gather};
 use crate::admin::json::Groups;
 use crate::admin::{Admin, ask};
-use crate::backlogs::Starts;
-use crate::worker::{Deletion, GroupReport, ToWorker, shutting_down, vbucket_of_group};
+use crate::worker::{ToWorker, shutting_down};
 
 /// One node's answer to [`Question::Starts`].
 #[derive(Serialize, Deserialize, Debug)]
@@ -89,7 +88,7 @@ impl Admin {
     /// Deletes a group that has no members, at the node that coordinates it.
     pub(crate) async fn delete_group(&self, group: GroupName) -> Deletion {
         let map = self.control.map().borrow().clone();
-        let vbucket = map.vbucket_count().and_then(|count| map.vbucket(vbucket_of_group(&group, count)));
+        let vbucket = map.vbucket_count().and_then(|count| map.vbucket(vbucket_of(&group, count)));
         let leader = vbucket.and_then(|vbucket| vbucket.leader).and_then(|leader| map.node(leader.node));
         let Some(node) = leader else {
             return Deletion::Failed { reason: "no node coordinates the group at present".to_owned() };
@@ -104,7 +103,7 @@ impl Admin {
         let inboxes = self.inboxes.get().map(Vec::as_slice).unwrap_or_default();
         let map = self.control.map().borrow().clone();
         let sizes = map.vbucket_count().zip(map.shards());
-        let shard = sizes.map(|(count, shards)| usize::from(vbucket_of_group(&group, count).0 % shards));
+        let shard = sizes.map(|(count, shards)| usize::from(vbucket_of(&group, count).0 % shards));
         let answer = match shard.and_then(|shard| inboxes.get(shard)) {
             Some(inbox) => ask(inbox, |answer| ToWorker::DeleteGroup { group, answer }).await,
             None => None,

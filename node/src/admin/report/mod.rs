@@ -15,7 +15,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use broky_group::GroupName;
+use broky_group::{GroupName, Round};
 use broky_proto::id::{Token, VBucketId};
 use bytes::Bytes;
 pub(crate) use history::{History, keep_history};
@@ -28,7 +28,6 @@ use self::events::Event;
 use self::messages::Wanted;
 use super::Admin;
 use super::json::{Explained, Log, NodeAnswer, NodeOverview, OnNode, Overview, Replica, Storage, Subscribers};
-use crate::backlogs::Round;
 use crate::topology::leaders;
 use crate::worker::{HeldLog, Lag, ReaderReport, ToWorker, WorkerStats};
 

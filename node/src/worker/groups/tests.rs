@@ -1,76 +1,199 @@
 //! Tests of groups, on a worker without connections.
 
-use std::sync::Arc;
+use std::future::poll_fn;
+use std::time::Duration;
 
-use broky_group::{Outbox, Roster};
-use broky_proto::v1::{self, consume_request};
+use broky_group::WEIGHT_MAX;
+use broky_proto::error::Refusal;
+use broky_proto::frame::PREFIX_LEN;
+use broky_proto::id::VBucketId;
+use broky_proto::v1::consume_request::Request;
+use broky_proto::v1::{self, ConsumeRequest, ConsumeResponse, ErrorCode};
 use broky_ring::member::BootId;
 use broky_ring::state::ClusterState;
-use broky_shard::ValueLimit;
+use bytes::Bytes;
+use prost::Message as _;
+use tokio::sync::mpsc;
 use tokio::task::LocalSet;
 
-use super::records::Positions;
 use super::*;
 use crate::access::Access;
 use crate::worker::testing::{found, register};
 
-/// Runs `test` with a worker that has stored a consumer group.
-async fn with_idle_group(test: impl AsyncFnOnce(ClusterState, Rc<Worker>, GroupName)) {
+/// The client's end of a call.
+struct Member {
+    requests: mpsc::Sender<Bytes>,
+    responses: ResponseReceiver,
+}
+
+impl Member {
+    async fn join(driver: &Driver, join: v1::Join) -> Result<Self, Refusal> {
+        let (call, requests, responses) = driver.new_call();
+        driver.clone().serve(call);
+        let mut member = Self { requests, responses };
+        member.send(Request::Join(join)).await;
+        member.next().await.unwrap().map(|_| member)
+    }
+
+    async fn send(&self, request: Request) {
+        let _ = self.requests.send(ConsumeRequest { request: Some(request) }.encode_to_vec().into()).await;
+    }
+
+    /// The next response that is no heartbeat.
+    async fn next(&mut self) -> Option<Result<ConsumeResponse, Refusal>> {
+        loop {
+            let next = poll_fn(|cx| self.responses.poll_next(cx)).await?;
+            let next = next.map(|framed| ConsumeResponse::decode(framed.slice(PREFIX_LEN..)).unwrap());
+            if !next.as_ref().is_ok_and(|response| response.heartbeat.is_some()) {
+                return Some(next);
+            }
+        }
+    }
+}
+
+async fn with_driver(test: impl AsyncFnOnce(ClusterState, Driver)) {
     let run = async {
-        let (mut state, name) = (ClusterState::new(), GroupName::new("g").unwrap());
-        let worker = found(&mut state, Access::open());
-        let mut out = Outbox { roster: Some(Roster::default()), ..Outbox::default() };
-        let request = Positions::default().take_requests(&name, &mut out).remove(0);
-        let epoch = worker.led_epoch(worker.vbucket_of_group(&name)).unwrap();
-        worker.store_records(request, epoch, ValueLimit::Ignored).await.unwrap();
-        test(state, worker, name).await;
+        let mut state = ClusterState::new();
+        let driver = Groups::of(&found(&mut state, Access::open()));
+        spawn_local(driver.clone().run());
+        test(state, driver).await;
     };
     LocalSet::new().run_until(tokio::time::timeout(Duration::from_secs(30), run)).await.unwrap();
 }
 
+fn join() -> v1::Join {
+    v1::Join { group: "g".into(), patterns: vec!["a.*".into()], member_id: 1, credit: 100, ..v1::Join::default() }
+}
+
+fn change(change: impl FnOnce(&mut v1::Join)) -> v1::Join {
+    let mut join = join();
+    change(&mut join);
+    join
+}
+
+fn option(name: &str, value: &str) -> (String, String) {
+    (name.to_owned(), value.to_owned())
+}
+
+async fn delete(driver: &Driver) -> Deletion {
+    let (answer, answered) = oneshot::channel();
+    driver.delete(&GroupName::new("g").unwrap(), answer);
+    answered.await.unwrap()
+}
+
 #[tokio::test]
-async fn deletion_removes_all_records() {
-    with_idle_group(async |_, worker, name| {
-        worker.existing_group(&name).await.ok().unwrap();
-        assert_eq!(worker.delete_group(&name).await, Deletion::Deleted);
-        assert!(worker.record_names(&name).is_empty() && worker.groups.running().is_empty());
-        assert_eq!(worker.delete_group(&name).await, Deletion::Unknown);
+async fn deletion_removes_all_records_of_a_group_without_members() {
+    with_driver(async |_, driver| {
+        let Member { requests, mut responses } = Member::join(&driver, join()).await.unwrap();
+        assert!(matches!(delete(&driver).await, Deletion::InUse { .. }));
+        drop(requests);
+        while poll_fn(|cx| responses.poll_next(cx)).await.is_some() {}
+        assert_eq!(delete(&driver).await, Deletion::Deleted);
+        let records = driver.look(|shard| (0..16).map(|at| shard.values(VBucketId(at), b"").count()).sum::<usize>());
+        assert_eq!((records, driver.clone().report(false).await.len()), (0, 0));
+        assert!(driver.0.groups.sources.borrow().is_empty());
+        assert_eq!(delete(&driver).await, Deletion::Unknown);
     })
     .await;
 }
 
 #[tokio::test]
 async fn group_ends_when_the_lead_moves() {
-    with_idle_group(async |mut state, worker, name| {
-        let group = worker.existing_group(&name).await.ok().unwrap();
-        worker.take_map(Arc::new(state.map().clone()));
-        assert!(!group.is_over(), "the epoch is the same");
+    with_driver(async |mut state, driver| {
+        let mut member = Member::join(&driver, join()).await.unwrap();
+        driver.0.take_map(Arc::new(state.map().clone()));
+        assert_eq!(driver.clone().report(true).await[0].members.len(), 1, "the epoch is the same");
         register(&mut state, BootId([2; 16]));
-        worker.take_map(Arc::new(state.map().clone()));
-        assert_eq!(group.check_running().unwrap_err().code, ErrorCode::NotLeader);
+        driver.0.take_map(Arc::new(state.map().clone()));
+        assert_eq!(member.next().await.unwrap().unwrap_err().code, ErrorCode::NotLeader);
     })
     .await;
 }
 
 #[tokio::test]
 async fn requests_of_a_replaced_call_have_no_effect() {
-    with_idle_group(async |_, worker, _| {
-        let encode = |request| prost::Message::encode_to_vec(&v1::ConsumeRequest { request: Some(request) }).into();
-        let join =
-            v1::Join { group: "h".into(), patterns: vec!["k".into()], member_id: 1, credit: 1, ..v1::Join::default() };
-        let connect = async || {
-            let ((call, requests, mut responses), worker) = (MemberCall::new(0), worker.clone());
-            let task = tokio::task::spawn_local(async move { worker.run_member(call.requests, call.responses).await });
-            requests.send(encode(consume_request::Request::Join(join.clone()))).await.unwrap();
-            std::future::poll_fn(|cx| responses.poll_next(cx)).await.unwrap().unwrap();
-            (task, requests, responses)
-        };
-        let ((task, replaced, _), _current) = (connect().await, connect().await);
-        replaced.send(encode(consume_request::Request::Credit(5))).await.unwrap();
-        drop(replaced);
-        task.await.unwrap().unwrap();
-        let group = worker.groups.find(&GroupName::new("h").unwrap()).unwrap();
-        assert_eq!(group.look(|state| state.group.members().next().unwrap().credit), 1);
+    with_driver(async |_, driver| {
+        let mut replaced = Member::join(&driver, join()).await.unwrap();
+        let _current = Member::join(&driver, join()).await.unwrap();
+        replaced.send(Request::Credit(5)).await;
+        assert_eq!(replaced.next().await.unwrap().unwrap_err().code, ErrorCode::NotReady);
+        replaced.requests.closed().await;
+        assert_eq!(driver.report(true).await[0].members[0].credit, 100);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn messages_reach_a_member_unchanged() {
+    with_driver(async |_, driver| {
+        let mut member = Member::join(&driver, join()).await.unwrap();
+        let payloads: Vec<Bytes> = (0..50).map(|number| vec![7; 97 * number].into()).collect();
+        let message = |payload| v1::Message { key: "a.1".into(), payload, ..v1::Message::default() };
+        let messages = payloads.iter().cloned().map(message).collect();
+        drop(driver.0.push(v1::PushRequest { messages, ..v1::PushRequest::default() }.encode_to_vec().into()).unwrap());
+        let mut received = Vec::new();
+        while received.len() < payloads.len() {
+            received.extend(member.next().await.unwrap().unwrap().messages.into_iter().map(|message| message.payload));
+        }
+        assert_eq!(received, payloads);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn invalid_requests_are_refused_with_the_field() {
+    let cases = [
+        (change(|join| join.group = "n".repeat(129)), ErrorCode::LimitExceeded, "1 to 128 bytes"),
+        (change(|join| join.group = "a/b".into()), ErrorCode::Malformed, "'/'"),
+        (change(|join| join.member_id = 0), ErrorCode::Malformed, "member_id"),
+        (change(|join| join.credit = 0), ErrorCode::Malformed, "credit"),
+        (change(|join| join.weight = Some(0)), ErrorCode::Malformed, "weight"),
+        (change(|join| join.weight = Some(WEIGHT_MAX + 1)), ErrorCode::Malformed, "weight"),
+        (
+            change(|join| join.options.extend([option("dead_letter_key", "!system/group/g/roster")])),
+            ErrorCode::Malformed,
+            "reserved",
+        ),
+        (change(|join| join.patterns.clear()), ErrorCode::BadPattern, "at least one pattern"),
+        (change(|join| join.patterns = vec!["\\".into()]), ErrorCode::BadPattern, "escape"),
+        (change(|join| join.patterns = vec!["x".into(); 4_097]), ErrorCode::LimitExceeded, "4097 patterns"),
+        (
+            change(|join| join.key_partitions = vec![vec![0; 70_000].into()]),
+            ErrorCode::LimitExceeded,
+            "bytes of patterns",
+        ),
+        (change(|join| join.options.extend([option("speed", "9")])), ErrorCode::Malformed, "`speed`"),
+        (change(|join| join.options.extend([option("mode", "x")])), ErrorCode::Malformed, "`mode`"),
+        (
+            change(|join| join.options.extend([option("dead_letter_key", "a.dead")])),
+            ErrorCode::Malformed,
+            "`dead_letter_key`",
+        ),
+    ];
+    with_driver(async |_, driver| {
+        for (join, expected, words) in cases {
+            let Refusal { code, reason, .. } = Member::join(&driver, join).await.err().unwrap();
+            assert_eq!(code, expected, "{reason}");
+            assert!(reason.contains(words), "{words:?} is not in {reason:?}");
+        }
+        let long = change(|join| join.options.extend([option(&"ü".repeat(1 << 20), "")]));
+        assert!(Member::join(&driver, long).await.err().unwrap().reason.len() < 2_100);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn patterns_that_match_records_of_groups_are_refused() {
+    with_driver(async |_, driver| {
+        for pattern in ["!system*", "!system/group/*", "!system/group/g/roster", "!system/gr*p/*"] {
+            let refusal =
+                Member::join(&driver, change(|join| join.patterns = vec![pattern.into()])).await.err().unwrap();
+            assert_eq!(refusal.code, ErrorCode::BadPattern, "{pattern}");
+        }
+        for (number, pattern) in ["*", "!system", "!system/events/*", "!system/events*"].into_iter().enumerate() {
+            let join = v1::Join { group: number.to_string(), patterns: vec![pattern.into()], ..join() };
+            assert!(Member::join(&driver, join).await.is_ok(), "{pattern}");
+        }
     })
     .await;
 }

@@ -19,7 +19,7 @@ use hyper::body::Incoming;
 use tokio::task::spawn_local;
 
 use super::outbound::poll_message;
-use crate::worker::{ResponseReceiver, Worker};
+use crate::worker::{Groups, ResponseReceiver, Worker};
 
 const RESPONSE: u8 = 0;
 const REFUSAL: u8 = 1;
@@ -60,8 +60,8 @@ pub(crate) struct MemberBody(ResponseReceiver);
 impl MemberBody {
     /// Starts to serve a group member's `Consume` call, which another node relays in `request`.
     pub(super) fn new(worker: &Rc<Worker>, mut request: Incoming) -> Self {
-        let (call, requests, responses) = worker.new_call();
-        worker.serve_member(call);
+        let (call, requests, responses) = Groups::of(worker).new_call();
+        Groups::of(worker).serve(call);
         spawn_local(async move {
             let mut deframer = Deframer::new(SUBSCRIBE_REQUEST_BYTES_MAX);
             loop {

@@ -21,7 +21,7 @@ use tokio::task::spawn_local;
 
 use super::links::Links;
 use super::{FrameQueue, Method, Outbound};
-use crate::worker::{OnDrop, Worker, WorkerConfig, peer};
+use crate::worker::{Groups, OnDrop, Worker, WorkerConfig, peer};
 
 /// A request of a worker to the control thread.
 #[derive(Debug)]
@@ -186,7 +186,7 @@ impl Worker {
         *self.peers.map.borrow_mut() = map.clone();
         self.route(|router, out| router.handle_map(self.peers.now(), &map, out));
         self.prune_forwards();
-        self.end_lost_groups();
+        Groups::of(self).handle_map();
         self.link_followers();
         self.link_upstreams();
         self.peers.links_changed.notify_one();

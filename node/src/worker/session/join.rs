@@ -3,6 +3,7 @@
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use broky_group::{First, farewell, group_name};
 use broky_proto::error::Refusal;
 use broky_proto::limits::SUBSCRIBE_REQUEST_BYTES_MAX;
 use broky_proto::v1::consume_request::Request;
@@ -15,7 +16,7 @@ use tokio::task::spawn_local;
 
 use super::{Requests, Session};
 use crate::worker::StopWatch;
-use crate::worker::groups::{First, MemberCall, ResponseReceiver, group_name};
+use crate::worker::groups::{Groups, MemberCall, ResponseReceiver};
 
 /// A client must send its first request within this time.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -33,7 +34,7 @@ impl Session {
     /// A separate task reads the requests. So the client's acks reach the coordinator also while the client reads no
     /// responses.
     pub(crate) fn join(&self, requests: impl Requests, agent: String) -> Membership {
-        let (call, to_coordinator, responses) = self.worker.new_call();
+        let (call, to_coordinator, responses) = Groups::of(&self.worker).new_call();
         spawn_local(read(self.clone(), requests, agent, call, to_coordinator));
         Membership { stop: self.stop_watch(), responses }
     }
@@ -77,7 +78,7 @@ async fn read(
     };
     if session.worker.clients.stop.is_stopping() {
         // A full queue only costs the member's messages a suspicion or an attempt.
-        let _ = requests.try_send(MemberCall::farewell());
+        let _ = requests.try_send(farewell());
     }
     if let Err(refusal) = ended {
         responses.end(refusal);
@@ -97,7 +98,7 @@ async fn join(
     requests: &mpsc::Sender<Bytes>,
 ) -> Result<(), Refusal> {
     let (access, rights) = (&worker.clients.access, Some(user.rights()));
-    let (group, request) = match MemberCall::decode_first(first)? {
+    let (group, request) = match First::decode(first)? {
         First::Join(join) => {
             let group = group_name(&join.group)?;
             access.check_join(user, &join)?;
@@ -115,7 +116,7 @@ async fn join(
     // Queue the join request for the coordinator. No task reads the channel yet, but the send cannot block, because the
     // channel is still empty.
     let _ = requests.send(first).await;
-    worker.consume(&group, call)
+    Groups::of(worker).pass_call(&group, call)
 }
 
 async fn next(requests: &mut impl Requests) -> Result<Option<Bytes>, Refusal> {

@@ -53,8 +53,10 @@ impl Stored {
         let (chunk, states) = (name.strip_prefix(CHUNK_PREFIX), name.strip_prefix(STATES_PREFIX));
         let Some(number) = chunk.or(states).map(|number| number.parse().unwrap()) else {
             match name {
-                "roster" => self.roster = Some(Roster::decode(payload).unwrap()),
-                _ => self.progress.extend(Progress::decode_all(payload).unwrap()),
+                "roster" => self.roster = (!payload.is_empty()).then(|| Roster::decode(payload).unwrap()),
+                // A run has at most 16 vbuckets, whose positions fit into one record.
+                "progress/0" => self.progress = Progress::decode_all(payload).unwrap().into_iter().collect(),
+                _ => {}
             }
             return Vec::new();
         };

@@ -160,9 +160,12 @@ impl View {
         self.no_longer_await(member);
     }
 
-    pub(in crate::sim) fn leave(&mut self, member: MemberId) {
-        if let Some([only]) = self.holdings.get(&member).map(Vec::as_slice) {
-            self.failures.push((only.vbucket, only.offset));
+    /// Removes a member. `begun` lists the messages that it may have begun, if it has said so.
+    pub(in crate::sim) fn leave(&mut self, member: MemberId, begun: Option<&[(VBucketId, Offset)]>) {
+        match (begun, self.holdings.get(&member).map(Vec::as_slice)) {
+            (Some([(vbucket, offset)]), _) => self.failures.push((*vbucket, offset.0)),
+            (None, Some([only])) => self.failures.push((only.vbucket, only.offset)),
+            _ => {}
         }
         self.take_back(member, |_| true);
         self.holdings.remove(&member);

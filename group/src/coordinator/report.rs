@@ -1,15 +1,19 @@
-//! Reports the groups of a worker to operators.
+//! Reports the groups of a coordinator to operators.
 
 use std::collections::BTreeMap;
-use std::rc::Rc;
 
-use broky_group::{MemberStatus, Options, Roster, Stats};
 use serde::{Deserialize, Serialize};
 
-use super::GROUPS_MAX;
+use super::action::SourceId;
 use super::problems::is_rejecting;
-use super::running::{Running, State};
-use crate::worker::{Worker, now_unix_ns};
+use super::records::{Records, StoredRoster, led_rosters, records_of};
+use super::running::Running;
+use super::slot::Slot;
+use super::{Coordinator, GROUPS_MAX, ShardView};
+use crate::group::Stats;
+use crate::members::MemberStatus;
+use crate::options::Options;
+use crate::record::Roster;
 
 /// How many patterns of a group a report shows at most.
 const PATTERNS_SHOWN: usize = 16;
@@ -86,43 +90,47 @@ pub struct MemberReport {
     pub is_silent: bool,
 }
 
-impl Worker {
-    /// The groups that run at this worker.
-    pub(in crate::worker) async fn report_groups(self: Rc<Self>) -> Vec<GroupReport> {
-        let unread = if self.groups.running().is_empty() { BTreeMap::new() } else { self.unread_messages().await };
-        let report = |group: &Rc<Running>| {
-            group.look(|state| {
-                let unread_messages = state.source.and_then(|source| unread.get(&source).copied()).unwrap_or_default();
-                report(group.name.to_string(), state, unread_messages)
-            })
-        };
-        self.groups.running().iter().map(report).collect()
+impl Coordinator {
+    /// Whether any group runs, or is about to.
+    #[must_use]
+    pub fn has_groups(&self) -> bool {
+        !self.slots.is_empty()
     }
 
-    /// Reports all groups that this worker coordinates: running groups, and those that exist only as records.
-    pub(in crate::worker) async fn report_all_groups(self: Rc<Self>) -> Vec<GroupReport> {
-        let mut groups = self.clone().report_groups().await;
-        for (name, roster, _) in self.led_groups().into_iter().filter(|(name, ..)| self.groups.find(name).is_none()) {
-            let problem = match self.group_records(&name) {
+    /// Reports the running groups. `unread_messages` counts the messages that a subscription has not delivered yet.
+    pub fn report_running(&self, now_unix_ns: i64, unread_messages: impl Fn(SourceId) -> u64) -> Vec<GroupReport> {
+        let report = |slot: &Slot| {
+            let running = slot.running()?;
+            let unread_messages = running.source.id().map_or(0, &unread_messages);
+            Some(report(slot.site.name.to_string(), running, now_unix_ns, unread_messages))
+        };
+        self.slots.values().filter_map(report).collect()
+    }
+
+    /// Reports the groups that exist only as records.
+    #[must_use]
+    pub fn report_stored(&self, shard: &dyn ShardView) -> Vec<GroupReport> {
+        let report = |StoredRoster { group, payload, .. }| {
+            let problem = match Records::decode(&group, shard.vbuckets(), &records_of(shard, &group)) {
                 Err(refusal) => format!("{}; delete the group", refusal.reason),
-                Ok(_) if self.groups.is_full() => {
+                Ok(_) if self.is_full() => {
                     format!(
                         "the group reads nothing, because {GROUPS_MAX} groups run at its worker; delete unused groups"
                     )
                 }
                 Ok(_) => "the group is starting at a new coordinator".to_owned(),
             };
-            let options = Roster::decode(&roster).unwrap_or_default().options;
-            groups.push(GroupReport { problems: vec![problem], ..GroupReport::of_idle(name.to_string(), &options) });
-        }
-        groups
+            let options = Roster::decode(&payload).unwrap_or_default().options;
+            GroupReport { problems: vec![problem], ..GroupReport::of_idle(group.to_string(), &options) }
+        };
+        let is_stopped = |roster: &StoredRoster| self.find(&roster.group).and_then(Slot::running).is_none();
+        led_rosters(shard).into_iter().filter(is_stopped).map(report).collect()
     }
 }
 
 impl GroupReport {
     /// The report for a group that is not running. It has only the group's name and settings.
-    #[must_use]
-    pub(crate) fn of_idle(name: String, options: &Options) -> Self {
+    fn of_idle(name: String, options: &Options) -> Self {
         let patterns = options.patterns().iter().take(PATTERNS_SHOWN);
         Self {
             name,
@@ -135,7 +143,12 @@ impl GroupReport {
     }
 }
 
-fn report(name: String, State { group, problems, .. }: &State, unread_messages: u64) -> GroupReport {
+fn report(
+    name: String,
+    Running { group, problems, .. }: &Running,
+    now_unix_ns: i64,
+    unread_messages: u64,
+) -> GroupReport {
     let stats: Stats = group.stats();
     let members: Vec<_> = group.members().map(MemberReport::from).collect();
     let outstanding_messages = members.iter().map(|member| member.outstanding_messages).sum();
@@ -145,7 +158,7 @@ fn report(name: String, State { group, problems, .. }: &State, unread_messages: 
         backlog_messages: stats.messages_held as u64,
         backlog_bytes: group.backlog_bytes() as u64,
         backlog_max_bytes: group.backlog_bytes_max() as u64,
-        oldest_seconds: stats.oldest_stored_at.map_or(0.0, |at| now_unix_ns().saturating_sub(at).max(0) as f64 / 1e9),
+        oldest_seconds: stats.oldest_stored_at.map_or(0.0, |at| now_unix_ns.saturating_sub(at).max(0) as f64 / 1e9),
         delayed_messages: stats.messages_delayed as u64,
         received_messages: stats.received,
         is_rejecting: is_rejecting(group),

@@ -2,8 +2,13 @@
 
 use std::time::Duration;
 
-use broky_group::{Group, GroupName, Stats, Stop, WhenFull};
 use broky_proto::time::Timestamp;
+
+use super::action::Note;
+use super::context::Context;
+use crate::backlog::Stop;
+use crate::group::{Group, Stats};
+use crate::options::WhenFull;
 
 /// A loss counts as a problem for this long.
 const LOSS_SHOWN: Duration = Duration::from_secs(60);
@@ -23,20 +28,20 @@ enum Problem {
     Stopped(Stop),
 }
 
-/// The facts about a group that only its node knows.
-pub(super) struct Facts {
+/// The facts about a group that only its coordinator knows.
+pub(super) struct Facts<'a> {
     /// The backlog's limit while the nodes have room.
     pub(super) backlog_bytes_max: usize,
     pub(super) may_save: bool,
     /// Whether the group's subscription has begun.
     pub(super) is_reading: bool,
+    /// Why the latest dead letters are not committed.
+    pub(super) dead_letter_failure: Option<&'a str>,
 }
 
 /// The problems of one group.
 #[derive(Default)]
 pub(super) struct Problems {
-    /// Why the latest dead letters are not committed.
-    pub(super) dead_letter_failure: Option<String>,
     /// The problems of the last check.
     found: Vec<Problem>,
     /// The texts of the problems that the last two checks have both found.
@@ -58,7 +63,8 @@ fn is_full(group: &Group) -> bool {
 
 impl Problems {
     /// Checks a group, and logs its lasting problems. Call this about once a second.
-    pub(super) fn check(&mut self, now: Timestamp, name: &GroupName, group: &Group, facts: &Facts) {
+    pub(super) fn check(&mut self, cx: &mut Context<'_>, group: &Group, facts: &Facts<'_>) {
+        let now = cx.now();
         let before = std::mem::replace(&mut self.stats, group.stats());
         self.dropped_at = (self.stats.dropped > before.dropped).then_some(now).or(self.dropped_at);
         self.oversized_at = (self.stats.oversized > before.oversized).then_some(now).or(self.oversized_at);
@@ -73,23 +79,23 @@ impl Problems {
             ),
             (!facts.may_save && self.stats.messages_held > 0, Problem::NotUpgraded),
             (!facts.is_reading, Problem::NotReading),
-            (self.dead_letter_failure.is_some(), Problem::DeadLetters),
+            (facts.dead_letter_failure.is_some(), Problem::DeadLetters),
         ];
         let found = conditions.into_iter().filter_map(|(applies, problem)| applies.then_some(problem));
         let earlier = std::mem::replace(&mut self.found, found.chain(group.stop().map(Problem::Stopped)).collect());
         self.logged.retain(|(_, at)| now.since(*at) < LOG_PERIOD);
         self.shown.clear();
         for problem in self.found.iter().copied().filter(|problem| earlier.contains(problem)) {
-            let text = self.text(problem, group, facts);
+            let text = Self::text(problem, group, facts);
             if !self.logged.iter().any(|(logged, _)| *logged == problem) {
-                tracing::warn!(group = %name, problem = text, "a group has a problem");
+                cx.note(Note::Problem(text.clone()));
                 self.logged.push((problem, now));
             }
             self.shown.push(text);
         }
     }
 
-    fn text(&self, problem: Problem, group: &Group, facts: &Facts) -> String {
+    fn text(problem: Problem, group: &Group, facts: &Facts<'_>) -> String {
         let (limit, wanted) = (group.backlog_bytes_max(), facts.backlog_bytes_max);
         let cure = match group.members().next() {
             Some(_) => "add members, or raise backlog_max",
@@ -113,7 +119,7 @@ impl Problems {
                 "a vbucket is not available, so the group reads nothing; see `broky status`".to_owned()
             }
             Problem::DeadLetters => {
-                let cause = self.dead_letter_failure.as_deref().unwrap_or_default();
+                let cause = facts.dead_letter_failure.unwrap_or_default();
                 format!("dead letters are not stored: {cause}; remove the cause, or set another dead_letter_key")
             }
             Problem::Stopped(Stop::Backlog) => {

@@ -1,0 +1,271 @@
+//! The state of one member of a consumer group, without I/O or a clock. It decides which message the application gets next,
+//! and what the member tells its coordinator. The simulator runs this code too; it is no part of the client's interface.
+//!
+//! Settlements wait in the [`Ledger`] until the transport can send. So one request contains many of them. Received
+//! messages wait in this state until the application takes them. The credit limits their number.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::{Duration, Instant};
+
+use broky_proto::id::{ClusterId, Epoch, Lineage, VBucketId};
+use broky_proto::v1::{self, Join, Settle, consume_request::Request};
+use bytes::Bytes;
+
+use super::definition::GroupDefinition;
+use super::error::GroupError;
+use super::ledger::Ledger;
+pub use super::ledger::{Decision, Delivery, MessageId};
+use super::recent::Unstored;
+use super::response::{Response, invalid};
+use crate::subscription::{Gap, Received};
+
+/// A safety limit against a node that ignores the member's credit. When a member holds more unsettled messages than
+/// this, the client ends the membership with an error.
+const HELD_MAX: usize = 65_536;
+
+/// The state of the final request, which tells the coordinator that the member leaves (`Settle.leave`).
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+enum LastRequest {
+    #[default]
+    NotDue,
+    Due,
+    Sent,
+}
+
+/// The state of one member.
+#[derive(Default)]
+pub struct Membership {
+    ledger: Ledger,
+    /// The latest definition that a coordinator has reported. Before that, the one that the application has stated.
+    definition: GroupDefinition,
+    /// The coordinator's epoch. `None` until the coordinator has confirmed the current stream.
+    epoch: Option<Epoch>,
+    cluster: Option<ClusterId>,
+    /// The lineage of the vbucket that stores the group's progress. A different lineage at a rejoin means that the
+    /// progress is lost. `None` until a coordinator has reported a lineage.
+    lineage: Option<Lineage>,
+    unstored: Unstored,
+    messages: VecDeque<Delivered>,
+    /// Gaps that wait until the application takes them: at most one for each vbucket.
+    gaps: BTreeMap<VBucketId, Gap>,
+    /// Gaps that the application has received and that the next request confirms to the coordinator: the latest one of
+    /// each vbucket. If that request is lost, the coordinator reports the gaps again.
+    taken_gaps: BTreeMap<VBucketId, Gap>,
+    /// Whether the member has left the group or has failed. The application then gets no more messages.
+    is_over: bool,
+    last_request: LastRequest,
+}
+
+/// An item for the application.
+pub enum Next {
+    /// A message to process.
+    Message(Delivered),
+    /// A loss to report.
+    Gap(Gap),
+}
+
+/// A message that the coordinator has delivered to this member.
+pub struct Delivered {
+    /// Identifies the message in its settlement.
+    pub delivery: Delivery,
+    pub(super) attempt: u32,
+    /// The epoch of the coordinator that sent the message.
+    pub(super) coordinator: Epoch,
+    /// The content.
+    pub message: Received,
+}
+
+impl Membership {
+    /// Creates a member that has not joined yet.
+    #[must_use]
+    pub fn new(join: &Join) -> Self {
+        Self { ledger: Ledger::new(join.credit), definition: GroupDefinition::stated(join), ..Self::default() }
+    }
+
+    /// Begins a stream, and returns its first request: `join` with the member's messages and credit. A member that has joined
+    /// before sends the group's latest definition instead of its own, because an update may have changed the group.
+    pub fn begin(&mut self, join: &Join, now: Instant) -> Join {
+        self.epoch = None;
+        let (held, credit) = self.ledger.rejoin(self.unstored.since(), now);
+        let join = Join { held, credit, ..join.clone() };
+        if self.cluster.is_none() {
+            return join;
+        }
+        let options = self.definition.rejoin_options();
+        let GroupDefinition { patterns, key_partitions, seeks, .. } = self.definition.clone();
+        Join { patterns, key_partitions, options, seeks, is_rejoin: true, ..join }
+    }
+
+    /// Handles an encoded response of the current stream.
+    ///
+    /// # Errors
+    /// When the membership cannot continue.
+    pub fn handle_response(&mut self, bytes: &Bytes, now: Instant) -> Result<(), GroupError> {
+        self.take(Response::decode(bytes)?, now)
+    }
+
+    /// Takes the next gap or message. The next request confirms a gap.
+    pub fn take_next(&mut self) -> Option<Next> {
+        if let Some((_, gap)) = self.gaps.pop_first() {
+            self.taken_gaps.insert(gap.vbucket, gap);
+            return Some(Next::Gap(gap));
+        }
+        let mut waiting = self.messages.pop_front()?;
+        waiting.attempt = self.ledger.attempt(waiting.delivery).unwrap_or(waiting.attempt);
+        Some(Next::Message(waiting))
+    }
+
+    /// Queues the application's decision about a message.
+    pub fn settle(&mut self, delivery: Delivery, decision: Decision, now: Instant) {
+        let lacks_key = decision == Decision::DeadLetter && self.definition.dead_letter_key().is_none();
+        self.ledger.settle(delivery, if lacks_key { Decision::Nack(Duration::ZERO) } else { decision }, now);
+    }
+
+    /// Asks the coordinator to restart the ack deadline of a message.
+    pub fn extend(&mut self, delivery: Delivery) {
+        self.ledger.extend(delivery);
+    }
+
+    pub(super) fn definition(&self) -> &GroupDefinition {
+        &self.definition
+    }
+
+    /// Takes all waiting gaps. The next request confirms them.
+    pub(super) fn take_gaps(&mut self) -> Vec<Gap> {
+        let gaps = self.gaps.values().copied().collect();
+        self.taken_gaps.append(&mut self.gaps);
+        gaps
+    }
+
+    /// Like [`Membership::prepare_leave`], without a nack for any message.
+    pub(super) fn prepare_release(&mut self) {
+        self.prepare_leave();
+        self.ledger.forget_all();
+    }
+
+    /// Ends the membership. Returns the waiting messages, which the caller can free without a lock.
+    pub(super) fn end(&mut self) -> VecDeque<Delivered> {
+        self.is_over = true;
+        self.gaps.clear();
+        std::mem::take(&mut self.messages)
+    }
+
+    pub(super) fn is_over(&self) -> bool {
+        self.is_over
+    }
+
+    /// Whether the member has taken its last request.
+    pub(super) fn has_left(&self) -> bool {
+        self.last_request == LastRequest::Sent
+    }
+
+    pub(super) fn take(&mut self, response: Response, now: Instant) -> Result<(), GroupError> {
+        self.unstored.handle_response(now, response.joined.is_some());
+        if let Some((epoch, cluster)) = response.joined {
+            self.epoch = Some(epoch);
+            if let Some(loss) = self.loss(cluster, response.lineage) {
+                // The group has lost its progress and started anew. Discard the member's settlements, which belong to
+                // the old group, and leave. The application gets the error, and can join again.
+                self.ledger = Ledger::new(0);
+                self.taken_gaps.clear();
+                self.prepare_leave();
+                return Err(loss);
+            }
+            (self.cluster, self.lineage) = (Some(cluster), response.lineage.or(self.lineage));
+        }
+        if let Some(definition) = response.definition {
+            self.handle_definition(definition);
+        }
+        let Some(coordinator) = self.epoch else {
+            return Err(invalid("a response before the confirmation"));
+        };
+        if self.is_over || self.last_request != LastRequest::NotDue {
+            return Ok(());
+        }
+        for gap in response.gaps {
+            let known = self.gaps.entry(gap.vbucket).or_insert(gap);
+            *known = Gap { from: known.from.min(gap.from), to: known.to.max(gap.to), ..gap };
+        }
+        for arrived in response.messages {
+            if let Some(delivery) = self.ledger.handle_message(arrived.id, arrived.token, arrived.attempt, now) {
+                let (attempt, message) = (arrived.attempt, arrived.message);
+                self.messages.push_back(Delivered { delivery, attempt, coordinator, message });
+            }
+        }
+        if self.ledger.held() > HELD_MAX {
+            return Err(invalid("more messages than the credit allows"));
+        }
+        Ok(())
+    }
+
+    fn handle_definition(&mut self, definition: GroupDefinition) {
+        if definition.seeks != self.definition.seeks {
+            self.messages.drain(..).for_each(|waiting| self.ledger.forget(waiting.delivery));
+            self.ledger.handle_seek();
+        }
+        if definition.dead_letter_key().is_none() && self.definition.dead_letter_key().is_some() {
+            self.ledger.withdraw_dead_letters();
+        }
+        self.definition = definition;
+    }
+
+    /// Returns an error if the group has lost its stored progress since the member's previous join. After such a loss,
+    /// the cluster has a new id, or the vbucket that stores the progress has a new lineage.
+    fn loss(&self, cluster: ClusterId, lineage: Option<Lineage>) -> Option<GroupError> {
+        if self.cluster.is_some_and(|known| known != cluster) {
+            return Some(GroupError::ClusterLost);
+        }
+        (self.lineage? != lineage?).then_some(GroupError::PositionLost)
+    }
+
+    /// Makes the next request tell the coordinator that the member leaves. That request nacks the unsettled messages
+    /// that the application has taken. Messages still in the queue get no nack, so they use up none of their
+    /// `max_attempts`.
+    pub fn prepare_leave(&mut self) {
+        if !self.is_over && self.last_request == LastRequest::NotDue {
+            self.messages.iter().for_each(|waiting| self.ledger.forget(waiting.delivery));
+            self.last_request = LastRequest::Due;
+        }
+    }
+
+    /// The next request to the coordinator, if there is something to send.
+    pub fn next_request(&mut self) -> Option<Request> {
+        // Send nothing until the coordinator has reported its epoch, because it ignores settlements without that epoch.
+        let epoch = self.epoch?;
+        let leave = self.last_request == LastRequest::Due;
+        if leave {
+            self.ledger.nack_all();
+            self.last_request = LastRequest::Sent;
+        }
+        let settlements = self.ledger.take_settlements();
+        if leave || !settlements.is_empty() || !self.taken_gaps.is_empty() {
+            let gaps = std::mem::take(&mut self.taken_gaps).into_values().map(confirmation).collect();
+            return Some(Request::Settle(Settle { epoch: epoch.0, settlements, gaps, leave }));
+        }
+        let credit = if self.is_over { 0 } else { self.ledger.take_credit() };
+        (credit > 0).then_some(Request::Credit(credit))
+    }
+}
+
+fn confirmation(gap: Gap) -> v1::Gap {
+    v1::Gap { vbucket: gap.vbucket.0.into(), from: gap.from.0, to: gap.to.0, ..v1::Gap::default() }
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message as _;
+
+    use super::*;
+
+    #[test]
+    fn redeliveries_to_an_idle_application_take_bounded_memory() {
+        let mut membership = Membership::new(&Join { credit: 1, ..Join::default() });
+        membership.epoch = Some(Epoch(1));
+        for attempt in 1..100 {
+            let (messages, attempts) = (vec![v1::Message::default()], vec![attempt]);
+            let response = v1::ConsumeResponse { messages, attempts, ..v1::ConsumeResponse::default() };
+            membership.handle_response(&response.encode_to_vec().into(), Instant::now()).unwrap();
+        }
+        assert_eq!(membership.messages.len(), 1);
+    }
+}

@@ -1,0 +1,195 @@
+//! Drives the real [`Coordinator`] of a simulated worker: passes inputs to it, fires its timeouts, and carries out its
+//! actions. In a real node, `node::worker::groups` does this work.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use broky_delivery::Poll;
+use broky_group::{Action, CallId, Coordinator, Host, PushId, Settings, SourceId};
+use broky_node::group_host::MappedShard;
+use broky_proto::error::Refusal;
+use broky_proto::time::Timestamp;
+use broky_proto::v1::{ErrorCode, Open, PushResponse};
+use broky_shard::{Collector, ReaderId};
+
+use super::host::SimHost;
+use super::observer::Observer;
+use crate::sim::checks::View;
+use crate::sim::streams::StreamId;
+use crate::sim::worker::WorkerId;
+use crate::sim::world::{Event, World};
+
+/// The simulator checks the invariants of a group only while it holds at most this many messages, because the check visits
+/// every message.
+const CHECKED_MAX: usize = 256;
+/// The shortest time between two turns of a driver.
+const TURN_MIN: Duration = Duration::from_micros(10);
+
+/// The coordinator of a worker, with its calls, subscriptions and pushes.
+pub(in crate::sim) struct Driver {
+    coordinator: Coordinator,
+    /// The connections of the members' calls. An operator's call has none.
+    pub(super) calls: BTreeMap<CallId, StreamId>,
+    sources: BTreeMap<SourceId, Source>,
+    /// The pushes that wait for their outcome, by request number.
+    pub(super) pushes: BTreeMap<usize, (PushId, Collector)>,
+    /// The outcomes for the next turn.
+    pub(super) pushed: Vec<(PushId, PushResponse)>,
+    /// The model of each group that runs here, or has run here.
+    views: BTreeMap<usize, View>,
+    /// When the driver runs next.
+    turn_at: Option<Timestamp>,
+}
+
+struct Source {
+    reader: ReaderId,
+    /// Whether the coordinator waits for a delivery.
+    is_wanted: bool,
+}
+
+impl Driver {
+    pub(in crate::sim) fn new(settings: Settings) -> Self {
+        Self {
+            coordinator: Coordinator::new(settings),
+            calls: BTreeMap::new(),
+            sources: BTreeMap::new(),
+            pushes: BTreeMap::new(),
+            pushed: Vec::new(),
+            views: BTreeMap::new(),
+            turn_at: None,
+        }
+    }
+
+    /// Whether a group reads with one of these subscriptions.
+    pub(in crate::sim) fn reads<'a>(&self, mut readers: impl Iterator<Item = &'a ReaderId>) -> bool {
+        readers.any(|reader| self.sources.values().any(|source| source.reader == *reader))
+    }
+
+    /// Whether the push request with this number comes from the coordinator, and not from a client.
+    pub(in crate::sim) fn has_pushed(&self, number: usize) -> bool {
+        self.pushes.contains_key(&number)
+    }
+}
+
+impl World {
+    /// Schedules a turn of a worker's driver after `wait`, unless an earlier turn is already scheduled.
+    pub(in crate::sim) fn give_turn(&mut self, at: WorkerId, wait: Duration) {
+        let (turn, life) = (self.now().plus(wait), self.nodes[at.node].life);
+        let driver = &mut self.worker_mut(at).groups;
+        if driver.turn_at.is_none_or(|known| turn < known) {
+            driver.turn_at = Some(turn);
+            self.schedule.at(turn, Event::Group(at, life));
+        }
+    }
+
+    pub(in crate::sim) fn follow_map_with_groups(&mut self, at: WorkerId) {
+        if self.options.groups > 0 {
+            self.tell(at, Coordinator::handle_map);
+        }
+    }
+
+    /// Passes the waiting outcomes and deliveries to a coordinator, and fires its timeout.
+    pub(in crate::sim) fn coordinate(&mut self, at: WorkerId) {
+        let now = self.now();
+        let driver = &mut self.worker_mut(at).groups;
+        // When `give_turn` moves a turn to an earlier time, the old event stays in the schedule.
+        if driver.turn_at.take_if(|turn| *turn <= now).is_none() {
+            return;
+        }
+        let wanted: Vec<_> = driver.sources.iter().filter(|(_, it)| it.is_wanted).map(|(id, _)| *id).collect();
+        for (id, response) in std::mem::take(&mut driver.pushed) {
+            self.tell(at, |coordinator, host, out| coordinator.handle_pushed(host, id, Ok(response), out));
+        }
+        wanted.into_iter().for_each(|id| self.read_source(at, id));
+        self.tell(at, Coordinator::handle_timeout);
+        if self.output.is_ruled {
+            self.worker(at).groups.coordinator.check_invariants(CHECKED_MAX);
+        }
+    }
+
+    /// Passes an input to a worker's coordinator, checks its steps, and carries out its actions.
+    pub(super) fn tell<T>(
+        &mut self,
+        at: WorkerId,
+        input: impl FnOnce(&mut Coordinator, &mut dyn Host, &mut Vec<Action>) -> T,
+    ) -> T {
+        let clock = broky_group::Clock { now: self.clock(at), unix_ns: self.wall_clock() };
+        let process = self.nodes[at.node].process.as_mut().unwrap();
+        let worker = &mut process.workers[usize::from(at.shard)];
+        let Driver { coordinator, views, .. } = &mut worker.groups;
+        let (checks, specs, map) = (&mut self.checks, &mut self.groups.all, self.metadata.map());
+        let (trace, time) = (&mut self.output.trace, self.schedule.now());
+        let observer = Observer { at, now: clock.now, time, views, checks, specs, map, trace, broken: Ok(()) };
+        let shard = MappedShard(&worker.shard, &worker.map);
+        let mut host = SimHost { clock, shard, demands: &mut process.rounds_of_groups.demands, observer };
+        let mut out = Vec::new();
+        let result = input(coordinator, &mut host, &mut out);
+        let (sound, next) = (host.observer.broken, coordinator.next_timeout());
+        self.judge(sound);
+        out.into_iter().for_each(|action| self.carry_out_for_group(at, action));
+        if let Some(next) = next {
+            self.give_turn(at, self.nodes[at.node].clock.takes(next.since(clock.now)).max(TURN_MIN));
+        }
+        result
+    }
+
+    fn carry_out_for_group(&mut self, at: WorkerId, action: Action) {
+        let driver = &mut self.worker_mut(at).groups;
+        match action {
+            Action::Respond(call, frame) | Action::Heartbeat(call, frame) => {
+                driver
+                    .calls
+                    .get(&call)
+                    .copied()
+                    .into_iter()
+                    .for_each(|id| self.pass_to_member(at, id, Some(frame.clone())));
+            }
+            Action::End(call, refusal) => {
+                driver.calls.remove(&call).into_iter().for_each(|id| self.pass_to_member(at, id, None));
+                refusal.into_iter().for_each(|refusal| self.say(|| format!("{at} ends a call: {refusal}")));
+            }
+            Action::Open(id, open) => self.open_source(at, id, *open),
+            Action::Read(id) => {
+                driver.sources.entry(id).and_modify(|source| source.is_wanted = true);
+                self.give_turn(at, Duration::ZERO);
+            }
+            Action::Close(id) => {
+                if let Some(Source { reader, .. }) = driver.sources.remove(&id) {
+                    self.act(at, |shard, out, _| shard.close_subscription(reader, out));
+                }
+            }
+            Action::Push(id, content, request) => self.push_for_group(at, id, content, request),
+            Action::AskStarts(call) => {
+                let starts = self.starts_at_leaders();
+                self.tell(at, |coordinator, host, out| coordinator.handle_starts(host, call, starts, out));
+            }
+            Action::RequestRound => self.request_round(at.node),
+            Action::CountHeap { bytes } => self.act(at, |shard, out, _| shard.set_group_bytes(bytes, out)),
+            Action::Note(name, note) => self.say(|| format!("group {name} at {at}: {note:?}")),
+            // A simulated member sends nothing until it has joined, and a simulated node has no data directory.
+            Action::Listen(_) | Action::Deleted(..) | Action::SaveDefinition(_) => {}
+        }
+    }
+
+    fn open_source(&mut self, at: WorkerId, id: SourceId, open: Open) {
+        match self.act(at, |shard, out, _| shard.open_group_source(open, out)) {
+            Ok(reader) => drop(self.worker_mut(at).groups.sources.insert(id, Source { reader, is_wanted: false })),
+            Err(refusal) => {
+                self.tell(at, |coordinator, host, out| coordinator.handle_delivery(host, id, Err(refusal), out))
+            }
+        }
+    }
+
+    fn read_source(&mut self, at: WorkerId, id: SourceId) {
+        let Some(&Source { reader, .. }) = self.worker(at).groups.sources.get(&id) else { return };
+        let delivery = match self.poll_subscription(at, reader) {
+            Poll::Frame(frame) => Ok(frame),
+            Poll::Pending => return,
+            Poll::Yield => return self.give_turn(at, Duration::ZERO),
+            Poll::Done => Err(Refusal::new(ErrorCode::Unspecified, "the subscription has ended")),
+            Poll::Ended(refusal) => Err(refusal),
+        };
+        self.worker_mut(at).groups.sources.entry(id).and_modify(|source| source.is_wanted = false);
+        self.tell(at, |coordinator, host, out| coordinator.handle_delivery(host, id, delivery, out));
+    }
+}

@@ -1,0 +1,48 @@
+//! Answers the questions of a coordinator about its simulated node. All nodes have the same version, and none has a data
+//! directory.
+
+use broky_group::{Clock, Demands, Group, GroupName, Host, Options, Patterns, ShardView, Step};
+use broky_node::group_host::{MappedShard, NodePatterns};
+
+use super::observer::Observer;
+
+pub(super) struct SimHost<'a> {
+    pub(super) clock: Clock,
+    pub(super) shard: MappedShard<'a>,
+    pub(super) demands: &'a mut Demands,
+    pub(super) observer: Observer<'a>,
+}
+
+impl Host for SimHost<'_> {
+    fn clock(&self) -> Clock {
+        self.clock
+    }
+
+    fn shard(&self) -> &dyn ShardView {
+        &self.shard
+    }
+
+    fn patterns(&self) -> &dyn Patterns {
+        &NodePatterns
+    }
+
+    fn is_upgraded(&self) -> bool {
+        true
+    }
+
+    fn lost_groups(&self) -> Vec<GroupName> {
+        Vec::new()
+    }
+
+    fn lost_options(&self, _: &GroupName) -> Option<Options> {
+        None
+    }
+
+    fn change_demands(&mut self, change: &mut dyn FnMut(&mut Demands)) {
+        change(self.demands);
+    }
+
+    fn observe(&mut self, name: &GroupName, step: Step<'_>, group: &Group) {
+        self.observer.observe(name, step, group);
+    }
+}

@@ -1,0 +1,132 @@
+//! Passes each step of a real coordinator to the model of its group ([`View`]), and to the rules.
+
+use std::collections::BTreeMap;
+
+use broky_group::{BacklogRecord, Group, GroupName, Outbox, Step};
+use broky_proto::time::Timestamp;
+use broky_proto::v1::SettleKind;
+use broky_ring::map::ClusterMap;
+
+use super::Spec;
+use crate::sim::checks::{Broken, Checks, Stored, View};
+use crate::sim::trace::Trace;
+use crate::sim::worker::WorkerId;
+
+pub(super) struct Observer<'a> {
+    pub(super) at: WorkerId,
+    /// The time on the node's own clock.
+    pub(super) now: Timestamp,
+    /// The time of the simulation.
+    pub(super) time: Timestamp,
+    pub(super) views: &'a mut BTreeMap<usize, View>,
+    pub(super) checks: &'a mut Checks,
+    pub(super) specs: &'a mut [Spec],
+    /// The newest map of the control plane.
+    pub(super) map: &'a ClusterMap,
+    pub(super) trace: &'a mut Trace,
+    /// The first broken rule.
+    pub(super) broken: Result<(), Broken>,
+}
+
+impl Observer<'_> {
+    pub(super) fn observe(&mut self, name: &GroupName, step: Step<'_>, group: &Group) {
+        let number = self.specs.iter().position(|spec| spec.name == *name).unwrap();
+        if !matches!(step, Step::Message(_) | Step::Cursor(..) | Step::TimedOut | Step::Flushed(_) | Step::Started(_)) {
+            self.trace.say(self.time, || format!("group {name} at {}: {step:?}", self.at));
+        }
+        let sound = self.follow(number, step, group).map_err(|(rule, words)| (rule, format!("group {name}: {words}")));
+        if self.broken.is_ok() {
+            self.broken = sound;
+        }
+    }
+
+    fn follow(&mut self, number: usize, step: Step<'_>, group: &Group) -> Result<(), Broken> {
+        let view = self.views.entry(number).or_insert_with(|| View::new(group.options()));
+        let (facts, coverage) = (&mut self.checks.groups, &mut self.checks.coverage.groups);
+        match step {
+            Step::Started(records) => return self.start(number, records, group),
+            Step::Flushed(out) => return self.check_flush(number, out, group),
+            Step::Message(incoming) => {
+                if view.handle_message(incoming) {
+                    facts.note_skipped(number, incoming.vbucket, incoming.offset.0..incoming.offset.0 + 1);
+                }
+            }
+            Step::Gap(vbucket, range) => {
+                facts.note_lost(number, vbucket, range.start.0, range.end.0);
+                view.handle_gap(vbucket, range.start.0, range.end.0);
+            }
+            Step::Cursor(vbucket, offset) => view.handle_cursor(vbucket, offset.0),
+            Step::Joined(member, held) => view.join(self.now, member, held, group),
+            Step::Left(member, begun) => view.leave(member, begun),
+            Step::Settled(from, kind, vbucket, offset) => {
+                let has_effect = from.epoch == group.epoch() && view.note_work(self.now, from.member, vbucket, offset);
+                match kind {
+                    SettleKind::AckTo => unreachable!("the client library settles each message on its own"),
+                    SettleKind::Ack if has_effect => view.settle(vbucket, offset),
+                    SettleKind::Nack | SettleKind::DeadLetter if has_effect => view.nack(from.member, vbucket, offset),
+                    SettleKind::Ack | SettleKind::Nack | SettleKind::DeadLetter | SettleKind::Extend => {}
+                }
+            }
+            Step::GapConfirmed(from, vbucket, range) if from.epoch == group.epoch() => {
+                view.confirm_gap(vbucket, &range)
+            }
+            Step::GapConfirmed(..) => {}
+            Step::TimedOut => view.handle_timeout(self.now),
+            Step::DeadLetter(vbucket, offset) => {
+                coverage.dead_letters += 1;
+                if view.is_dying(vbucket, offset) {
+                    view.settle(vbucket, offset);
+                }
+            }
+            Step::Updated => {
+                coverage.changes += 1;
+                view.update(group.options());
+            }
+            Step::Sought(seek) => {
+                coverage.changes += 1;
+                self.specs[number].has_sought = true;
+                facts.note_seek(number, view, self.now, seek);
+            }
+        }
+        Ok(())
+    }
+
+    fn start(&mut self, number: usize, records: &[BacklogRecord], group: &Group) -> Result<(), Broken> {
+        let found = Stored::of(records.iter().map(|record| (record.name.as_str(), &record.payload)));
+        let epoch = group.epoch();
+        self.trace.say(self.time, || {
+            format!("{} coordinates group {number} in epoch {epoch}, from {:?}", self.at, found.progress)
+        });
+        let mut view = View::new(group.options());
+        if found.roster.is_some() {
+            self.checks.coverage.groups.take_overs += 1;
+            self.checks.coverage.groups.restored += found.saved().count() as u64;
+            view.take_over(self.now, &found);
+        }
+        self.views.insert(number, view);
+        // A worker with an outdated map can start a group after the vbucket has moved on. It may find old records, but cannot
+        // store any, because its epoch is fenced.
+        let is_current = self.map.vbucket(self.specs[number].vbucket).is_some_and(|vbucket| vbucket.epoch == epoch);
+        if is_current { self.checks.groups.check_found(number, &found) } else { Ok(()) }
+    }
+
+    fn check_flush(&mut self, number: usize, out: &Outbox, group: &Group) -> Result<(), Broken> {
+        let view = self.views.get_mut(&number).unwrap();
+        let (facts, coverage) = (&mut self.checks.groups, &mut self.checks.coverage.groups);
+        for assigned in &out.assignments {
+            view.assign(self.now, assigned)?;
+            coverage.redelivered += u64::from(assigned.attempt > 1);
+        }
+        coverage.dropped += facts.check_backlog(number, view, group)?;
+        for (_, vbucket, gap) in &out.gaps {
+            coverage.gaps_sent += 1;
+            view.report_gap(*vbucket, *gap)?;
+        }
+        facts.note_failures(number, view);
+        for letter in &out.dead_letters {
+            facts.check_dead_letter(number, view, letter)?;
+            view.note_dying(letter.vbucket, letter.offset);
+        }
+        Ok(())
+    }
+}

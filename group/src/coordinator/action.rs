@@ -1,0 +1,109 @@
+//! The actions that a coordinator requests from its driver, and the ids with which the driver answers.
+
+use broky_proto::error::Refusal;
+use broky_proto::id::Epoch;
+use broky_proto::v1::Open;
+use bytes::Bytes;
+
+use super::Deletion;
+use crate::options::GroupName;
+
+/// Identifies one run of a group at a coordinator. A key is never reused, so a late answer reaches no other run.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
+pub(super) struct SlotKey(pub(super) u64);
+
+/// Identifies a call, a subscription or a push, and the slot that it belongs to.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) struct Id {
+    pub(super) slot: SlotKey,
+    pub(super) serial: u64,
+}
+
+/// Identifies the call of a member, a change, or a deletion.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct CallId(pub(super) Id);
+
+/// Identifies a *source*: a subscription with which a group reads.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct SourceId(pub(super) Id);
+
+/// Identifies a push of records or dead letters.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct PushId(pub(super) Id);
+
+/// An effect of a coordinator. The driver carries out the actions in their order.
+#[derive(Clone, PartialEq, Debug)]
+pub enum Action {
+    /// Pass the further requests of this call to the coordinator, and then their end.
+    Listen(CallId),
+    /// Send this framed `ConsumeResponse`. If the call's queue has no room, call `handle_call_full`.
+    Respond(CallId, Bytes),
+    /// Send this framed `ConsumeResponse`, unless the call has unread responses.
+    Heartbeat(CallId, Bytes),
+    /// End the call after its responses, with an error if there is one.
+    End(CallId, Option<Refusal>),
+    /// Report the result of a deletion.
+    Deleted(CallId, Deletion),
+    /// Open a subscription whose deliveries include expired messages.
+    Open(SourceId, Box<Open>),
+    /// Pass the next delivery of this subscription to `handle_delivery`.
+    Read(SourceId),
+    /// Close a subscription.
+    Close(SourceId),
+    /// Push this encoded `PushRequest`, and pass its outcome to `handle_pushed`.
+    Push(PushId, Push, Bytes),
+    /// Ask the leaders where their logs start, and pass the answer to `handle_starts`.
+    AskStarts(CallId),
+    /// Send the [`Demands`](crate::Demands) to the other nodes soon.
+    RequestRound,
+    /// Count this memory of all the coordinator's backlogs in the node's budget.
+    CountHeap {
+        /// Replaces the previous number.
+        bytes: usize,
+    },
+    /// The roster of this group is stored or removed. Update the node's own copy of the definition.
+    SaveDefinition(GroupName),
+    /// Report this event of a group to operators.
+    Note(GroupName, Note),
+}
+
+/// The content of a push.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Push {
+    /// Records for the worker's own shard, which must reject them in another epoch. Do not forward them to a new leader.
+    Records {
+        /// The epoch of the group's coordinator.
+        epoch: Epoch,
+        /// Whether the memory limit for records applies. It does only for a new group. An existing group that could not
+        /// store its progress would restart from outdated positions.
+        is_limited: bool,
+    },
+    /// Dead letters, which go to their leaders like the messages of a client.
+    DeadLetters,
+}
+
+/// An event of a group that operators may want to know.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Note {
+    /// The group has new options.
+    Updated,
+    /// The group has a new position.
+    Sought,
+    /// The group has lost its position and its backlog, and starts with the oldest messages.
+    PositionLost,
+    /// The group's subscription has ended. The group opens another one at its position.
+    ReadsAgain(Refusal),
+    /// The group's subscription has not begun. The group tries again.
+    NoSource(Refusal),
+    /// A push of records has failed. The group repeats it.
+    NotStored(Refusal),
+    /// The group has a lasting problem. The text names the cause and the cure.
+    Problem(String),
+    /// The group has neither members nor messages, and stops to make room for another one.
+    Rests,
+    /// The group is deleted, because it had no members for [`Settings::idle_max`](super::Settings::idle_max).
+    EndedIdle {
+        /// The size of its backlog.
+        jobs: usize,
+    },
+}

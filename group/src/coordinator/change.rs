@@ -1,0 +1,211 @@
+//! Creates a group, updates it, or moves its position, on the request of a client or an operator.
+//!
+//! A change travels like the call of a member, so it reaches the coordinator from any node. The response follows when the
+//! change is committed.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use broky_proto::error::Refusal;
+use broky_proto::frame;
+use broky_proto::id::{Offset, VBucketId};
+use broky_proto::time::Timestamp;
+use broky_proto::v1::{ConsumeResponse, ErrorCode};
+use bytes::Bytes;
+
+use super::Step;
+use super::action::{Action, CallId, Note, SourceId};
+use super::context::Context;
+use super::deliveries::start_positions;
+use super::request::{Change, Kind, check_access, check_author, define, of_options};
+use super::room::check_backlog_max;
+use super::running::Running;
+use super::seats::definition;
+use super::source::Source;
+use super::store::Batch;
+use crate::change::Seek;
+use crate::group::Group;
+use crate::options::Start;
+
+/// A change fails when it takes longer.
+const TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The oldest messages of the cluster.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub struct Starts {
+    /// The first offset of each vbucket at its leader.
+    pub offsets: BTreeMap<VBucketId, Offset>,
+    /// When the oldest message of any node was stored, in Unix nanoseconds.
+    pub oldest_stored_at: Option<i64>,
+}
+
+/// The changes of a running group that wait for their response, each with its deadline.
+#[derive(Default)]
+pub(super) struct Changes(BTreeMap<CallId, (Timestamp, Awaited)>);
+
+enum Awaited {
+    /// A seek waits for the first delivery of a subscription, which has its positions.
+    Positions { source: Source, keeps_from: Option<i64> },
+    /// A seek into the past waits for the starts of the leaders' logs. This node does not know where a relayed vbucket starts.
+    /// With a lower position, the group would drop saved messages that it cannot read again.
+    Starts(Seek),
+    /// The group has changed. `note` is a text for the client.
+    Commit { batch: Batch, note: String },
+}
+
+impl Changes {
+    /// Begins a change whose request has arrived at `since`.
+    pub(super) fn begin(
+        &mut self,
+        cx: &mut Context<'_>,
+        running: &mut Running,
+        call: CallId,
+        since: Timestamp,
+        change: Change,
+    ) -> Result<(), Refusal> {
+        check_access(cx, change.rights.as_ref(), running.group.options())?;
+        match change.kind {
+            Kind::Create => {
+                running.group.options().check_same(&change.stated).map_err(|it| of_options(&cx.site.name, &it))?;
+            }
+            Kind::Update => update(cx, running, &change)?,
+            Kind::Seek { keeps_from } => {
+                let mut source = Source::default();
+                let start = if keeps_from.is_some() { Start::Earliest } else { Start::Live };
+                source.open_at(cx, running.group.options(), start);
+                self.0.insert(call, (since.plus(TIMEOUT), Awaited::Positions { source, keeps_from }));
+                return Ok(());
+            }
+        }
+        let commit = Awaited::Commit { batch: Batch::next_of(&running.group), note: String::new() };
+        self.0.insert(call, (since.plus(TIMEOUT), commit));
+        Ok(())
+    }
+
+    pub(super) fn handle_delivery(
+        &mut self,
+        cx: &mut Context<'_>,
+        running: &mut Running,
+        id: SourceId,
+        delivery: Result<Bytes, Refusal>,
+    ) {
+        let found = self.0.iter_mut().find_map(|(call, (_, awaited))| match awaited {
+            Awaited::Positions { source, keeps_from } if source.id() == Some(id) => Some((*call, *keeps_from, source)),
+            Awaited::Positions { .. } | Awaited::Starts(_) | Awaited::Commit { .. } => None,
+        });
+        let Some((call, keeps_from, source)) = found else { return };
+        source.close(cx);
+        let next = delivery.and_then(|first| start_positions(&first)).map(|positions| Seek { positions, keeps_from });
+        let next = next.map(|target| match keeps_from {
+            None => seek(cx, running, &target, None),
+            Some(_) => {
+                cx.out.push(Action::AskStarts(call));
+                Awaited::Starts(target)
+            }
+        });
+        self.advance(cx, call, next);
+    }
+
+    pub(super) fn handle_starts(
+        &mut self,
+        cx: &mut Context<'_>,
+        running: &mut Running,
+        call: CallId,
+        starts: Option<Starts>,
+    ) {
+        let Some((_, Awaited::Starts(target))) = self.0.get_mut(&call) else { return };
+        let starts =
+            starts.ok_or_else(|| cx.refusal(ErrorCode::NotReady, "a vbucket has no leader that answers; retry"));
+        let next = starts.map(|starts| {
+            for (vbucket, (_, offset)) in &mut target.positions {
+                *offset = starts.offsets.get(vbucket).map_or(*offset, |start| (*start).max(*offset));
+            }
+            seek(cx, running, target, starts.oldest_stored_at)
+        });
+        self.advance(cx, call, next);
+    }
+
+    /// Answers the changes that are committed, or late. Returns the next deadline.
+    pub(super) fn turn(&mut self, cx: &mut Context<'_>, group: &Group) -> Option<Timestamp> {
+        let now = cx.now();
+        let is_committed =
+            |awaited: &Awaited| matches!(awaited, Awaited::Commit { batch, .. } if batch.is_stored(group));
+        for (call, (_, awaited)) in self.0.extract_if(.., |_, (until, awaited)| *until <= now || is_committed(awaited))
+        {
+            match awaited {
+                Awaited::Commit { batch, note } if batch.is_stored(group) => {
+                    let response = ConsumeResponse { definition: Some(definition(group)), note, ..Default::default() };
+                    cx.save_definition();
+                    cx.out.extend([Action::Respond(call, frame::encode(&response)), Action::End(call, None)]);
+                }
+                Awaited::Positions { .. } | Awaited::Starts(_) | Awaited::Commit { .. } => {
+                    let late = format!("the change is not committed after {TIMEOUT:?}, and may still take effect");
+                    fail(cx, call, awaited, cx.refusal(ErrorCode::TimedOut, late));
+                }
+            }
+        }
+        self.0.values().map(|(until, _)| *until).min()
+    }
+
+    pub(super) fn end(&mut self, cx: &mut Context<'_>, refusal: &Refusal) {
+        std::mem::take(&mut self.0)
+            .into_iter()
+            .for_each(|(call, (_, awaited))| fail(cx, call, awaited, refusal.clone()));
+    }
+
+    fn advance(&mut self, cx: &mut Context<'_>, call: CallId, next: Result<Awaited, Refusal>) {
+        let Some((until, awaited)) = self.0.remove(&call) else { return };
+        match next {
+            Ok(next) => drop(self.0.insert(call, (until, next))),
+            Err(refusal) => fail(cx, call, awaited, refusal),
+        }
+    }
+}
+
+fn fail(cx: &mut Context<'_>, call: CallId, awaited: Awaited, refusal: Refusal) {
+    if let Awaited::Positions { mut source, .. } = awaited {
+        source.close(cx);
+    }
+    cx.out.push(Action::End(call, Some(refusal)));
+}
+
+fn update(cx: &mut Context<'_>, running: &mut Running, change: &Change) -> Result<(), Refusal> {
+    let before = running.group.options();
+    let mut options = define(cx, before, &change.stated)?;
+    if options.key_partitions.is_empty() {
+        options.key_partitions.clone_from(&before.key_partitions);
+    }
+    check_author(cx, change.rights.as_ref(), &options)?;
+    if options.backlog_bytes_max() != before.backlog_bytes_max() {
+        check_backlog_max(cx, &options)?;
+    }
+    if options == *before {
+        return Ok(());
+    }
+    let has_new_patterns = options.patterns() != before.patterns();
+    running.group.update(options).map_err(|error| cx.refusal(ErrorCode::GroupMismatch, error.to_string()))?;
+    cx.observe(Step::Updated, &running.group);
+    cx.note(Note::Updated);
+    if has_new_patterns {
+        running.source.reopen(cx);
+    }
+    running.seats.announce(cx, &mut running.group);
+    Ok(())
+}
+
+/// Moves a group. `oldest_in_logs` is the time of the oldest message that the nodes have.
+fn seek(cx: &mut Context<'_>, running: &mut Running, target: &Seek, oldest_in_logs: Option<i64>) -> Awaited {
+    let oldest = running.group.stats().oldest_stored_at.into_iter().chain(oldest_in_logs).min();
+    running.seats.end(cx, &cx.refusal(ErrorCode::NotReady, "the group has a new position; join again"));
+    running.group.set_clock(cx.clock);
+    running.group.seek(target.clone());
+    cx.observe(Step::Sought(target), &running.group);
+    cx.note(Note::Sought);
+    running.source.reopen(cx);
+    let beyond = oldest.filter(|oldest| target.keeps_from.is_some_and(|from| 0 < from && from < *oldest));
+    let note = beyond.map_or_else(String::new, |oldest| {
+        let seconds = cx.clock.unix_ns.saturating_sub(oldest) / 1_000_000_000;
+        format!("the oldest message in memory is {seconds} s old, so the group continues there")
+    });
+    Awaited::Commit { batch: Batch::next_of(&running.group), note }
+}

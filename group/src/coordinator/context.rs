@@ -1,0 +1,90 @@
+//! The surroundings of one group during an input or a turn: the time, the node, and the list of actions.
+
+use std::time::Duration;
+
+use broky_proto::error::Refusal;
+use broky_proto::id::{Epoch, VBucketId};
+use broky_proto::time::Timestamp;
+use broky_proto::v1::ErrorCode;
+use bytes::Bytes;
+
+use super::action::{Action, Id, Note, Push, PushId};
+use super::request::refusal;
+use super::{Host, Settings, Step};
+use crate::clock::Clock;
+use crate::group::Group;
+use crate::options::GroupName;
+use crate::rounds::Demands;
+
+/// How often a group checks a condition of its node that no input announces.
+const POLL_PERIOD: Duration = Duration::from_millis(2);
+/// How long a request waits for the proof that all nodes are upgraded.
+pub const UPGRADED_WAIT: Duration = Duration::from_secs(2);
+
+/// Identifies one run of a group.
+pub(super) struct Site {
+    pub(super) name: GroupName,
+    /// The vbucket with the group's records.
+    pub(super) vbucket: VBucketId,
+    /// The epoch in which this worker leads `vbucket`.
+    pub(super) epoch: Epoch,
+    pub(super) last_id: Id,
+}
+
+pub(super) struct Context<'a> {
+    pub(super) clock: Clock,
+    pub(super) host: &'a mut dyn Host,
+    pub(super) settings: &'a Settings,
+    pub(super) site: &'a mut Site,
+    pub(super) out: &'a mut Vec<Action>,
+}
+
+impl Context<'_> {
+    pub(super) fn now(&self) -> Timestamp {
+        self.clock.now
+    }
+
+    /// When to check a condition of the node again.
+    pub(super) fn next_poll(&self) -> Timestamp {
+        self.now().plus(POLL_PERIOD)
+    }
+
+    pub(super) fn next_id(&mut self) -> Id {
+        self.site.last_id.serial += 1;
+        self.site.last_id
+    }
+
+    pub(super) fn refusal(&self, code: ErrorCode, reason: impl Into<String>) -> Refusal {
+        refusal(code, &self.site.name, reason.into())
+    }
+
+    pub(super) fn note(&mut self, note: Note) {
+        self.out.push(Action::Note(self.site.name.clone(), note));
+    }
+
+    pub(super) fn save_definition(&mut self) {
+        self.out.push(Action::SaveDefinition(self.site.name.clone()));
+    }
+
+    pub(super) fn observe(&mut self, step: Step<'_>, group: &Group) {
+        self.host.observe(&self.site.name, step, group);
+    }
+
+    pub(super) fn push(&mut self, content: Push, request: Bytes) -> PushId {
+        let id = PushId(self.next_id());
+        self.out.push(Action::Push(id, content, request));
+        id
+    }
+
+    /// Whether all nodes are upgraded, for a request that has arrived at `since`. `None` while the nodes have time to answer.
+    pub(super) fn is_upgraded(&self, since: Timestamp) -> Option<bool> {
+        let is_upgraded = self.host.is_upgraded();
+        (is_upgraded || self.now().since(since) >= UPGRADED_WAIT).then_some(is_upgraded)
+    }
+
+    pub(super) fn with_demands<T: Default>(&mut self, mut change: impl FnMut(&mut Demands, &Site) -> T) -> T {
+        let mut result = T::default();
+        self.host.change_demands(&mut |demands| result = change(demands, self.site));
+        result
+    }
+}

@@ -1,0 +1,123 @@
+//! Pushes dead letters: messages that no member could process.
+
+use std::collections::VecDeque;
+
+use broky_proto::error::Refusal;
+use broky_proto::time::Timestamp;
+use broky_proto::v1::{Message, OutcomeKind, PushRequest, PushResponse};
+use broky_proto::wire::stored_messages;
+use bytes::Bytes;
+use prost::Message as _;
+
+use super::Step;
+use super::action::{Push, PushId};
+use super::context::Context;
+use super::store::{Backoff, check_committed};
+use crate::group::Group;
+use crate::message::DeadReason;
+use crate::outbox::DeadLetter;
+
+/// One push has at most this many dead letters.
+const BATCH_MESSAGES: usize = 256;
+/// One push has about this many bytes of dead letters.
+const BATCH_BYTES: usize = 1 << 20;
+
+/// The dead letters of a group that are not committed. One push is under way at a time.
+#[derive(Default)]
+pub(super) struct DeadLetters {
+    waiting: VecDeque<DeadLetter>,
+    pushed: Option<(PushId, Vec<DeadLetter>)>,
+    backoff: Backoff,
+    /// Why the latest dead letters are not committed.
+    pub(super) failure: Option<String>,
+}
+
+impl DeadLetters {
+    pub(super) fn add(&mut self, letters: &mut Vec<DeadLetter>) {
+        self.waiting.extend(letters.drain(..));
+    }
+
+    /// Pushes the next dead letters. Returns the time of the next attempt, if a pause delays it.
+    pub(super) fn turn(&mut self, cx: &mut Context<'_>, group: &Group) -> Option<Timestamp> {
+        if self.pushed.is_some() || self.waiting.is_empty() {
+            return None;
+        }
+        if let Some(pause) = self.backoff.until(cx.now()) {
+            return Some(pause);
+        }
+        // An update can replace a key that takes no messages.
+        let key = group.options().dead_letter_key().to_owned().into();
+        let letters: Vec<_> = self.waiting.drain(..self.batch_len()).collect();
+        let messages = letters.iter().map(|letter| message(letter, &key)).collect();
+        let request = PushRequest { messages, ..PushRequest::default() }.encode_to_vec();
+        self.pushed = Some((cx.push(Push::DeadLetters, request.into()), letters));
+        None
+    }
+
+    /// Handles the outcome of a push, if it is one of dead letters.
+    pub(super) fn handle_pushed(
+        &mut self,
+        cx: &mut Context<'_>,
+        group: &mut Group,
+        id: PushId,
+        outcome: &Result<PushResponse, Refusal>,
+    ) {
+        let Some((_, mut letters)) = self.pushed.take_if(|(push, _)| *push == id) else { return };
+        let outcomes = outcome.iter().flat_map(|response| &response.outcomes);
+        for committed in outcomes.filter(|outcome| outcome.kind() == OutcomeKind::Committed).rev() {
+            let first = committed.first as usize;
+            for letter in letters.drain(first..(first + committed.count as usize).min(letters.len())) {
+                group.handle_dead_letter(letter.vbucket, letter.offset);
+                cx.observe(Step::DeadLetter(letter.vbucket, letter.offset), group);
+            }
+        }
+        self.failure = check_committed(outcome).err().map(|refusal| refusal.to_string());
+        if letters.is_empty() {
+            self.backoff = Backoff::default();
+        } else {
+            self.backoff.fail(cx.now());
+            // Behind the others, whose leaders may be available.
+            self.waiting.extend(letters);
+        }
+    }
+
+    /// The number of waiting dead letters that fit into one push: at least one.
+    fn batch_len(&self) -> usize {
+        let mut bytes = 0;
+        let fits = |letter: &&DeadLetter| {
+            bytes += letter.body.len();
+            bytes <= BATCH_BYTES
+        };
+        self.waiting.iter().take(BATCH_MESSAGES).take_while(fits).count().max(1)
+    }
+}
+
+/// Builds the message to push for a dead letter: a copy of the original message under `key`. Additional headers say
+/// where the original was, and why it failed.
+fn message(letter: &DeadLetter, key: &Bytes) -> Message {
+    let original = stored_messages(&letter.body).next().and_then(Result::ok);
+    // The default is only a placeholder. Decoding cannot fail, because the node validated the message when it was
+    // pushed.
+    let original = original.and_then(|(_, message)| Message::decode(message).ok()).unwrap_or_default();
+    let reason = match letter.reason {
+        DeadReason::Attempts => "attempts",
+        DeadReason::Rejected => "rejected",
+    };
+    let mut headers = original.headers;
+    headers.extend([
+        ("broky-reason".to_owned(), Bytes::from_static(reason.as_bytes())),
+        ("broky-attempts".to_owned(), letter.attempts.to_string().into()),
+        ("broky-vbucket".to_owned(), letter.vbucket.to_string().into()),
+        ("broky-offset".to_owned(), letter.offset.to_string().into()),
+        ("broky-key".to_owned(), original.key),
+    ]);
+    Message {
+        key_partition: original.key_partition,
+        key: key.clone(),
+        payload: original.payload,
+        ts_producer: original.ts_producer,
+        uid: original.uid,
+        headers,
+        ..Message::default()
+    }
+}

@@ -1,0 +1,192 @@
+//! Deletes a consumer group that has no members: stops the group, and then removes its records.
+
+use std::time::Duration;
+
+use broky_proto::error::Refusal;
+use broky_proto::id::Offset;
+use broky_proto::time::Timestamp;
+use broky_proto::v1::{ErrorCode, PushResponse};
+use serde::{Deserialize, Serialize};
+
+use super::action::{Action, CallId, Note, Push, PushId};
+use super::context::{Context, Site};
+use super::records::{ROSTER, Records, records_of, removal_of};
+use super::running::Running;
+use super::slot::Slot;
+use super::store::{Batch, check_committed};
+use super::{Coordinator, Host};
+use crate::group::Group;
+use crate::options::GroupName;
+
+/// The timeout for each of the two waits before a group is deleted. The coordinator waits until the group's latest state is
+/// committed, and then until it can read that state. The timeout is short, because members cannot join in the meantime.
+const WAIT_MAX: Duration = Duration::from_millis(500);
+
+/// The result of a request to delete a group.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[serde(rename_all = "snake_case")]
+pub enum Deletion {
+    /// The group is deleted.
+    Deleted,
+    /// There is no group of this name.
+    Unknown,
+    /// The group has members.
+    InUse {
+        /// The names of the members.
+        members: Vec<String>,
+    },
+    /// The group is not deleted. A retry can succeed.
+    Failed {
+        /// The cause, as a text for operators.
+        reason: String,
+    },
+}
+
+/// The first step: waits until the state of a running group is committed. So its records precede their removal in the log.
+pub(super) struct Deleting {
+    call: CallId,
+    /// Whether the coordinator itself deletes the group, for lack of members.
+    is_idle: bool,
+    batch: Batch,
+    pub(super) until: Timestamp,
+}
+
+/// The second step: removes the records of a group that does not run.
+pub(super) struct Removal {
+    call: CallId,
+    /// For a deletion for lack of members: the size of the backlog.
+    idle_jobs: Option<usize>,
+    /// Whether the group is about to start, and then finds out whether its stored members still live.
+    may_start: bool,
+    log_end: Offset,
+    until: Timestamp,
+    push: Option<PushId>,
+    result: Option<Deletion>,
+}
+
+impl Deletion {
+    pub(super) fn failed(reason: impl Into<String>) -> Self {
+        Self::Failed { reason: reason.into() }
+    }
+
+    fn awaits_members() -> Self {
+        Self::failed("the members may join again after a change of the coordinator; retry in some seconds")
+    }
+
+    fn not_stored() -> Self {
+        Self::failed("the progress of the group cannot be stored at present")
+    }
+}
+
+impl Coordinator {
+    pub(super) fn begin_deletion(
+        &mut self,
+        host: &mut dyn Host,
+        name: &GroupName,
+        is_idle: bool,
+        out: &mut Vec<Action>,
+    ) -> Result<CallId, Deletion> {
+        if let Some(key) = self.by_name.get(name).copied() {
+            let call = self.input(host, key, out, |slot, cx| slot.delete(cx, is_idle));
+            return call.unwrap_or_else(|| unreachable!("group {name} has a slot"));
+        }
+        let site = self.site_of(host.shard(), name).map_err(Deletion::failed)?;
+        let call = CallId(site.last_id);
+        let removal = Removal { may_start: !self.is_full(), ..Removal::new(host, &site, call, is_idle.then_some(0)) };
+        self.insert(Slot::removing(removal, site));
+        Ok(call)
+    }
+}
+
+impl Deleting {
+    pub(super) fn new(now: Timestamp, call: CallId, is_idle: bool, group: &Group) -> Self {
+        Self { call, is_idle, batch: Batch::next_of(group), until: now.plus(WAIT_MAX) }
+    }
+
+    pub(super) fn is_due(&self, now: Timestamp, group: &Group) -> bool {
+        self.until <= now || self.batch.is_stored(group)
+    }
+
+    /// Returns the next step, after which the caller must end the group. `None` when the group runs on.
+    pub(super) fn stop_group(self, cx: &mut Context<'_>, running: &mut Running) -> Option<Removal> {
+        let group = &running.group;
+        let members: Vec<_> = group.members().map(|member| member.name).collect();
+        let refused = if !members.is_empty() {
+            Deletion::InUse { members }
+        } else if !self.batch.is_stored(group) {
+            Deletion::not_stored()
+        } else if group.timeline().idle_since == 0 {
+            Deletion::awaits_members()
+        } else {
+            running.share.close_gates(cx);
+            return Some(Removal::new(cx.host, cx.site, self.call, self.is_idle.then(|| group.stats().messages_held)));
+        };
+        cx.out.push(Action::Deleted(self.call, refused));
+        None
+    }
+
+    pub(super) fn abandon(self, cx: &mut Context<'_>) {
+        cx.out.push(Action::Deleted(self.call, Deletion::not_stored()));
+    }
+}
+
+impl Removal {
+    fn new(host: &dyn Host, site: &Site, call: CallId, idle_jobs: Option<usize>) -> Self {
+        let log_end = host.shard().log_end(site.vbucket);
+        let until = host.clock().now.plus(WAIT_MAX);
+        Self { call, idle_jobs, may_start: false, log_end, until, push: None, result: None }
+    }
+
+    pub(super) fn is_pushed(&self) -> bool {
+        self.push.is_some()
+    }
+
+    pub(super) fn handle_pushed(&mut self, id: PushId, outcome: &Result<PushResponse, Refusal>) {
+        if self.push == Some(id) {
+            self.result =
+                Some(check_committed(outcome).map_or_else(|it| Deletion::failed(it.reason), |()| Deletion::Deleted));
+        }
+    }
+
+    /// Returns the time of the next turn, or an error when the slot must end.
+    pub(super) fn turn(&mut self, cx: &mut Context<'_>) -> Result<Timestamp, Refusal> {
+        if self.push.is_none() {
+            if cx.host.shard().readable_end(cx.site.vbucket) >= self.log_end {
+                self.result = self.push_removal(cx).err();
+            } else if cx.now() < self.until {
+                return Ok(cx.next_poll());
+            }
+        }
+        if self.push.is_some() && self.result.is_none() {
+            return Ok(cx.now().plus(WAIT_MAX));
+        }
+        Err(cx.refusal(ErrorCode::NotReady, "the group was deleted"))
+    }
+
+    /// Reports the result when the slot ends.
+    pub(super) fn report(self, cx: &mut Context<'_>) {
+        let result =
+            self.result.unwrap_or_else(|| Deletion::failed("the records of the group cannot be read at present"));
+        if result == Deletion::Deleted {
+            cx.save_definition();
+            self.idle_jobs.into_iter().for_each(|jobs| cx.note(Note::EndedIdle { jobs }));
+        }
+        cx.out.push(Action::Deleted(self.call, result));
+    }
+
+    fn push_removal(&mut self, cx: &mut Context<'_>) -> Result<(), Deletion> {
+        let found = records_of(cx.host.shard(), &cx.site.name);
+        if !found.iter().any(|record| record.name == ROSTER) {
+            return Err(Deletion::Unknown);
+        }
+        // A group with unreadable records never starts, so nothing would end the wait for its members.
+        let records = Records::decode(&cx.site.name, cx.host.shard().vbuckets(), &found).ok().flatten();
+        if self.may_start && records.is_some_and(|records| !records.roster.members.is_empty()) {
+            return Err(Deletion::awaits_members());
+        }
+        let names: Vec<_> = found.into_iter().map(|record| record.name).collect();
+        let content = Push::Records { epoch: cx.site.epoch, is_limited: false };
+        self.push = Some(cx.push(content, removal_of(&cx.site.name, &names)));
+        Ok(())
+    }
+}

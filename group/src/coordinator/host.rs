@@ -1,0 +1,130 @@
+//! The facts that a coordinator reads from its node. This crate knows neither logs nor patterns, so traits describe them.
+
+use std::ops::Range;
+
+use broky_proto::error::Refusal;
+use broky_proto::id::{ClusterId, Epoch, Lineage, MapVersion, Offset, VBucketCount, VBucketId};
+use broky_proto::v1::{Rights, SettleKind};
+use bytes::Bytes;
+
+use crate::backlog::BacklogRecord;
+use crate::change::Seek;
+use crate::clock::Clock;
+use crate::group::Group;
+use crate::join::Held;
+use crate::members::MemberId;
+use crate::options::{GroupName, Options};
+use crate::outbox::Outbox;
+use crate::read::Incoming;
+use crate::rounds::{Demands, NodeRoom};
+use crate::settle::Session;
+
+/// The node of a coordinator.
+pub trait Host {
+    /// The present time.
+    fn clock(&self) -> Clock;
+    /// The shard of the coordinator's worker.
+    fn shard(&self) -> &dyn ShardView;
+    /// The rules of patterns and permissions.
+    fn patterns(&self) -> &dyn Patterns;
+    /// Whether all living nodes know backlogs. When that is not known yet, the node begins to find out.
+    fn is_upgraded(&self) -> bool;
+    /// The groups that the node has a definition of, and whose records are lost.
+    fn lost_groups(&self) -> Vec<GroupName>;
+    /// The options of one of the [`Host::lost_groups`].
+    fn lost_options(&self, group: &GroupName) -> Option<Options>;
+    /// Calls `change` once, with the demands of all groups of the node.
+    fn change_demands(&mut self, change: &mut dyn FnMut(&mut Demands));
+    /// Shows a step of a group, and the group after it. The simulator compares the steps with a model.
+    fn observe(&mut self, _name: &GroupName, _step: Step<'_>, _group: &Group) {}
+}
+
+/// The state of a worker's shard, by the worker's cluster map.
+pub trait ShardView {
+    /// The id of the cluster.
+    fn cluster(&self) -> ClusterId;
+    /// The cluster's number of vbuckets.
+    fn vbuckets(&self) -> VBucketCount;
+    /// The version of the map.
+    fn map_version(&self) -> MapVersion;
+    /// `None` when this shard does not lead the vbucket.
+    fn lead(&self, vbucket: VBucketId) -> Option<Lead>;
+    /// The offset after the last message of a vbucket, committed or not.
+    fn log_end(&self, vbucket: VBucketId) -> Offset;
+    /// The offset after the last message that readers and [`ShardView::values`] see.
+    fn readable_end(&self, vbucket: VBucketId) -> Offset;
+    /// The retained values of a vbucket whose key_partition begins with `prefix`.
+    fn values<'a>(&'a self, vbucket: VBucketId, prefix: &'a [u8]) -> Box<dyn Iterator<Item = Value<'a>> + 'a>;
+    /// One retained value, in the form of [`Value::stored`].
+    fn value(&self, vbucket: VBucketId, key_partition: Bytes, key: Bytes) -> Option<&Bytes>;
+    /// The node's memory for groups.
+    fn room(&self) -> NodeRoom;
+}
+
+/// The rules of patterns and permissions.
+pub trait Patterns {
+    /// Returns patterns and key_partitions sorted, without duplicates, and in canonical form.
+    ///
+    /// # Errors
+    /// A pattern is invalid.
+    fn canonical(&self, patterns: &[Bytes], key_partitions: &[Bytes]) -> Result<(Vec<Bytes>, Vec<Bytes>), Refusal>;
+    /// Whether a pattern matches a key.
+    fn matches(&self, pattern: &[u8], key: &[u8]) -> bool;
+    /// Whether a pattern can match a system key with this prefix.
+    fn may_match_below(&self, pattern: &[u8], prefix: &[u8]) -> bool;
+    /// Checks that a user may subscribe to all patterns, and may push to `dead_letter_key` unless that is empty.
+    ///
+    /// # Errors
+    /// The text names the first missing right.
+    fn check_rights(&self, rights: &Rights, patterns: &[Bytes], dead_letter_key: &str) -> Result<(), String>;
+}
+
+/// The state of a vbucket that a shard leads.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Lead {
+    /// The leader epoch.
+    pub epoch: Epoch,
+    /// The history of the log.
+    pub lineage: Lineage,
+}
+
+/// A retained value.
+#[derive(Clone, Copy, Debug)]
+#[expect(missing_docs, reason = "named as in a message")]
+pub struct Value<'a> {
+    pub key_partition: &'a [u8],
+    pub key: &'a [u8],
+    /// The encoded message, with its protobuf tag and length.
+    pub stored: &'a Bytes,
+}
+
+/// A call that a coordinator has made on a [`Group`], for [`Host::observe`].
+#[derive(Clone, Debug)]
+pub enum Step<'a> {
+    /// The group has started from these records. Without a roster among them, the group is new.
+    Started(&'a [BacklogRecord]),
+    /// The subscription has delivered a message. This step precedes the call.
+    Message(&'a Incoming),
+    /// The subscription has reported a gap.
+    Gap(VBucketId, Range<Offset>),
+    /// The subscription has reached an offset.
+    Cursor(VBucketId, Offset),
+    /// A member has joined, and has claimed these messages.
+    Joined(MemberId, &'a [Held]),
+    /// A member has left. With a list, the member has begun no other messages.
+    Left(MemberId, Option<&'a [(VBucketId, Offset)]>),
+    /// A member has settled or extended a message.
+    Settled(Session, SettleKind, VBucketId, Offset),
+    /// A member has confirmed a gap notice.
+    GapConfirmed(Session, VBucketId, Range<Offset>),
+    /// The group has handled its expired deadlines.
+    TimedOut,
+    /// The group has requested these actions.
+    Flushed(&'a Outbox),
+    /// The dead letter of this message is committed.
+    DeadLetter(VBucketId, Offset),
+    /// The group has new options.
+    Updated,
+    /// The group has a new position.
+    Sought(&'a Seek),
+}

@@ -1,0 +1,58 @@
+//! Keeps the stored groups of a coordinator running, and ends those that have had no members for a long time.
+
+use std::time::Duration;
+
+use broky_proto::time::Timestamp;
+
+use super::action::Action;
+use super::records::led_rosters;
+use super::slot::Slot;
+use super::{Coordinator, Host};
+use crate::clock::Clock;
+
+/// After a new cluster map, the coordinator looks for groups at once, and then after pauses that double from this one on. A
+/// new leader sees the newest records only when it has committed them.
+const PAUSE_MIN: Duration = Duration::from_millis(25);
+/// The longest pause is an eighth of `Settings::idle_max`, within these bounds.
+const PAUSE_BOUNDS: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(60));
+
+/// The times at which a coordinator looks for groups.
+#[derive(Default)]
+pub(super) struct Keeper {
+    pub(super) next_at: Timestamp,
+    /// The pause before `next_at`. Zero after a new map.
+    pause: Duration,
+}
+
+impl Keeper {
+    pub(super) fn hasten(&mut self) {
+        *self = Self::default();
+    }
+}
+
+impl Coordinator {
+    pub(super) fn keep_groups(&mut self, host: &mut dyn Host, clock: Clock, out: &mut Vec<Action>) {
+        let pause_max = (self.settings.idle_max / 8).clamp(PAUSE_BOUNDS.0, PAUSE_BOUNDS.1);
+        self.keeper.pause = (self.keeper.pause * 2).clamp(PAUSE_MIN, pause_max);
+        self.keeper.next_at = clock.now.plus(self.keeper.pause);
+        let stored = led_rosters(host.shard());
+        for name in stored.iter().map(|roster| &roster.group).chain(&host.lost_groups()) {
+            // Only a member may stop another group to make room.
+            if self.find(name).is_none()
+                && !self.is_full()
+                && let Ok(site) = self.site_of(host.shard(), name)
+            {
+                self.insert(Slot::loading(host, site));
+            }
+        }
+        let idle_ns = i64::try_from(self.settings.idle_max.as_nanos()).unwrap_or(i64::MAX);
+        for roster in stored {
+            let running = self.find(&roster.group).and_then(Slot::running).map(|it| it.group.timeline().idle_since);
+            let idle_since = running.or_else(|| self.is_full().then_some(roster.stored_at));
+            if idle_since.is_some_and(|since| since != 0 && clock.unix_ns.saturating_sub(since) >= idle_ns) {
+                // After a failure, the next look tries again.
+                let _ = self.begin_deletion(host, &roster.group, true, out);
+            }
+        }
+    }
+}

@@ -1,0 +1,134 @@
+//! Serves the requests of a group's member: its join, its settlements, its credit, and the end of its call.
+
+use std::ops::ControlFlow;
+use std::time::Duration;
+
+use broky_proto::error::Refusal;
+use broky_proto::frame;
+use broky_proto::id::{Epoch, Offset, VBucketId};
+use broky_proto::v1::consume_request::Request;
+use broky_proto::v1::{ConsumeRequest, ConsumeResponse, ErrorCode, Joined, Settle, SettleKind, Settlement};
+use bytes::Bytes;
+use prost::Message as _;
+
+use super::Step;
+use super::action::{Action, CallId};
+use super::context::Context;
+use super::request::{Joining, check_access, decode, of_join};
+use super::seats::{Seats, definition};
+use crate::group::Group;
+use crate::members::MemberId;
+use crate::options::Stated;
+use crate::settle::{Nack, Session};
+
+/// No coordinator has this epoch. With it, a stopping node leaves for its members.
+const NODE_STOPS: u64 = 0;
+
+/// The last request of a member whose node stops, encoded.
+#[must_use]
+pub fn farewell() -> Bytes {
+    let settle = Settle { epoch: NODE_STOPS, leave: true, ..Settle::default() };
+    ConsumeRequest { request: Some(Request::Settle(settle)) }.encode_to_vec().into()
+}
+
+/// Adds a member, and sends it the `Joined` response.
+pub(super) fn join(
+    cx: &mut Context<'_>,
+    group: &mut Group,
+    seats: &mut Seats,
+    call: CallId,
+    Joining { mut join, rejoin, rights, .. }: Joining,
+) -> Result<(), Refusal> {
+    check_access(cx, rights.as_ref(), group.options())?;
+    let id = join.id;
+    let seeks = group.timeline().seeks;
+    if let Some(seen_seeks) = rejoin {
+        join.options = Stated::default();
+        join.held.retain(|_| seen_seeks == seeks);
+    }
+    let held = join.held.clone();
+    group.join(cx.now(), join).map_err(|error| of_join(&cx.site.name, &error))?;
+    cx.observe(Step::Joined(id, &held), group);
+    let shard = cx.host.shard();
+    // A client that does not know seeks takes one for a lost position, and so forgets its settlements too.
+    let lineage = shard.lead(cx.site.vbucket).map(|lead| lead.lineage.0.wrapping_add(seeks));
+    let joined = Some(Joined { epoch: cx.site.epoch.0, cluster_id: shard.cluster().0.to_vec().into(), lineage });
+    let response = ConsumeResponse { joined, definition: Some(definition(group)), ..ConsumeResponse::default() };
+    cx.out.extend([Action::Respond(call, frame::encode(&response)), Action::Listen(call)]);
+    seats.add(cx, id, call, rights);
+    Ok(())
+}
+
+/// Applies one request of a member. Ignores a replaced call, whose late requests would change the credit and settle the
+/// messages of the new one.
+pub(super) fn handle_request(cx: &mut Context<'_>, group: &mut Group, seats: &mut Seats, call: CallId, request: Bytes) {
+    let Some(id) = seats.member_of(call) else { return };
+    let handled = decode(request).and_then(|request| match request {
+        Some(Request::Settle(settlements)) => settle(cx, group, id, settlements),
+        Some(Request::Credit(credit)) => {
+            group.grant(id, credit);
+            Ok(ControlFlow::Continue(()))
+        }
+        Some(Request::Join(_) | Request::Change(_)) => Err(violation(cx, "the member has joined already")),
+        None => Err(violation(cx, "a request holds nothing")),
+    });
+    match handled {
+        Ok(ControlFlow::Continue(())) => {}
+        Ok(ControlFlow::Break(())) => seats.remove(cx, id, None),
+        Err(refusal) => lose(cx, group, seats, call, Some(refusal)),
+    }
+}
+
+/// Removes a member that has not said that it leaves.
+pub(super) fn lose(cx: &mut Context<'_>, group: &mut Group, seats: &mut Seats, call: CallId, refusal: Option<Refusal>) {
+    let Some(id) = seats.member_of(call) else { return };
+    seats.remove(cx, id, refusal);
+    group.leave(id);
+    cx.observe(Step::Left(id, None), group);
+}
+
+/// Returns `Break` when the member has left.
+fn settle(cx: &mut Context<'_>, group: &mut Group, id: MemberId, settle: Settle) -> Result<ControlFlow<()>, Refusal> {
+    let from = Session { member: id, epoch: Epoch(settle.epoch) };
+    for gap in settle.gaps {
+        let Ok(vbucket) = u16::try_from(gap.vbucket).map(VBucketId) else { continue };
+        group.confirm_gap(from, vbucket, Offset(gap.from)..Offset(gap.to));
+        cx.observe(Step::GapConfirmed(from, vbucket, Offset(gap.from)..Offset(gap.to)), group);
+    }
+    // A member that leaves returns all its open messages. It may not have begun them, so the group decides on the blame.
+    let mut returned = Vec::new();
+    for Settlement { vbucket, offset, kind, delay_ms } in settle.settlements {
+        let kind = SettleKind::try_from(kind).map_err(|_| violation(cx, format!("unknown settlement {kind}")))?;
+        // No cluster has the vbucket `u16::MAX`, so the group ignores the settlement, as it does for any unknown message.
+        let vbucket = VBucketId(u16::try_from(vbucket).unwrap_or(u16::MAX));
+        let offset = Offset(offset);
+        let now = cx.now();
+        let mut nack = |how| group.nack(now, from, vbucket, offset, how).map_err(|it| violation(cx, it.to_string()));
+        match kind {
+            SettleKind::Ack => group.ack(now, from, vbucket, offset),
+            SettleKind::AckTo => group.ack_to(now, from, vbucket, offset),
+            SettleKind::Extend => group.extend(now, from, vbucket, offset),
+            SettleKind::Nack if delay_ms == 0 && settle.leave => {
+                returned.push((vbucket, offset));
+                continue;
+            }
+            SettleKind::Nack if delay_ms == 0 => nack(Nack::Now)?,
+            SettleKind::Nack => nack(Nack::After(Duration::from_millis(delay_ms.into())))?,
+            SettleKind::DeadLetter => nack(Nack::DeadLetter)?,
+        }
+        cx.observe(Step::Settled(from, kind, vbucket, offset), group);
+    }
+    if !settle.leave {
+        return Ok(ControlFlow::Continue(()));
+    }
+    match settle.epoch {
+        NODE_STOPS => group.disconnect(id),
+        _ => group.leave_unstarted(id, &returned),
+    }
+    cx.observe(Step::Left(id, Some(&returned)), group);
+    Ok(ControlFlow::Break(()))
+}
+
+fn violation(cx: &Context<'_>, reason: impl Into<String>) -> Refusal {
+    cx.refusal(ErrorCode::ProtocolViolation, reason)
+}

@@ -1,0 +1,348 @@
+//! Runs the consumer groups of one worker: starts them, serves their members, stores their state, and ends them.
+//!
+//! A group stores its options, members and positions as *records*, which are retained values in one vbucket. The group
+//! runs at the worker that leads this vbucket. After a leader change, the new leader's [`Coordinator`] starts the group
+//! from the records. A group runs also without members, because it must read its messages before the log evicts them.
+//!
+//! A *driver* passes inputs to the `handle_*` methods, calls [`Coordinator::handle_timeout`] at
+//! [`Coordinator::next_timeout`], and carries out the [`Action`]s. An input only changes the state, and makes the timeout
+//! due. So one *turn* of a group answers a whole batch of inputs.
+//!
+//! **Invariant:** a running group belongs to one leader epoch of its vbucket, and an epoch has only one leader. When the
+//! epoch changes, the coordinator ends the members' calls. The shard rejects the records of an old epoch.
+
+mod action;
+mod change;
+mod context;
+mod dead_letters;
+mod delete;
+mod deliveries;
+mod host;
+mod keeper;
+mod member;
+mod problems;
+mod records;
+mod report;
+mod request;
+mod room;
+mod running;
+mod seats;
+mod slot;
+mod source;
+mod start;
+mod store;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use broky_proto::error::Refusal;
+use broky_proto::time::Timestamp;
+use broky_proto::v1::{ErrorCode, PushResponse};
+use bytes::Bytes;
+
+pub use self::action::{Action, CallId, Note, Push, PushId, SourceId};
+use self::action::{Id, SlotKey};
+pub use self::change::Starts;
+pub use self::context::UPGRADED_WAIT;
+use self::context::{Context, Site};
+pub use self::delete::Deletion;
+pub use self::host::{Host, Lead, Patterns, ShardView, Step, Value};
+use self::keeper::Keeper;
+pub use self::member::farewell;
+pub use self::records::{stored_definitions, vbucket_of};
+pub use self::report::{GroupReport, MemberReport};
+use self::request::{Asked, refusal};
+pub use self::request::{First, group_name, not_upgraded};
+use self::slot::Slot;
+pub use self::start::NO_SUCH_GROUP;
+use crate::clock::Clock;
+use crate::group::{MESSAGE_BYTES_HELD_MAX, MESSAGES_HELD_MAX};
+use crate::options::GroupName;
+
+/// The most groups that run at one coordinator.
+const GROUPS_MAX: usize = 1_024;
+
+/// The limits of a coordinator's groups.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Settings {
+    /// A group ends after this time without members.
+    pub idle_max: Duration,
+    /// The limit of a backlog without the option `backlog_max`.
+    pub backlog_bytes_max: usize,
+    /// The most bytes that the members of a group hold. Responses are copies, which the node's budget does not count.
+    pub outstanding_bytes_max: usize,
+    /// When this many messages of a group are unsaved, the group saves them at once.
+    pub unsaved_messages_max: usize,
+    /// One push of records has at most this many bytes, unless it has only one record.
+    pub request_bytes_max: usize,
+}
+
+/// The groups that one worker coordinates. The module's documentation says how to drive it.
+pub struct Coordinator {
+    settings: Settings,
+    slots: BTreeMap<SlotKey, Slot>,
+    by_name: BTreeMap<GroupName, SlotKey>,
+    next_key: SlotKey,
+    /// The time of each slot's next turn, if no input comes first.
+    timers: BTreeSet<(Timestamp, SlotKey)>,
+    /// The slots that have had an input since their last turn.
+    changed: BTreeSet<SlotKey>,
+    keeper: Keeper,
+    /// The memory of all backlogs, besides their records.
+    heap_bytes: usize,
+    /// Why the coordinator takes no more calls. `None` until its node stops.
+    stop: Option<Refusal>,
+}
+
+impl Settings {
+    /// The settings for a node with `memory_bytes`, of which each shard has `shard_bytes`.
+    #[must_use]
+    pub fn new(memory_bytes: usize, shard_bytes: usize, idle_max: Duration) -> Self {
+        Self {
+            idle_max,
+            backlog_bytes_max: memory_bytes / 4,
+            outstanding_bytes_max: MESSAGE_BYTES_HELD_MAX.min(shard_bytes / 4),
+            unsaved_messages_max: MESSAGES_HELD_MAX,
+            request_bytes_max: 1 << 20,
+        }
+    }
+}
+
+impl Coordinator {
+    /// Creates a coordinator without groups. Its first timeout starts the stored ones.
+    #[must_use]
+    pub fn new(settings: Settings) -> Self {
+        Self {
+            settings,
+            slots: BTreeMap::new(),
+            by_name: BTreeMap::new(),
+            next_key: SlotKey::default(),
+            timers: BTreeSet::new(),
+            changed: BTreeSet::new(),
+            keeper: Keeper::default(),
+            heap_bytes: 0,
+            stop: None,
+        }
+    }
+
+    /// Opens a `Consume` call with its first request: the join of a member, or a change of a group. Pass on further requests
+    /// only after [`Action::Listen`].
+    ///
+    /// # Errors
+    /// The request is invalid, or this worker cannot run the group. End the call with the refusal.
+    pub fn open_call(&mut self, host: &mut dyn Host, first: Bytes, out: &mut Vec<Action>) -> Result<CallId, Refusal> {
+        let (name, asked) = Asked::parse(First::decode(first)?, host)?;
+        let key = self.slot_for_call(host, &name, out)?;
+        let call = self.input(host, key, out, |slot, cx| slot.open_call(cx, asked));
+        call.unwrap_or_else(|| unreachable!("group {name} has a slot"))
+    }
+
+    /// Handles an encoded `ConsumeRequest` of a member.
+    pub fn handle_request(&mut self, host: &mut dyn Host, call: CallId, request: Bytes, out: &mut Vec<Action>) {
+        self.input(host, call.0.slot, out, |slot, cx| slot.handle_request(cx, call, request));
+    }
+
+    /// Handles the end of a member's requests. The member leaves, unless it has joined again on another call.
+    pub fn handle_call_end(&mut self, host: &mut dyn Host, call: CallId, out: &mut Vec<Action>) {
+        self.input(host, call.0.slot, out, |slot, cx| slot.end_call(cx, call, None));
+    }
+
+    /// Removes a member whose queue had no room for an [`Action::Respond`].
+    pub fn handle_call_full(&mut self, host: &mut dyn Host, call: CallId, out: &mut Vec<Action>) {
+        self.input(host, call.0.slot, out, |slot, cx| {
+            let refusal = cx.refusal(ErrorCode::SlowSubscriber, "the member does not read its messages");
+            slot.end_call(cx, call, Some(refusal));
+        });
+    }
+
+    /// Handles the answer to [`Action::Read`]: a framed `Delivery`, or the reason why the subscription has ended. Also takes
+    /// the refusal of an [`Action::Open`].
+    pub fn handle_delivery(
+        &mut self,
+        host: &mut dyn Host,
+        source: SourceId,
+        delivery: Result<Bytes, Refusal>,
+        out: &mut Vec<Action>,
+    ) {
+        self.input(host, source.0.slot, out, |slot, cx| slot.handle_delivery(cx, source, delivery));
+    }
+
+    /// Handles the outcome of an [`Action::Push`].
+    pub fn handle_pushed(
+        &mut self,
+        host: &mut dyn Host,
+        push: PushId,
+        outcome: Result<PushResponse, Refusal>,
+        out: &mut Vec<Action>,
+    ) {
+        self.input(host, push.0.slot, out, |slot, cx| slot.handle_pushed(cx, push, &outcome));
+    }
+
+    /// Handles the answer to [`Action::AskStarts`]. `None` says that a vbucket has no leader that answers.
+    pub fn handle_starts(&mut self, host: &mut dyn Host, call: CallId, starts: Option<Starts>, out: &mut Vec<Action>) {
+        self.input(host, call.0.slot, out, |slot, cx| slot.handle_starts(cx, call, starts));
+    }
+
+    /// Begins to delete a group with its records. [`Action::Deleted`] reports the result.
+    ///
+    /// # Errors
+    /// The result is known at once.
+    pub fn delete(&mut self, host: &mut dyn Host, name: &GroupName, out: &mut Vec<Action>) -> Result<CallId, Deletion> {
+        self.begin_deletion(host, name, false, out)
+    }
+
+    /// Ends each group that this worker no longer coordinates: its vbucket has another leader, or another epoch. The next
+    /// timeout starts the groups that the worker coordinates now.
+    pub fn handle_map(&mut self, host: &mut dyn Host, out: &mut Vec<Action>) {
+        self.keeper.hasten();
+        let lost = self.slots.iter().filter(|(_, slot)| slot.is_deposed(host.shard()));
+        for (key, name) in lost.map(|(key, slot)| (*key, slot.site.name.clone())).collect::<Vec<_>>() {
+            let reason = format!("another node coordinates group {name}");
+            self.end(host, key, &Refusal::new(ErrorCode::NotLeader, reason), out);
+        }
+    }
+
+    /// Ends all groups, and refuses later calls, because the node stops.
+    pub fn stop(&mut self, host: &mut dyn Host, refusal: Refusal, out: &mut Vec<Action>) {
+        while let Some(key) = self.slots.keys().next().copied() {
+            self.end(host, key, &refusal, out);
+        }
+        self.stop = Some(refusal);
+    }
+
+    /// When to call [`Coordinator::handle_timeout`]. Ask again after each other call. `None` after [`Coordinator::stop`].
+    #[must_use]
+    pub fn next_timeout(&self) -> Option<Timestamp> {
+        if self.stop.is_some() {
+            return None;
+        }
+        let input = (!self.changed.is_empty()).then(Timestamp::default);
+        input.into_iter().chain(self.timers.first().map(|(at, _)| *at)).chain([self.keeper.next_at]).min()
+    }
+
+    /// Gives a turn to each group that has had an input, or whose timer has expired.
+    pub fn handle_timeout(&mut self, host: &mut dyn Host, out: &mut Vec<Action>) {
+        let clock = host.clock();
+        if self.stop.is_none() && self.keeper.next_at <= clock.now {
+            self.keep_groups(host, clock, out);
+        }
+        self.changed.extend(self.timers.iter().take_while(|(at, _)| *at <= clock.now).map(|(_, key)| *key));
+        while let Some(key) = self.changed.pop_first() {
+            self.turn(host, clock, key, out);
+        }
+    }
+
+    /// Asserts that the counters of the groups with at most `messages_max` messages are right. Meant for tests.
+    ///
+    /// # Panics
+    /// When a counter is wrong.
+    pub fn check_invariants(&self, messages_max: usize) {
+        assert_eq!(self.slots.len(), self.by_name.len(), "each slot has a name");
+        assert_eq!(self.slots.values().map(|slot| slot.heap_bytes).sum::<usize>(), self.heap_bytes, "the heap");
+        let groups = self.slots.values().filter_map(Slot::running).map(|running| &running.group);
+        groups.filter(|group| group.messages.len() <= messages_max).for_each(|group| group.check_invariants());
+    }
+
+    /// Passes an input to a slot, and makes its turn due. `None` when the slot has ended.
+    fn input<T>(
+        &mut self,
+        host: &mut dyn Host,
+        key: SlotKey,
+        out: &mut Vec<Action>,
+        handle: impl FnOnce(&mut slot::State, &mut Context<'_>) -> T,
+    ) -> Option<T> {
+        let Slot { site, state, .. } = self.slots.get_mut(&key)?;
+        self.changed.insert(key);
+        Some(handle(state, &mut Context { clock: host.clock(), host, settings: &self.settings, site, out }))
+    }
+
+    fn turn(&mut self, host: &mut dyn Host, clock: Clock, key: SlotKey, out: &mut Vec<Action>) {
+        let Some(slot) = self.slots.get_mut(&key) else { return };
+        let mut cx = Context { clock, host, settings: &self.settings, site: &mut slot.site, out };
+        let next = match slot.state.turn(&mut cx) {
+            Ok(next) => next,
+            Err(refusal) => return self.end(host, key, &refusal, out),
+        };
+        self.timers.remove(&(std::mem::replace(&mut slot.turn_at, next), key));
+        self.timers.insert((next, key));
+        let heap_bytes = slot.running().map_or(0, |running| room::heap_bytes(&running.group));
+        let before = std::mem::replace(&mut slot.heap_bytes, heap_bytes);
+        self.count_heap(before, heap_bytes, out);
+    }
+
+    /// The slot of a group. Creates it when the group does not run yet.
+    fn slot_for_call(
+        &mut self,
+        host: &mut dyn Host,
+        name: &GroupName,
+        out: &mut Vec<Action>,
+    ) -> Result<SlotKey, Refusal> {
+        self.stop.clone().map_or(Ok(()), Err)?;
+        if let Some(key) = self.by_name.get(name) {
+            return Ok(*key);
+        }
+        let site = self.site_of(host.shard(), name).map_err(|reason| refusal(ErrorCode::NotLeader, name, reason))?;
+        if self.is_full() {
+            self.make_room(host, name, out)?;
+        }
+        Ok(self.insert(Slot::loading(host, site)))
+    }
+
+    /// Stops a group without members and messages. Such a group can rest until a member joins, and loses only evicted messages.
+    fn make_room(&mut self, host: &mut dyn Host, name: &GroupName, out: &mut Vec<Action>) -> Result<(), Refusal> {
+        let unused = self.slots.values().filter_map(|slot| Some((slot.running()?.unused_since()?, &slot.site)));
+        let Some((_, site)) = unused.min_by_key(|(since, _)| *since) else {
+            let reason = format!("group {name} cannot start: {GROUPS_MAX} groups run here, which is the limit");
+            return Err(Refusal::new(ErrorCode::Overloaded, reason));
+        };
+        out.push(Action::Note(site.name.clone(), Note::Rests));
+        let refusal = Refusal::new(ErrorCode::NotReady, format!("group {} has stopped; join again", site.name));
+        self.end(host, site.last_id.slot, &refusal, out);
+        Ok(())
+    }
+
+    fn is_full(&self) -> bool {
+        self.slots.len() >= GROUPS_MAX
+    }
+
+    fn find(&self, name: &GroupName) -> Option<&Slot> {
+        self.slots.get(self.by_name.get(name)?)
+    }
+
+    /// The site of a new slot. The error says that this worker does not coordinate the group.
+    fn site_of(&mut self, shard: &dyn ShardView, name: &GroupName) -> Result<Site, String> {
+        let vbucket = vbucket_of(name, shard.vbuckets());
+        let not_leader = || format!("this node does not lead vbucket {vbucket}, which has the group's records");
+        let Lead { epoch, .. } = shard.lead(vbucket).ok_or_else(not_leader)?;
+        self.next_key.0 += 1;
+        Ok(Site { name: name.clone(), vbucket, epoch, last_id: Id { slot: self.next_key, serial: 0 } })
+    }
+
+    fn insert(&mut self, slot: Slot) -> SlotKey {
+        let key = slot.site.last_id.slot;
+        self.by_name.insert(slot.site.name.clone(), key);
+        self.slots.insert(key, slot);
+        self.changed.insert(key);
+        key
+    }
+
+    /// Stops a group, and fails its calls with `refusal`. The stored state remains, so the group can start again.
+    fn end(&mut self, host: &mut dyn Host, key: SlotKey, refusal: &Refusal, out: &mut Vec<Action>) {
+        let Some(Slot { mut site, state, turn_at, heap_bytes }) = self.slots.remove(&key) else { return };
+        self.by_name.remove(&site.name);
+        self.timers.remove(&(turn_at, key));
+        if state.is_removing() {
+            // If the deletion has failed, the group must start again.
+            self.keeper.hasten();
+        }
+        state.end(&mut Context { clock: host.clock(), host, settings: &self.settings, site: &mut site, out }, refusal);
+        self.count_heap(heap_bytes, 0, out);
+    }
+
+    fn count_heap(&mut self, before: usize, now: usize, out: &mut Vec<Action>) {
+        if before != now {
+            self.heap_bytes = self.heap_bytes - before + now;
+            out.push(Action::CountHeap { bytes: self.heap_bytes });
+        }
+    }
+}

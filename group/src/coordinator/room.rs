@@ -1,0 +1,114 @@
+//! The room of a running group: sets its limits from the memory of the nodes, and reports its demand to them.
+
+use broky_proto::error::Refusal;
+use broky_proto::v1::ErrorCode;
+
+use super::Settings;
+use super::action::Action;
+use super::context::Context;
+use crate::backlog::Room;
+use crate::group::Group;
+use crate::options::{Options, WhenFull};
+use crate::rounds::Rejects;
+
+/// The node's budget learns of a group's memory in steps of this size.
+const STEP_BYTES: usize = 16 << 10;
+
+/// The state with which a running group takes part in the rounds between nodes.
+#[derive(Default)]
+pub(super) struct Share {
+    /// The number of the group's updates that its demand reflects. `None` while the group has no demand, because it neither
+    /// rejects nor has saved messages.
+    updates: Option<u64>,
+    /// The bytes that the group has read since the last report.
+    pub(super) arrived_bytes: usize,
+}
+
+/// The memory of a group besides its records, as the node's budget counts it.
+pub(super) fn heap_bytes(group: &Group) -> usize {
+    group.heap_bytes() / STEP_BYTES * STEP_BYTES
+}
+
+/// The limit of a group's backlog while the nodes have room.
+pub(super) fn backlog_bytes_max(settings: &Settings, options: &Options) -> usize {
+    options.backlog_bytes_max().unwrap_or(settings.backlog_bytes_max)
+}
+
+/// Checks that this node can hold the backlog of a group with these options.
+pub(super) fn check_backlog_max(cx: &Context<'_>, options: &Options) -> Result<(), Refusal> {
+    let wanted = backlog_bytes_max(cx.settings, options);
+    let share = cx.host.shard().room().share_bytes;
+    if wanted <= share {
+        return Ok(());
+    }
+    let reason = format!(
+        "`backlog_max` is {wanted} bytes, but the backlogs of a node may take {share} bytes, a third of its --memory; \
+         lower the one, or raise the other"
+    );
+    Err(cx.refusal(ErrorCode::LimitExceeded, reason))
+}
+
+impl Share {
+    /// The present limits of a group.
+    pub(super) fn room(&self, cx: &mut Context<'_>, group: &Group, has_members: bool) -> Room {
+        let mut node = cx.host.shard().room();
+        node.backlogs += usize::from(group.record_bytes() == 0);
+        // The node's budget does not count the latest arrivals yet. With them, each would raise its own limit.
+        let here = node.limit_for(group.backlog_bytes().saturating_sub(self.arrived_bytes), has_members);
+        let elsewhere =
+            self.updates.and_then(|_| cx.with_demands(|all, site| all.limit_bytes(&site.name, has_members)));
+        Room {
+            backlog_bytes: backlog_bytes_max(cx.settings, group.options())
+                .min(here)
+                .min(elsewhere.unwrap_or(usize::MAX)),
+            outstanding_bytes: cx.settings.outstanding_bytes_max,
+            unsaved_messages: cx.settings.unsaved_messages_max,
+            may_save: cx.host.is_upgraded() || group.record_bytes() > 0,
+        }
+    }
+
+    /// Reports the state of a group after a flush. `is_reading` says whether its subscription is open.
+    pub(super) fn report(&mut self, cx: &mut Context<'_>, group: &Group, is_reading: bool) {
+        let options = group.options();
+        let rejects = options.when_full() == WhenFull::Reject;
+        let has_demand = rejects || group.record_bytes() > 0;
+        let arrived_bytes = std::mem::take(&mut self.arrived_bytes);
+        if !has_demand && self.updates.is_none() {
+            return;
+        }
+        let before = self.updates.replace(group.timeline().updates);
+        let message_bytes_max = backlog_bytes_max(cx.settings, options);
+        let is_due = cx.with_demands(|all, site| {
+            if before.is_none() {
+                all.open(&site.name, site.vbucket, site.epoch);
+            }
+            let free_bytes = if is_reading { group.free_bytes() } else { 0 };
+            let has_moved = all.update(&site.name, group.backlog_bytes(), free_bytes, arrived_bytes);
+            let limited = || Rejects {
+                patterns: options.patterns().to_vec(),
+                key_partitions: options.key_partitions().to_vec(),
+                message_bytes_max,
+            };
+            let has_changed = before != self.updates && all.set_rejects(&site.name, rejects.then(limited));
+            before.is_none() || has_moved || has_changed
+        });
+        cx.out.extend(is_due.then_some(Action::RequestRound));
+        if !has_demand {
+            self.end(cx);
+        }
+    }
+
+    /// Removes the gates of a deleted group.
+    pub(super) fn close_gates(&self, cx: &mut Context<'_>) {
+        if self.updates.is_some() && cx.with_demands(|all, site| all.set_rejects(&site.name, None)) {
+            cx.out.push(Action::RequestRound);
+        }
+    }
+
+    /// Takes a group out of the rounds, and leaves its gates to the next coordinator.
+    pub(super) fn end(&mut self, cx: &mut Context<'_>) {
+        if self.updates.take().is_some() {
+            cx.with_demands(|all, site| all.close(&site.name));
+        }
+    }
+}

@@ -1,0 +1,123 @@
+//! The calls of a group's members at the coordinator, and the responses to them.
+
+use std::collections::BTreeMap;
+
+use broky_proto::error::Refusal;
+use broky_proto::frame;
+use broky_proto::v1::{ConsumeResponse, ErrorCode, GroupDefinition, Heartbeat, Rights};
+
+use super::Step;
+use super::action::{Action, CallId};
+use super::context::Context;
+use super::deliveries::Response;
+use super::request::check_access;
+use crate::group::Group;
+use crate::members::MemberId;
+use crate::outbox::Outbox;
+
+/// The open `Consume` calls of a group's members. When a member connects again, its new call replaces the old one.
+#[derive(Default)]
+pub(super) struct Seats {
+    by_member: BTreeMap<MemberId, Seat>,
+    by_call: BTreeMap<CallId, MemberId>,
+}
+
+struct Seat {
+    call: CallId,
+    rights: Option<Rights>,
+    /// The messages and gaps for the next response to the member.
+    next: Response,
+}
+
+/// A group's definition, as clients receive it.
+pub(super) fn definition(group: &Group) -> GroupDefinition {
+    let options = group.options();
+    GroupDefinition {
+        patterns: options.patterns().to_vec(),
+        key_partitions: options.key_partitions().to_vec(),
+        options: options.values().into_iter().map(|(name, value)| (name.to_owned(), value)).collect(),
+        seeks: group.timeline().seeks,
+    }
+}
+
+impl Seats {
+    pub(super) fn is_empty(&self) -> bool {
+        self.by_member.is_empty()
+    }
+
+    /// The member of a call. `None` when the call has ended, or the member has joined again on another one.
+    pub(super) fn member_of(&self, call: CallId) -> Option<MemberId> {
+        self.by_call.get(&call).copied()
+    }
+
+    /// Adds the call of a member, and ends its earlier call.
+    pub(super) fn add(&mut self, cx: &mut Context<'_>, id: MemberId, call: CallId, rights: Option<Rights>) {
+        if self.by_member.contains_key(&id) {
+            // The code must allow a retry. A join that the member has given up can arrive late through another node, and
+            // then replaces the call that the member uses.
+            self.remove(cx, id, Some(cx.refusal(ErrorCode::NotReady, "the member has joined again on another call")));
+        }
+        self.by_member.insert(id, Seat { call, rights, next: Response::default() });
+        self.by_call.insert(call, id);
+    }
+
+    /// Ends the call of a member.
+    pub(super) fn remove(&mut self, cx: &mut Context<'_>, id: MemberId, refusal: Option<Refusal>) {
+        if let Some(Seat { call, .. }) = self.by_member.remove(&id) {
+            self.by_call.remove(&call);
+            cx.out.push(Action::End(call, refusal));
+        }
+    }
+
+    /// Ends all calls.
+    pub(super) fn end(&mut self, cx: &mut Context<'_>, refusal: &Refusal) {
+        cx.out.extend(std::mem::take(self).by_call.into_keys().map(|call| Action::End(call, Some(refusal.clone()))));
+    }
+
+    /// Sends the definition to the members after an update. Removes the members whose users may not read the group now.
+    pub(super) fn announce(&mut self, cx: &mut Context<'_>, group: &mut Group) {
+        let check = |(id, seat): (&MemberId, &Seat)| {
+            Some((*id, check_access(cx, seat.rights.as_ref(), group.options()).err()?))
+        };
+        for (id, refusal) in self.by_member.iter().filter_map(check).collect::<Vec<_>>() {
+            self.remove(cx, id, Some(refusal));
+            group.leave_unstarted(id, &[]);
+            cx.observe(Step::Left(id, Some(&[])), group);
+        }
+        let framed = frame::encode(&ConsumeResponse { definition: Some(definition(group)), ..Default::default() });
+        cx.out.extend(self.by_call.keys().map(|call| Action::Respond(*call, framed.clone())));
+    }
+
+    /// Sends the assigned messages and the gaps to the members.
+    pub(super) fn respond(&mut self, cx: &mut Context<'_>, group: &Group, out: &mut Outbox) {
+        if out.assignments.is_empty() && out.gaps.is_empty() {
+            return;
+        }
+        for message in out.assignments.drain(..) {
+            let seat = self.seat(message.member);
+            if !seat.next.has_room(message.body.len()) {
+                cx.out.push(Action::Respond(seat.call, seat.next.take()));
+            }
+            seat.next.push(message.body, message.attempt);
+        }
+        for (id, vbucket, gap) in out.gaps.drain(..) {
+            let lineage = group.vbuckets.get(vbucket).map(|vbucket| vbucket.lineage).unwrap_or_default();
+            self.seat(id).next.push_gap(vbucket, lineage, gap);
+        }
+        let filled = self.by_member.values_mut().filter(|seat| !seat.next.is_empty());
+        cx.out.extend(filled.map(|seat| Action::Respond(seat.call, seat.next.take())));
+    }
+
+    pub(super) fn send_heartbeats(&self, cx: &mut Context<'_>) {
+        if self.is_empty() {
+            return;
+        }
+        let heartbeat = Some(Heartbeat { map_version: cx.host.shard().map_version().0 });
+        let framed = frame::encode(&ConsumeResponse { heartbeat, ..ConsumeResponse::default() });
+        cx.out.extend(self.by_call.keys().map(|call| Action::Heartbeat(*call, framed.clone())));
+    }
+
+    fn seat(&mut self, id: MemberId) -> &mut Seat {
+        self.by_member.get_mut(&id).unwrap_or_else(|| unreachable!("{id:?} is in the group, and has no call"))
+    }
+}

@@ -1,0 +1,207 @@
+//! The life of one group at a coordinator, and the calls that wait for it.
+//!
+//! A slot *loads* the group's records, and *creates* the group if there are none. Then the group *runs*. A deletion stops
+//! it, and *removes* the records. The slot ends when a turn returns an error, or when the worker loses the lead.
+
+use broky_proto::error::Refusal;
+use broky_proto::time::Timestamp;
+use broky_proto::v1::{ErrorCode, PushResponse};
+use bytes::Bytes;
+
+use super::action::{Action, CallId, PushId, SourceId};
+use super::change::{Changes, Starts};
+use super::context::{Context, Site};
+use super::delete::{Deleting, Deletion, Removal};
+use super::request::{Asked, Waiting};
+use super::running::Running;
+use super::start::{Creation, Loading, Started};
+use super::{Host, ShardView, member};
+
+pub(super) struct Slot {
+    pub(super) site: Site,
+    pub(super) state: State,
+    /// The slot's entry in the coordinator's timers.
+    pub(super) turn_at: Timestamp,
+    /// The group's memory, as the node's budget counts it.
+    pub(super) heap_bytes: usize,
+}
+
+pub(super) struct State {
+    phase: Phase,
+    /// The calls that wait for the start of the group, or for the proof that all nodes are upgraded.
+    waiting: Vec<Waiting>,
+    changes: Changes,
+    /// A deletion that waits for the running group's records. No call can begin meanwhile.
+    deleting: Option<Deleting>,
+}
+
+enum Phase {
+    Loading(Loading),
+    Creating(Box<Running>, Creation),
+    Running(Box<Running>),
+    Removing(Removal),
+}
+
+impl Slot {
+    /// The slot of a group that is to run.
+    pub(super) fn loading(host: &dyn Host, site: Site) -> Self {
+        Self::new(Phase::Loading(Loading::new(host, &site)), site)
+    }
+
+    /// The slot of a group that does not run, and is to be deleted.
+    pub(super) fn removing(removal: Removal, site: Site) -> Self {
+        Self::new(Phase::Removing(removal), site)
+    }
+
+    fn new(phase: Phase, site: Site) -> Self {
+        let state = State { phase, waiting: Vec::new(), changes: Changes::default(), deleting: None };
+        Self { site, state, turn_at: Timestamp::default(), heap_bytes: 0 }
+    }
+
+    pub(super) fn running(&self) -> Option<&Running> {
+        if let Phase::Running(running) = &self.state.phase { Some(running) } else { None }
+    }
+
+    /// Whether the slot must end, because its epoch is over. A removal that is under way waits for its outcome.
+    pub(super) fn is_deposed(&self, shard: &dyn ShardView) -> bool {
+        let is_pushed = matches!(&self.state.phase, Phase::Removing(removal) if removal.is_pushed());
+        !is_pushed && shard.lead(self.site.vbucket).is_none_or(|lead| lead.epoch != self.site.epoch)
+    }
+}
+
+impl State {
+    pub(super) fn is_removing(&self) -> bool {
+        matches!(self.phase, Phase::Removing(_))
+    }
+
+    pub(super) fn open_call(&mut self, cx: &mut Context<'_>, asked: Asked) -> Result<CallId, Refusal> {
+        if self.deleting.is_some() || self.is_removing() {
+            return Err(Refusal::new(ErrorCode::NotReady, format!("group {} is being deleted", cx.site.name)));
+        }
+        let call = CallId(cx.next_id());
+        self.waiting.push(Waiting { call, since: cx.now(), asked });
+        Ok(call)
+    }
+
+    pub(super) fn delete(&mut self, cx: &mut Context<'_>, is_idle: bool) -> Result<CallId, Deletion> {
+        let (Phase::Running(running), None) = (&self.phase, &self.deleting) else {
+            return Err(Deletion::failed("the group is starting, or is being deleted already"));
+        };
+        let call = CallId(cx.next_id());
+        self.deleting = Some(Deleting::new(cx.now(), call, is_idle, &running.group));
+        Ok(call)
+    }
+
+    pub(super) fn handle_request(&mut self, cx: &mut Context<'_>, call: CallId, request: Bytes) {
+        if let Phase::Running(running) = &mut self.phase {
+            member::handle_request(cx, &mut running.group, &mut running.seats, call, request);
+        }
+    }
+
+    pub(super) fn end_call(&mut self, cx: &mut Context<'_>, call: CallId, refusal: Option<Refusal>) {
+        if let Some(index) = self.waiting.iter().position(|waiting| waiting.call == call) {
+            self.waiting.remove(index);
+            cx.out.push(Action::End(call, refusal));
+        } else if let Phase::Running(running) = &mut self.phase {
+            member::lose(cx, &mut running.group, &mut running.seats, call, refusal);
+        }
+    }
+
+    pub(super) fn handle_delivery(&mut self, cx: &mut Context<'_>, id: SourceId, delivery: Result<Bytes, Refusal>) {
+        match &mut self.phase {
+            Phase::Creating(running, creation) => creation.handle_delivery(cx, running, delivery),
+            Phase::Running(running) if running.source.id() == Some(id) => running.handle_delivery(cx, delivery),
+            Phase::Running(running) => self.changes.handle_delivery(cx, running, id, delivery),
+            Phase::Loading(_) | Phase::Removing(_) => {}
+        }
+    }
+
+    pub(super) fn handle_pushed(&mut self, cx: &mut Context<'_>, id: PushId, outcome: &Result<PushResponse, Refusal>) {
+        match &mut self.phase {
+            Phase::Creating(running, creation) => creation.handle_pushed(cx, running, id, outcome),
+            Phase::Running(running) => running.handle_pushed(cx, id, outcome),
+            Phase::Removing(removal) => removal.handle_pushed(id, outcome),
+            Phase::Loading(_) => {}
+        }
+    }
+
+    pub(super) fn handle_starts(&mut self, cx: &mut Context<'_>, call: CallId, starts: Option<Starts>) {
+        if let Phase::Running(running) = &mut self.phase {
+            self.changes.handle_starts(cx, running, call, starts);
+        }
+    }
+
+    /// Does everything that the group can do now. Returns the time of its next turn.
+    ///
+    /// # Errors
+    /// The slot must end, and its calls get this refusal.
+    pub(super) fn turn(&mut self, cx: &mut Context<'_>) -> Result<Timestamp, Refusal> {
+        self.phase = match &mut self.phase {
+            Phase::Loading(loading) => match loading.turn(cx, &mut self.waiting)? {
+                None => return Ok(cx.next_poll()),
+                Some(Started::Stored(running)) => Phase::Running(running),
+                Some(Started::New(running, creation)) => Phase::Creating(running, creation),
+            },
+            Phase::Creating(running, creation) => match creation.turn(cx, running)? {
+                Some(next) => return Ok(next),
+                None => self.take_created(cx),
+            },
+            Phase::Running(running) => {
+                let next = run(cx, running, &mut self.waiting, &mut self.changes);
+                let Some(deleting) = self.deleting.take_if(|deleting| deleting.is_due(cx.now(), &running.group)) else {
+                    return Ok(self.deleting.as_ref().map_or(next, |deleting| next.min(deleting.until)));
+                };
+                let Some(removal) = deleting.stop_group(cx, running) else { return Ok(next) };
+                self.end_calls(cx, &cx.refusal(ErrorCode::NotReady, "the group was deleted"));
+                Phase::Removing(removal)
+            }
+            Phase::Removing(removal) => return removal.turn(cx),
+        };
+        self.turn(cx)
+    }
+
+    /// The phase of a group whose start is stored.
+    fn take_created(&mut self, cx: &Context<'_>) -> Phase {
+        match std::mem::replace(&mut self.phase, Phase::Loading(Loading::new(cx.host, cx.site))) {
+            Phase::Creating(running, _) => Phase::Running(running),
+            Phase::Loading(_) | Phase::Running(_) | Phase::Removing(_) => unreachable!("the group is being created"),
+        }
+    }
+
+    pub(super) fn end(mut self, cx: &mut Context<'_>, refusal: &Refusal) {
+        self.end_calls(cx, refusal);
+        if let Some(deleting) = self.deleting {
+            deleting.abandon(cx);
+        }
+        if let Phase::Removing(removal) = self.phase {
+            removal.report(cx);
+        }
+    }
+
+    /// Ends the calls and the subscriptions.
+    fn end_calls(&mut self, cx: &mut Context<'_>, refusal: &Refusal) {
+        cx.out.extend(self.waiting.drain(..).map(|waiting| Action::End(waiting.call, Some(refusal.clone()))));
+        self.changes.end(cx, refusal);
+        if let Phase::Creating(running, _) | Phase::Running(running) = &mut self.phase {
+            running.end(cx, refusal);
+        }
+    }
+}
+
+/// One turn of a running group. Returns the time of the next one.
+fn run(cx: &mut Context<'_>, running: &mut Running, waiting: &mut Vec<Waiting>, changes: &mut Changes) -> Timestamp {
+    for Waiting { call, since, asked } in std::mem::take(waiting) {
+        let Some(allowed) = asked.check_versions(cx, since, running.group.options()) else {
+            waiting.push(Waiting { call, since, asked });
+            continue;
+        };
+        let served = allowed.and_then(|()| match asked {
+            Asked::Join(joining) => member::join(cx, &mut running.group, &mut running.seats, call, joining),
+            Asked::Change(change) => changes.begin(cx, running, call, since, change),
+        });
+        cx.out.extend(served.err().map(|refusal| Action::End(call, Some(refusal))));
+    }
+    let next = running.turn(cx);
+    let change = changes.turn(cx, &running.group);
+    change.into_iter().chain((!waiting.is_empty()).then(|| cx.next_poll())).fold(next, Timestamp::min)
+}

@@ -1,0 +1,182 @@
+//! Starts a consumer group. An existing group continues from its records. A new group first stores its start positions, so
+//! that the next coordinator starts at the same offsets.
+
+use std::time::Duration;
+
+use broky_proto::error::Refusal;
+use broky_proto::id::Offset;
+use broky_proto::time::Timestamp;
+use broky_proto::v1::{ErrorCode, PushResponse};
+use bytes::Bytes;
+
+use super::action::{Action, Note, PushId};
+use super::context::{Context, Site};
+use super::records::{Positions, Records, records_of, removal_of};
+use super::request::Waiting;
+use super::running::Running;
+use super::{Host, Step};
+use crate::backlog::BacklogRecord;
+use crate::group::Group;
+use crate::options::{Options, Start};
+
+/// The reason of the refusal for a group that does not exist.
+pub const NO_SUCH_GROUP: &str = "no group has this name";
+/// The timeout for starting a group.
+const START_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Waits until the records of a group are readable.
+///
+/// A new leader may not know yet that the former leader's last messages are committed, so it still hides them from readers.
+/// Without this wait, it could miss the group's newest records, and load an outdated state.
+pub(super) struct Loading {
+    log_end: Offset,
+    until: Timestamp,
+}
+
+pub(super) enum Started {
+    Stored(Box<Running>),
+    New(Box<Running>, Creation),
+}
+
+/// Stores the start of a new group. No member can join before that.
+pub(super) struct Creation {
+    until: Timestamp,
+    /// Whether the first member gets a gap notice.
+    reports_loss: bool,
+    /// The names of the records that an interrupted deletion or creation has left.
+    remains: Vec<String>,
+    /// `None` until the start is stored, or has failed.
+    result: Option<Result<(), Refusal>>,
+}
+
+impl Loading {
+    pub(super) fn new(host: &dyn Host, site: &Site) -> Self {
+        Self { log_end: host.shard().log_end(site.vbucket), until: host.clock().now.plus(START_TIMEOUT) }
+    }
+
+    /// Starts the group. `None` while it must wait.
+    ///
+    /// # Errors
+    /// The records are invalid, the group does not exist and no call creates it, or the time is up.
+    pub(super) fn turn(&self, cx: &mut Context<'_>, waiting: &mut Vec<Waiting>) -> Result<Option<Started>, Refusal> {
+        check_time(cx, self.until)?;
+        if cx.host.shard().readable_end(cx.site.vbucket) < self.log_end {
+            return Ok(None);
+        }
+        let found = records_of(cx.host.shard(), &cx.site.name);
+        if let Some(records) = Records::decode(&cx.site.name, cx.host.shard().vbuckets(), &found)? {
+            let running = resume(cx, records)?;
+            cx.observe(Step::Started(&found), &running.group);
+            cx.save_definition();
+            return Ok(Some(Started::Stored(running)));
+        }
+        // A group that has lost its position must not skip the messages since the loss.
+        if let Some(options) = cx.host.lost_options(&cx.site.name) {
+            return Ok(Some(self.create(cx, options, Start::Earliest, true, found)));
+        }
+        let Some((options, is_lost)) = first_definition(cx, waiting) else {
+            return if waiting.is_empty() {
+                Err(cx.refusal(ErrorCode::GroupMismatch, NO_SUCH_GROUP))
+            } else {
+                Ok(None)
+            };
+        };
+        let start = if is_lost { Start::Earliest } else { options.start() };
+        Ok(Some(self.create(cx, options, start, false, found)))
+    }
+
+    fn create(
+        &self,
+        cx: &mut Context<'_>,
+        options: Options,
+        start: Start,
+        reports_loss: bool,
+        found: Vec<BacklogRecord>,
+    ) -> Started {
+        let mut running = Box::new(Running::new(Group::new(cx.clock, cx.site.epoch, options), Positions::default()));
+        cx.observe(Step::Started(&found), &running.group);
+        running.source.open_at(cx, running.group.options(), start);
+        let remains = found.into_iter().map(|record| record.name).collect();
+        Started::New(running, Creation { until: self.until, reports_loss, remains, result: None })
+    }
+}
+
+fn resume(cx: &Context<'_>, Records { roster, positions, backlog }: Records) -> Result<Box<Running>, Refusal> {
+    let group = Group::take_over(cx.clock, cx.site.epoch, roster, positions.0.clone(), &backlog).map_err(|error| {
+        cx.refusal(ErrorCode::Unspecified, format!("its backlog cannot be read, so the group cannot continue: {error}"))
+    })?;
+    Ok(Box::new(Running::new(group, positions)))
+}
+
+/// The options of the first call that can create the group, and whether that call knows an earlier group of this name. Ends
+/// the calls before it that cannot.
+fn first_definition(cx: &mut Context<'_>, waiting: &mut Vec<Waiting>) -> Option<(Options, bool)> {
+    let mut found = None;
+    waiting.retain(|Waiting { call, since, asked }| {
+        let defined = if found.is_none() { asked.define(cx, *since) } else { None };
+        match defined {
+            None => {}
+            Some(Ok(options)) => found = Some((options, asked.is_rejoin())),
+            Some(Err(refusal)) => {
+                cx.out.push(Action::End(*call, Some(refusal)));
+                return false;
+            }
+        }
+        true
+    });
+    found
+}
+
+impl Creation {
+    /// Takes the start positions from the first delivery, and stores them.
+    pub(super) fn handle_delivery(
+        &mut self,
+        cx: &mut Context<'_>,
+        running: &mut Running,
+        first: Result<Bytes, Refusal>,
+    ) {
+        if let Err(refusal) = first.and_then(|first| running.take_delivery(cx, first)) {
+            self.result = Some(Err(refusal));
+            return;
+        }
+        if self.reports_loss {
+            cx.note(Note::PositionLost);
+            running.group.report_lost_position();
+        }
+        running.store_start(cx, (!self.remains.is_empty()).then(|| removal_of(&cx.site.name, &self.remains)));
+    }
+
+    pub(super) fn handle_pushed(
+        &mut self,
+        cx: &mut Context<'_>,
+        running: &mut Running,
+        id: PushId,
+        outcome: &Result<PushResponse, Refusal>,
+    ) {
+        self.result = match running.store.handle_pushed(cx, &mut running.group, id, outcome) {
+            Ok(()) => running.store.is_idle().then_some(Ok(())),
+            Err(error) => Some(Err(cx.refusal(error.code, format!("its start is not stored: {}", error.reason)))),
+        };
+    }
+
+    /// Returns the time of the next turn. `None` when the start is stored.
+    ///
+    /// # Errors
+    /// The start has failed.
+    pub(super) fn turn(&mut self, cx: &mut Context<'_>, running: &mut Running) -> Result<Option<Timestamp>, Refusal> {
+        if self.result.take().transpose()?.is_some() {
+            cx.save_definition();
+            return Ok(None);
+        }
+        check_time(cx, self.until)?;
+        running.store.turn(cx, true);
+        Ok(Some(self.until))
+    }
+}
+
+fn check_time(cx: &Context<'_>, until: Timestamp) -> Result<(), Refusal> {
+    if cx.now() < until {
+        return Ok(());
+    }
+    Err(Refusal::new(ErrorCode::NotReady, format!("group {} did not start within {START_TIMEOUT:?}", cx.site.name)))
+}

@@ -1,0 +1,243 @@
+//! The needs of a group at other nodes: room for its records at its replicas, and with `reject` a gate at each leader.
+//!
+//! **Allowances.** A round grants each node an equal part of the backlog's free bytes. Admitted messages take some time to
+//! reach the coordinator, and it would grant their room again meanwhile. So they count as a *debt* until they arrive. Some
+//! never arrive, for example when their leader dies, so the debt also fades with time.
+//!
+//! **Room.** The groups of a node share a third of its memory. A group may grow while that share has room at each of its
+//! replicas. When the share is used up, small groups may still grow to an equal part of it, until the groups use 45 % of the
+//! memory. So an abandoned group stops no other one, and new groups still fit below their limit of a half.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use broky_proto::id::{Epoch, NodeId, VBucketId};
+use broky_proto::time::Timestamp;
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::{Answer, Grant, LEASE, Round};
+use crate::options::{BACKLOG_BYTES_MIN, GroupName};
+
+/// In this time, a debt fades to half.
+const DEBT_HALF_LIFE: Duration = Duration::from_millis(500);
+/// A round is due at the latest when a backlog has changed by this many bytes.
+const STEP_BYTES: usize = 1 << 20;
+/// When the nodes lack room, a group with members may still hold this many bytes, to pass bursts on.
+const WORKING_BYTES: usize = 1 << 20;
+
+/// The memory that a node has for groups.
+#[derive(Clone, Copy, Serialize, Deserialize, Debug)]
+pub struct NodeRoom {
+    /// The node's `--memory`.
+    pub memory_bytes: usize,
+    /// The share of groups.
+    pub share_bytes: usize,
+    /// The memory that groups use now.
+    pub used_bytes: usize,
+    /// The number of groups with saved messages.
+    pub backlogs: usize,
+}
+
+/// The pushes that a group with `reject` limits.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Rejects {
+    pub(crate) patterns: Vec<Bytes>,
+    pub(crate) key_partitions: Vec<Bytes>,
+    /// The size of a message that would exceed the backlog's limit alone.
+    pub(crate) message_bytes_max: usize,
+}
+
+struct Demand {
+    epoch: Epoch,
+    vbucket: VBucketId,
+    rejects: Option<Rejects>,
+    backlog_bytes: usize,
+    free_bytes: usize,
+    /// Bytes that nodes have admitted, less those that have arrived. Messages can arrive before their node reports them.
+    debt_bytes: f64,
+    /// The time of the latest round.
+    faded_at: Option<Timestamp>,
+    /// By how many bytes the backlog has changed since the last request for a round.
+    moved_bytes: usize,
+    nodes: usize,
+    /// For each replica: its room, and the size of the backlog at that time.
+    rooms: BTreeMap<NodeId, (NodeRoom, usize)>,
+}
+
+/// The demands of the groups that this node coordinates.
+#[derive(Default)]
+pub struct Demands {
+    open: BTreeMap<GroupName, Demand>,
+    /// Groups that reject no longer, each with its epoch, and the time of the first round that has said so. One [`LEASE`] later,
+    /// their gates have ended anyway.
+    closed: BTreeMap<GroupName, (Epoch, Option<Timestamp>)>,
+}
+
+impl NodeRoom {
+    /// The size to which a backlog of `backlog_bytes` may grow at this node.
+    pub(crate) fn limit_for(&self, backlog_bytes: usize, has_members: bool) -> usize {
+        let part = self.share_bytes / self.backlogs.max(1);
+        let least = part.min(if has_members { WORKING_BYTES } else { BACKLOG_BYTES_MIN });
+        let up_to = |total: usize| backlog_bytes + total.saturating_sub(self.used_bytes);
+        up_to(self.share_bytes).max(up_to(self.memory_bytes / 20 * 9).min(part)).max(least)
+    }
+}
+
+impl Demand {
+    /// The allowance for one of `nodes` nodes.
+    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the conversion saturates")]
+    fn allowance(&mut self, now: Timestamp, nodes: usize) -> u64 {
+        let passed = now.since(self.faded_at.replace(now).unwrap_or(now));
+        self.debt_bytes *= 0.5_f64.powf(passed.div_duration_f64(DEBT_HALF_LIFE));
+        self.nodes = nodes.max(1);
+        (self.free_bytes as u64).saturating_sub(self.debt_bytes as u64).div_ceil(self.nodes as u64)
+    }
+}
+
+impl Demands {
+    /// Whether no round is needed.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.open.is_empty() && self.closed.is_empty()
+    }
+
+    /// The next round for one of `nodes` nodes. Also returns whether a debt has reduced an allowance by much.
+    pub fn round(&mut self, now: Timestamp, nodes: usize) -> (Round, bool) {
+        self.closed.retain(|_, (_, since)| now.since(*since.get_or_insert(now)) < LEASE);
+        let mut has_debt = false;
+        let grant = |(name, demand): (&GroupName, &mut Demand)| {
+            let bytes = demand.allowance(now, nodes);
+            let Rejects { patterns, key_partitions, message_bytes_max } = demand.rejects.as_ref()?;
+            has_debt |= demand.free_bytes > 0 && demand.debt_bytes > demand.free_bytes as f64 / 2.0;
+            let [patterns, key_partitions] = [patterns, key_partitions].map(|list| list.iter().map(|it| it.to_vec()));
+            Some(Grant {
+                group: name.to_string(),
+                epoch: demand.epoch.0,
+                patterns: patterns.collect(),
+                key_partitions: key_partitions.collect(),
+                message_bytes_max: *message_bytes_max,
+                bytes,
+            })
+        };
+        let grants = self.open.iter_mut().filter_map(grant).collect();
+        let closed = self.closed.iter().map(|(name, (epoch, _))| (name.to_string(), epoch.0)).collect();
+        (Round { grants, closed }, has_debt)
+    }
+
+    /// Applies a node's answer. `holds_copy` says whether a living node has a replica of a vbucket, or is getting one.
+    pub fn handle_answer(&mut self, node: NodeId, answer: &Answer, holds_copy: impl Fn(VBucketId, NodeId) -> bool) {
+        for (name, demand) in &mut self.open {
+            demand.debt_bytes += answer.admitted.get(name.as_str()).copied().unwrap_or_default() as f64;
+            demand.rooms.insert(node, (answer.room, demand.backlog_bytes));
+            demand.rooms.retain(|node, _| holds_copy(demand.vbucket, *node));
+        }
+    }
+
+    /// Lets a group take part in the rounds.
+    pub(crate) fn open(&mut self, name: &GroupName, vbucket: VBucketId, epoch: Epoch) {
+        let demand = Demand {
+            epoch,
+            vbucket,
+            rejects: None,
+            backlog_bytes: 0,
+            free_bytes: 0,
+            debt_bytes: 0.0,
+            faded_at: None,
+            moved_bytes: 0,
+            nodes: 1,
+            rooms: BTreeMap::new(),
+        };
+        self.open.insert(name.clone(), demand);
+    }
+
+    /// Takes a group out of the rounds. Its gates stay until their lease ends.
+    pub(crate) fn close(&mut self, name: &GroupName) {
+        self.open.remove(name);
+    }
+
+    /// Sets the pushes that a group limits. `None` removes its gates. Returns whether a round is due.
+    pub(crate) fn set_rejects(&mut self, name: &GroupName, rejects: Option<Rejects>) -> bool {
+        let Some(demand) = self.open.get_mut(name).filter(|demand| demand.rejects != rejects) else { return false };
+        match rejects {
+            Some(_) => self.closed.remove(name),
+            None => self.closed.insert(name.clone(), (demand.epoch, None)),
+        };
+        demand.rejects = rejects;
+        true
+    }
+
+    /// Reports a backlog's size and free bytes, and the bytes that have arrived since the last call. Returns whether a round
+    /// is due.
+    pub(crate) fn update(
+        &mut self,
+        name: &GroupName,
+        backlog_bytes: usize,
+        free_bytes: usize,
+        arrived_bytes: usize,
+    ) -> bool {
+        let Some(demand) = self.open.get_mut(name) else { return false };
+        demand.debt_bytes -= arrived_bytes as f64;
+        demand.moved_bytes += arrived_bytes + demand.free_bytes.abs_diff(free_bytes);
+        (demand.backlog_bytes, demand.free_bytes) = (backlog_bytes, free_bytes);
+        let step = if demand.rejects.is_some() { STEP_BYTES.min(free_bytes / 4 / demand.nodes) } else { STEP_BYTES };
+        let is_due = demand.moved_bytes > step;
+        if is_due {
+            demand.moved_bytes = 0;
+        }
+        is_due
+    }
+
+    /// The size to which a backlog may grow, as its replicas have reported. `None` before the first answer.
+    pub(crate) fn limit_bytes(&self, name: &GroupName, has_members: bool) -> Option<usize> {
+        self.open.get(name)?.rooms.values().map(|(room, bytes)| room.limit_for(*bytes, has_members)).min()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: usize = 1 << 20;
+
+    fn room(used_mib: usize, backlogs: usize) -> NodeRoom {
+        NodeRoom { memory_bytes: 300 * MIB, share_bytes: 100 * MIB, used_bytes: used_mib * MIB, backlogs }
+    }
+
+    #[test]
+    fn backlog_grows_into_the_free_share() {
+        assert_eq!(room(70, 4).limit_for(40 * MIB, false), 70 * MIB);
+    }
+
+    #[test]
+    fn only_small_backlogs_grow_when_the_share_is_used_up() {
+        assert_eq!(room(100, 4).limit_for(70 * MIB, false), 70 * MIB);
+        assert_eq!(room(100, 4).limit_for(MIB, false), 25 * MIB);
+        assert_eq!(room(130, 4).limit_for(MIB, false), 6 * MIB);
+    }
+
+    #[test]
+    fn empty_backlog_keeps_working_room_at_a_full_node() {
+        assert_eq!(room(150, 4).limit_for(0, true), WORKING_BYTES);
+        assert_eq!(room(150, 4).limit_for(0, false), BACKLOG_BYTES_MIN);
+    }
+
+    #[test]
+    fn admitted_bytes_are_not_granted_again_until_they_arrive_or_fade() {
+        let (mut demands, name, now) = (Demands::default(), GroupName::new("g").unwrap(), Timestamp(1));
+        demands.open(&name, VBucketId(0), Epoch(1));
+        demands.set_rejects(
+            &name,
+            Some(Rejects { patterns: Vec::new(), key_partitions: Vec::new(), message_bytes_max: 1 }),
+        );
+        demands.update(&name, 0, 900, 0);
+        let allowance = |demands: &mut Demands, now| demands.round(now, 3).0.grants[0].bytes;
+        assert_eq!(allowance(&mut demands, now), 300);
+        demands
+            .handle_answer(NodeId(1), &Answer { admitted: [("g".into(), 600)].into(), room: room(0, 0) }, |_, _| false);
+        assert_eq!(allowance(&mut demands, now), 100);
+        demands.update(&name, 300, 600, 300);
+        assert_eq!(allowance(&mut demands, now), 100);
+        assert_eq!(allowance(&mut demands, now.plus(20 * DEBT_HALF_LIFE)), 200);
+    }
+}

@@ -1,0 +1,49 @@
+//! The part of consumer groups that concerns other nodes.
+//!
+//! Each leader must reject pushes for a full group, and each replica must have room for the group's records. So the node of
+//! a coordinator keeps the [`Demands`] of its groups, and sends a [`Round`] to each living node, itself included. That node
+//! renews its [`Leases`], and returns an [`Answer`].
+
+mod demand;
+mod leases;
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+pub(crate) use self::demand::Rejects;
+pub use self::demand::{Demands, NodeRoom};
+pub use self::leases::{Gate, LEASE, Leases};
+
+/// The allowances of one node's groups for another node.
+#[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize, Debug)]
+pub struct Round {
+    grants: Vec<Grant>,
+    /// The groups whose gates must end, each with its coordinator's epoch.
+    closed: Vec<(String, u64)>,
+}
+
+/// The allowance of one group with `reject`.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct Grant {
+    /// The name of the group.
+    pub group: String,
+    /// The epoch of the coordinator. A higher one fences the lower ones.
+    epoch: u64,
+    /// The patterns of the pushes that the group limits.
+    pub patterns: Vec<Vec<u8>>,
+    /// The key_partitions of these pushes. Empty for all.
+    pub key_partitions: Vec<Vec<u8>>,
+    /// The size of a message that would exceed the backlog's limit alone.
+    pub message_bytes_max: usize,
+    /// The new allowance.
+    bytes: u64,
+}
+
+/// The answer to a [`Round`].
+#[derive(Serialize, Deserialize, Debug)]
+pub struct Answer {
+    /// For each group: the bytes that its gate has admitted since the previous round.
+    admitted: BTreeMap<String, u64>,
+    room: NodeRoom,
+}

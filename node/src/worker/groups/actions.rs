@@ -1,0 +1,172 @@
+//! Carries out the actions of a coordinator. A task waits for each answer, and passes it back.
+
+use std::future::poll_fn;
+use std::rc::Rc;
+
+use broky_group::{Action, CallId, GroupName, Note, Push, PushId, SourceId};
+use broky_proto::error::Refusal;
+use broky_proto::limits::MESSAGE_BYTES_HARD_MAX;
+use broky_proto::v1::{ErrorCode, Open};
+use broky_shard::{ReaderId, ValueLimit};
+use bytes::Bytes;
+use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::task::spawn_local;
+
+use super::Driver;
+use super::call::ResponseSender;
+use crate::backlogs::Errand;
+use crate::task::AbortOnDrop;
+
+/// A call at the coordinator. Dropping it ends the call.
+pub(super) struct Call {
+    responses: ResponseSender,
+    /// The further requests, until the task `listener` takes them.
+    requests: Option<mpsc::Receiver<Bytes>>,
+    listener: Option<AbortOnDrop>,
+}
+
+/// The subscription of a group.
+pub(super) struct Source {
+    pub(super) reader: ReaderId,
+    /// Makes the task read one delivery.
+    wanted: Rc<Notify>,
+    _task: AbortOnDrop,
+}
+
+impl Call {
+    pub(super) fn new(requests: mpsc::Receiver<Bytes>, responses: ResponseSender) -> Self {
+        Self { responses, requests: Some(requests), listener: None }
+    }
+}
+
+impl Driver {
+    pub(super) fn carry_out(&self, action: Action) {
+        let groups = &self.0.groups;
+        match action {
+            Action::Listen(id) => {
+                if let Some(call) = groups.calls.borrow_mut().get_mut(&id) {
+                    call.listener =
+                        call.requests.take().map(|it| AbortOnDrop(spawn_local(self.clone().listen(id, it))));
+                }
+            }
+            Action::Respond(id, response) => {
+                let is_full = groups.calls.borrow().get(&id).is_some_and(|it| it.responses.try_send(response).is_err());
+                if is_full {
+                    self.tell(|coordinator, host, out| coordinator.handle_call_full(host, id, out));
+                }
+            }
+            Action::Heartbeat(id, response) => {
+                if let Some(call) = groups.calls.borrow().get(&id).filter(|call| call.responses.is_empty()) {
+                    // This send cannot fail, because the queue is empty.
+                    let _ = call.responses.try_send(response);
+                }
+            }
+            Action::End(id, refusal) => {
+                if let Some((call, refusal)) = groups.calls.borrow_mut().remove(&id).zip(refusal) {
+                    call.responses.end(refusal);
+                }
+            }
+            // The send fails only when the asking task has timed out.
+            Action::Deleted(id, result) => drop(groups.deletions.borrow_mut().remove(&id).map(|it| it.send(result))),
+            Action::Open(id, open) => self.open(id, *open),
+            Action::Read(id) => groups.sources.borrow().get(&id).into_iter().for_each(|it| it.wanted.notify_one()),
+            Action::Close(id) => {
+                let closed = groups.sources.borrow_mut().remove(&id);
+                closed.into_iter().for_each(|source| self.0.close_subscription(source.reader));
+            }
+            Action::Push(id, content, request) => self.push(id, content, request),
+            Action::AskStarts(id) => drop(spawn_local(self.clone().ask_starts(id))),
+            Action::RequestRound => groups.hub.request_round(),
+            Action::CountHeap { bytes } => self.0.act_quickly(|shard, out| shard.set_group_bytes(bytes, out)),
+            Action::SaveDefinition(name) => groups.hub.definitions.note_changed(&name),
+            Action::Note(name, note) => self.report_note(name, note),
+        }
+    }
+
+    async fn listen(self, id: CallId, mut requests: mpsc::Receiver<Bytes>) {
+        while let Some(request) = requests.recv().await {
+            self.0.spin.note_work();
+            self.tell(|coordinator, host, out| coordinator.handle_request(host, id, request, out));
+        }
+        self.tell(|coordinator, host, out| coordinator.handle_call_end(host, id, out));
+    }
+
+    fn open(&self, id: SourceId, open: Open) {
+        match self.0.open_subscription(None, open, "") {
+            Ok(reader) => {
+                let wanted = Rc::new(Notify::new());
+                let task = AbortOnDrop(spawn_local(self.clone().read(id, reader, wanted.clone())));
+                self.0.groups.sources.borrow_mut().insert(id, Source { reader, wanted, _task: task });
+            }
+            Err(refusal) => {
+                self.tell(|coordinator, host, out| coordinator.handle_delivery(host, id, Err(refusal), out))
+            }
+        }
+    }
+
+    async fn read(self, id: SourceId, reader: ReaderId, wanted: Rc<Notify>) {
+        loop {
+            wanted.notified().await;
+            let next = poll_fn(|cx| self.0.poll_subscription(reader, cx)).await;
+            let next = next.unwrap_or_else(|| Err(Refusal::new(ErrorCode::Unspecified, "the subscription has ended")));
+            // The turn follows at once, so that the messages reach the members without a further wake-up.
+            self.tell(|coordinator, host, out| {
+                coordinator.handle_delivery(host, id, next, out);
+                coordinator.handle_timeout(host, out);
+            });
+            // Let the tasks of members and other connections run before the next delivery.
+            tokio::task::yield_now().await;
+        }
+    }
+
+    fn push(&self, id: PushId, content: Push, request: Bytes) {
+        let ticket = match content {
+            Push::Records { epoch, is_limited } => self.0.push_in_epoch(
+                request,
+                epoch,
+                if is_limited { ValueLimit::Enforced } else { ValueLimit::Ignored },
+            ),
+            Push::DeadLetters => self.0.push_up_to(request, MESSAGE_BYTES_HARD_MAX),
+        };
+        let driver = self.clone();
+        spawn_local(async move {
+            let outcome = match ticket {
+                Ok(mut ticket) => Ok(poll_fn(|cx| ticket.poll(cx)).await),
+                Err(refusal) => Err(refusal),
+            };
+            driver.tell(|coordinator, host, out| coordinator.handle_pushed(host, id, outcome, out));
+        });
+    }
+
+    async fn ask_starts(self, id: CallId) {
+        let (answer, answered) = oneshot::channel();
+        self.0.groups.hub.send(Errand::Starts(answer));
+        let starts = answered.await.ok().flatten();
+        self.tell(|coordinator, host, out| coordinator.handle_starts(host, id, starts, out));
+    }
+
+    fn report_note(&self, name: GroupName, note: Note) {
+        match note {
+            Note::Updated => tracing::info!(group = %name, "a group was updated"),
+            Note::Sought => tracing::info!(group = %name, "a group has a new position"),
+            Note::PositionLost => {
+                tracing::warn!(group = %name, "a group has lost its position and its backlog, and starts with the oldest messages");
+            }
+            Note::ReadsAgain(refusal) => {
+                tracing::info!(group = %name, %refusal, "a group reads again from its position")
+            }
+            Note::NoSource(refusal) => tracing::debug!(group = %name, %refusal, "a group cannot read yet"),
+            Note::NotStored(refusal) => {
+                tracing::warn!(group = %name, %refusal, "the progress of a group is not stored yet")
+            }
+            Note::Problem(problem) => tracing::warn!(group = %name, problem, "a group has a problem"),
+            Note::Rests => {
+                tracing::warn!(group = %name, "an unused group stops, because too many groups run; delete unused groups");
+            }
+            Note::EndedIdle { jobs } => {
+                tracing::warn!(group = %name, jobs, "a group had no members for --group-idle, and has ended with its backlog");
+                self.0.groups.hub.send(Errand::Ended(name, jobs as u64));
+            }
+        }
+    }
+}

@@ -1,0 +1,44 @@
+//! Answers the questions of a coordinator about its node.
+
+use broky_group::{Clock, Demands, GroupName, Host, Options, Patterns, ShardView};
+
+use crate::backlogs::Hub;
+use crate::group_host::{MappedShard, NodePatterns};
+use crate::worker::now_unix_ns;
+use crate::worker::peer::replicate::Peers;
+
+pub(super) struct WorkerHost<'a> {
+    pub(super) shard: &'a MappedShard<'a>,
+    pub(super) peers: &'a Peers,
+    pub(super) hub: &'a Hub,
+}
+
+impl Host for WorkerHost<'_> {
+    fn clock(&self) -> Clock {
+        Clock { now: self.peers.now(), unix_ns: now_unix_ns() }
+    }
+
+    fn shard(&self) -> &dyn ShardView {
+        self.shard
+    }
+
+    fn patterns(&self) -> &dyn Patterns {
+        &NodePatterns
+    }
+
+    fn is_upgraded(&self) -> bool {
+        self.hub.is_upgraded()
+    }
+
+    fn lost_groups(&self) -> Vec<GroupName> {
+        self.hub.definitions.all_lost(self.shard.1)
+    }
+
+    fn lost_options(&self, group: &GroupName) -> Option<Options> {
+        self.hub.definitions.lost(group, self.shard.1)
+    }
+
+    fn change_demands(&mut self, change: &mut dyn FnMut(&mut Demands)) {
+        change(&mut self.hub.demands());
+    }
+}

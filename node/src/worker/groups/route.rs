@@ -1,0 +1,131 @@
+//! Passes a `Consume` call to the coordinator of its group: to a worker of this node, or through a link to another node.
+
+use std::time::Duration;
+
+use broky_group::{GroupName, group_name, not_upgraded, vbucket_of};
+use broky_proto::error::Refusal;
+use broky_proto::frame::PREFIX_LEN;
+use broky_proto::id::Member;
+use broky_proto::v1::consume_request::Request;
+use broky_proto::v1::{ConsumeRequest, ConsumeResponse, ErrorCode, GroupChange};
+use broky_shard::{ShardConfig, ShardId};
+use bytes::Bytes;
+use prost::Message as _;
+use tokio::sync::mpsc;
+use tokio::task::spawn_local;
+
+use super::Driver;
+use super::call::{MemberCall, ResponseReceiver, ResponseSender};
+use crate::worker::ToWorker;
+use crate::worker::peer::{FrameQueue, Method, Outbound, decode_response, encode_request};
+
+/// An operator waits this long for the response to a change. The coordinator gives up earlier.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
+/// When this many bytes wait for the client, this node reads no more from the coordinator: 256 KiB.
+const WAITING_BYTES_MAX: usize = 256 << 10;
+/// When this many requests wait for the link to the coordinator, this node reads no more from the client.
+const WAITING_REQUESTS_MAX: usize = 16;
+
+impl Driver {
+    /// Creates the queues for a `Consume` call: see [`MemberCall::new`].
+    pub(in crate::worker) fn new_call(&self) -> (MemberCall, mpsc::Sender<Bytes>, ResponseReceiver) {
+        MemberCall::new(self.0.shard.read().config().memory.share_bytes())
+    }
+
+    /// Passes a call to the coordinator of its group.
+    ///
+    /// # Errors
+    /// The group's vbucket has no leader at present.
+    pub(in crate::worker) fn pass_call(&self, group: &GroupName, call: MemberCall) -> Result<(), Refusal> {
+        let ShardConfig { me, shards, vbuckets, .. } = *self.0.shard.read().config();
+        let vbucket = vbucket_of(group, vbuckets);
+        let leader = self.0.peers.map().vbucket(vbucket).and_then(|vbucket| vbucket.leader).ok_or_else(|| {
+            let reason = format!("vbucket {vbucket}, which has the records of group {group}, has no leader at present");
+            Refusal::new(ErrorCode::NotReady, reason)
+        })?;
+        let owner = ShardId::of(vbucket, shards);
+        if leader != me {
+            spawn_local(self.clone().relay(call, leader, owner));
+        } else if let Some(inbox) = self.0.inboxes.get(usize::from(owner.0)) {
+            // The send fails only when the node stops.
+            let _ = inbox.send(ToWorker::Member(call));
+        }
+        Ok(())
+    }
+
+    /// Passes an operator's change to the group's coordinator, and returns its response.
+    pub(in crate::worker) async fn pass_change(self, change: GroupChange) -> Result<ConsumeResponse, Refusal> {
+        let name = group_name(&change.group)?;
+        let (call, requests, mut responses) = self.new_call();
+        // The send cannot fail or wait, because the queue is new.
+        let _ = requests.send(ConsumeRequest { request: Some(Request::Change(change)) }.encode_to_vec().into()).await;
+        drop(requests);
+        self.pass_call(&name, call)?;
+        let unknown = || {
+            Refusal::new(
+                ErrorCode::NotReady,
+                format!("group {name}: the coordinator has not confirmed the change; retry"),
+            )
+        };
+        let response = tokio::time::timeout(CHANGE_TIMEOUT, std::future::poll_fn(|cx| responses.poll_next(cx))).await;
+        let framed = response.ok().flatten().ok_or_else(unknown)?.map_err(|error| match error.code {
+            ErrorCode::ProtocolViolation => not_upgraded(&name),
+            _ => error,
+        })?;
+        ConsumeResponse::decode(framed.get(PREFIX_LEN..).unwrap_or_default()).map_err(|_| unknown())
+    }
+
+    /// Proxies a call to its coordinator, which runs on the shard `owner` of the node `leader`.
+    async fn relay(self, call: MemberCall, leader: Member, owner: ShardId) {
+        let MemberCall { requests, responses } = call;
+        let responses = responses.with_room(WAITING_BYTES_MAX);
+        let queue = FrameQueue::default();
+        let name = self.0.peers.name_of(leader);
+        let refuse = |code, problem: &str| {
+            responses.end(Refusal::new(code, format!("node {name}, which coordinates the group, {problem}")));
+        };
+        let stream = match self.0.peers.open_at(leader, owner, Method::Consume, &queue).await {
+            Some(Ok(stream)) => stream,
+            Some(Err(error)) => {
+                self.0.peers.report_unreachable(leader, error.is_gone());
+                return refuse(ErrorCode::NotReady, &format!("cannot be reached: {error}"));
+            }
+            None => return refuse(ErrorCode::NotLeader, "has restarted"),
+        };
+        let mut receiving = std::pin::pin!(receive(stream, &responses));
+        tokio::select! {
+            biased;
+            has_ended = &mut receiving => if !has_ended {
+                refuse(ErrorCode::NotLeader, "has closed the link");
+            },
+            // The member has left. Keep receiving, because the coordinator may still answer the member's last requests
+            // with an error.
+            () = send(requests, &queue) => drop(receiving.await),
+        }
+        queue.abandon();
+    }
+}
+
+/// Sends the requests of a member to the coordinator until the member leaves.
+async fn send(mut requests: mpsc::Receiver<Bytes>, queue: &FrameQueue) {
+    while let Some(request) = requests.recv().await {
+        queue.push(encode_request(request));
+        queue.until_shorter_than(WAITING_REQUESTS_MAX).await;
+    }
+    queue.close();
+}
+
+/// Passes the responses of the coordinator on to the client. Returns true when the coordinator has ended the call with
+/// an error, and false when the stream has ended without one.
+async fn receive(mut stream: Outbound, responses: &ResponseSender) -> bool {
+    while let Some(Ok(message)) = stream.next().await {
+        match decode_response(&message) {
+            Ok(response) => responses.send(response).await,
+            Err(refusal) => {
+                responses.end(refusal);
+                return true;
+            }
+        }
+    }
+    false
+}
