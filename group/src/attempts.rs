@@ -10,6 +10,7 @@
 //! have other causes, and members work more slowly on single messages.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use broky_proto::id::{Offset, VBucketId};
 use broky_proto::planted::Bug;
@@ -21,6 +22,7 @@ use crate::members::{Member, Presence};
 use crate::message::{Message, State};
 use crate::pool::Key;
 use crate::record::Mark;
+use crate::take_over::REJOIN_MAX;
 
 /// In a group with `max_attempts`, a message with this many suspicions is delivered alone.
 const SUSPICIONS_MAX: u8 = 2;
@@ -35,6 +37,22 @@ pub(crate) enum Blame {
     Suspect,
     /// The member has begun the message, and has not finished it.
     Certain,
+}
+
+/// A time in which the coordinator did not run.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Pause {
+    /// Deadlines move by this time, but not beyond a whole new deadline.
+    pub length: Duration,
+    /// No deadline expires within this time after the pause, unless the group's whole deadline is shorter.
+    pub catch_up: Duration,
+}
+
+impl Pause {
+    /// The new end of a wait that would end at `end`, and takes `whole` from its start.
+    fn postpone(self, now: Timestamp, end: Timestamp, whole: Duration) -> Timestamp {
+        end.plus(self.length).max(now.plus(self.catch_up)).min(now.plus(whole)).max(end)
+    }
 }
 
 impl Blame {
@@ -81,7 +99,7 @@ impl Group {
         let message = &mut self.messages[key];
         (message.failures, message.suspicions) = (mark.failures, mark.suspicions);
         let due_unix_ns = i64::try_from(mark.due_unix_ms).unwrap_or_default().saturating_mul(NS_PER_MS);
-        if let Some(until) = self.clock.time_at(due_unix_ns).filter(|_| due_unix_ns > 0) {
+        if let Some(until) = self.own_clock.time_at(due_unix_ns).filter(|_| due_unix_ns > 0) {
             self.delays.0.insert((message.vbucket, message.offset), until);
         }
     }
@@ -115,6 +133,27 @@ impl Group {
         if let Some(overtaken) = self.members.all[holder].held.previous(&self.messages, key) {
             self.messages[overtaken].is_begun = true;
         }
+    }
+
+    /// Gives the members the time back in which the coordinator did not run.
+    pub fn postpone_deadlines(&mut self, now: Timestamp, pause: Pause) {
+        let whole = self.options.ack_deadline;
+        for (_, member) in self.members.all.iter_mut() {
+            member.credit_deadline = member.credit_deadline.map(|end| pause.postpone(now, end, whole));
+            let Some(first) = member.held.first() else { continue };
+            if let State::Outstanding { since, .. } = &mut self.messages[first].state {
+                let end = since.plus(whole);
+                *since = since.plus(pause.postpone(now, end, whole).since(end));
+            }
+        }
+        if let Some(take_over) = &mut self.take_over {
+            take_over.until = pause.postpone(now, take_over.until, REJOIN_MAX);
+        }
+    }
+
+    /// The earliest deadline of all members' messages.
+    pub(crate) fn first_deadline(&self) -> Option<Timestamp> {
+        self.members.all.iter().filter_map(|(_, member)| self.deadline_of(member)).min()
     }
 
     /// The earliest deadline of a member's messages.

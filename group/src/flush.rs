@@ -21,11 +21,16 @@ pub const STORE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Tracks the records that store a group's progress: which of them are outdated, and which the coordinator is storing
 /// now.
+#[derive(Default)]
 pub(crate) struct Records {
     /// The vbuckets whose stored record no longer matches the state of the group.
     dirty: Vec<VBucketId>,
     /// Whether the stored roster (options and members) is missing or outdated.
     pub(crate) is_roster_dirty: bool,
+    /// Whether the stored reading of the group's own clock is too old.
+    pub(crate) is_clock_dirty: bool,
+    /// When the group took that reading.
+    pub(crate) clock_at: Timestamp,
     /// One entry for each progress record that waits for its commit: the vbucket, and the offset below which all
     /// messages are settled.
     floors: Vec<(VBucketId, Offset)>,
@@ -37,10 +42,9 @@ pub(crate) struct Records {
     batches: u64,
 }
 
-impl Default for Records {
-    fn default() -> Self {
-        let (dirty, floors, next_at) = (Vec::new(), Vec::new(), Timestamp::default());
-        Self { dirty, is_roster_dirty: true, floors, is_storing: false, next_at, batches: 0 }
+impl Records {
+    pub(crate) fn new() -> Self {
+        Self { is_roster_dirty: true, ..Self::default() }
     }
 }
 
@@ -65,7 +69,7 @@ impl Group {
     /// such as an ack or a flush.
     #[must_use]
     pub fn next_timeout(&self) -> Option<Timestamp> {
-        let deadline = self.members.all.iter().filter_map(|(_, member)| self.deadline_of(member)).min();
+        let deadline = self.first_deadline();
         let delay = self.schedule.first_delayed().map(|(until, ..)| *until);
         let take_over = self.take_over.as_ref().map(|take_over| take_over.until);
         let store = self.next_store().into_iter().chain(self.backlog.period_end).min();
@@ -136,7 +140,7 @@ impl Group {
 
     /// When the next batch of records is due. `None` when there is nothing to store, or a batch waits for its commit.
     fn next_store(&self) -> Option<Timestamp> {
-        let Records { is_storing, is_roster_dirty, dirty, next_at, .. } = &self.records;
+        let Records { is_storing, is_roster_dirty, is_clock_dirty, dirty, next_at, .. } = &self.records;
         if *is_storing {
             return None;
         }
@@ -144,7 +148,7 @@ impl Group {
         if self.must_save() {
             return Some(Timestamp::default());
         }
-        (*is_roster_dirty || !dirty.is_empty() || self.backlog.is_dirty()).then_some(*next_at)
+        (*is_roster_dirty || *is_clock_dirty || !dirty.is_empty() || self.backlog.is_dirty()).then_some(*next_at)
     }
 
     /// Marks the stored progress of a vbucket as outdated, so that a later flush stores it again.
@@ -192,6 +196,7 @@ impl Group {
                 body: message.body.clone().unwrap_or_default(),
             });
             self.transition(key, State::DeadLetterSent);
+            self.mark_changed(key);
         }
     }
 
@@ -199,8 +204,13 @@ impl Group {
         if self.next_store().is_none_or(|due| now < due) {
             return;
         }
+        let has_delays = self.schedule.first_delayed().is_some() || !self.delays.0.is_empty();
+        if std::mem::take(&mut self.records.is_clock_dirty) || self.records.is_roster_dirty || has_delays {
+            self.records.clock_at = now;
+            out.clock_ns = Some(self.own_clock.unix_ns_at(now));
+        }
         self.store_backlog(out);
-        let (needs_backlog, marks) = (self.backlog.has_chunks(), self.delays.marks(self.clock));
+        let (needs_backlog, marks) = (self.backlog.has_chunks(), self.delays.marks(self.own_clock));
         for id in self.records.dirty.drain(..) {
             let vbucket = self.vbuckets.at(id);
             let progress = vbucket.progress(&self.messages, self.gaps.unconfirmed(id), &marks);
@@ -216,7 +226,7 @@ impl Group {
             let members: Vec<_> = self.roster_members().map(|(id, name)| (id, name.clone())).collect();
             self.timeline.idle_since = match self.timeline.idle_since {
                 _ if !members.is_empty() => 0,
-                0 => self.clock.unix_ns_at(now),
+                0 => self.own_clock.unix_ns_at(now),
                 since => since,
             };
             out.roster = Some(Roster { options: self.options.clone(), members, timeline: self.timeline });

@@ -43,6 +43,10 @@ struct Notice {
 }
 
 impl Gaps {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.unsent.is_empty() && self.sent.is_empty()
+    }
+
     /// Merges the unconfirmed gaps of a vbucket, sent or unsent, into one gap. The group stores this gap in the
     /// vbucket's progress record.
     pub(crate) fn unconfirmed(&self, id: VBucketId) -> Option<Gap> {

@@ -92,7 +92,10 @@ pub struct Group {
     pub(crate) fill: Fill,
     pub(crate) delays: Delays,
     pub(crate) timeline: Timeline,
+    /// The latest reading of the wall clock.
     pub(crate) clock: Clock,
+    /// One reading of the group's own clock: see [`crate::clock`].
+    pub(crate) own_clock: Clock,
     /// Set after a change of the coordinator, while the group waits for its previous members to rejoin.
     pub(crate) take_over: Option<TakeOver>,
     /// An empty list that [`Group::ack_to`] reuses, so that the call allocates no memory.
@@ -150,20 +153,21 @@ impl Group {
             schedule: Schedule::default(),
             partitions: Partitions::default(),
             gaps: Gaps::default(),
-            records: Records::default(),
+            records: Records::new(),
             backlog: Backlog::default(),
             room: Room::default(),
             fill: Fill::default(),
             delays: Delays::default(),
-            timeline: Timeline { started_at: clock.unix_ns, ..Timeline::default() },
+            timeline: Timeline { started_at: clock.unix_ns, has_own_clock: true, ..Timeline::default() },
             clock,
+            own_clock: clock,
             take_over: None,
             scratch: Vec::new(),
             stats: Stats::default(),
         }
     }
 
-    /// Tells the group the present time on both clocks. Call this regularly, because the wall clock can be set.
+    /// Tells the group the present time on both clocks. The wall clock has no effect on durations.
     pub fn set_clock(&mut self, clock: Clock) {
         self.clock = clock;
     }

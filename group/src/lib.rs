@@ -48,6 +48,7 @@ mod settle;
 mod take_over;
 mod vbucket;
 
+pub use attempts::Pause;
 pub use backlog::{BacklogRecord, CHUNK_PREFIX, Room, SAVE_PERIOD, STATES_PREFIX, SavedMessage, Stop, saved_messages};
 pub use change::{Seek, UpdateError};
 pub use clock::Clock;

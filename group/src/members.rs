@@ -112,7 +112,7 @@ pub(crate) struct Member {
     patience: Duration,
     /// The time by which the member must grant credit, or else become [`Presence::OutOfCredit`]. Set only with key
     /// affinity, while the member has no credit and holds no message.
-    credit_deadline: Option<Timestamp>,
+    pub(crate) credit_deadline: Option<Timestamp>,
 }
 
 /// Each delivery adds `STRIDE / weight` to the receiver's [`Member::pass`]. `STRIDE` is large to keep the rounding

@@ -14,18 +14,20 @@ use crate::record::{Progress, Roster};
 pub struct Outbox {
     /// Messages to send to members, in this order.
     pub assignments: Vec<Assignment>,
-    /// Messages to push to the dead letter key. Retry each push until the message is committed, then call
+    /// Messages to push to the dead letter key, once the next batch of records is committed. Retry each push until the message is committed, then call
     /// [`Group::handle_dead_letter`](crate::Group::handle_dead_letter).
     pub dead_letters: Vec<DeadLetter>,
     /// Lost messages to report: the member to notify, the vbucket, and the gap.
     pub gaps: Vec<(MemberId, VBucketId, Gap)>,
+    /// The reading of the group's own clock, to store first. Pass the stored one to [`Group::take_over`](crate::Group::take_over).
+    pub clock_ns: Option<i64>,
     /// Records of the backlog to store before `progress`.
     pub saved: Vec<BacklogRecord>,
     /// Records of the group's progress to store, one per vbucket. Each replaces the previous record of its vbucket.
     pub progress: Vec<(VBucketId, Progress)>,
     /// The record with the group's options and members, to store after `progress`. `None` when it has not changed.
     pub roster: Option<Roster>,
-    /// Records of the backlog to store last. When the records of all four fields are committed, call
+    /// Records of the backlog to store last. When the records of all five fields are committed, call
     /// [`Group::handle_stored`](crate::Group::handle_stored).
     pub settled: Vec<BacklogRecord>,
 }
@@ -34,7 +36,11 @@ impl Outbox {
     /// Whether there are records to store.
     #[must_use]
     pub fn has_records(&self) -> bool {
-        !self.saved.is_empty() || !self.progress.is_empty() || self.roster.is_some() || !self.settled.is_empty()
+        self.clock_ns.is_some()
+            || !self.saved.is_empty()
+            || !self.progress.is_empty()
+            || self.roster.is_some()
+            || !self.settled.is_empty()
     }
 }
 

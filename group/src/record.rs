@@ -53,7 +53,7 @@ pub struct Mark {
     pub failures: u32,
     /// How often a member has died or hung while it held the message among others.
     pub suspicions: u8,
-    /// When the delay of a nack ends, in Unix milliseconds. 0 without a delay.
+    /// When the delay of a nack ends, in Unix milliseconds on the group's own clock. 0 without a delay.
     pub due_unix_ms: u64,
 }
 
@@ -68,8 +68,10 @@ pub struct Timeline {
     pub started_at: i64,
     /// The group skips the messages that were stored before this time.
     pub skips_before: i64,
-    /// Since when the group has no members. 0 while it has members.
+    /// Since when the group has no members, on its own clock. 0 while it has members.
     pub idle_since: i64,
+    /// Whether the writer of the roster has stored the group's own clock too. Broky 0.3 uses the wall clock instead.
+    pub has_own_clock: bool,
 }
 
 /// Unsettled messages with contiguous offsets and the same number of deliveries.
@@ -182,6 +184,8 @@ struct RosterRecord {
     skips_before: i64,
     #[prost(sfixed64, tag = "12")]
     idle_since: i64,
+    #[prost(bool, tag = "13")]
+    has_own_clock: bool,
 }
 
 /// The number of options in [`RosterRecord::options`].
@@ -317,7 +321,7 @@ impl Roster {
         let later_options = options.split_off(2 * FIRST_OPTIONS);
         let (members, names) = self.members.iter().map(|(id, name)| (id.0, name.clone())).unzip();
         let Options { patterns, key_partitions, when_full, .. } = self.options.clone();
-        let Timeline { updates, seeks, started_at, skips_before, idle_since } = self.timeline;
+        let Timeline { updates, seeks, started_at, skips_before, idle_since, has_own_clock } = self.timeline;
         let record = RosterRecord {
             version: if when_full == WhenFull::Reject || seeks > 0 { VERSION } else { FIRST_VERSION },
             options,
@@ -331,6 +335,7 @@ impl Roster {
             started_at,
             skips_before,
             idle_since,
+            has_own_clock,
         };
         record.encode_to_vec()
     }
@@ -348,8 +353,8 @@ impl Roster {
         let options = [&record.options, &record.later_options].into_iter().flat_map(|list| list.as_chunks::<2>().0);
         let options = Options::parse(options.map(|[name, value]| (name.as_str(), value.as_str())))?;
         let options = options.reading(record.patterns, record.key_partitions);
-        let RosterRecord { updates, seeks, started_at, skips_before, idle_since, .. } = record;
-        let timeline = Timeline { updates, seeks, started_at, skips_before, idle_since };
+        let RosterRecord { updates, seeks, started_at, skips_before, idle_since, has_own_clock, .. } = record;
+        let timeline = Timeline { updates, seeks, started_at, skips_before, idle_since, has_own_clock };
         Ok(Self { options, members: record.members.into_iter().map(MemberId).zip(record.names).collect(), timeline })
     }
 }

@@ -46,7 +46,7 @@ impl TakeOver {
 
 impl Group {
     /// Restores a group at a new coordinator, from the group's last committed records. The caller must resume the
-    /// group's subscription at [`Group::positions`].
+    /// group's subscription at [`Group::positions`]. `clock` has the stored reading of the group's own clock, if there is one.
     ///
     /// The group delivers nothing until the members in `roster` have rejoined, or [`REJOIN_MAX`] has passed.
     ///
@@ -61,7 +61,9 @@ impl Group {
     ) -> Result<Self, RecordError> {
         let mut group = Self::new(clock, epoch, roster.options);
         let started_at = Some(roster.timeline.started_at).filter(|at| *at != 0).unwrap_or(clock.unix_ns);
-        group.timeline = Timeline { started_at, ..roster.timeline };
+        // An older version has measured this time with the wall clock of another node.
+        let idle_since = if roster.timeline.has_own_clock { roster.timeline.idle_since } else { 0 };
+        group.timeline = Timeline { started_at, idle_since, has_own_clock: true, ..roster.timeline };
         progress.into_iter().for_each(|(id, progress)| group.restore_progress(id, progress));
         group.restore_backlog(backlog)?;
         match TakeOver::new(clock.now, roster.members) {
@@ -152,6 +154,10 @@ impl Group {
         };
         let message = &mut self.messages[key];
         if !matches!(message.state, State::Unread | State::Queued) {
+            return;
+        }
+        // The previous coordinator has stored the last failure, and so may have pushed the dead letter.
+        if self.options.max_attempts > 0 && message.failures >= self.options.max_attempts {
             return;
         }
         // A member repeats its delayed nacks at a new coordinator. When the first nack is stored, the two count as one.

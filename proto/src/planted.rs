@@ -51,6 +51,14 @@ pub enum Bug {
     ForgetChunks,
     /// When a member dies or hangs, each of its messages uses an attempt.
     BlameAll,
+    /// A consumer group measures its time without members with the wall clock.
+    IdleByWallClock,
+    /// The pause of a coordinator counts towards the deadlines of its members.
+    CountOwnPause,
+    /// A coordinator pushes a dead letter before it has stored the failure.
+    UnfencedDeadLetter,
+    /// After a failure, a member continues with the later messages of the same key_partition.
+    WorkPastFailure,
 }
 
 /// The bug was not planted, because only builds with debug assertions contain the deliberate bugs.
@@ -60,7 +68,7 @@ pub struct NotInThisBuild;
 
 impl Bug {
     /// Every bug that the simulator can plant.
-    pub const ALL: [Self; 16] = [
+    pub const ALL: [Self; 20] = [
         Self::AckBeforeIsr,
         Self::TruncateByHw,
         Self::ForgetProducers,
@@ -77,6 +85,10 @@ impl Bug {
         Self::MoveHeldPartition,
         Self::ForgetChunks,
         Self::BlameAll,
+        Self::IdleByWallClock,
+        Self::CountOwnPause,
+        Self::UnfencedDeadLetter,
+        Self::WorkPastFailure,
     ];
 
     /// The name of the bug in `sim --plant NAME`.
@@ -99,6 +111,10 @@ impl Bug {
             Self::MoveHeldPartition => "move-held-partition",
             Self::ForgetChunks => "forget-chunks",
             Self::BlameAll => "blame-all",
+            Self::IdleByWallClock => "idle-by-wall-clock",
+            Self::CountOwnPause => "count-own-pause",
+            Self::UnfencedDeadLetter => "unfenced-dead-letter",
+            Self::WorkPastFailure => "work-past-failure",
         }
     }
 

@@ -35,6 +35,8 @@ pub(super) enum Fault {
     Churn,
     /// An operator changes `replicas` and `min_isr`.
     Set,
+    /// The wall clock of a node is set.
+    Step,
 }
 
 impl Fault {
@@ -52,6 +54,7 @@ impl Fault {
             Self::Leaderless => "leaderless",
             Self::Churn => "churn",
             Self::Set => "set",
+            Self::Step => "step",
         }
     }
 
@@ -73,6 +76,7 @@ impl Fault {
             Self::Stall => 14,
             Self::EndStall(at) => 15 | at.code() << 8,
             Self::Set => 16,
+            Self::Step => 17,
         }
     }
 }
@@ -109,6 +113,7 @@ impl World {
             Fault::Leaderless,
             Fault::Churn,
             Fault::Set,
+            Fault::Step,
         ] {
             self.strike_later(fault);
         }
@@ -128,6 +133,7 @@ impl World {
             Fault::Leaderless => options.leaderless_every_ms,
             Fault::Churn => options.churn_every_ms,
             Fault::Set => options.set_every_ms,
+            Fault::Step => options.step_every_ms,
             Fault::Restart(_) | Fault::Resume(_) | Fault::EndStall(_) | Fault::CutWay(..) | Fault::ClogWay(..) => 0,
         };
         if every > 0 {
@@ -190,6 +196,7 @@ impl World {
             }
             Fault::Churn => self.churn(),
             Fault::Set => self.set_copies(),
+            Fault::Step => self.step_clock(node),
             Fault::Restart(_) | Fault::Resume(_) | Fault::EndStall(_) | Fault::CutWay(..) | Fault::ClogWay(..) => {}
         }
     }
@@ -268,6 +275,14 @@ impl World {
         let [replicas, min_isr] = [(); 2].map(|()| self.nemesis.rng.pick(&[1, 2, 3]).unwrap());
         self.metadata.set(Copies { replicas, min_isr: min_isr.min(replicas) });
         self.note_decisions();
+    }
+
+    /// Sets a wall clock right, or wrong by up to a year in either direction. It stays so after the faults have ended.
+    fn step_clock(&mut self, node: usize) {
+        let seconds = self.nemesis.rng.pick(&[0, 1, 30, 3_600, 30 * 86_400, 365 * 86_400]).unwrap();
+        let seconds: i64 = if self.nemesis.rng.chance(500) { seconds } else { -seconds };
+        self.say(|| format!("the wall clock of node {node} is {seconds} s ahead"));
+        self.nodes[node].wall_error_ns = seconds * 1_000_000_000;
     }
 
     fn is_evicted_alive(&self, id: NodeId) -> bool {

@@ -23,6 +23,8 @@ use super::world::{Event, Message, World};
 
 /// The largest message that a client may push, in bytes.
 const REQUEST_BYTES_MAX: usize = 4 << 20;
+/// The true wall clock at the virtual time 0.
+const WALL_ORIGIN_NS: i64 = 1_700_000_000_000_000_000;
 const HEARTBEAT: Duration = Duration::from_millis(900 / HEARTBEAT_SLOTS as u64);
 
 impl World {
@@ -67,9 +69,9 @@ impl World {
         }
     }
 
-    /// The wall clock, in Unix nanoseconds.
-    pub(super) fn wall_clock(&self) -> i64 {
-        i64::try_from(self.now().0).unwrap()
+    /// The wall clock of a worker's node, in Unix nanoseconds.
+    pub(super) fn wall_clock(&self, at: WorkerId) -> i64 {
+        WALL_ORIGIN_NS + i64::try_from(self.clock(at).0).unwrap() + self.nodes[at.node].wall_error_ns
     }
 
     /// Runs a step of a worker's shard, checks the invariants, and carries out the effects.
@@ -94,7 +96,7 @@ impl World {
     /// Polls a subscription, and carries out the effects. A poll changes no log, so this skips the checks of
     /// [`World::act`].
     pub(super) fn poll_subscription(&mut self, at: WorkerId, id: ReaderId) -> Poll {
-        let (wall, mut out) = (self.wall_clock(), Outbox::default());
+        let (wall, mut out) = (self.wall_clock(at), Outbox::default());
         let poll = self.worker_mut(at).shard.poll_subscription(&|| wall, id, &mut out);
         if !out.is_empty() {
             self.carry_out(at, out);
@@ -103,7 +105,7 @@ impl World {
     }
 
     fn carry_out(&mut self, at: WorkerId, mut out: Outbox) {
-        let wall = self.wall_clock();
+        let wall = self.wall_clock(at);
         for (to, post) in self.worker_mut(at).shard.take_posts(&|| wall, &mut out) {
             self.post(Sender::Worker(at.shard), WorkerId { shard: to.0, ..at }, ToWorker::Post(post));
         }
@@ -232,7 +234,7 @@ impl World {
     }
 
     fn store(&mut self, at: WorkerId, request: &[u8], push: &Push, ticket: Ticket) {
-        let wall = self.wall_clock();
+        let wall = self.wall_clock(at);
         self.act(at, |shard, out, _| shard.push(wall, request, push, ticket, out));
     }
 

@@ -51,7 +51,7 @@ impl World {
             None => return false,
             Some(ToWorker::Post(post)) => {
                 self.checks.coverage.posts += 1;
-                let wall = self.wall_clock();
+                let wall = self.wall_clock(at);
                 self.act(at, |shard, out, _| shard.handle_post(&|| wall, post, out));
             }
             Some(ToWorker::Map(map)) => self.take_map(at, map),

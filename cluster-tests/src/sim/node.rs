@@ -32,6 +32,8 @@ pub(super) struct Node {
     pub(super) is_paused: bool,
     pub(super) boot: BootId,
     pub(super) clock: Clock,
+    /// By how much the wall clock is ahead, besides the drift of `clock`.
+    pub(super) wall_error_ns: i64,
     /// The current process. `None` until the control plane has registered the process.
     pub(super) process: Option<Process>,
     /// Events that arrived while the process was paused, or their worker stalled. The simulator handles them when the pause ends.

@@ -89,6 +89,8 @@ pub struct Options {
     pub churn_every_ms: u64,
     /// The mean time between two changes of `replicas` and `min_isr`, in milliseconds. 0 means never.
     pub set_every_ms: u64,
+    /// The mean time between two steps of a node's wall clock, in milliseconds. 0 means never.
+    pub step_every_ms: u64,
     /// The number of consumer groups, 0 to 9.
     pub groups: u64,
     /// A group saves its messages at once when it has this many unsaved ones. 0 means the group's own limit.
@@ -101,6 +103,8 @@ pub struct Options {
     pub change_every_ms: u64,
     /// The mean time until a member of a group restarts, after it has left or died, in milliseconds.
     pub member_restart_ms: u64,
+    /// A group ends after this time without members, in milliseconds.
+    pub group_idle_ms: u64,
 }
 
 impl Options {
@@ -137,6 +141,8 @@ impl Options {
             reject_per_mille: 400,
             change_every_ms: if of_groups.chance(400) { of_groups.between(1_000, 8_000) } else { 0 },
             member_restart_ms: of_groups.pick(&[100, 1_000, 8_000]).unwrap(),
+            group_idle_ms: of_groups.pick(&[2_000, 16_000, 16_000, 7 * 86_400_000]).unwrap(),
+            step_every_ms: if of_groups.chance(400) { of_groups.between(1_000, 10_000) } else { 0 },
             kill_every_ms: often(500, 1_500, 15_000),
             pause_every_ms: often(400, 2_000, 15_000),
             cut_every_ms: often(400, 1_000, 10_000),
@@ -179,7 +185,7 @@ impl Options {
         Copies { replicas: small(self.replicas), min_isr: small(self.min_isr) }
     }
 
-    fn fields(&mut self) -> [(&'static str, &mut u64); 40] {
+    fn fields(&mut self) -> [(&'static str, &mut u64); 42] {
         [
             ("nodes", &mut self.nodes),
             ("shards", &mut self.shards),
@@ -221,6 +227,8 @@ impl Options {
             ("reject_per_mille", &mut self.reject_per_mille),
             ("change_every_ms", &mut self.change_every_ms),
             ("member_restart_ms", &mut self.member_restart_ms),
+            ("group_idle_ms", &mut self.group_idle_ms),
+            ("step_every_ms", &mut self.step_every_ms),
         ]
     }
 
@@ -258,7 +266,7 @@ mod tests {
         let mut again = Options { seed: 7, ..Options::of(8) };
         options.to_string().split(' ').skip(1).for_each(|assignment| again.set(assignment).unwrap());
         assert_eq!(again, options);
-        assert_eq!(options.to_string().split(' ').count(), 41);
+        assert_eq!(options.to_string().split(' ').count(), 43);
         assert!(again.set("nodes").is_err() && again.set("nodes=x").is_err() && again.set("node=1").is_err());
     }
 }

@@ -177,6 +177,7 @@ impl World {
             is_paused: false,
             boot: BootId([0; 16]),
             clock: Clock { ppm, origin: START },
+            wall_error_ns: 0,
             process: None,
             deferred: Vec::new(),
         });

@@ -217,7 +217,7 @@ impl Group {
                 self.save(&keys, out);
             }
         }
-        let (chunks, marks) = (&mut self.backlog.chunks, self.delays.marks(self.clock));
+        let (chunks, marks) = (&mut self.backlog.chunks, self.delays.marks(self.own_clock));
         chunks.store_states(&self.messages, marks, &mut out.settled);
         if Bug::ForgetChunks.is_planted() {
             out.saved.clear();
@@ -247,7 +247,7 @@ impl Group {
     /// Writes messages into a new chunk. Returns the size of its record.
     fn save(&mut self, keys: &[Key<Message>], out: &mut Outbox) -> usize {
         let payload: Bytes = codec::encode_chunk(keys.iter().map(|key| &self.messages[*key]));
-        let (chunks, marks) = (&mut self.backlog.chunks, self.delays.marks(self.clock));
+        let (chunks, marks) = (&mut self.backlog.chunks, self.delays.marks(self.own_clock));
         let bytes = payload.len();
         chunks.create(keys, payload, &mut self.messages, marks, &mut out.saved);
         bytes

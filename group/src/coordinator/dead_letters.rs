@@ -1,8 +1,13 @@
 //! Pushes dead letters: messages that no member could process.
+//!
+//! A dead letter goes to another vbucket, whose leader cannot know the group's epoch. So the coordinator first stores the
+//! failure in the group's records. A deposed coordinator cannot do that, and pushes nothing. If the failure is stored, the next
+//! coordinator lets no member keep the message. So a message is never both acknowledged and a dead letter by its attempts.
 
 use std::collections::VecDeque;
 
 use broky_proto::error::Refusal;
+use broky_proto::planted::Bug;
 use broky_proto::time::Timestamp;
 use broky_proto::v1::{Message, OutcomeKind, PushRequest, PushResponse};
 use broky_proto::wire::stored_messages;
@@ -12,7 +17,7 @@ use prost::Message as _;
 use super::Step;
 use super::action::{Push, PushId};
 use super::context::Context;
-use super::store::{Backoff, check_committed};
+use super::store::{Backoff, Batch, check_committed};
 use crate::group::Group;
 use crate::message::DeadReason;
 use crate::outbox::DeadLetter;
@@ -25,6 +30,8 @@ const BATCH_BYTES: usize = 1 << 20;
 /// The dead letters of a group that are not committed. One push is under way at a time.
 #[derive(Default)]
 pub(super) struct DeadLetters {
+    /// The dead letters that wait for the commit of a batch of records.
+    unstored: VecDeque<(Batch, DeadLetter)>,
     waiting: VecDeque<DeadLetter>,
     pushed: Option<(PushId, Vec<DeadLetter>)>,
     backoff: Backoff,
@@ -33,12 +40,16 @@ pub(super) struct DeadLetters {
 }
 
 impl DeadLetters {
-    pub(super) fn add(&mut self, letters: &mut Vec<DeadLetter>) {
-        self.waiting.extend(letters.drain(..));
+    pub(super) fn add(&mut self, batch: Batch, letters: &mut Vec<DeadLetter>) {
+        self.unstored.extend(letters.drain(..).map(|letter| (batch, letter)));
     }
 
     /// Pushes the next dead letters. Returns the time of the next attempt, if a pause delays it.
     pub(super) fn turn(&mut self, cx: &mut Context<'_>, group: &Group) -> Option<Timestamp> {
+        let is_stored = |batch: Batch| batch.is_committed(group) || Bug::UnfencedDeadLetter.is_planted();
+        while let Some((_, letter)) = self.unstored.pop_front_if(|(batch, _)| is_stored(*batch)) {
+            self.waiting.push_back(letter);
+        }
         if self.pushed.is_some() || self.waiting.is_empty() {
             return None;
         }
@@ -48,6 +59,7 @@ impl DeadLetters {
         // An update can replace a key that takes no messages.
         let key = group.options().dead_letter_key().to_owned().into();
         let letters: Vec<_> = self.waiting.drain(..self.batch_len()).collect();
+        letters.iter().for_each(|letter| cx.observe(Step::DeadLetterPushed(letter), group));
         let messages = letters.iter().map(|letter| message(letter, &key)).collect();
         let request = PushRequest { messages, ..PushRequest::default() }.encode_to_vec();
         self.pushed = Some((cx.push(Push::DeadLetters, request.into()), letters));

@@ -14,7 +14,7 @@ use super::records::{ROSTER, Records, records_of, removal_of};
 use super::running::Running;
 use super::slot::Slot;
 use super::store::{Batch, check_committed};
-use super::{Coordinator, Host};
+use super::{Coordinator, Host, Step};
 use crate::group::Group;
 use crate::options::GroupName;
 
@@ -56,6 +56,8 @@ pub(super) struct Removal {
     call: CallId,
     /// For a deletion for lack of members: the size of the backlog.
     idle_jobs: Option<usize>,
+    /// Whether the group has gaps that no member has confirmed.
+    has_gaps: bool,
     /// Whether the group is about to start, and then finds out whether its stored members still live.
     may_start: bool,
     log_end: Offset,
@@ -119,7 +121,9 @@ impl Deleting {
             Deletion::awaits_members()
         } else {
             running.share.close_gates(cx);
-            return Some(Removal::new(cx.host, cx.site, self.call, self.is_idle.then(|| group.stats().messages_held)));
+            cx.observe(Step::Ended, group);
+            let removal = Removal::new(cx.host, cx.site, self.call, self.is_idle.then(|| group.stats().messages_held));
+            return Some(Removal { has_gaps: !group.gaps.is_empty(), ..removal });
         };
         cx.out.push(Action::Deleted(self.call, refused));
         None
@@ -134,7 +138,7 @@ impl Removal {
     fn new(host: &dyn Host, site: &Site, call: CallId, idle_jobs: Option<usize>) -> Self {
         let log_end = host.shard().log_end(site.vbucket);
         let until = host.clock().now.plus(WAIT_MAX);
-        Self { call, idle_jobs, may_start: false, log_end, until, push: None, result: None }
+        Self { call, idle_jobs, has_gaps: false, may_start: false, log_end, until, push: None, result: None }
     }
 
     pub(super) fn is_pushed(&self) -> bool {
@@ -184,9 +188,12 @@ impl Removal {
         if self.may_start && records.is_some_and(|records| !records.roster.members.is_empty()) {
             return Err(Deletion::awaits_members());
         }
+        // An operator who deletes a group sees the size of its backlog. The end of an idle group may have no witness.
+        let has_chunks = found.iter().any(|record| record.chunk_number().is_some());
+        let is_loss = self.idle_jobs.is_some_and(|jobs| jobs > 0 || has_chunks || self.has_gaps);
         let names: Vec<_> = found.into_iter().map(|record| record.name).collect();
         let content = Push::Records { epoch: cx.site.epoch, is_limited: false };
-        self.push = Some(cx.push(content, removal_of(&cx.site.name, &names)));
+        self.push = Some(cx.push(content, removal_of(&cx.site.name, &names, is_loss)));
         Ok(())
     }
 }

@@ -7,6 +7,7 @@ use broky_proto::id::{ClusterId, Epoch, Lineage, MapVersion, Offset, VBucketCoun
 use broky_proto::v1::{Rights, SettleKind};
 use bytes::Bytes;
 
+use crate::attempts::Pause;
 use crate::backlog::BacklogRecord;
 use crate::change::Seek;
 use crate::clock::Clock;
@@ -14,7 +15,7 @@ use crate::group::Group;
 use crate::join::Held;
 use crate::members::MemberId;
 use crate::options::{GroupName, Options};
-use crate::outbox::Outbox;
+use crate::outbox::{DeadLetter, Outbox};
 use crate::read::Incoming;
 use crate::rounds::{Demands, NodeRoom};
 use crate::settle::Session;
@@ -117,14 +118,20 @@ pub enum Step<'a> {
     Settled(Session, SettleKind, VBucketId, Offset),
     /// A member has confirmed a gap notice.
     GapConfirmed(Session, VBucketId, Range<Offset>),
+    /// The group has postponed its deadlines.
+    Paused(Pause),
     /// The group has handled its expired deadlines.
     TimedOut,
     /// The group has requested these actions.
     Flushed(&'a Outbox),
+    /// The coordinator pushes this dead letter.
+    DeadLetterPushed(&'a DeadLetter),
     /// The dead letter of this message is committed.
     DeadLetter(VBucketId, Offset),
     /// The group has new options.
     Updated,
     /// The group has a new position.
     Sought(&'a Seek),
+    /// The group has stopped for its deletion.
+    Ended,
 }

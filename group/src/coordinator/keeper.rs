@@ -1,5 +1,6 @@
 //! Keeps the stored groups of a coordinator running, and ends those that have had no members for a long time.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use broky_proto::time::Timestamp;
@@ -9,6 +10,7 @@ use super::records::led_rosters;
 use super::slot::Slot;
 use super::{Coordinator, Host};
 use crate::clock::Clock;
+use crate::options::GroupName;
 
 /// After a new cluster map, the coordinator looks for groups at once, and then after pauses that double from this one on. A
 /// new leader sees the newest records only when it has committed them.
@@ -22,11 +24,14 @@ pub(super) struct Keeper {
     pub(super) next_at: Timestamp,
     /// The pause before `next_at`. Zero after a new map.
     pause: Duration,
+    /// The stored groups that cannot run because too many do, each with the time at which the coordinator found it so.
+    resting: BTreeMap<GroupName, Timestamp>,
 }
 
 impl Keeper {
     pub(super) fn hasten(&mut self) {
-        *self = Self::default();
+        self.next_at = Timestamp::default();
+        self.pause = Duration::ZERO;
     }
 }
 
@@ -45,11 +50,17 @@ impl Coordinator {
                 self.insert(Slot::loading(host, site));
             }
         }
-        let idle_ns = i64::try_from(self.settings.idle_max.as_nanos()).unwrap_or(i64::MAX);
+        let mut rested = std::mem::take(&mut self.keeper.resting);
         for roster in stored {
-            let running = self.find(&roster.group).and_then(Slot::running).map(|it| it.group.timeline().idle_since);
-            let idle_since = running.or_else(|| self.is_full().then_some(roster.stored_at));
-            if idle_since.is_some_and(|since| since != 0 && clock.unix_ns.saturating_sub(since) >= idle_ns) {
+            let idle = match self.find(&roster.group) {
+                Some(slot) => slot.running().and_then(|running| running.group.idle_for(clock.now)),
+                None => {
+                    let since = rested.remove(&roster.group).unwrap_or(clock.now);
+                    self.keeper.resting.insert(roster.group.clone(), since);
+                    Some(clock.now.since(since))
+                }
+            };
+            if idle.is_some_and(|idle| idle >= self.settings.idle_max) {
                 // After a failure, the next look tries again.
                 let _ = self.begin_deletion(host, &roster.group, true, out);
             }

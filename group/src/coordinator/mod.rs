@@ -20,6 +20,7 @@ mod deliveries;
 mod host;
 mod keeper;
 mod member;
+mod pauses;
 mod problems;
 mod records;
 mod report;
@@ -290,8 +291,9 @@ impl Coordinator {
 
     /// Stops a group without members and messages. Such a group can rest until a member joins, and loses only evicted messages.
     fn make_room(&mut self, host: &mut dyn Host, name: &GroupName, out: &mut Vec<Action>) -> Result<(), Refusal> {
-        let unused = self.slots.values().filter_map(|slot| Some((slot.running()?.unused_since()?, &slot.site)));
-        let Some((_, site)) = unused.min_by_key(|(since, _)| *since) else {
+        let now = host.clock().now;
+        let unused = self.slots.values().filter_map(|slot| Some((slot.running()?.unused_for(now)?, &slot.site)));
+        let Some((_, site)) = unused.max_by_key(|(idle, _)| *idle) else {
             let reason = format!("group {name} cannot start: {GROUPS_MAX} groups run here, which is the limit");
             return Err(Refusal::new(ErrorCode::Overloaded, reason));
         };

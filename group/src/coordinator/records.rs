@@ -5,8 +5,10 @@
 //! |---|---|
 //! | `!system/group/NAME/roster` | the options and members |
 //! | `!system/group/NAME/progress/N` | the positions in 32 vbuckets, from vbucket `32 * N` on |
+//! | `!system/group/NAME/progress/clock` | the reading of the group's own clock. Broky 0.3 reads it as an empty list of positions |
 //! | `!system/group/NAME/jobs/N` | saved messages of the backlog |
 //! | `!system/group/NAME/states/N` | which of these messages are settled, or have failed |
+//! | `!system/group/NAME/ended` | a deleted group has lost messages, and the next group of its name must report that |
 //!
 //! All records of a group have the key_partition `!system/group/NAME`, so they are in one log, in order. In each push,
 //! the roster comes after the positions. So a coordinator that finds a roster also finds a position for each vbucket
@@ -27,12 +29,16 @@ use super::{ShardView, Value};
 use crate::backlog::{BacklogRecord, CHUNK_PREFIX, STATES_PREFIX};
 use crate::options::{GroupName, Options};
 use crate::outbox::Outbox;
-use crate::record::{Progress, Roster};
+use crate::record::{Progress, Roster, malformed};
 
 /// Consumer groups store their state as retained values, under keys with this prefix.
 pub(super) const PREFIX: &str = "!system/group/";
 pub(super) const ROSTER: &str = "roster";
 const PROGRESS: &str = "progress/";
+const CLOCK: &str = "progress/clock";
+pub(super) const ENDED: &str = "ended";
+/// The time to live of the record `ended`, so that unused names take no memory for ever: 49 days.
+const ENDED_TTL_MS: u32 = u32::MAX;
 /// One progress record holds the group's positions in this many vbuckets. Under load, most positions change between two
 /// writes, so with one record per vbucket each write would push far more messages. Each record also has a memory
 /// overhead.
@@ -42,8 +48,13 @@ const VBUCKETS_PER_RECORD: u16 = 32;
 pub(super) struct StoredRoster {
     pub(super) group: GroupName,
     pub(super) payload: Bytes,
-    /// When the leader stored the record, in Unix nanoseconds.
-    pub(super) stored_at: i64,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct ClockRecord {
+    /// The tag 1 belongs to the positions.
+    #[prost(sfixed64, tag = "2")]
+    unix_ns: i64,
 }
 
 /// The stored state of a group.
@@ -51,6 +62,8 @@ pub(super) struct Records {
     pub(super) roster: Roster,
     pub(super) positions: Positions,
     pub(super) backlog: Vec<BacklogRecord>,
+    /// The reading of the group's own clock. `None` when an older version has stored the group.
+    pub(super) clock_ns: Option<i64>,
 }
 
 /// The positions of a group, as they were last stored.
@@ -69,10 +82,12 @@ pub fn vbucket_of(group: &GroupName, vbuckets: VBucketCount) -> VBucketId {
 }
 
 /// An encoded `PushRequest` that removes the records with these names. The roster goes first, because a group without it
-/// does not exist.
-pub(super) fn removal_of(group: &GroupName, names: &[String]) -> Bytes {
+/// does not exist. With `is_loss`, the request also stores the record `ended`.
+pub(super) fn removal_of(group: &GroupName, names: &[String], is_loss: bool) -> Bytes {
     let (roster, others): (Vec<_>, Vec<_>) = names.iter().partition(|name| *name == ROSTER);
-    let messages = roster.into_iter().chain(others).map(|name| record(group, name, Bytes::new())).collect();
+    let removed = roster.into_iter().chain(others).filter(|name| !is_loss || *name != ENDED);
+    let ended = is_loss.then(|| Message { ttl_ms: ENDED_TTL_MS, ..record(group, ENDED, Bytes::from_static(b"1")) });
+    let messages = ended.into_iter().chain(removed.map(|name| record(group, name, Bytes::new()))).collect();
     PushRequest { messages, ..PushRequest::default() }.encode_to_vec().into()
 }
 
@@ -83,11 +98,11 @@ fn record(group: &GroupName, name: &str, payload: Bytes) -> Message {
     Message { key_partition: partition.into(), key, payload, retain: true, ..Message::default() }
 }
 
-/// The payload of a retained value, as a slice of it, and the time at which the leader stored the value.
-fn payload_of(stored: &Bytes) -> Option<(Bytes, i64)> {
+/// The payload of a retained value, as a slice of it.
+fn payload_of(stored: &Bytes) -> Option<Bytes> {
     let (_, message) = stored_messages(stored).next()?.ok()?;
     let fields = Fields::scan(message).ok()?;
-    Some((stored.slice_ref(fields.payload.of(message)), fields.ts_broker))
+    Some(stored.slice_ref(fields.payload.of(message)))
 }
 
 impl Positions {
@@ -98,7 +113,9 @@ impl Positions {
         self.0.extend(out.progress.drain(..));
         let of_backlog = |BacklogRecord { name, payload }| record(group, &name, payload);
         let of_progress = |number| record(group, &format!("{PROGRESS}{number}"), self.encode(number).into());
-        let messages = (out.saved.drain(..).map(of_backlog))
+        let of_clock = |unix_ns| record(group, CLOCK, ClockRecord { unix_ns }.encode_to_vec().into());
+        let messages = (out.clock_ns.take().map(of_clock).into_iter())
+            .chain(out.saved.drain(..).map(of_backlog))
             .chain(changed.into_iter().map(of_progress))
             .chain(out.roster.take().map(|roster| record(group, ROSTER, roster.encode().into())))
             .chain(out.settled.drain(..).map(of_backlog));
@@ -132,6 +149,7 @@ impl Records {
         found: &[BacklogRecord],
     ) -> Result<Option<Self>, Refusal> {
         let (mut roster, mut positions, mut backlog) = (None, Positions::default(), Vec::new());
+        let mut clock_ns = None;
         for record @ BacklogRecord { name, payload } in found {
             let unreadable = |error| {
                 let reason = format!("the record `{name}` cannot be read, so the group cannot continue: {error}");
@@ -139,6 +157,8 @@ impl Records {
             };
             if name == ROSTER {
                 roster = Some(Roster::decode(payload).map_err(unreadable)?);
+            } else if name == CLOCK {
+                clock_ns = Some(ClockRecord::decode(&payload[..]).map_err(malformed).map_err(unreadable)?.unix_ns);
             } else if name.starts_with(PROGRESS) {
                 let progress = Progress::decode_all(payload).map_err(unreadable)?;
                 positions.0.extend(progress.into_iter().filter(|(vbucket, _)| vbucket.0 < vbuckets.get()));
@@ -146,7 +166,12 @@ impl Records {
                 backlog.push(record.clone());
             }
         }
-        Ok(roster.map(|roster| Self { roster, positions, backlog }))
+        Ok(roster.map(|roster| Self {
+            clock_ns: clock_ns.filter(|_| roster.timeline.has_own_clock),
+            roster,
+            positions,
+            backlog,
+        }))
     }
 }
 
@@ -155,7 +180,7 @@ pub(super) fn records_of(shard: &dyn ShardView, group: &GroupName) -> Vec<Backlo
     let own = key_partition(group);
     let record = |Value { key_partition, key, stored }| {
         let name = key.strip_prefix(key_partition)?.strip_prefix(b"/")?;
-        Some(BacklogRecord { name: std::str::from_utf8(name).ok()?.to_owned(), payload: payload_of(stored)?.0 })
+        Some(BacklogRecord { name: std::str::from_utf8(name).ok()?.to_owned(), payload: payload_of(stored)? })
     };
     let values = shard.values(vbucket_of(group, shard.vbuckets()), own.as_bytes());
     values.filter(|value| value.key_partition == own.as_bytes()).filter_map(record).collect()
@@ -164,7 +189,7 @@ pub(super) fn records_of(shard: &dyn ShardView, group: &GroupName) -> Vec<Backlo
 /// The committed record with this name.
 pub(super) fn stored_record(shard: &dyn ShardView, site: &Site, name: String) -> Option<BacklogRecord> {
     let Message { key_partition, key, .. } = record(&site.name, &name, Bytes::new());
-    let (payload, _) = payload_of(shard.value(site.vbucket, key_partition, key)?)?;
+    let payload = payload_of(shard.value(site.vbucket, key_partition, key)?)?;
     Some(BacklogRecord { name, payload })
 }
 
@@ -188,7 +213,7 @@ fn rosters(shard: &dyn ShardView, vbucket: VBucketId) -> impl Iterator<Item = St
     shard.values(vbucket, PREFIX.as_bytes()).filter_map(|Value { key_partition, key, stored }| {
         key.strip_prefix(key_partition)?.strip_prefix(b"/").filter(|name| *name == ROSTER.as_bytes())?;
         let group = GroupName::new(std::str::from_utf8(key_partition.strip_prefix(PREFIX.as_bytes())?).ok()?).ok()?;
-        payload_of(stored).map(|(payload, stored_at)| StoredRoster { group, payload, stored_at })
+        payload_of(stored).map(|payload| StoredRoster { group, payload })
     })
 }
 

@@ -110,7 +110,7 @@ impl Coordinator {
     /// Reports the groups that exist only as records.
     #[must_use]
     pub fn report_stored(&self, shard: &dyn ShardView) -> Vec<GroupReport> {
-        let report = |StoredRoster { group, payload, .. }| {
+        let report = |StoredRoster { group, payload }| {
             let problem = match Records::decode(&group, shard.vbuckets(), &records_of(shard, &group)) {
                 Err(refusal) => format!("{}; delete the group", refusal.reason),
                 Ok(_) if self.is_full() => {

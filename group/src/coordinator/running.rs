@@ -8,16 +8,19 @@ use broky_proto::v1::PushResponse;
 use bytes::Bytes;
 
 use super::Step;
-use super::action::{Note, PushId};
+use super::action::{CallId, Note, PushId};
 use super::context::Context;
 use super::dead_letters::DeadLetters;
 use super::deliveries::{is_expired, take_delivery};
+use super::member;
+use super::pauses::Pauses;
 use super::problems::{Facts, Problems};
 use super::records::Positions;
 use super::room::{Share, backlog_bytes_max};
 use super::seats::Seats;
 use super::source::Source;
-use super::store::Store;
+use super::store::{Batch, Store};
+use crate::backlog::BacklogRecord;
 use crate::group::Group;
 use crate::outbox::Outbox;
 
@@ -32,6 +35,7 @@ pub(super) struct Running {
     pub(super) share: Share,
     pub(super) problems: Problems,
     dead_letters: DeadLetters,
+    pauses: Pauses,
     out: Outbox,
     /// Whether the group may hold messages with a time to live.
     has_ttl: bool,
@@ -49,6 +53,7 @@ impl Running {
             share: Share::default(),
             problems: Problems::default(),
             dead_letters: DeadLetters::default(),
+            pauses: Pauses::default(),
             out: Outbox::default(),
             heartbeat_at: Timestamp::default(),
         }
@@ -78,9 +83,23 @@ impl Running {
         }
     }
 
-    /// Begins to store the first records of a new group, after the request `removal`.
-    pub(super) fn store_start(&mut self, cx: &mut Context<'_>, removal: Option<Bytes>) {
+    /// Removes a member whose call has ended without a leave.
+    pub(super) fn end_call(&mut self, cx: &mut Context<'_>, call: CallId, refusal: Option<Refusal>) {
+        self.pauses.notice(cx, &mut self.group);
+        match self.seats.member_of(call) {
+            Some(id) if self.pauses.is_catching_up(cx.now()) => {
+                self.seats.remove(cx, id, refusal);
+                self.group.disconnect(id);
+                cx.observe(Step::Left(id, Some(&[])), &self.group);
+            }
+            Some(_) | None => member::lose(cx, &mut self.group, &mut self.seats, call, refusal),
+        }
+    }
+
+    /// Begins to store the first records of a new group, after the request `removal`. Then removes the record `last`.
+    pub(super) fn store_start(&mut self, cx: &mut Context<'_>, removal: Option<Bytes>, last: Option<String>) {
         self.flush(cx);
+        self.out.settled.extend(last.map(|name| BacklogRecord { name, payload: Bytes::new() }));
         self.store.add(cx, removal, &mut self.out);
     }
 
@@ -88,6 +107,7 @@ impl Running {
     /// time of the next turn.
     pub(super) fn turn(&mut self, cx: &mut Context<'_>) -> Timestamp {
         let now = cx.now();
+        self.pauses.notice(cx, &mut self.group);
         let room = self.share.room(cx, &self.group, !self.seats.is_empty());
         self.group.set_room(room);
         self.group.set_clock(cx.clock);
@@ -96,13 +116,14 @@ impl Running {
         }
         self.group.handle_timeout(now);
         cx.observe(Step::TimedOut, &self.group);
+        let batch = Batch::next_of(&self.group);
         self.flush(cx);
         let has_expired = self.drop_expired(cx);
         self.seats.respond(cx, &self.group, &mut self.out);
         if self.out.has_records() {
             self.store.add(cx, None, &mut self.out);
         }
-        self.dead_letters.add(&mut self.out.dead_letters);
+        self.dead_letters.add(batch, &mut self.out.dead_letters);
         let timers = [
             has_expired.then_some(now),
             self.store.turn(cx, false),
@@ -111,7 +132,7 @@ impl Running {
             self.group.next_timeout(),
         ];
         self.share.report(cx, &self.group, self.source.has_begun());
-        timers.into_iter().flatten().fold(self.heartbeat_at, Timestamp::min)
+        self.pauses.end_turn(now, timers.into_iter().flatten().fold(self.heartbeat_at, Timestamp::min), &self.group)
     }
 
     /// Ends the calls of the members, and the subscription.
@@ -121,10 +142,10 @@ impl Running {
         self.share.end(cx);
     }
 
-    /// Since when the group has no members, in Unix nanoseconds. `None` when it has members or messages.
-    pub(super) fn unused_since(&self) -> Option<i64> {
+    /// For how long the group has had no members. `None` when it has members or messages.
+    pub(super) fn unused_for(&self, now: Timestamp) -> Option<Duration> {
         let is_unused = self.seats.is_empty() && self.group.is_stored() && self.group.stats().messages_held == 0;
-        Some(self.group.timeline().idle_since).filter(|since| is_unused && *since != 0)
+        self.group.idle_for(now).filter(|_| is_unused)
     }
 
     fn flush(&mut self, cx: &mut Context<'_>) {
@@ -135,6 +156,7 @@ impl Running {
     /// Does the work that is due once per heartbeat.
     fn tick(&mut self, cx: &mut Context<'_>, may_save: bool) {
         self.heartbeat_at = cx.now().plus(HEARTBEAT_PERIOD);
+        self.group.refresh_clock(cx.now(), cx.settings.idle_max);
         if self.has_ttl {
             self.group.expire_oldest(|body| is_expired(body, cx.clock.unix_ns));
         }

@@ -103,7 +103,7 @@ impl State {
             self.waiting.remove(index);
             cx.out.push(Action::End(call, refusal));
         } else if let Phase::Running(running) = &mut self.phase {
-            member::lose(cx, &mut running.group, &mut running.seats, call, refusal);
+            running.end_call(cx, call, refusal);
         }
     }
 

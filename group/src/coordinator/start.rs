@@ -11,11 +11,12 @@ use bytes::Bytes;
 
 use super::action::{Action, Note, PushId};
 use super::context::{Context, Site};
-use super::records::{Positions, Records, records_of, removal_of};
+use super::records::{ENDED, Positions, Records, records_of, removal_of};
 use super::request::Waiting;
 use super::running::Running;
 use super::{Host, Step};
 use crate::backlog::BacklogRecord;
+use crate::clock::Clock;
 use crate::group::Group;
 use crate::options::{Options, Start};
 
@@ -72,6 +73,7 @@ impl Loading {
         }
         // A group that has lost its position must not skip the messages since the loss.
         if let Some(options) = cx.host.lost_options(&cx.site.name) {
+            cx.note(Note::PositionLost);
             return Ok(Some(self.create(cx, options, Start::Earliest, true, found)));
         }
         let Some((options, is_lost)) = first_definition(cx, waiting) else {
@@ -101,8 +103,12 @@ impl Loading {
     }
 }
 
-fn resume(cx: &Context<'_>, Records { roster, positions, backlog }: Records) -> Result<Box<Running>, Refusal> {
-    let group = Group::take_over(cx.clock, cx.site.epoch, roster, positions.0.clone(), &backlog).map_err(|error| {
+fn resume(
+    cx: &Context<'_>,
+    Records { roster, positions, backlog, clock_ns }: Records,
+) -> Result<Box<Running>, Refusal> {
+    let clock = Clock { now: cx.now(), unix_ns: clock_ns.unwrap_or(cx.clock.unix_ns) };
+    let group = Group::take_over(clock, cx.site.epoch, roster, positions.0.clone(), &backlog).map_err(|error| {
         cx.refusal(ErrorCode::Unspecified, format!("its backlog cannot be read, so the group cannot continue: {error}"))
     })?;
     Ok(Box::new(Running::new(group, positions)))
@@ -139,11 +145,16 @@ impl Creation {
             self.result = Some(Err(refusal));
             return;
         }
-        if self.reports_loss {
-            cx.note(Note::PositionLost);
+        // The record `ended` stays until the gap is stored.
+        let ended = self.remains.extract_if(.., |name| name == ENDED).last();
+        if self.reports_loss || ended.is_some() {
             running.group.report_lost_position();
         }
-        running.store_start(cx, (!self.remains.is_empty()).then(|| removal_of(&cx.site.name, &self.remains)));
+        running.store_start(
+            cx,
+            (!self.remains.is_empty()).then(|| removal_of(&cx.site.name, &self.remains, false)),
+            ended,
+        );
     }
 
     pub(super) fn handle_pushed(

@@ -60,7 +60,12 @@ impl Batch {
     }
 
     pub(super) fn is_stored(self, group: &Group) -> bool {
-        group.is_stored() || group.batches().1 >= self.0
+        group.is_stored() || self.is_committed(group)
+    }
+
+    /// Unlike [`Batch::is_stored`], this is false when the group had no need for the batch.
+    pub(super) fn is_committed(self, group: &Group) -> bool {
+        group.batches().1 >= self.0
     }
 }
 

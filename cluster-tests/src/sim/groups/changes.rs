@@ -33,7 +33,7 @@ impl World {
         let leader = self.metadata.map().vbucket(vbucket).and_then(|it| self.node_of(it.leader?));
         let at = leader.map(|node| WorkerId { node, shard: vbucket.0 % self.shards() });
         let Some(at) = at.filter(|at| self.nodes[at.node].process.is_some() && !self.is_held_up(*at)) else { return };
-        let wall = self.wall_clock();
+        let wall = self.wall_clock(at);
         let rng = &mut self.groups.rng;
         let time = wall - i64::try_from(rng.below(SEEK_AGO_NS_MAX)).unwrap();
         let (action, option) = match rng.below(6) {

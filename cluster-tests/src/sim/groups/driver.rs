@@ -22,6 +22,10 @@ use crate::sim::world::{Event, World};
 /// The simulator checks the invariants of a group only while it holds at most this many messages, because the check visits
 /// every message.
 const CHECKED_MAX: usize = 256;
+/// A turn that is later than this has waited for the end of a pause.
+const PAUSE_MIN: Duration = Duration::from_millis(200);
+/// For this time after a pause, a worker has unread input.
+const UNREAD_FOR: Duration = Duration::from_millis(20);
 /// The shortest time between two turns of a driver.
 const TURN_MIN: Duration = Duration::from_micros(10);
 
@@ -39,6 +43,8 @@ pub(in crate::sim) struct Driver {
     views: BTreeMap<usize, View>,
     /// When the driver runs next.
     turn_at: Option<Timestamp>,
+    /// When the latest pause has ended.
+    resumed_at: Timestamp,
 }
 
 struct Source {
@@ -57,6 +63,7 @@ impl Driver {
             pushed: Vec::new(),
             views: BTreeMap::new(),
             turn_at: None,
+            resumed_at: Timestamp::default(),
         }
     }
 
@@ -93,8 +100,9 @@ impl World {
         let now = self.now();
         let driver = &mut self.worker_mut(at).groups;
         // When `give_turn` moves a turn to an earlier time, the old event stays in the schedule.
-        if driver.turn_at.take_if(|turn| *turn <= now).is_none() {
-            return;
+        let Some(due) = driver.turn_at.take_if(|turn| *turn <= now) else { return };
+        if now.since(due) >= PAUSE_MIN {
+            driver.resumed_at = now;
         }
         let wanted: Vec<_> = driver.sources.iter().filter(|(_, it)| it.is_wanted).map(|(id, _)| *id).collect();
         for (id, response) in std::mem::take(&mut driver.pushed) {
@@ -113,13 +121,15 @@ impl World {
         at: WorkerId,
         input: impl FnOnce(&mut Coordinator, &mut dyn Host, &mut Vec<Action>) -> T,
     ) -> T {
-        let clock = broky_group::Clock { now: self.clock(at), unix_ns: self.wall_clock() };
+        let clock = broky_group::Clock { now: self.clock(at), unix_ns: self.wall_clock(at) };
         let process = self.nodes[at.node].process.as_mut().unwrap();
         let worker = &mut process.workers[usize::from(at.shard)];
-        let Driver { coordinator, views, .. } = &mut worker.groups;
+        let Driver { coordinator, views, resumed_at, .. } = &mut worker.groups;
         let (checks, specs, map) = (&mut self.checks, &mut self.groups.all, self.metadata.map());
         let (trace, time) = (&mut self.output.trace, self.schedule.now());
-        let observer = Observer { at, now: clock.now, time, views, checks, specs, map, trace, broken: Ok(()) };
+        let has_just_resumed = time.since(*resumed_at) < UNREAD_FOR;
+        let observer =
+            Observer { has_just_resumed, at, now: clock.now, time, views, checks, specs, map, trace, broken: Ok(()) };
         let shard = MappedShard(&worker.shard, &worker.map);
         let mut host = SimHost { clock, shard, demands: &mut process.rounds_of_groups.demands, observer };
         let mut out = Vec::new();

@@ -79,7 +79,7 @@ impl Spec {
         values.push(("ack_deadline_ms", deadline_ms.to_string()));
         if rng.chance(400) {
             values.push(("dead_letter_key", format!("{DEAD_LETTERS}{number}")));
-            values.push(("max_attempts", rng.pick(&[0, 2, 5]).unwrap().to_string()));
+            values.push(("max_attempts", rng.pick(&[0, 1, 2, 5]).unwrap().to_string()));
         }
         values.push(("when_full", if rng.chance(reject_per_mille) { "reject" } else { "drop_oldest" }.to_owned()));
         let tag = rng.chance(400).then_some(b'a');
@@ -104,7 +104,7 @@ impl World {
     pub(super) fn add_group(&mut self) {
         let group = self.groups.all.len();
         let (spec, tag) = Spec::draw(group, &mut self.groups.rng, self.vbuckets, self.options.reject_per_mille);
-        self.checks.groups.add(tag, spec.vbucket);
+        self.checks.groups.add(tag, spec.vbucket, Duration::from_millis(self.options.group_idle_ms));
         self.groups.all.push(spec);
         self.change_group_later(group);
         for _ in 0..self.groups.rng.between(1, 4) {
@@ -120,7 +120,8 @@ impl World {
         let limit = |value: u64| usize::try_from(value).ok().filter(|value| *value > 0).unwrap_or(usize::MAX);
         let message_bytes = self.options.payload_bytes + 50 + BACKLOG_OVERHEAD_BYTES as u64;
         let memory_bytes = Budget::SHARD_BYTES_MIN * usize::from(self.shards());
-        let real = Settings::new(memory_bytes, Budget::SHARD_BYTES_MIN, Duration::from_secs(7 * 86_400));
+        let real =
+            Settings::new(memory_bytes, Budget::SHARD_BYTES_MIN, Duration::from_millis(self.options.group_idle_ms));
         Settings {
             backlog_bytes_max: real.backlog_bytes_max.min(limit(self.options.backlog_messages * message_bytes)),
             unsaved_messages_max: real.unsaved_messages_max.min(limit(self.options.unsaved_max)),

@@ -18,6 +18,8 @@ pub(super) struct Observer<'a> {
     pub(super) now: Timestamp,
     /// The time of the simulation.
     pub(super) time: Timestamp,
+    /// Whether a pause of the worker has just ended, so that its input is unread.
+    pub(super) has_just_resumed: bool,
     pub(super) views: &'a mut BTreeMap<usize, View>,
     pub(super) checks: &'a mut Checks,
     pub(super) specs: &'a mut [Spec],
@@ -31,7 +33,15 @@ pub(super) struct Observer<'a> {
 impl Observer<'_> {
     pub(super) fn observe(&mut self, name: &GroupName, step: Step<'_>, group: &Group) {
         let number = self.specs.iter().position(|spec| spec.name == *name).unwrap();
-        if !matches!(step, Step::Message(_) | Step::Cursor(..) | Step::TimedOut | Step::Flushed(_) | Step::Started(_)) {
+        if !matches!(
+            step,
+            Step::DeadLetterPushed(_)
+                | Step::Message(_)
+                | Step::Cursor(..)
+                | Step::TimedOut
+                | Step::Flushed(_)
+                | Step::Started(_)
+        ) {
             self.trace.say(self.time, || format!("group {name} at {}: {step:?}", self.at));
         }
         let sound = self.follow(number, step, group).map_err(|(rule, words)| (rule, format!("group {name}: {words}")));
@@ -56,13 +66,18 @@ impl Observer<'_> {
                 view.handle_gap(vbucket, range.start.0, range.end.0);
             }
             Step::Cursor(vbucket, offset) => view.handle_cursor(vbucket, offset.0),
-            Step::Joined(member, held) => view.join(self.now, member, held, group),
+            Step::Joined(member, held) => {
+                view.join(self.now, member, held, group, |held| facts.may_be_dead(number, held.vbucket, held.offset));
+            }
             Step::Left(member, begun) => view.leave(member, begun),
             Step::Settled(from, kind, vbucket, offset) => {
                 let has_effect = from.epoch == group.epoch() && view.note_work(self.now, from.member, vbucket, offset);
                 match kind {
                     SettleKind::AckTo => unreachable!("the client library settles each message on its own"),
-                    SettleKind::Ack if has_effect => view.settle(vbucket, offset),
+                    SettleKind::Ack if has_effect => {
+                        view.settle(vbucket, offset);
+                        return facts.check_acked(number, from.epoch, (vbucket, offset));
+                    }
                     SettleKind::Nack | SettleKind::DeadLetter if has_effect => view.nack(from.member, vbucket, offset),
                     SettleKind::Ack | SettleKind::Nack | SettleKind::DeadLetter | SettleKind::Extend => {}
                 }
@@ -71,7 +86,19 @@ impl Observer<'_> {
                 view.confirm_gap(vbucket, &range)
             }
             Step::GapConfirmed(..) => {}
-            Step::TimedOut => view.handle_timeout(self.now),
+            Step::Paused(pause) => {
+                coverage.pauses += 1;
+                view.postpone(self.now, pause);
+            }
+            Step::TimedOut if self.has_just_resumed => {
+                return facts.check_late_after_pause(number, view.handle_timeout(self.now));
+            }
+            Step::TimedOut => _ = view.handle_timeout(self.now),
+            Step::DeadLetterPushed(letter) => return facts.check_pushed(number, group.epoch(), letter),
+            Step::Ended => {
+                coverage.idle_ends += 1;
+                return facts.check_end(number, self.time, group.stats().messages_held > 0);
+            }
             Step::DeadLetter(vbucket, offset) => {
                 coverage.dead_letters += 1;
                 if view.is_dying(vbucket, offset) {
@@ -104,6 +131,7 @@ impl Observer<'_> {
             view.take_over(self.now, &found);
         }
         self.views.insert(number, view);
+        self.checks.groups.note_started(number, self.time);
         // A worker with an outdated map can start a group after the vbucket has moved on. It may find old records, but cannot
         // store any, because its epoch is fenced.
         let is_current = self.map.vbucket(self.specs[number].vbucket).is_some_and(|vbucket| vbucket.epoch == epoch);

@@ -28,7 +28,7 @@ impl World {
         };
         scanned.epochs = vec![epoch; scanned.entries.len()];
         let limit = if is_limited { ValueLimit::Enforced } else { ValueLimit::Ignored };
-        let wall = self.wall_clock();
+        let wall = self.wall_clock(at);
         let ticket = Ticket { home: ShardId(at.shard), waits: Waits::Request(number) };
         self.act(at, |shard, out, _| shard.push_with(limit, wall, &request, &scanned, ticket, out));
     }

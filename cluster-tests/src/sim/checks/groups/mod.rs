@@ -14,7 +14,9 @@ mod affinity;
 mod all_settled;
 mod attempts;
 mod backlog;
+mod deposed;
 mod gaps;
+mod idle;
 mod one_holder;
 mod position;
 mod records;
@@ -25,8 +27,11 @@ mod view;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::time::Duration;
 
-use broky_proto::id::VBucketId;
+use broky_proto::id::{Epoch, Offset, VBucketId};
+use broky_proto::limits::COUNTED_GAP_MAX;
+use broky_proto::time::Timestamp;
 use broky_proto::v1;
 
 pub(in crate::sim) use self::stored::Stored;
@@ -36,6 +41,7 @@ use super::{Broken, Place};
 use crate::sim::message::{DEAD_LETTERS, RECORDS};
 
 /// The checker's knowledge of one consumer group: its stored progress, and its settled and lost messages.
+#[derive(Default)]
 pub(in crate::sim) struct Facts {
     /// The first byte of the keys that the group reads. `None` means all keys.
     tag: Option<u8>,
@@ -64,6 +70,20 @@ pub(in crate::sim) struct Facts {
     skipped: BTreeSet<(VBucketId, u64)>,
     /// The gap notices that the applications of members have received.
     notices: Vec<(VBucketId, Range<u64>)>,
+    /// The first epoch that has pushed the dead letter of each message, after its last attempt.
+    pushed_in: BTreeMap<(VBucketId, Offset), Epoch>,
+    /// The epoch that has last counted an ack of each message.
+    acked_in: BTreeMap<(VBucketId, Offset), Epoch>,
+    /// Whether the group may deliver settled messages anew, after a seek or the end of its records.
+    may_replay: bool,
+    /// The group ends after this time without members.
+    idle_max: Duration,
+    /// When a coordinator has first run the group.
+    started_at: Option<Timestamp>,
+    /// Whether the group had messages when a coordinator last began to delete it.
+    ends_with_messages: bool,
+    /// Whether the group was deleted with messages, and no member has received the notice.
+    owes_notice: bool,
 }
 
 impl Facts {
@@ -87,21 +107,8 @@ impl Facts {
 pub(in crate::sim) struct Groups(Vec<Facts>);
 
 impl Groups {
-    pub(in crate::sim) fn add(&mut self, tag: Option<u8>, vbucket: VBucketId) {
-        self.0.push(Facts {
-            tag,
-            vbucket,
-            records_end: 0,
-            stored: Stored::default(),
-            settled: BTreeSet::new(),
-            lost: Vec::new(),
-            dropped: BTreeSet::new(),
-            sought: BTreeMap::new(),
-            rewound: BTreeSet::new(),
-            failures: BTreeMap::new(),
-            skipped: BTreeSet::new(),
-            notices: Vec::new(),
-        });
+    pub(in crate::sim) fn add(&mut self, tag: Option<u8>, vbucket: VBucketId, idle_max: Duration) {
+        self.0.push(Facts { tag, vbucket, idle_max, ..Facts::default() });
     }
 
     /// Notes that a member has processed a message.
@@ -116,6 +123,7 @@ impl Groups {
 
     /// Notes that the application of a member has received a gap notice.
     pub(in crate::sim) fn note_notified(&mut self, group: usize, vbucket: VBucketId, range: Range<u64>) {
+        self.0[group].owes_notice &= range.end - range.start < COUNTED_GAP_MAX;
         self.0[group].notices.push((vbucket, range));
     }
 
@@ -144,6 +152,8 @@ impl Groups {
         for facts in self.0.iter_mut().filter(|facts| facts.vbucket == vbucket) {
             (facts.stored, facts.records_end) = (Stored::default(), below);
             facts.skipped.clear();
+            facts.may_replay = true;
+            facts.owes_notice = false;
         }
     }
 }

@@ -23,6 +23,11 @@ use super::{Broken, Facts, Offsets};
 pub(super) fn see(facts: &mut Facts, offsets: &Offsets, name: &str, payload: &Bytes) -> Result<(), Broken> {
     let before = facts.stored.progress.clone();
     let released = facts.stored.commit(name, payload);
+    if name == "roster" && payload.is_empty() {
+        facts.skipped.clear();
+        facts.may_replay = true;
+        facts.owes_notice |= facts.ends_with_messages;
+    }
     if facts.stored.roster.is_none() {
         return Ok(());
     }

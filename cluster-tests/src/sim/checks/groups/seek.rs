@@ -11,6 +11,7 @@ use super::{Groups, View};
 impl Groups {
     /// Applies a seek to the view of its coordinator, and to the facts of its group.
     pub(in crate::sim) fn note_seek(&mut self, group: usize, view: &mut View, now: Timestamp, seek: &Seek) {
+        self.0[group].may_replay = true;
         view.await_members_again(now);
         view.skips_before = seek.keeps_from.unwrap_or_default();
         for (vbucket, (_, next)) in &seek.positions {

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
-use broky_group::{Assignment, Gap, Group, Held, Incoming, MemberId, Options, Progress, REJOIN_MAX};
+use broky_group::{Assignment, Gap, Group, Held, Incoming, MemberId, Options, Pause, Progress, REJOIN_MAX};
 use broky_proto::id::{Offset, VBucketId};
 use broky_proto::time::Timestamp;
 
@@ -145,14 +145,21 @@ impl View {
     /// member's other messages. Shortly after a failover, the member can also keep messages that it got from the
     /// previous coordinator.
     ///
-    /// A message that another member has already returned may be delayed or a dead letter, and then no member can keep it.
+    /// A message that has already failed may be delayed or a dead letter, and then no member can keep it.
     /// The model does not track that. So for such a message, it follows `group`, which has handled the join.
-    pub(in crate::sim) fn join(&mut self, now: Timestamp, member: MemberId, held: &[Held], group: &Group) {
+    pub(in crate::sim) fn join(
+        &mut self,
+        now: Timestamp,
+        member: MemberId,
+        held: &[Held],
+        group: &Group,
+        may_be_dead: impl Fn(&Held) -> bool,
+    ) {
         self.take_back(member, |it| !held.iter().any(|held| (held.vbucket, held.offset.0) == (it.vbucket, it.offset)));
         if self.awaited.is_some() {
             for held in held {
                 let has_failed = self.position(held.vbucket).open.get(&held.offset.0).is_some_and(|it| it.has_failed);
-                if !has_failed || group.holder(held.vbucket, held.offset) == Some(member) {
+                if !(has_failed || may_be_dead(held)) || group.holder(held.vbucket, held.offset) == Some(member) {
                     self.claim(now, member, *held);
                 }
             }
@@ -172,7 +179,21 @@ impl View {
         self.no_longer_await(member);
     }
 
-    pub(in crate::sim) fn handle_timeout(&mut self, now: Timestamp) {
+    /// Postpones the deadlines after a pause of the coordinator.
+    pub(in crate::sim) fn postpone(&mut self, now: Timestamp, pause: Pause) {
+        let later = |end: Timestamp, whole| end.plus(pause.length).max(now.plus(pause.catch_up)).min(now.plus(whole));
+        let deadline = self.rules.ack_deadline;
+        for holdings in self.holdings.values_mut().filter(|holdings| !holdings.is_empty()) {
+            let end = holdings[0].since.plus(deadline);
+            let since = holdings[0].since.plus(later(end, deadline).since(end));
+            holdings.iter_mut().for_each(|holding| holding.since = holding.since.max(since));
+        }
+        self.awaited.iter_mut().for_each(|(_, until)| *until = later(*until, REJOIN_MAX));
+    }
+
+    /// Takes the late messages back. Returns those that have certainly failed.
+    pub(in crate::sim) fn handle_timeout(&mut self, now: Timestamp) -> &[(VBucketId, u64)] {
+        let earlier = self.failures.len();
         self.end_wait_if(|_, until| until <= now);
         let deadline = self.rules.ack_deadline;
         let is_late = |holding: &Holding| holding.since.plus(deadline) <= now;
@@ -183,6 +204,7 @@ impl View {
             self.failures.extend(certain.map(|it| (it.vbucket, it.offset)));
             self.take_back(member, is_late);
         }
+        &self.failures[earlier..]
     }
 
     /// Handles a member's settlement or extension of a message. Returns false if the member does not hold the message. A
